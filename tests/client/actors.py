@@ -32,14 +32,14 @@ class Get(Query[int]):
 
 @dataclass(frozen=True)
 class Keep(Request[Any]):
-    """The reply is the value of the one before."""
+    """A request to store a value. The reply is the previously stored value."""
 
     value: object
 
 
 @dataclass(frozen=True)
 class Do(Request[Any]):
-    """See `_do`."""
+    """A request for the action named by `what`: "echo", "bytes", "ref" or "context". Any other raises."""
 
     what: str
     value: Any = None
@@ -86,6 +86,6 @@ def setup(system: DistributedActorSystem) -> None:
 
 
 def seeds_of(cluster: Cluster) -> dict[str, str]:
-    """The address of each member."""
+    """Return the address of each member, keyed by node id."""
     nodes = cluster.computers
     return dict(zip(nodes.names, nodes.seeds, strict=True))

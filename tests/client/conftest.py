@@ -14,7 +14,7 @@ from tests.client.actors import request_id, seeds_of, setup
 
 @pytest.fixture
 async def system(cluster: Cluster) -> casty.DistributedActorSystem:
-    """The test's own node. It is not a member."""
+    """Start a three-member cluster, and return the test's own non-member node."""
     return await cluster.start(3, setup, context=[request_id])
 
 
@@ -30,7 +30,7 @@ def letters() -> list[DeadLetter]:
 
 @pytest.fixture
 async def client(cluster: Cluster, follower: str, letters: list[DeadLetter]) -> AsyncIterator[casty.Client]:
-    """Its only seed is a follower."""
+    """Connect a client whose only seed is a follower."""
     async with casty.connect(
         [seeds_of(cluster)[follower]], name="web", on_dead_letter=letters.append
     ) as client:

@@ -1,4 +1,4 @@
-"""The internals of `casty.client`, for tests that cannot use public names."""
+"""Accessors for the internals of `casty.client`, for tests that cannot use public names."""
 
 from __future__ import annotations
 

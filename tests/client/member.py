@@ -24,7 +24,10 @@ class Member(NamedTuple):
 
 @contextmanager
 def members(size: int) -> Generator[dict[str, Member]]:
-    """A cluster that is forming, by node id. Its members are killed at the end."""
+    """Start `size` members as subprocesses, and yield them by node id without waiting for a leader.
+
+    The processes are killed on exit.
+    """
     started: dict[str, Member] = {}
     with ExitStack() as stack:
         for name in (f"n{number + 1}" for number in range(size)):

@@ -1,4 +1,4 @@
-"""Programs with a blocking client that fork, get Ctrl-C, or exit. Each fails by an assertion.
+"""Programs that use a blocking client while they fork, get Ctrl-C or exit. Assertions report failures.
 
 python -m tests.client.programs PROGRAM SEED KEY
 """
@@ -40,7 +40,7 @@ def raises(kind: type[BaseException], call: Callable[[], object]) -> None:
         raise SystemExit(f"{call} has raised no {kind.__name__}")
 
 
-def take(timeout: float | None = None) -> None:
+def acquire_lease(timeout: float | None = None) -> None:
     with client.lease(KEY, duration=3 * BOUND, timeout=timeout):
         pass
 
@@ -50,8 +50,12 @@ def join(*children: int) -> None:
 
 
 def fork_without_hooks() -> None:
-    """As uWSGI forks. No other thread may want the GIL then, so the client's thread waits in C."""
-    thread, (reader, writer) = client._starter.thread(), os.pipe()
+    """Fork without running Python's fork hooks, as uWSGI does.
+
+    No other thread may be waiting for the GIL at that moment, so the client's thread is parked in `os.read`.
+    """
+    thread = client._starter.thread()
+    (reader, writer) = os.pipe()
     with client.lease(KEY, duration=3 * BOUND) as lease:
         thread.post(partial(os.read, reader, 1))
         raises(TimeoutError, partial(client.wait_ready, 0))
@@ -82,7 +86,7 @@ def drop() -> None:
 
 
 def close_in_a_signal_handler() -> None:
-    """The signal comes while the client passes a call to its thread."""
+    """Close the client from a signal handler that runs while a call is being passed to the client's thread."""
     signal.signal(signal.SIGUSR1, lambda *_: client.close())
     counter.ask(Get())
     loop: Any = client._starter.thread()._loop
@@ -98,8 +102,9 @@ def close_in_a_signal_handler() -> None:
 
 
 def fork_before_use() -> None:
-    """Each process has its own session. With a shared one, members would take a message for a repetition."""
-    before, children = counter.ask(Get()) if PROGRAM == "fork_after_use" else 0, list[int]()
+    """Check that each forked process has its own session, so that its messages are not taken for duplicates."""
+    before = counter.ask(Get()) if PROGRAM == "fork_after_use" else 0
+    children: list[int] = []
     for _ in range(3):
         children.append(os.fork())
         if not children[-1]:
@@ -128,7 +133,7 @@ def fork_after_use() -> None:
 
 
 def fork_in_a_lease() -> None:
-    """One child leaves the block, and another one exits in it."""
+    """Fork twice while holding a lease. One child leaves the `with` block, and the other exits inside it."""
     try:
         with client.lease(KEY, duration=3 * BOUND) as lease:
             if not (exiting := os.fork()):
@@ -136,38 +141,43 @@ def fork_in_a_lease() -> None:
             if leaving := os.fork():
                 join(exiting, leaving)
             assert lease.is_held == bool(leaving)
-            raises(TimeoutError, partial(take, 0.3))
+            raises(TimeoutError, partial(acquire_lease, 0.3))
     except casty.LeaseLostError:
         assert os.getpid() != PARENT
         gc.collect()
     else:
         assert os.getpid() == PARENT
-        take(BOUND)
+        acquire_lease(BOUND)
 
 
 def ctrl_c() -> None:
-    """The client works afterwards, and the interrupted call does not take the lease later."""
+    """Interrupt blocking calls, then check that the client works and no interrupted call acquires the lease."""
     counter.ask(Add(), timeout=BOUND)
-    answers, lost = counter.observe(Get()), casty.connect_blocking(["127.0.0.1:9"])
+    answers = counter.observe(Get())
+    lost = casty.connect_blocking(["127.0.0.1:9"])
     next(answers)
     with lost, client.lease(KEY, duration=3 * BOUND):
-        for call in (partial(lost.ref("a", Counter).ask, Add(), timeout=None), take, partial(next, answers)):
+        for call in (
+            partial(lost.ref("a", Counter).ask, Add(), timeout=None),
+            acquire_lease,
+            partial(next, answers),
+        ):
             threading.Thread(target=when_waiting, args=(PARENT_THREAD, interrupt)).start()
             raises(KeyboardInterrupt, call)
     assert counter.ask(Add(), timeout=BOUND) == 2
-    take(BOUND)
+    acquire_lease(BOUND)
 
 
 def exception_at_each_line() -> None:
-    """As a signal raises it: in the first call of a client, and around the block of a lease."""
+    """Raise `KeyboardInterrupt` at each line in turn while a new client acquires and releases a lease."""
 
     def trace(frame: FrameType, event: str, argument: object) -> Any:
         # Python ignores exceptions in finalizers, and an earlier client may be collected at any line.
         in_finalizer = any(caller.f_code.co_name == "__del__" for caller, _ in traceback.walk_stack(frame))
         is_ours = "/casty/client/" in frame.f_code.co_filename and not in_finalizer
         text = linecache.getline(frame.f_code.co_filename, frame.f_lineno).lstrip()
-        may_strike = event == "line" and not text.startswith("with ")  # no signal comes before `__exit__`
-        if may_strike and next(left, None) is None:
+        may_interrupt = event == "line" and not text.startswith("with ")  # no signal comes before `__exit__`
+        if may_interrupt and next(left, None) is None:
             raise KeyboardInterrupt
         return trace if is_ours else None
 
@@ -189,7 +199,7 @@ def interrupt() -> None:
 
 
 def when_waiting(thread: int | None, then: Callable[[], object] = lambda: None) -> None:
-    """Waits until a thread waits for the result of a call."""
+    """Wait until the thread is blocked on the result of a client call, and then call `then`."""
     while sys._current_frames()[thread or 0].f_code.co_qualname != "_Call.sleep":
         os.sched_yield()
     then()
@@ -208,7 +218,7 @@ def in_background(call: Callable[[], object]) -> None:
 def exit_without_hooks() -> None:
     for _ in range(20):
         counter.send(Add(), timeout=BOUND)
-    take()
+    acquire_lease()
     os._exit(0)
 
 
@@ -218,20 +228,22 @@ def exit_in_a_lease() -> None:
 
 
 def exit_with_open_calls() -> None:
-    """Its lease is still in use, so it must not be given back."""
+    """Exit with calls in flight and a lease still in use, which must therefore not be released."""
     counter.ask(Add(), timeout=BOUND)
     HELD.enter_context(client.lease(KEY, duration=3 * BOUND))
     answers = counter.observe(Get())
     next(answers)
-    in_background(take)
+    in_background(acquire_lease)
     in_background(partial(next, answers))
 
 
 def exit_without_a_cluster() -> None:
     raises(casty.NotSentError, partial(counter.send, Add(), timeout=0))
-    in_background(take)
+    in_background(acquire_lease)
     in_background(partial(counter.ask, Add(), timeout=None))
 
 
-PARENT, PARENT_THREAD, HELD = os.getpid(), threading.get_ident(), contextlib.ExitStack()
+PARENT = os.getpid()
+PARENT_THREAD = threading.get_ident()
+HELD = contextlib.ExitStack()
 globals()[PROGRAM]()

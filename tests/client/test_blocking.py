@@ -40,7 +40,7 @@ def client(seed: str) -> Iterator[BlockingClient]:
 
 
 def run_program(name: str, seed: str) -> None:
-    """Runs a function of `programs.py`. It must end, and no process may print a warning."""
+    """Run a function of `programs.py` in a subprocess, and assert that it succeeds with nothing on stderr."""
     warnings = ("-Wdefault", "-Wignore:This process:DeprecationWarning")  # of `fork` with threads
     command = [sys.executable, *warnings, "-m", "tests.client.programs", name, seed, name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=8 * BOUND, check=False, cwd=ROOT)
@@ -49,7 +49,7 @@ def run_program(name: str, seed: str) -> None:
 
 @pytest.mark.extended
 def test_blocking_client_has_the_same_methods_as_the_async_client(client: BlockingClient) -> None:
-    """[ACTOR-68] With their results and errors. Only the async client has workers and dead letters."""
+    """[ACTOR-68] Results and errors match too. Only the async client has workers and dead letters."""
     assert {name for name in vars(casty.Client) if not name.startswith("_")} - set(dir(client)) == {
         "worker",
         "dead_letter_count",
@@ -77,8 +77,9 @@ def test_blocking_client_has_the_same_methods_as_the_async_client(client: Blocki
 
 @pytest.mark.extended
 def test_threads_share_a_new_client(seed: str) -> None:
-    """[ACTOR-68] Each has its own context variables, and a lease excludes the others."""
-    inside, start = list[int](), threading.Barrier(16)
+    """[ACTOR-68] Each thread has its own context variables, and a lease excludes the other threads."""
+    inside: list[int] = []
+    start = threading.Barrier(16)
 
     def work(number: int) -> list[int]:
         request_id.set(str(number))
@@ -98,7 +99,7 @@ def test_threads_share_a_new_client(seed: str) -> None:
 
 
 async def test_blocking_client_works_inside_a_running_event_loop(client: BlockingClient) -> None:
-    """[ACTOR-68] As in a notebook."""
+    """[ACTOR-68] Notebooks call the blocking client from a thread that is running an event loop."""
     loop = asyncio.get_running_loop()
     with client.lease("notebook"):
         assert client.ref("counter/notebook", Counter).ask(Add()) == 1
@@ -117,7 +118,7 @@ def test_an_interceptor_cannot_wait_for_its_own_client(seed: str) -> None:
 
 @pytest.mark.extended
 def test_each_call_ends_although_the_thread_hangs(seed: str) -> None:
-    """[ACTOR-68] A call that has not begun by then never does."""
+    """[ACTOR-68] A call that has not started when it times out never runs."""
     goes_on = threading.Event()
 
     def interceptor(*_: object) -> Any:
@@ -140,13 +141,13 @@ def test_each_call_ends_although_the_thread_hangs(seed: str) -> None:
 
 @pytest.mark.extended
 def test_a_dropped_client_frees_everything(seed: str) -> None:
-    """[ACTOR-68] Its refs, iterators and leases keep it."""
+    """[ACTOR-68] The client stays open while any of its refs, iterators or leases is in use."""
     run_program("drop", seed)
 
 
 @pytest.mark.extended
 def test_close_ends_the_calls_of_other_threads(client: BlockingClient) -> None:
-    """[ACTOR-68] It does not give a lease back whose block still runs."""
+    """[ACTOR-68] Closing does not release a lease whose `with` block is still running."""
     ref = client.ref("counter/close", Counter)
     ref.ask(Add())
     answers = ref.observe(Get())
@@ -196,7 +197,7 @@ def test_exception_at_any_line_leaves_the_client_consistent(seed: str) -> None:
 
 @pytest.mark.extended
 def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingClient) -> None:
-    """[ACTOR-68] Also without the hooks of the exit."""
+    """[ACTOR-68] This holds even if the process skips its exit handlers."""
     run_program("exit_without_hooks", seed)
     assert client.ref("counter/exit_without_hooks", Counter).ask(Get(), timeout=BOUND) == 20
     with client.lease("exit_without_hooks", timeout=BOUND):
@@ -208,7 +209,7 @@ def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingC
 
 @pytest.mark.slow
 def test_the_exit_waits_for_no_inflight_call(seed: str, client: BlockingClient) -> None:
-    """[ACTOR-68] The last seed accepts connections, and never answers."""
+    """[ACTOR-68] The process also exits if its only seed accepts connections but never answers."""
     run_program("exit_with_open_calls", seed)
     with pytest.raises(TimeoutError, match="holds it"):
         client.lease("exit_with_open_calls", timeout=0.5).__enter__()

@@ -32,7 +32,7 @@ async def hold(client: Client, name: str = "job", **options: Any) -> None:
 
 
 async def test_replicated_actors_get_messages_in_order(client: Client, system: DistributedActorSystem) -> None:
-    """[ACTOR-63] SESSION-8, SESSION-9: a query does not overtake the messages before it."""
+    """[ACTOR-63], SESSION-8, SESSION-9: A query does not overtake the messages sent before it."""
     ref = client.ref("counter/a", Counter)
     assert await asyncio.gather(*(ref.ask(Add()) for _ in range(50))) == list(range(1, 51))
     for _ in range(50):
@@ -43,7 +43,7 @@ async def test_replicated_actors_get_messages_in_order(client: Client, system: D
 
 
 async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
-    """[ACTOR-63] `observe` continues with the next leader."""
+    """[ACTOR-63] `observe` continues after a leader change."""
     for key in ("b", "ab", "aa"):
         await client.ref(f"counter/{key}", Counter).ask(Add())
     assert [key async for key in client.keys("counter")] == ["aa", "ab", "b"]
@@ -60,7 +60,8 @@ async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
 @pytest.mark.usefixtures("failing_actors")
 async def test_failed_calls_have_the_errors_of_a_node(client: Client, letters: list[DeadLetter]) -> None:
     """[ACTOR-63]"""
-    ref, unknown = client.ref("counter/a", Counter), client.ref("nothing/a", Counter)
+    ref = client.ref("counter/a", Counter)
+    unknown = client.ref("nothing/a", Counter)
     errors: list[tuple[ActorRef[Any], object, type[Exception]]] = [
         (ref, Do("fail"), casty.ActorFailedError),
         (ref, Read("fail"), casty.ActorFailedError),
@@ -126,7 +127,8 @@ async def test_a_ref_to_an_ordinary_actor_can_only_be_passed_on(
     client: Client, system: DistributedActorSystem
 ) -> None:
     """[ACTOR-63]"""
-    probe, counter = await system.spawn(Probe[int], name="probe"), client.ref("counter/a", Counter)
+    probe = await system.spawn(Probe[int], name="probe")
+    counter = client.ref("counter/a", Counter)
     await system.ref("counter/a", Counter).ask(Keep(probe))
     found = await counter.ask(Keep(None))
     for call in (partial(found.send, 1), partial(found.ask, 1), found.terminated):
@@ -161,7 +163,9 @@ async def test_context_variables_propagate_and_the_interceptor_runs(
 
 
 async def test_clients_with_one_name_take_turns_with_a_lease(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-66] LEASE-4: it outlasts its duration and a failover, and is free at once after its block."""
+    """[ACTOR-66], LEASE-4: The lease is renewed past its duration and through a failover, and is released as
+    soon as its block exits.
+    """
     loop = asyncio.get_running_loop()
     async with cluster.connect(name="web") as other:
 
@@ -183,7 +187,8 @@ async def test_clients_with_one_name_take_turns_with_a_lease(cluster: Cluster, c
 
 async def test_a_holder_that_is_cut_off_stops_before_the_next_begins(cluster: Cluster, client: Client) -> None:
     """[ACTOR-66] LEASE-3."""
-    holding, nodes = asyncio.ensure_future(hold(client)), cluster.computers
+    holding = asyncio.ensure_future(hold(client))
+    nodes = cluster.computers
     await asyncio.sleep(1)
     for host in nodes.hosts:
         for other in nodes.network.hosts.keys() - {each.address for each in nodes.hosts}:
@@ -199,7 +204,7 @@ async def test_a_holder_that_is_cut_off_stops_before_the_next_begins(cluster: Cl
         await holding
 
 
-# The end.
+# Closing.
 
 CALLS: dict[str, tuple[Call, type[Exception]]] = {
     "ask": (lambda client: client.ref("counter/a", Counter).ask(Add()), casty.AskTimeoutError),
@@ -211,14 +216,15 @@ CALLS: dict[str, tuple[Call, type[Exception]]] = {
     "keys": (lambda client: anext(client.keys("counter", timeout=60)), casty.SystemStoppedError),
     "lease": (hold, casty.SystemStoppedError),
 }
-"""Each with its error if the client is closed while the leader has the request."""
+"""Each kind of call, with the error that it raises if the client closes while the call is in flight."""
 
 
 async def test_close_ends_all_inflight_calls(
     cluster: Cluster, client: Client, letters: list[DeadLetter]
 ) -> None:
-    """[ACTOR-67] No error denies an effect that the call may have. No task is left."""
-    before, loop = asyncio.all_tasks(), asyncio.get_running_loop()
+    """[ACTOR-67] No error claims "no effect" for a call that may have had one, and no task is left running."""
+    before = asyncio.all_tasks()
+    loop = asyncio.get_running_loop()
     await client.ref("counter/a", Counter).ask(Add())
     holding = asyncio.ensure_future(hold(client, "held"))
     await asyncio.sleep(1)
@@ -240,7 +246,7 @@ async def test_close_ends_all_inflight_calls(
 
 
 async def test_close_delivers_messages_and_frees_leases(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-67] A call that waits for a lease does not get it any more."""
+    """[ACTOR-67] A call that is still waiting for a lease fails instead of acquiring it."""
     holding = [asyncio.ensure_future(hold(client)) for _ in range(2)]
     await asyncio.sleep(1)
     await client.ref("counter/a", Counter).send(Add())
@@ -256,8 +262,9 @@ async def test_close_delivers_messages_and_frees_leases(cluster: Cluster, client
 async def test_close_waits_for_a_failover_or_warns(
     cluster: Cluster, client: Client, caplog: pytest.LogCaptureFixture, dead: int, is_node: bool
 ) -> None:
-    """[ACTOR-67] The last senders still wait for room when the end begins."""
-    leader, count = await cluster.leader(), SENDS_MAX + 5
+    """[ACTOR-67] The last senders are still blocked by backpressure when the close begins."""
+    leader = await cluster.leader()
+    count = SENDS_MAX + 5
     for name in [leader, *(cluster.systems.keys() - {leader})][:dead]:
         await cluster.kill(name)
     seeds = cluster.computers.seeds
@@ -277,11 +284,12 @@ async def test_close_waits_for_a_failover_or_warns(
 async def test_a_lease_that_is_granted_during_close_begins_no_block(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-67] Nothing would cancel that block."""
-    leader, ref = cluster.systems[await cluster.leader()], client.ref("counter/a", Counter)
+    """[ACTOR-67] If the block began, nothing would be left to cancel it."""
+    leader = cluster.systems[await cluster.leader()]
+    ref = client.ref("counter/a", Counter)
     runs = calls_of(monkeypatch, Executor, "run")
     holding = asyncio.ensure_future(hold(client))
-    await until(lambda: runs[1:])  # it has looked at the lease, and now takes it
+    await until(lambda: runs[1:])  # the client has read the lease and is acquiring it
     await ref.send(Add())  # keeps `close` waiting until the grant has come
     await client.close()
     await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""A client finds the leader and follows it, over one connection. In virtual time."""
+"""How a client finds the leader and follows it over a single connection."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.extended
 
 
 def connections(cluster: Cluster) -> dict[str, int]:
-    """How many light clients each member has, if it has any."""
+    """Return the number of connected clients for each member that has any."""
     counts = {name: len(mesh_of(each).clients.connections) for name, each in cluster.systems.items()}
     return {name: count for name, count in counts.items() if count}
 
@@ -33,8 +33,11 @@ async def add(client: Client) -> int:
 
 
 async def test_clients_have_one_connection_and_are_not_peers(cluster: Cluster, follower: str) -> None:
-    """[ACTOR-64] CLIENT-3, CLIENT-4: they may have the name of a node. Idle ones stay connected."""
-    leader, peers = await cluster.leader(), {name: set(each.peers) for name, each in cluster.systems.items()}
+    """[ACTOR-64], CLIENT-3, CLIENT-4: A client may have the same name as a node, and idle clients stay
+    connected.
+    """
+    leader = await cluster.leader()
+    peers = {name: set(each.peers) for name, each in cluster.systems.items()}
     clients = [casty.connect([seeds_of(cluster)[follower]], name=name) for name in ("a", "a", leader, follower)]
     assert connections(cluster) == {}
     assert sorted(await asyncio.gather(*(add(each) for each in clients))) == [1, 2, 3, 4]
@@ -52,8 +55,10 @@ async def test_clients_have_one_connection_and_are_not_peers(cluster: Cluster, f
 async def test_each_call_takes_effect_once_when_the_leader_changes(
     cluster: Cluster, system: DistributedActorSystem, client: Client, fault: str
 ) -> None:
-    """[ACTOR-64] CLIENT-4, SESSION-8: no call fails within the default timeout."""
-    old, ref, numbers = await cluster.leader(), client.ref("counter/a", Counter), list[int]()
+    """[ACTOR-64], CLIENT-4, SESSION-8: The failover completes within the default timeout, so no call fails."""
+    old = await cluster.leader()
+    ref = client.ref("counter/a", Counter)
+    numbers: list[int] = []
 
     async def work() -> None:
         for _ in range(20):
@@ -84,8 +89,11 @@ async def test_each_call_takes_effect_once_when_the_leader_changes(
 
 
 async def test_a_client_waits_for_a_cluster_that_is_down(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-64] Calls that were never sent say so. The client needs its seed no more."""
-    names, ref = list(cluster.systems), client.ref("counter/a", Counter)
+    """[ACTOR-64] Calls that were never sent raise `NotExecutedError`, and the client reconnects when the
+    cluster returns.
+    """
+    names = list(cluster.systems)
+    ref = client.ref("counter/a", Counter)
     for name in names:
         await cluster.kill(name)
     await asyncio.sleep(1)
@@ -99,7 +107,7 @@ async def test_a_client_waits_for_a_cluster_that_is_down(cluster: Cluster, clien
 
 
 async def test_wrong_seeds_are_explained(cluster: Cluster, system: DistributedActorSystem) -> None:
-    """[ACTOR-64] One right seed is enough."""
+    """[ACTOR-64] One valid seed is enough to connect."""
     member = seeds_of(cluster)["n1"]
     wrong = [member.replace(":4000", ":1"), str(system.listen)]
     async with casty.connect(wrong) as client:
@@ -146,7 +154,7 @@ async def test_another_cluster_at_a_seed_gets_no_message(
 async def test_concurrent_calls_share_frames_and_need_no_tasks(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, kind: str, entries: list[int]
 ) -> None:
-    """[ACTOR-63] SESSION-8, SESSION-9: messages share entries, and a query has none."""
+    """[ACTOR-63], SESSION-8, SESSION-9: Concurrent messages share log entries, and queries need none."""
 
     def call(number: int) -> Coroutine[Any, Any, object]:
         ref = client.ref(f"counter/{number}", Counter)
@@ -155,7 +163,8 @@ async def test_concurrent_calls_share_frames_and_need_no_tasks(
     await asyncio.gather(*map(call, range(64)))  # opens the session
     leader = cluster.systems[await cluster.leader()]
     encoded = calls_of(monkeypatch, MessageCodec, "encode")
-    index, calls = leader.commit_index, asyncio.gather(*map(call, range(64)))
+    index = leader.commit_index
+    calls = asyncio.gather(*map(call, range(64)))
     tasks = [calls_of(monkeypatch, cls, "create_task") for cls in (Endpoint, type(client_parts(client).loop))]
     await calls
     frames = [type(message) for _, message in encoded]
@@ -174,12 +183,12 @@ async def test_a_client_that_does_not_read_holds_up_no_other(
     size: int,
     most: int,
 ) -> None:
-    """[ACTOR-64] SESSION-8, MSG-10: the leader begins few of its requests, and more when it reads again."""
+    """[ACTOR-64], SESSION-8, MSG-10: The leader starts only a few of that client's requests, and resumes when
+    the client reads again.
+    """
     await add(client)
-    runs, transport = (
-        calls_of(monkeypatch, Executor, "run"),
-        client_parts(client).leader.connection()._transport,
-    )
+    runs = calls_of(monkeypatch, Executor, "run")
+    transport = client_parts(client).leader.connection()._transport
     assert transport is not None
     transport.pause_reading()
     refs = [client.ref(f"counter/{number}", Counter) for number in range(800)]

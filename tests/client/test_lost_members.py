@@ -13,7 +13,10 @@ from casty.types import Lease
 
 
 async def test_a_lease_ends_with_its_cluster(cluster: Cluster) -> None:
-    """A cluster without disks uses tokens again. The old holder must not renew or release the new lease."""
+    """A cluster without disks reuses tokens after a restart.
+
+    The old holder must not renew or release the new lease.
+    """
     await cluster.start(1, persistence_dir=None)
     leases: list[Lease] = []
 
@@ -35,8 +38,11 @@ async def test_a_lease_ends_with_its_cluster(cluster: Cluster) -> None:
 
 
 async def test_a_lookup_that_ends_with_its_node_leaves_no_error_to_the_loop() -> None:
-    """A member that shuts down ends the search, and cancels the task that would take its error."""
-    loop, reported = asyncio.get_running_loop(), list[object]()
+    """Shutdown fails a lookup and cancels the task awaiting it, which must not cause an asyncio
+    error report.
+    """
+    loop = asyncio.get_running_loop()
+    reported: list[object] = []
     loop.set_exception_handler(lambda loop, error: reported.append(error))
     Search("inbox", loop.create_future()).fail(SystemStoppedError("this node has shut down"))
     assert reported == []

@@ -17,7 +17,8 @@ from tests.network.test_tls import authority
 @pytest.mark.extended
 async def test_certificates_are_checked_and_each_refusal_is_explained(tmp_path: Path) -> None:
     """[ACTOR-64] CLIENT-3, HELLO-9."""
-    ca, stranger = authority(tmp_path), authority(tmp_path / "other", "other")
+    ca = authority(tmp_path)
+    stranger = authority(tmp_path / "other", "other")
     member = node(size=1, node_id="n1", tls=replace(ca.issue("n1"), check_node_id=True))
     setup(member)
     refused = [
@@ -27,7 +28,8 @@ async def test_certificates_are_checked_and_each_refusal_is_explained(tmp_path: 
         (None, TimeoutError, "TLS"),
     ]
     async with member:
-        seeds, right = [str(member.listen)], replace(ca.issue("web"), check_node_id=True)
+        seeds = [str(member.listen)]
+        right = replace(ca.issue("web"), check_node_id=True)
         async with casty.connect(seeds, cluster=CLUSTER, name="web", tls=right) as client:
             assert await client.ref("counter", Counter).ask(Add()) == 1
         for tls, error, text in refused:

@@ -41,7 +41,7 @@ class Ship(Job[None]):
 
 @dataclass(frozen=True)
 class Unknown:
-    """The members do not know its name."""
+    """A message type that is not registered on the members."""
 
 
 def divide(self: Scripted, ctx: Context) -> float:
@@ -57,14 +57,17 @@ async def ask_and_catch(self: Scripted, ctx: Context) -> None:
         await ctx.ref("it/other").ask(FAIL)
 
 
-FAIL, FAILING_QUERY, REFUSE = do(divide), read(divide), do(refuse)
+FAIL = do(divide)
+FAILING_QUERY = read(divide)
+REFUSE = do(refuse)
 
 
 class Watched:
-    """A cluster with its metrics and spans."""
+    """A cluster with a metrics collector on each node and a recorder for its spans."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.cluster, self.traces = cluster, Traces()
+        self.cluster = cluster
+        self.traces = Traces()
         self.actor: Any = Scripted
         self.collectors: dict[object, Collector] = {}
         self.client: Client
@@ -86,7 +89,7 @@ class Watched:
         await self.cluster.leader()
 
     async def counts(self, metric: str) -> Counter[str]:
-        """The sum of all nodes, by the labels."""
+        """Return the metric's values summed over all nodes, keyed by label values."""
 
         async def here(system: DistributedActorSystem) -> dict[str, float]:
             return scrape(self.collectors[system.node_id])
@@ -115,9 +118,10 @@ async def watched(cluster: Cluster) -> AsyncIterator[Watched]:
 
 
 class Renamed(Scripted):
-    """The next version of `Scripted`, with the same label. It cannot read its states."""
+    """A later version of `Scripted` that has the same metric label but cannot read its stored state."""
 
-    __module__, __qualname__ = Scripted.__module__, Scripted.__qualname__
+    __module__ = Scripted.__module__
+    __qualname__ = Scripted.__qualname__
 
     def __init__(self) -> None:
         self.other = 0
@@ -182,7 +186,7 @@ CASES: dict[str, tuple[Callable[[Watched], Awaitable[None]], str]] = {
 async def test_a_failure_counts_once_and_continues_its_trace(case: str, watched: Watched) -> None:
     """[ACTOR-93]."""
     cause, labels = CASES[case]
-    await watched.ask(REFUSE)  # an answer, and no failure
+    await watched.ask(REFUSE)  # an ApplicationError does not count as a failure
     with watched.traces.span("request") as request:
         await cause(watched)
     await asyncio.sleep(5)
@@ -211,7 +215,9 @@ async def test_a_tracer_that_raises_costs_no_response(
 
 
 async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) -> None:
-    """[ACTOR-93], REPLICA-12: the figure is that of the oldest timer, and follows a drop and a repair."""
+    """[ACTOR-93], REPLICA-12: The metric follows the oldest blocked timer, and changes when that is dropped
+    or the actor is fixed.
+    """
     await watched.ask(do(lambda self, ctx: [ctx.send_after(each, ADD) for each in (200, 100, 9000)] and None))
     began = watched.cluster.now
     await watched.deploy(Renamed)
@@ -231,7 +237,10 @@ async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) ->
 
 
 async def test_a_held_timer_is_not_overdue(watched: Watched) -> None:
-    """REPAIR-2: a pause has its own alert. Some timers have waited before it, and some become due in it."""
+    """REPAIR-2: Pausing has its own alert.
+
+    Some timers are overdue before the pause, and others fall due during it.
+    """
     await watched.ask(
         do(lambda self, ctx: [ctx.send_after(60 + 2 * each, ADD) for each in range(100)] and None)
     )

@@ -1,4 +1,4 @@
-"""`system.health()` judges only its own node: full nodes in virtual time."""
+"""`system.health()`, which reports only on its own node, tested on simulated clusters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.network.inside import node_of
 
 
 class Slow(Values):
-    """A command takes as many seconds as it says, on n3."""
+    """A state machine in which node n3 takes `command` seconds to apply each command."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         super().__init__(system)
@@ -81,7 +81,7 @@ async def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log(clust
 
 @pytest.mark.extended
 async def test_after_a_restart_of_all_a_member_waits_for_the_first_commit(cluster: Cluster) -> None:
-    """A new leader does not know at once what is committed."""
+    """A new leader does not know which entries are committed until it commits one of its own."""
 
     async def applied_when_ready(system: DistributedActorSystem) -> float:
         while not system.health().is_ready:
@@ -121,7 +121,8 @@ async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster:
 
     async def fail(system: DistributedActorSystem) -> NodeHealth:
         node_of(system).failure.error = StorageError("no disk")
-        health, node_of(system).failure.error = system.health(), None
+        health = system.health()
+        node_of(system).failure.error = None
         return health
 
     test = await start(cluster)
@@ -139,7 +140,7 @@ async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster:
 async def test_a_member_is_not_ready_while_it_gets_a_snapshot(
     cluster: Cluster, restarts: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The transfer takes long, because the member drops its chunks."""
+    """The test prolongs the snapshot transfer by making the member drop its chunks."""
     test = await cluster.start(3, Slow, snapshot_every=10, kept_entries=0)
     await test.transfer_leadership("n1")
     for _ in range(30):

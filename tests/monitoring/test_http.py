@@ -1,4 +1,4 @@
-"""The HTTP port of a node, with real sockets; its page in a browser; and the messages for systemd."""
+"""A node's HTTP port, its web page in a browser, and its notifications to systemd."""
 
 from __future__ import annotations
 
@@ -53,8 +53,9 @@ async def get(address: Address, path: str, method: str = "GET") -> tuple[int, st
 
 
 async def test_the_port_answers_only_for_its_own_names() -> None:
-    """A web page must not read it through DNS rebinding. Probes and Prometheus use addresses and private
-    names."""
+    """Checking the Host header prevents DNS rebinding, while probes and Prometheus can use IP addresses and
+    private names.
+    """
     own = [
         "10.1.2.3:9400",
         "[::1]:9400",
@@ -71,10 +72,8 @@ async def test_the_port_answers_only_for_its_own_names() -> None:
         "n1.example.org.x.example",
     ]
     async with node(size=1, node_id="n1") as system:
-        port, for_all = (
-            await system.serve_http(0, hosts=["n1.example.org"]),
-            await system.serve_http(0, hosts="*"),
-        )
+        port = await system.serve_http(0, hosts=["n1.example.org"])
+        for_all = await system.serve_http(0, hosts="*")
         for host in own + foreign:
             head = f"GET /status HTTP/1.1\r\nAccept: */*\r\nhOST: {host}\r\n\r\n".encode()
             assert (await request(port, head)).split()[1] == (b"200" if host in own else b"421"), host
@@ -109,7 +108,8 @@ async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Pa
         }
         assert families["casty_raft_has_leader"].samples[0].value == 1
         assert "n1" in json.loads((await get(port, "/cluster"))[1])["table"][1]
-        release, stuck = asyncio.Event(), await system.spawn(Stuck, name="stuck")
+        release = asyncio.Event()
+        stuck = await system.spawn(Stuck, name="stuck")
         for _ in range(3):
             await stuck.send(release)
         status = json.loads((await get(port, "/status"))[1])
@@ -149,8 +149,9 @@ async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: 
 
 @pytest.mark.parametrize("path", ["/status", "/metrics"])
 async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each answer takes 50 ms on the loop's clock, as with 200,000 actors."""
-    loop, began = asyncio.get_running_loop(), list[float]()
+    """Each sample is made to take 50 ms on the loop's clock, as it would with 200,000 actors."""
+    loop = asyncio.get_running_loop()
+    began: list[float] = []
     real = loop.time
 
     def slowly(parts: Parts) -> Sample:
@@ -172,7 +173,9 @@ async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytes
 async def test_the_metrics_of_the_application_never_break_ours(
     fault: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    registry, release, calls = CollectorRegistry(), threading.Event(), list[None]()
+    registry = CollectorRegistry()
+    release = threading.Event()
+    calls: list[None] = []
 
     class Faulty(exposition.BaseCollector):
         def collect(self) -> Iterator[Metric]:
@@ -218,7 +221,9 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
             scripts.setup(each)
         leader = await leader_of(systems)
         await enqueue(leader, 1, Ship(), Ship())
-        system, release, name = others(systems, leader)[0], asyncio.Event(), "<img src=x onerror=alert(1)>"
+        system = others(systems, leader)[0]
+        release = asyncio.Event()
+        name = "<img src=x onerror=alert(1)>"
         await leader.ref(f"it/{name}", scripts.Scripted).ask(scripts.note(bytes(5000)))
         async with page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
             await expect(page.locator("#health")).to_have_text("ready")

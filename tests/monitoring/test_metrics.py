@@ -36,7 +36,7 @@ from tests.cluster.harness import until
 
 
 def scrape(collector: Collector) -> dict[str, float]:
-    """The values by name, followed by those of the labels."""
+    """Return all samples, keyed by the metric name and its label values, separated by spaces."""
     return {
         " ".join([sample.name.removeprefix("casty_"), *sample.labels.values()]).replace(f"{__name__}.", ""): (
             sample.value
@@ -65,12 +65,16 @@ class Worker(Actor[Any]):
 
 @pytest.mark.parametrize("has_tracing", [False, True])
 async def test_each_scrape_counts_exactly_what_has_happened(has_tracing: bool) -> None:
-    random, handled, sent, seconds = Random(1), list[object](), 0, 0.0
+    random = Random(1)
+    handled: list[object] = []
+    sent = 0
+    seconds = 0.0
     async with ActorSystem(context=[ContextVar[int]("id")] * has_tracing) as system:
         collector = Collector(system)
         workers = [await system.spawn(Worker, handled) for _ in range(3)]
         for _ in range(60):
-            worker, count = random.choice(workers), random.choice([1, 5, 127, 128, 300])
+            worker = random.choice(workers)
+            count = random.choice([1, 5, 127, 128, 300])
             for message in random.choices(["work", "yield"], [50, 1], k=count):
                 await worker.send(message)
             sent += count
@@ -97,11 +101,14 @@ class Small(Worker):
 
 async def test_an_actor_that_hangs_shows_while_it_hangs() -> None:
     async with ActorSystem() as system:
-        collector, release, actor = Collector(system), asyncio.Event(), await system.spawn(Small, [])
+        collector = Collector(system)
+        release = asyncio.Event()
+        actor = await system.spawn(Small, [])
         for message in (release, 1, 2, 3):
             await actor.send(message)
             await asyncio.sleep(0)
-        first, second = scrape(collector), scrape(collector)
+        first = scrape(collector)
+        second = scrape(collector)
         assert second["actor_receive_seconds_total Small"] > first["actor_receive_seconds_total Small"]
         assert (first["actor_mailbox_messages Small"], first["refusals_total mailbox_full"]) == (2, 1)
         release.set()

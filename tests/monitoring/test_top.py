@@ -16,7 +16,7 @@ from tests.replicated.scripts import ADD, COUNT, Do, Scripted, do, setup
 
 
 def store(rows: int, attribute: int) -> Do:
-    """A message that stores the given numbers of kilobytes in rows and in an attribute."""
+    """Return a message that stores the given numbers of kilobytes in table rows and in an attribute."""
 
     def script(self: Scripted, _: object) -> None:
         self.rows.update(dict.fromkeys(range(rows), bytes(1000)))
@@ -31,7 +31,8 @@ async def test_the_largest_are_found_with_any_steps(
 ) -> None:
     """Many keys are prefixes of others, and the rows of one actor take several steps."""
     monkeypatch.setattr(actor_stats, "STEP_KEYS", step_keys)
-    system, random = await cluster.start(1, setup), Random(step_keys)
+    system = await cluster.start(1, setup)
+    random = Random(step_keys)
     sizes = dict(zip((f"it/{key}" for key in range(25)), random.sample(range(0, 75, 3), 25), strict=True))
     for address, size in sizes.items():
         rows = random.randint(0, size)

@@ -11,5 +11,5 @@ from tests.network.test_tls import Authority, authority
 
 @pytest.fixture
 def ca(tmp_path: Path) -> Authority:
-    """An authority whose files are in `tmp_path`."""
+    """Return a certificate authority that keeps its files in `tmp_path`."""
     return authority(tmp_path)

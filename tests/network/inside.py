@@ -1,4 +1,4 @@
-"""The internals of `casty.network`, for tests that cannot use public names."""
+"""Accessors for the networking internals of a node, for tests that cannot use public names."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from tests.network.inside import node_of
     ],
 )
 def test_an_address_is_written_as_it_was_read(text: str, address: Address) -> None:
-    """HELLO-5: host:port or [v6]:port."""
+    """HELLO-5: An address has the form `host:port`, or `[host]:port` for IPv6."""
     assert parse_address(text) == address
     assert str(address) == text
 
@@ -52,21 +52,21 @@ def test_an_address_is_written_as_it_was_read(text: str, address: Address) -> No
     ],
 )
 def test_an_invalid_address_is_refused_with_the_expected_form(text: str, words: str) -> None:
-    """PEER-5, rule 49."""
+    """PEER-5"""
     with pytest.raises(ValueError, match=words):
         parse_address(text)
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "0:0:0:0:0:0:0:0"])
 def test_a_wildcard_address_is_replaced_in_the_default_node_id(host: str) -> None:
-    """PEER-4; rule 61: the machine's name replaces it."""
+    """PEER-4: The machine's host name takes the place of the wildcard."""
     address = Address(host, 8001)
     assert address.is_wildcard
     assert default_node_id(address, "my machine") == "my-machine:8001"
 
 
 def test_the_default_node_id_is_the_address() -> None:
-    """Rule 61, HELLO-5: at most 64 characters, and only allowed ones."""
+    """HELLO-5: The id is cut to 64 characters, and forbidden characters become hyphens."""
     assert not Address("localhost", 1).is_wildcard
     assert default_node_id(Address("127.0.0.1", 1), "m") == "127.0.0.1:1"
     assert default_node_id(Address("::1", 1), "m") == "::1:1"
@@ -80,13 +80,13 @@ def test_the_default_node_id_is_the_address() -> None:
 
 
 def test_only_loopback_is_safe_without_tls() -> None:
-    """Any other address causes a warning."""
+    """Loopback addresses are recognized, because a node without TLS warns about any other address."""
     assert all(map(is_loopback, ("127.0.0.1", "127.1.2.3", "::1", "localhost")))
     assert not any(map(is_loopback, ("0.0.0.0", "::", "192.168.1.1", "example.org")))
 
 
 def test_batches_and_chunks_fit_the_smallest_frame() -> None:
-    """LEADER-8, the limits batch_bytes_max and chunk_bytes_max."""
+    """LEADER-8: Append batches and snapshot chunks take at most half a frame, and at most 1 MiB."""
     small = _options(64 << 10)
     assert (small.batch_bytes_max, small.chunk_bytes_max) == (32 << 10, 32 << 10)
     large = _options(16 << 20)

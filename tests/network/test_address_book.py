@@ -15,7 +15,9 @@ from casty.network.address_book import (
 from casty.node.address import Address
 from casty.raft.types import NodeId, ServerId, StoreId
 
-A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
+A = NodeId("a")
+B = NodeId("b")
+C = NodeId("c")
 ME, ONE, TWO, THREE = (Address("host", port) for port in (1, 11, 22, 33))
 
 
@@ -28,12 +30,13 @@ def book(*seeds: Address, member: bool = False) -> AddressBook:
 
 
 def test_seeds_are_dialed_at_once_and_again_with_growing_pauses() -> None:
-    """PEER-2: from 0.1 s, doubling to at most 10 s, with jitter; never given up."""
+    """PEER-2: The backoff starts at 0.1 s and doubles up to 10 s, with jitter. A seed is retried forever."""
     known = book(ONE, ME)
     dial = Dial(ONE, "actor")
     assert known.due(0.0) == [dial]
-    assert known.due(0.0) == []  # under way
-    now, waits = 0.0, []
+    assert known.due(0.0) == []  # the dial is in flight
+    now = 0.0
+    waits = []
     for _ in range(12):
         known.failed(dial, now)
         due = known.next_due()
@@ -52,7 +55,7 @@ def test_seeds_are_dialed_at_once_and_again_with_growing_pauses() -> None:
 
 
 def test_a_node_that_says_hello_is_dialed_at_once() -> None:
-    """PEER-2: the node is back, so the next attempt must not wait for its pause."""
+    """PEER-2: A hello shows that the node is back, so the next dial skips the backoff."""
     known = book(ONE, member=True)
     now = 0.0
     for _ in range(12):
@@ -65,12 +68,12 @@ def test_a_node_that_says_hello_is_dialed_at_once() -> None:
     assert Dial(ONE, "actor") in known.due(now + 1)
     known.failed(Dial(ONE, "actor"), now + 1)
     known.record_hello(A, ONE, member=True, now=now + 2)
-    assert Dial(ONE, "actor") not in known.due(now + 2)  # not each time: these two do not get on
+    assert Dial(ONE, "actor") not in known.due(now + 2)  # the backoff is not skipped twice in a row
     assert Dial(ONE, "actor") in known.due(now + 7)
 
 
 def test_a_node_that_others_follow_is_dialed_at_once() -> None:
-    """PEER-2, PEER-15: otherwise a client finds the new leader only after a long pause."""
+    """PEER-2, PEER-15: Without skipping the backoff, a client would be slow to find a new leader."""
     known = book(ONE)
     known.record_hello(A, ONE, member=True, now=0.0)
     now = 0.0
@@ -80,14 +83,14 @@ def test_a_node_that_others_follow_is_dialed_at_once() -> None:
         now = known.next_due() or 0.0
     [dial] = known.due(now)
     known.failed(dial, now)
-    known.is_up(B, now)  # it has never been heard of
+    known.is_up(B, now)  # an unknown node
     assert known.due(now + 1) == []
     known.is_up(A, now + 1)
     assert known.due(now + 1) == [dial]
 
 
 def test_a_long_connection_resets_the_pause() -> None:
-    """PEER-2: a short one counts as a failure."""
+    """PEER-2: A connection that closes quickly counts as a failed dial, so the backoff keeps growing."""
     known = book(ONE)
     dial = known.due(0.0)[0]
     for _ in range(5):
@@ -102,7 +105,7 @@ def test_a_long_connection_resets_the_pause() -> None:
 
 
 def test_members_dial_members_on_both_lanes_and_others_on_one() -> None:
-    """PEER-6: only members have a raft lane."""
+    """PEER-6: Only connections between two members have a Raft lane."""
     known = book(member=True)
     known.record_hello(A, ONE, member=True, now=0.0)
     known.record_hello(B, TWO, member=False, now=0.0)
@@ -139,9 +142,10 @@ def test_a_connected_node_that_cannot_be_dialed_is_remembered() -> None:
 
 
 def test_a_member_is_dialed_while_another_process_has_its_node_id() -> None:
-    """PEER-18: "where it was last connected, in the lane raft", until it is connected again."""
+    """PEER-18: The Raft lane is dialed at the member's last known address until it reconnects."""
     known = book(member=True)
-    member, other = server(A), server(A, store=2)
+    member = server(A)
+    other = server(A, store=2)
     known.record_hello(A, ONE, member=True, now=0.0)
     known.arrived(member)
     known.keep([member])
@@ -158,9 +162,10 @@ def test_a_member_is_dialed_while_another_process_has_its_node_id() -> None:
 
 
 def test_a_member_that_was_connected_for_a_moment_is_dialed_there() -> None:
-    """PEER-18: "where the server was last connected", for however short a time, and before it was listed."""
+    """PEER-18: The last address is remembered even if the connection was brief and preceded membership."""
     known = book(member=True)
-    member, other = server(A), server(A, store=2)
+    member = server(A)
+    other = server(A, store=2)
     for process, address in ((member, ONE), (other, TWO)):
         known.record_hello(A, address, member=True, now=0.0)
         known.arrived(process)
@@ -172,7 +177,7 @@ def test_a_member_that_was_connected_for_a_moment_is_dialed_there() -> None:
 
 
 def test_a_member_is_dialed_where_a_peer_list_has_it_while_another_process_has_its_node_id() -> None:
-    """PEER-18: "or where a PEER_LIST has its node id"; this node was never connected with the member."""
+    """PEER-18: If this node has never been connected to the member, it uses the address from a peer list."""
     known = book(member=True)
     known.record_hello(A, TWO, member=True, now=0.0)
     known.arrived(server(A, store=2))
@@ -185,8 +190,10 @@ def test_a_member_is_dialed_where_a_peer_list_has_it_while_another_process_has_i
     assert (before, known.due(2.0)) == ([], [Dial(ONE, "raft")])
 
 
-def test_the_places_of_many_servers_do_not_displace_those_of_members() -> None:
-    """PEER-18, PEER-5: any peer can say hello with one store id after the other."""
+def test_addresses_of_many_servers_do_not_evict_those_of_members() -> None:
+    """PEER-18, PEER-5: A peer that sends hellos with ever new storage ids cannot evict a member's last
+    address.
+    """
     known = book(member=True)
     known.keep([server(A)])
     for number in range(PEERS_MAX + 10):
@@ -199,7 +206,7 @@ def test_the_places_of_many_servers_do_not_displace_those_of_members() -> None:
 
 
 def test_nodes_that_said_hello_are_dialed_before_those_from_peer_lists() -> None:
-    """PEER-5: a long list of invented addresses does not delay real nodes."""
+    """PEER-5: A long list of invented addresses does not delay real nodes."""
     known = book(ONE)
     for number in range(100):
         known.learn(NodeId(f"invented-{number}"), Address("nowhere", number + 1), 0.0)
@@ -212,7 +219,7 @@ def test_nodes_that_said_hello_are_dialed_before_those_from_peer_lists() -> None
 
 
 def test_a_node_does_not_dial_itself() -> None:
-    """PEER-3: neither its name, nor its address, nor an address that turns out to be its own."""
+    """PEER-3: A node ignores its own id, its own address, and any address that turns out to lead to itself."""
     own = Address("10.0.0.1", 1)
     known = book(ONE, own)
     known.learn(NodeId("me"), THREE, 0.0)
@@ -221,14 +228,14 @@ def test_a_node_does_not_dial_itself() -> None:
     assert known.known() == []
     known.learn(A, own, 0.0)
     known.found_self(own)
-    known.found_self(ONE)  # a name may lead elsewhere the next time
+    known.found_self(ONE)  # a host name may resolve differently later
     assert known.due(0.0) == [Dial(ONE, "actor")]
     known.learn(B, own, 0.0)
     assert known.known() == [(A, own)]
 
 
 def test_an_address_with_an_open_connection_is_not_dialed_again() -> None:
-    """PEER-2, PEER-4: otherwise two names for one address would replace each other's connection for ever."""
+    """PEER-2, PEER-4: Otherwise two node ids with one address would replace each other's connection forever."""
     known = book(ONE)
     dial = known.due(0.0)[0]
     known.learn(B, ONE, 0.0)
@@ -243,7 +250,7 @@ def test_an_address_with_an_open_connection_is_not_dialed_again() -> None:
 
 
 def test_a_second_connection_to_a_node_replaces_the_first() -> None:
-    """PEER-7: two seeds that are one node."""
+    """PEER-7: Two seeds that lead to the same node share one connection."""
     known = book(ONE, TWO)
     first, second = known.due(0.0)
     known.opened(A, first, 0.0)
@@ -254,7 +261,7 @@ def test_a_second_connection_to_a_node_replaces_the_first() -> None:
 
 
 def test_peers_and_attempts_are_bounded() -> None:
-    """PEER-5, the limit peers_max: nodes known only from peer lists are dropped first, members never."""
+    """PEER-5: At `PEERS_MAX`, nodes known only from peer lists are evicted first, and members never are."""
     known = book()
     known.learn(A, ONE, 0.0)
     known.keep([server(A)])
@@ -276,7 +283,7 @@ def test_peers_and_attempts_are_bounded() -> None:
 
 
 def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> None:
-    """PEER-2: after ten minutes without a connection."""
+    """PEER-2: A node is forgotten after ten minutes without a connection."""
     known = book(ONE)
     known.record_hello(A, TWO, member=True, now=0.0)
     known.record_hello(B, THREE, member=True, now=0.0)
@@ -293,7 +300,7 @@ def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> Non
 
 
 def test_a_client_that_has_gone_is_forgotten_soon() -> None:
-    """PEER-2: nodes would otherwise dial each command of an operator for ten minutes."""
+    """PEER-2: Otherwise nodes would keep dialing each finished CLI command for ten minutes."""
     known = book()
     known.record_hello(A, ONE, member=False, now=0.0)
     known.learn(B, TWO, 0.0)
@@ -304,7 +311,7 @@ def test_a_client_that_has_gone_is_forgotten_soon() -> None:
 
 
 def test_a_node_with_one_open_lane_is_reachable() -> None:
-    """PEER-2: its other lane is dialled again."""
+    """PEER-2: The node is remembered, and its closed lane is dialed again."""
     known = book(member=True)
     known.record_hello(A, ONE, member=True, now=0.0)
     actor, raft = known.due(0.0)
@@ -316,9 +323,10 @@ def test_a_node_with_one_open_lane_is_reachable() -> None:
 
 
 def test_a_server_counts_as_discovered_for_a_moment_after_its_connection() -> None:
-    """FORM-4: an id without a connection is forgotten after three seconds."""
+    """FORM-4: A server stops counting as discovered three seconds after it disconnects."""
     known = book(member=True)
-    one, two = ServerId(A, StoreId(bytes(16))), ServerId(B, StoreId(bytes(16)))
+    one = ServerId(A, StoreId(bytes(16)))
+    two = ServerId(B, StoreId(bytes(16)))
     known.departed(one, 0.0)
     assert known.discovered(0.0) == frozenset()
     known.arrived(one)
@@ -331,7 +339,7 @@ def test_a_server_counts_as_discovered_for_a_moment_after_its_connection() -> No
 
 
 def test_backoff_is_skipped_at_most_once_in_five_seconds() -> None:
-    """PEER-2: a leader whose connections keep closing is not redialled in a tight loop."""
+    """PEER-2: A leader whose connections keep closing is not redialled in a tight loop."""
     known = book(ONE)
     dial = known.due(0.0)[0]
     for now, expected in ((1.0, [dial]), (2.0, []), (6.0, [dial])):

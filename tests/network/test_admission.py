@@ -1,4 +1,4 @@
-"""`AdmissionControl`: limits on unidentified peers and clients, on real sockets (CLIENT-5, CLIENT-6)."""
+"""`AdmissionControl`: limits on unidentified peers and on clients (CLIENT-5, CLIENT-6)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.replicated.inside import RawClient
 from tests.support.peers import Peer, frame, peer_of
 
 LIGHT: dict[str, Any] = {"light": True, "requests": 4}
-HEAVY: list[list[int]] = [[]] * (p.WEIGHT_MAX // 3 + 1)
+EXPENSIVE: list[list[int]] = [[]] * (p.WEIGHT_MAX // 3 + 1)
 FORGED = "x\nINFO forged"
 
 
@@ -70,13 +70,13 @@ def refused(system: DistributedActorSystem) -> dict[str, int]:
 
 
 async def request(peer: Peer, kind: str, *items: object) -> list[str]:
-    """The statuses of the next responses."""
+    """Send a batch of client requests, and return the statuses in the next RESPONSES frame."""
     peer.say(p.REQUESTS, "", {"requests": msgpack.packb([kind, b"", 0, items])})
-    said = await peer.next_of(p.RESPONSES)
-    return [status for _, status, _ in msgpack.unpackb(said.payload["responses"])]
+    response = await peer.next_of(p.RESPONSES)
+    return [status for _, status, _ in msgpack.unpackb(response.payload["responses"])]
 
 
-# ---------------------------------------------------------------------------------------------------- shares
+# ---------------------------------------------------------------------------------------------------- quotas
 
 
 def test_a_host_is_an_address_or_an_ipv6_network() -> None:
@@ -87,11 +87,12 @@ def test_a_host_is_an_address_or_an_ipv6_network() -> None:
 
 @pytest.mark.extended
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 1000)), min_size=20))
-def test_pool_is_bounded_but_admits_a_client_with_low_usage(takes: list[tuple[int, int]]) -> None:
-    """CLIENT-5: also if a client opens a new connection for each request."""
+def test_pool_is_bounded_but_admits_a_client_with_low_usage(requests: list[tuple[int, int]]) -> None:
+    """CLIENT-5: The bound holds even if a client opens a new connection for each request."""
     pool = Pool("overloaded", 1000)
-    accounts, modest = [pool.open(owner) for owner in "aaabb"], pool.open("c")
-    for at, size in takes:
+    accounts = [pool.open(owner) for owner in "aaabb"]
+    modest = pool.open("c")
+    for at, size in requests:
         account = accounts[at] if at < len(accounts) else pool.open("a")
         assert account.has_room(size) or pool.used + size > pool.limit
         if account.has_room(size):
@@ -105,7 +106,7 @@ def test_pool_is_bounded_but_admits_a_client_with_low_usage(takes: list[tuple[in
 
 @pytest.mark.event_loops
 async def test_idle_sockets_of_one_host_replace_only_each_other(ca: Authority) -> None:
-    """CLIENT-5, [ACTOR-87]: the oldest handshake of all is that of another host, and it stays."""
+    """CLIENT-5, [ACTOR-87] The oldest pending handshake survives, because it comes from another host."""
     async with leader(ca) as n1, AsyncExitStack() as stack:
         reader, writer = await asyncio.open_connection(*n1.listen)
         stack.enter_context(closing(writer))
@@ -120,7 +121,10 @@ async def test_idle_sockets_of_one_host_replace_only_each_other(ca: Authority) -
 @pytest.mark.event_loops
 @pytest.mark.needs("loopback")
 async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(ca: Authority) -> None:
-    """CLIENT-5, [ACTOR-87]: each host has one, and the oldest of all stays."""
+    """CLIENT-5, [ACTOR-87] Each host has one pending connection.
+
+    The oldest survives, because its handshake has begun.
+    """
     tls = context(ca.issue("web", role="client"))
     async with leader(ca) as n1, peer_of(n1, greet=False, tls=tls) as peer, AsyncExitStack() as stack:
         for host in range(2, 102):
@@ -133,7 +137,7 @@ async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(ca
 async def test_client_identity_with_the_most_connections_loses_one(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CLIENT-5, [ACTOR-87]: members and administrators need no place."""
+    """CLIENT-5, [ACTOR-87] Members and administrators do not occupy connection slots."""
     monkeypatch.setattr(admission, "CONNECTIONS_MAX", 4)
     async with leader(ca) as n1, AsyncExitStack() as stack:
 
@@ -155,7 +159,7 @@ async def test_client_identity_with_the_most_connections_loses_one(
 
 @pytest.mark.extended
 async def test_in_flight_asks_and_watches_have_quotas(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLIENT-5, [ACTOR-87]: an answer, a timeout and the end of the connection give the bytes back."""
+    """CLIENT-5, [ACTOR-87] A reply, a timeout or a closed connection releases the quota."""
     monkeypatch.setattr(admission, "POOL_BYTES", 11 * admission.ASK_BYTES)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, peer_of(n1, "web", tls=other) as web:
@@ -180,7 +184,10 @@ async def test_in_flight_asks_and_watches_have_quotas(ca: Authority, monkeypatch
 
 
 async def test_forwarded_messages_have_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLIENT-5, [ACTOR-87]: each counts until its outcome. The others keep their order."""
+    """CLIENT-5, [ACTOR-87] A message counts against the quota until it has an outcome.
+
+    Admitted messages keep their order.
+    """
     monkeypatch.setattr(admission, "POOL_BYTES", 6 * admission.ASK_BYTES)
     monkeypatch.setattr("casty.replicated.client.pending_sends.SENDS_MAX", 2)
     n1 = node(size=1, node_id="n1")
@@ -199,7 +206,7 @@ async def test_forwarded_messages_have_a_quota(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.extended
 async def test_observers_do_not_use_the_request_quota(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLIENT-5: and those of a connection that has ended count no longer."""
+    """CLIENT-5: Observers have a separate quota, which is released when their connection closes."""
     monkeypatch.setattr(admission, "POOL_BYTES", 4000)
     monkeypatch.setattr("casty.replicated.scheduling.observers.WAIT_SECONDS", 0.0)
     setup(n1 := node(size=1, node_id="n1"))
@@ -219,7 +226,10 @@ async def test_observers_do_not_use_the_request_quota(monkeypatch: pytest.Monkey
 async def test_client_identity_with_the_largest_buffers_loses_a_connection(
     is_reply: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CLIENT-5, [ACTOR-87]: incomplete frames and unread replies. Another client keeps the largest one."""
+    """CLIENT-5, [ACTOR-87] Incomplete frames and unread replies both count.
+
+    Another client keeps its single larger frame.
+    """
     monkeypatch.setattr(admission, "BUFFER_BYTES", 24 << 20)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     largest, large = (frame(p.ASK_REQ, "echo", {"id": 1, "message": bytes(size << 20)}) for size in (11, 10))
@@ -247,9 +257,8 @@ async def test_without_tls_the_host_with_the_most_sessions_loses_one(
     async with AsyncExitStack() as stack:
         modest = RawClient(await stack.enter_async_context(cluster.connect()))
         session = await modest.open()
-        monkeypatch.setattr(
-            admission, "identity_of_host", "another {}".format
-        )  # all clients of a test have one computer
+        # All clients of a test share one host, so make the next one appear to come from another.
+        monkeypatch.setattr(admission, "identity_of_host", "another {}".format)
         greedy = RawClient(await stack.enter_async_context(cluster.connect()))
         opened = [await greedy.open() for _ in range(5)]
         assert (await modest.message(session, 1, "length", [])).status == OK
@@ -264,21 +273,21 @@ def packed(code: int, value: object) -> msgpack.ExtType:
     return msgpack.ExtType(code, msgpack.packb(value))
 
 
-type Weighed = tuple[object, int]
+type ValueWithCost = tuple[object, int]
 
 
-def _array(items: list[Weighed]) -> Weighed:
-    return [value for value, _ in items], 3 + sum(weight for _, weight in items)
+def _array(items: list[ValueWithCost]) -> ValueWithCost:
+    return [value for value, _ in items], 3 + sum(cost for _, cost in items)
 
 
-def _tuple(items: list[Weighed]) -> Weighed:
-    body, weight = _array(items)
+def _tuple(items: list[ValueWithCost]) -> ValueWithCost:
+    body, cost = _array(items)
     value = packed(p.EXT_TUPLE, body)
-    return value, 8 + weight + len(value.data) // 256
+    return value, 8 + cost + len(value.data) // 256
 
 
 SCALARS = st.none() | st.integers(-(2**63), 2**63) | st.floats() | st.text("aé") | st.just(bytes(600))
-WEIGHED = st.recursive(
+VALUES_WITH_COST = st.recursive(
     st.tuples(SCALARS, st.just(1)),
     lambda inner: st.lists(inner).map(_array) | st.lists(inner).map(_tuple),
     max_leaves=15,
@@ -286,59 +295,62 @@ WEIGHED = st.recursive(
 
 
 @pytest.mark.extended
-@given(WEIGHED, st.binary())
-def test_decoding_cost_matches_the_specification(weighed: Weighed, garbage: bytes) -> None:
-    """CLIENT-6: an invalid body hides nothing that follows it, and raises nothing."""
-    value, weight = weighed
-    assert decoding_cost(msgpack.packb([bytes(5000), value]), 1 << 30) == 4 + weight
-    assert (
-        decoding_cost(msgpack.packb([bytes(5000), msgpack.ExtType(3, garbage), value]), 1 << 30) >= 12 + weight
-    )
+@given(VALUES_WITH_COST, st.binary())
+def test_decoding_cost_matches_the_specification(value_with_cost: ValueWithCost, garbage: bytes) -> None:
+    """CLIENT-6: An invalid extension body neither raises nor hides the cost of the values after it."""
+    value, cost = value_with_cost
+    assert decoding_cost(msgpack.packb([bytes(5000), value]), 1 << 30) == 4 + cost
+    assert decoding_cost(msgpack.packb([bytes(5000), msgpack.ExtType(3, garbage), value]), 1 << 30) >= 12 + cost
 
 
 def test_small_values_can_be_too_expensive_to_decode() -> None:
-    """CLIENT-6: sets in sets, bodies in bodies, values in marked fields, and timestamps."""
-    sets, copies = packed(p.EXT_TUPLE, [0] * 3000), packed(p.EXT_TUPLE, [bytes(2 << 20)])
+    """CLIENT-6: Nested sets, nested extension bodies, fields stored at their default, and timestamps all add
+    cost.
+    """
+    sets = packed(p.EXT_TUPLE, [0] * 3000)
+    copies = packed(p.EXT_TUPLE, [bytes(2 << 20)])
     for _ in range(100):
-        sets, copies = packed(p.EXT_FROZENSET, [sets]), packed(p.EXT_TUPLE, [copies])
-    marked = [packed(p.EXT_DATACLASS, ["a:A", {"x?": msgpack.packb([[]] * 500)}])] * 400
-    for value in (sets, copies, marked, [msgpack.unpackb(b"\xd6\xff" + bytes(4))] * 1000):
+        sets = packed(p.EXT_FROZENSET, [sets])
+        copies = packed(p.EXT_TUPLE, [copies])
+    defaulted = [packed(p.EXT_DATACLASS, ["a:A", {"x?": msgpack.packb([[]] * 500)}])] * 400
+    for value in (sets, copies, defaulted, [msgpack.unpackb(b"\xd6\xff" + bytes(4))] * 1000):
         assert decoding_cost(msgpack.packb(value), p.WEIGHT_MAX) > p.WEIGHT_MAX
 
 
 @pytest.mark.extended
 async def test_expensive_client_values_are_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLIENT-6, [ACTOR-88]: in each place where a frame can have one."""
-    heavy, sizes = msgpack.packb(HEAVY), list[int]()
+    """CLIENT-6, [ACTOR-88] The limit applies to every part of a frame that can carry a value."""
+    expensive = msgpack.packb(EXPENSIVE)
+    sizes: list[int] = []
     setup(n1 := node(size=1, node_id="n1"))
     async with n1, peer_of(n1) as peer:
         await n1.wait_ready()
         await n1.spawn(Echo, name="echo")
         monkeypatch.setattr("casty.values.packing.check_msgpack", lambda data: sizes.append(data.count(0x90)))
-        assert (await peer.ask("echo", HEAVY))["code"] == "BAD_MESSAGE"
-        peer.say(p.ACTOR_MSG, "echo", HEAVY)
-        peer.say(p.PING, "", {"id": 1, "pong": False, "more": HEAVY})
+        assert (await peer.ask("echo", EXPENSIVE))["code"] == "BAD_MESSAGE"
+        peer.say(p.ACTOR_MSG, "echo", EXPENSIVE)
+        peer.say(p.PING, "", {"id": 1, "pong": False, "more": EXPENSIVE})
         assert await peer.error() == ("BAD_PAYLOAD", "CLIENT-6")
         await until(lambda: messaging_of(n1).reaches(NodeId("peer")))
         asking = asyncio.create_task(n1.ref("it", node="peer").ask(1))
-        said = await peer.next_of(p.ASK_REQ)
-        peer.say(p.ASK_RES, "", {"id": said.payload["id"], "value": HEAVY})
+        response = await peer.next_of(p.ASK_REQ)
+        peer.say(p.ASK_RES, "", {"id": response.payload["id"], "value": EXPENSIVE})
         with pytest.raises(casty.ResultLostError, match="too expensive to decode"):
             await within(asking)
         assert max(sizes, default=0) < 100
-        assert await request(peer, "query", [1, "length", heavy, None]) == ["invalid"]
-        assert await request(peer, "query", [1, "length", b"\x90", heavy]) == ["invalid"]
+        assert await request(peer, "query", [1, "length", expensive, None]) == ["invalid"]
+        assert await request(peer, "query", [1, "length", b"\x90", expensive]) == ["invalid"]
         assert refused(n1) == {"decoding": 6}
 
 
 @pytest.mark.extended
 async def test_large_messages_work_and_expensive_ones_have_no_effect(cluster: Cluster) -> None:
-    """CLIENT-6, [ACTOR-88]: the session continues."""
+    """CLIENT-6, [ACTOR-88] The session stays usable after a message is rejected as too expensive to decode."""
     await cluster.start(1, setup)
-    async with cluster.connect() as light:
-        ref = light.ref("length", Length)
+    async with cluster.connect() as api_client:
+        ref = api_client.ref("length", Length)
         with pytest.raises(casty.SerializationError, match="too expensive to decode"):
-            await ref.ask(HEAVY)
+            await ref.ask(EXPENSIVE)
         for message in (bytes(15 << 20), [1] * 500_000):
             assert await ref.ask(message) == len(message)
 
@@ -348,13 +360,16 @@ async def test_members_are_exempt_from_the_decoding_cost_limit() -> None:
     """CLIENT-6"""
     async with node(node_id="n1") as n1, peer_of(n1, member=True) as peer:
         await n1.spawn(Echo, name="echo")
-        assert (await peer.ask("echo", HEAVY))["value"] == HEAVY
+        assert (await peer.ask("echo", EXPENSIVE))["value"] == EXPENSIVE
 
 
 async def test_expensive_frames_on_many_connections_do_not_starve_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each has a loop iteration of its own. None is lost, even if its connection is closed after it."""
+    """Each expensive frame gets its own loop iteration.
+
+    None is lost, even if its connection closes right after it.
+    """
     monkeypatch.setattr(admission, "THROTTLE_COST", 1000)
     async with client(node_id="a") as a, AsyncExitStack() as stack:
         events: list[object] = []
@@ -376,10 +391,11 @@ async def test_expensive_frames_on_many_connections_do_not_starve_others(
 async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-87]: the identities take turns, and each connection keeps its order."""
+    """[ACTOR-87] Client identities take turns, and each connection's frames stay in order."""
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, AsyncExitStack() as stack:
-        loop, events = asyncio.get_running_loop(), list[object]()
+        loop = asyncio.get_running_loop()
+        events: list[object] = []
 
         def handle(_: object, message: Any) -> None:
             events.append(message.message)
@@ -418,12 +434,15 @@ async def test_the_role_is_checked_before_the_payload_is_decoded(ca: Authority) 
 
 
 async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    """MSG-11, [ACTOR-88]: names are refused, and other texts are escaped, also in a traceback."""
+    """MSG-11, [ACTOR-88] Names with line breaks are rejected, and other text is escaped, even in a
+    traceback.
+    """
     caplog.set_level(logging.DEBUG, "casty")
     setup(n1 := node(size=1, node_id="n1"))
-    async with n1, peer_of(n1) as peer, casty.connect([str(n1.listen)], cluster=CLUSTER) as light:
+    async with n1, peer_of(n1) as peer, casty.connect([str(n1.listen)], cluster=CLUSTER) as api_client:
         await n1.wait_ready()
-        raw, address = RawClient(light), f"length/{FORGED}"
+        raw = RawClient(api_client)
+        address = f"length/{FORGED}"
         session = await raw.open()
         for name in (address, f"$lease/{FORGED}"):
             with pytest.raises(casty.SerializationError, match="expected the name of an actor"):
@@ -443,7 +462,9 @@ async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCa
 
 @pytest.mark.extended
 async def test_a_client_does_not_answer_for_the_actors_of_members(ca: Authority) -> None:
-    """HELLO-15, [ACTOR-88]: not with a smaller node id, and not while the member is away."""
+    """HELLO-15, [ACTOR-88] A client cannot win a lookup with a smaller node id, or take the id of an absent
+    member.
+    """
     tls = ca.issue("a", role="client")
     async with AsyncExitStack() as stack:
         n1 = await stack.enter_async_context(leader(ca))

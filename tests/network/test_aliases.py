@@ -7,15 +7,15 @@ import pytest
 from casty.raft.types import NodeId
 from tests.cluster.harness import client, dialled, meshed, until
 from tests.network.inside import address_book_of
-from tests.network.test_dialling import resolve
+from tests.network.test_dialling import fake_dns
 from tests.support.peers import Listener, peer_of
 
 pytestmark = pytest.mark.event_loops
 
 
 async def test_another_name_of_a_connected_node_gets_no_hello(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PEER-4: that node would close the older connection."""
-    resolve(monkeypatch, "alias.test", "127.0.0.1")
+    """PEER-4: A second hello would make that node close the existing connection."""
+    fake_dns(monkeypatch, "alias.test", "127.0.0.1")
     async with client(node_id="a") as a, client(a, node_id="b") as b:
         await meshed(a, b)
         route = dialled(b, "a")
@@ -25,7 +25,10 @@ async def test_another_name_of_a_connected_node_gets_no_hello(monkeypatch: pytes
 
 
 async def test_an_answer_of_another_node_replaces_no_route() -> None:
-    """PEER-4: the address may be that of a proxy."""
+    """PEER-4: A client may advertise a proxy that leads to a connected node.
+
+    The existing connection stays open.
+    """
     async with Listener() as seed, Listener() as proxy, client(seed.address, node_id="a") as a:
         real = await seed.greeted("real")
         route = dialled(a, "real")

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.event_loops
 
 
 async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
-    """MSG-6: a loop of sends that never waits must not block other tasks."""
+    """MSG-6: A loop of sends that never waits must not block other tasks."""
     async with pair() as (a, b):
         keeper = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
@@ -44,7 +44,7 @@ async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
 
 
 async def test_messages_and_asks_wait_in_one_queue() -> None:
-    """MSG-2, MSG-10: large or small, they arrive in the order of the calls."""
+    """MSG-2, MSG-10: Large and small messages arrive in the order of the calls."""
     async with pair() as (a, b):
         keeper = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
@@ -59,7 +59,7 @@ async def test_messages_and_asks_wait_in_one_queue() -> None:
 
 
 async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
-    """MSG-10: the backlog is bounded; the waiting messages then become dead letters."""
+    """MSG-10: The backlog stays bounded, and waiting messages become dead letters when the peer disconnects."""
     letters: list[DeadLetter] = []
     async with dialling(on_dead_letter=letters.append) as (a, peer, listener):
         peer.stop_reading()
@@ -88,7 +88,7 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
 async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """MSG-10: after STALL_SECONDS messages become dead letters, until the node reads again."""
+    """MSG-10: After `STALL_SECONDS`, messages become dead letters until the peer reads again."""
     monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.3)
     monkeypatch.setattr("casty.node.endpoint.TICK_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
@@ -116,7 +116,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
 
 @pytest.mark.extended
 async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """MSG-10: it could not write meanwhile, so nothing says that the peer does not read."""
+    """MSG-10: A blocked event loop cannot write, so the lack of progress says nothing about the peer."""
     monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.2)
     monkeypatch.setattr(send_queue, "BLOCKED_SECONDS", 0.2)
     letters: list[DeadLetter] = []
@@ -127,25 +127,27 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
         connection = dialled(b, str(a.node_id))
         await until(lambda: connection.out.is_busy)
         block(0.3)
-        connection.out.check_progress()  # as the sweep does, which may come before the loop writes again
+        connection.out.check_progress()  # the periodic check may run before the next write
         await within(asyncio.gather(sending, ref.send("next")))
         assert len(await keeper.until(2)) == 2
         assert letters == []
 
 
 async def test_a_node_that_was_blocked_after_its_ping_reads_before_it_judges() -> None:
-    """PEER-9: uvloop runs its timers before it reads."""
+    """PEER-9: uvloop runs timers before it reads, so the pong may already be waiting in the socket."""
     async with pair() as (a, b):
-        connection, mesh = dialled(b, str(a.node_id)), mesh_of(b)
+        connection = dialled(b, str(a.node_id))
+        mesh = mesh_of(b)
         connection.heard_at = connection.pinged_at = mesh._next_tick = asyncio.get_running_loop().time() - 10
         mesh._tick()
         assert connection.is_open
 
 
 async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> None:
-    """MSG-10: the senders after it continue, and a cancelled ask leaves no open request."""
+    """MSG-10: Later senders continue, and a canceled ask leaves no request in flight."""
     async with clogged() as clog:
-        a, peer = clog.node, clog.peer
+        a = clog.node
+        peer = clog.peer
         ref = a.ref("x", node="peer")
         calls = [ref.send("first"), ref.send("second"), ref.ask("third"), ref.send("fourth")]
         tasks = [asyncio.create_task(call) for call in calls]
@@ -174,7 +176,7 @@ async def test_many_small_messages_wait_and_none_is_lost() -> None:
 
 
 async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection() -> None:
-    """MSG-2: even if it sends before the others have run again."""
+    """MSG-2: The order holds even if the new sender runs before the waiting ones have been resumed."""
     async with (
         client(node_id="a") as a,
         Listener() as listener,
@@ -198,7 +200,7 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
 
 
 async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """MSG-10: answers cannot wait, so their limit is higher if the peer reads."""
+    """MSG-10: Replies cannot wait for backpressure, so their limit is higher while the peer keeps reading."""
     monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
@@ -214,7 +216,7 @@ async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pyt
 async def test_a_peer_that_asks_and_never_reads_is_disconnected(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """MSG-10: answers cannot be dropped, so too many of them end the connection."""
+    """MSG-10: Replies cannot be dropped, so too many unread ones close the connection."""
     monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
     monkeypatch.setattr(send_queue, "DISCONNECT_SECONDS", 0.1)
     monkeypatch.setattr("casty.node.endpoint.TICK_SECONDS", 0.05)
@@ -235,7 +237,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
 
 @pytest.mark.slow
 async def test_asks_do_not_delay_raft() -> None:
-    """MSG-6: a leader stays leader under a heavy load of asks."""
+    """MSG-6: A leader stays leader under a heavy load of asks."""
     async with cluster() as nodes:
         leader = next(node for node in nodes if node.is_leader)
         other = others(nodes, leader)[0]

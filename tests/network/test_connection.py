@@ -25,19 +25,19 @@ from casty.wire.frames import Frame, encode_frame
 from tests.cluster.harness import within
 from tests.support import until_it_waits
 
-OUT = Dial(Address("host", 1), "actor")
+OUTBOUND = Dial(Address("host", 1), "actor")
 
 
 class Transport(asyncio.Transport):
-    """A transport that keeps all bytes until `takes` is called."""
+    """A fake transport that buffers all written bytes until the test calls `drain`."""
 
     def __init__(self, connection: Connection, **extra: object) -> None:
         super().__init__(extra)
         self.connection = connection
         self.writes: list[bytes] = []
         self.unsent = 0
-        self.reads = True
-        self.keeps = True
+        self.is_reading = True
+        self.records_writes = True
         self.ended = ""
         connection.connection_made(self)
 
@@ -45,14 +45,14 @@ class Transport(asyncio.Transport):
         assert high == HIGH_WATER
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
-        if self.keeps:
+        if self.records_writes:
             self.writes.append(bytes(data))
         self.unsent += len(data)
         if self.unsent > HIGH_WATER:
             self.connection.pause_writing()
 
-    def takes(self, count: int) -> None:
-        """The kernel has room for so much more."""
+    def drain(self, count: int) -> None:
+        """Simulate the kernel accepting `count` bytes from the write buffer."""
         self.unsent -= count
         if self.unsent < HIGH_WATER // 4:
             self.connection.resume_writing()
@@ -61,10 +61,10 @@ class Transport(asyncio.Transport):
         return self.unsent
 
     def pause_reading(self) -> None:
-        self.reads = False
+        self.is_reading = False
 
     def resume_reading(self) -> None:
-        self.reads = True
+        self.is_reading = True
 
     def is_closing(self) -> bool:
         return bool(self.ended)
@@ -77,7 +77,7 @@ class Transport(asyncio.Transport):
 
 
 class Owner:
-    """Records the events of connections."""
+    """A connection owner that records the frames and events reported to it."""
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
@@ -105,25 +105,25 @@ class Owner:
         self.events.append("lost")
 
 
-def arrive(connection: Connection, data: bytes) -> None:
-    """As a loop brings it: piece by piece, each in the connection's buffer."""
+def feed(connection: Connection, data: bytes) -> None:
+    """Feed bytes to the connection as an event loop does, one receive buffer at a time."""
     while data:
-        room = connection.get_buffer(-1)
-        size = min(len(room), len(data))
-        room[:size] = data[:size]
+        buffer = connection.get_buffer(-1)
+        size = min(len(buffer), len(data))
+        buffer[:size] = data[:size]
         connection.buffer_updated(size)
         data = data[size:]
 
 
 def connected(dial: Dial | None = None) -> tuple[Connection, Transport, Owner]:
-    """A fresh connection, which was accepted unless it has a `dial`."""
+    """Return a new connection with its fake transport and owner. It is inbound unless `dial` is given."""
     owner = Owner()
     connection = Connection(owner, dial)
     return connection, Transport(connection), owner
 
 
 async def test_frames_of_one_iteration_are_sent_in_one_write() -> None:
-    """Architecture §8: in order; `flush` does not wait for the end of the loop iteration."""
+    """Frames keep their order, and `flush` writes them without waiting for the end of the iteration."""
     connection, transport, _ = connected()
     for number in range(5):
         connection.send(b"%d" % number)
@@ -140,8 +140,8 @@ async def test_frames_of_one_iteration_are_sent_in_one_write() -> None:
 
 
 async def test_many_bytes_are_written_before_the_end_of_the_iteration() -> None:
-    """MSG-10: otherwise a sender that never waits would fill the memory."""
-    connection, transport, _ = connected(OUT)
+    """MSG-10: Otherwise a sender that never yields would exhaust memory."""
+    connection, transport, _ = connected(OUTBOUND)
     enough = [connection.out.has_queued_enough]
     connection.send(bytes(ITERATION_BYTES_MAX))
     assert [*enough, connection.out.has_queued_enough] == [False, True]
@@ -154,7 +154,7 @@ async def test_many_bytes_are_written_before_the_end_of_the_iteration() -> None:
 
 
 async def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
-    """MSG-2, MSG-10: a sender that stops waiting has sent nothing."""
+    """MSG-2, MSG-10: A sender that is canceled while it waits has sent nothing."""
     connection, transport, _ = connected()
 
     def waiting(data: bytes) -> asyncio.Task[None]:
@@ -167,8 +167,8 @@ async def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
     second.cancel()
     await asyncio.sleep(0)
     assert (connection.out.is_busy, first.done(), len(transport.writes)) == (True, False, 1)
-    transport.takes(2 * HIGH_WATER)
-    seen = [connection.out.is_busy]  # or a newcomer would overtake those who wait
+    transport.drain(2 * HIGH_WATER)
+    seen = [connection.out.is_busy]  # still busy, so a new sender cannot jump the queue
     await within(asyncio.gather(first, third))
     assert transport.writes[1:] == [b"13"]
     assert [*seen, connection.out.is_busy] == [True, False]
@@ -180,11 +180,13 @@ async def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
     with pytest.raises(NodeUnreachableError, match="closed before the message was sent"):
         await within(late)
     await within(ending)
-    assert connection.out.backlog == 2 * HIGH_WATER + len(b"13")  # the transport's own
+    assert connection.out.backlog == 2 * HIGH_WATER + len(b"13")  # still in the transport
 
 
 async def test_waiting_senders_let_other_tasks_run() -> None:
-    """MSG-6, MSG-10: each loop iteration sends a little, and not more than the peer has room for."""
+    """MSG-6, MSG-10: Each loop iteration writes a bounded amount, and writing stops when the transport is
+    full.
+    """
     connection, transport, _ = connected()
     connection.send(bytes(2 * HIGH_WATER))
     large = [
@@ -196,19 +198,19 @@ async def test_waiting_senders_let_other_tasks_run() -> None:
         for _ in range(3)
     ]
     await asyncio.sleep(0)
-    transport.takes(2 * HIGH_WATER)
+    transport.drain(2 * HIGH_WATER)
     for each in large:
         await within(each)
         await asyncio.sleep(0)
         assert connection.out.backlog == HIGH_WATER + 1
-        transport.takes(HIGH_WATER + 1)
+        transport.drain(HIGH_WATER + 1)
     await within(small[0])
     assert not small[1].done()
     await within(asyncio.gather(*small))
 
 
 async def test_a_waiting_sender_gets_its_own_error() -> None:
-    """MSG-10: the next sender continues."""
+    """MSG-10: One sender's exception does not affect the next sender."""
     connection, transport, _ = connected()
 
     def fail() -> None:
@@ -218,7 +220,7 @@ async def test_a_waiting_sender_gets_its_own_error() -> None:
     wrong = asyncio.create_task(connection.out.wait_writable(fail))
     right = asyncio.create_task(connection.out.wait_writable(lambda: connection.send(b"x")))
     await asyncio.sleep(0)
-    transport.takes(2 * HIGH_WATER)
+    transport.drain(2 * HIGH_WATER)
     with pytest.raises(ValueError, match="mine"):
         await within(wrong)
     await within(right)
@@ -226,9 +228,10 @@ async def test_a_waiting_sender_gets_its_own_error() -> None:
 
 
 async def test_senders_wait_for_stall_seconds() -> None:
-    """MSG-10: if the peer reads nothing for so long, they and all later senders get an error."""
+    """MSG-10: If the peer reads nothing for `STALL_SECONDS`, waiting and later senders get an error."""
     connection, transport, _ = connected()
-    clock, loop = [100.0], asyncio.get_running_loop()
+    clock = [100.0]
+    loop = asyncio.get_running_loop()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(loop, "time", lambda: clock[0])
         connection.send(bytes(4 * HIGH_WATER))
@@ -237,7 +240,7 @@ async def test_senders_wait_for_stall_seconds() -> None:
         connection.out.check_progress()
         for _ in range(3):
             clock[0] += STALL_SECONDS - 1
-            transport.takes(HIGH_WATER)
+            transport.drain(HIGH_WATER)
             connection.out.check_progress()
             await asyncio.sleep(0)
             assert not waiting.done()
@@ -251,57 +254,61 @@ async def test_senders_wait_for_stall_seconds() -> None:
 
 
 async def test_frames_that_have_waited_are_handled_before_the_waiting_senders() -> None:
-    """Otherwise each sender would pause the connection again, and a ping would wait for all of them."""
+    """Received frames go first.
+
+    Otherwise each sender would pause the connection again, and a ping would wait for all of them.
+    """
     connection, transport, owner = connected()
     connection.send(bytes(HIGH_WATER + 1))
-    arrive(connection, encode_frame(1, "a", b"\xc0"))
+    feed(connection, encode_frame(1, "a", b"\xc0"))
     sender = await until_it_waits(connection.out.wait_writable(lambda: connection.send(bytes(HIGH_WATER + 1))))
     assert owner.frames == []
-    transport.takes(HIGH_WATER + 1)
+    transport.drain(HIGH_WATER + 1)
     await sender
     assert len(owner.frames) == 1
 
 
 async def test_a_peer_that_does_not_read_its_answers_is_not_read_from() -> None:
-    """MSG-10: frames that have already arrived wait, too, and are handled in order later."""
+    """MSG-10: Frames that have already arrived wait too, and are later handled in order."""
     connection, transport, owner = connected()
     owner.on_frame = lambda connection, frame: connection.send(bytes(HIGH_WATER + 1))
     connection.accept_frames_up_to(1 << 20)
-    arrive(connection, b"".join(encode_frame(1, str(n), b"\xc0") for n in range(3)))
+    feed(connection, b"".join(encode_frame(1, str(n), b"\xc0") for n in range(3)))
     assert [frame.name for frame in owner.frames] == ["0"]
-    assert not transport.reads
-    transport.takes(HIGH_WATER + 1)
+    assert not transport.is_reading
+    transport.drain(HIGH_WATER + 1)
     await asyncio.sleep(0)
-    assert transport.reads is False  # the second answer has filled it again
-    transport.takes(HIGH_WATER + 1)
+    assert transport.is_reading is False  # the second answer has filled it again
+    transport.drain(HIGH_WATER + 1)
     await asyncio.sleep(0)
-    transport.takes(HIGH_WATER + 1)
+    transport.drain(HIGH_WATER + 1)
     assert [frame.name for frame in owner.frames] == ["0", "1", "2"]
-    assert transport.reads
+    assert transport.is_reading
 
 
 async def test_a_node_always_reads_from_a_connection_that_it_dialed() -> None:
-    """MSG-10: otherwise two busy nodes could wait for each other for ever."""
-    connection, transport, owner = connected(OUT)
+    """MSG-10: Otherwise two busy nodes could wait for each other forever."""
+    connection, transport, owner = connected(OUTBOUND)
     connection.send(bytes(2 * HIGH_WATER))
     connection.out.flush()
     assert connection.out.is_paused
-    assert transport.reads
-    arrive(connection, encode_frame(1, "x", b"\xc0"))
+    assert transport.is_reading
+    feed(connection, encode_frame(1, "x", b"\xc0"))
     assert len(owner.frames) == 1
 
 
 async def test_too_many_unread_bytes_end_the_connection_unless_the_peer_reads() -> None:
-    """MSG-10: answers cannot be dropped. The peer has a short time to read."""
+    """MSG-10: Replies cannot be dropped, so the peer has `DISCONNECT_SECONDS` to read some of them."""
     connection, transport, owner = connected()
-    clock, loop = [100.0], asyncio.get_running_loop()
+    clock = [100.0]
+    loop = asyncio.get_running_loop()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(loop, "time", lambda: clock[0])
         for _ in range(DISCONNECT_AT // HIGH_WATER + 1):
             connection.send(bytes(HIGH_WATER))
         for _ in range(3):
             clock[0] += DISCONNECT_SECONDS - 0.1
-            transport.takes(1)
+            transport.drain(1)
             connection.send(b"the peer reads")
         assert (transport.ended, owner.events.count("unread")) == ("", 0)
         clock[0] += DISCONNECT_SECONDS
@@ -312,9 +319,9 @@ async def test_too_many_unread_bytes_end_the_connection_unless_the_peer_reads() 
 
 
 async def test_the_backlog_has_a_limit_even_if_the_peer_reads() -> None:
-    """MSG-10: the memory for one peer's answers is bounded."""
+    """MSG-10: The memory used by replies to one peer is bounded."""
     connection, transport, _ = connected()
-    transport.keeps = False
+    transport.records_writes = False
     for _ in range(BACKLOG_MAX // (4 * HIGH_WATER)):
         connection.send(bytes(4 * HIGH_WATER))
     assert transport.ended == ""
@@ -326,31 +333,31 @@ async def test_bytes_that_arrive_while_the_connection_is_held_wait_and_are_bound
     """HELLO-7."""
     connection, transport, owner = connected()
     connection.hold()
-    arrive(connection, encode_frame(1, "a", b"\xc0"))
-    reads = [transport.reads]
-    arrive(connection, encode_frame(1, "b", bytes(4089))[:4096])
-    assert [*reads, transport.reads] == [True, False]  # at first its end is to be noticed
+    feed(connection, encode_frame(1, "a", b"\xc0"))
+    reads = [transport.is_reading]
+    feed(connection, encode_frame(1, "b", bytes(4089))[:4096])
+    assert [*reads, transport.is_reading] == [True, False]  # it reads at first, to notice a close
     assert owner.frames == []
     connection.accept_frames_up_to(1 << 20)
     connection.release()
     await asyncio.sleep(0)
-    assert transport.reads
+    assert transport.is_reading
     assert owner.frames[0].name == "a"
 
 
 async def test_a_wrong_frame_closes_the_connection_after_the_good_frames_before_it() -> None:
     """FRAME-3, ERROR-2."""
     connection, transport, owner = connected()
-    arrive(connection, encode_frame(1, "a", b"\xc0") + b"\x01\x00\x01\xff\x00\x00\x00\x00" + b"more")
+    feed(connection, encode_frame(1, "a", b"\xc0") + b"\x01\x00\x01\xff\x00\x00\x00\x00" + b"more")
     assert [frame.name for frame in owner.frames] == ["a"]
     assert owner.events == ["made", "BAD_NAME"]
     assert transport.ended == "closed"
-    arrive(connection, encode_frame(1, "b", b"\xc0"))
+    feed(connection, encode_frame(1, "b", b"\xc0"))
     assert len(owner.frames) == 1
 
 
 async def test_close_sends_queued_frames_and_then_waits_a_short_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """ERROR-2: a peer that does not read does not keep the connection open."""
+    """ERROR-2: A peer that does not read cannot keep a closing connection open."""
     monkeypatch.setattr("casty.network.connection.LINGER_SECONDS", 0.01)
     connection, transport, _ = connected()
     connection.is_open = True
@@ -366,7 +373,7 @@ async def test_close_sends_queued_frames_and_then_waits_a_short_time(monkeypatch
 
 
 async def test_owner_is_notified_of_close_once() -> None:
-    """`disown` reports the end at once; the later event of the transport changes nothing."""
+    """`disown` reports the close immediately, and the transport's later callback is ignored."""
     connection, transport, owner = connected()
     connection.disown()
     assert owner.events == ["made", "lost"]
@@ -379,18 +386,21 @@ async def test_owner_is_notified_of_close_once() -> None:
 async def test_the_end_of_the_stream_inside_a_frame_is_reported() -> None:
     """FRAME-8."""
     connection, _, owner = connected()
-    arrive(connection, b"\x01\x00")
+    feed(connection, b"\x01\x00")
     assert not connection.eof_received()
     assert "ended after 2 of at least 7 bytes" in owner.events[-1]
 
 
 async def test_progress_in_sending_is_a_sign_of_life() -> None:
-    """PEER-9: only if bytes were waiting. Bytes that leave at once prove nothing."""
+    """PEER-9: Progress counts only if bytes were waiting.
+
+    A write that the kernel accepts at once proves nothing.
+    """
     connection, transport, _ = connected()
     connection.heard_at = -100.0
     connection.send(b"ping")
     connection.out.flush()
-    transport.takes(4)
+    transport.drain(4)
     connection.out.check_progress()
     assert connection.heard_at == -100.0
     connection.send(bytes(1000))
@@ -398,15 +408,16 @@ async def test_progress_in_sending_is_a_sign_of_life() -> None:
     connection.out.check_progress()
     connection.out.check_progress()
     assert connection.heard_at == -100.0
-    transport.takes(10)
+    transport.drain(10)
     connection.out.check_progress()
     assert connection.heard_at > 0
 
 
 async def test_a_connection_without_a_socket_has_no_addresses() -> None:
-    """It may be asked before the connection is made, and the system may not know the addresses."""
+    """A connection can be inspected before it is established, or when the OS reports no addresses."""
     owner = Owner()
-    connection, other = Connection(owner), Connection(owner, OUT)
+    connection = Connection(owner)
+    other = Connection(owner, OUTBOUND)
     assert (connection.peer_host, connection.certificate, connection.out.backlog) == ("", None, 0)
     assert repr(connection) == "<Connection from ? not open>"
     assert not connection.is_other_end_of(other)
@@ -429,7 +440,7 @@ async def test_a_connection_without_a_socket_has_no_addresses() -> None:
 
 
 async def test_nothing_is_written_to_a_broken_socket() -> None:
-    """Otherwise asyncio logs "socket.send() raised exception." until it has called `connection_lost`."""
+    """Each write to a broken socket would make asyncio log "socket.send() raised exception"."""
     connection, transport, _ = connected()
     transport.abort()
     connection.send(b"late", flush=True)

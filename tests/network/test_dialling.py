@@ -17,15 +17,15 @@ from casty.network import mesh as mesh_module
 from casty.network.dialer import ADDRESSES_MAX, Dialer, attach_protocol, first_of, interleaved
 from casty.node.address import Address
 from tests.cluster.harness import client, meshed, until, within
-from tests.network.test_tls import Authority, authority, fails_to_dial
+from tests.network.test_tls import Authority, authority, wait_for_failed_dials
 
 pytestmark = pytest.mark.event_loops
 
 on_linux = pytest.mark.needs("loopback")
 
 
-def resolve(monkeypatch: pytest.MonkeyPatch, name: str, *hosts: str) -> None:
-    """The name has these addresses, in this order."""
+def fake_dns(monkeypatch: pytest.MonkeyPatch, name: str, *hosts: str) -> None:
+    """Make `socket.getaddrinfo` resolve `name` to `hosts`, in that order."""
     found = socket.getaddrinfo
 
     def lookup(host: str, port: int, *args: Any, **kwargs: Any) -> Any:
@@ -38,7 +38,7 @@ def resolve(monkeypatch: pytest.MonkeyPatch, name: str, *hosts: str) -> None:
 
 @contextlib.contextmanager
 def listening(host: str, port: int, backlog: int = 8) -> Iterator[socket.socket]:
-    """A socket that listens there, and accepts nothing."""
+    """Open a listening socket that never accepts a connection."""
     with socket.socket() as there:
         there.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         there.bind((host, port))
@@ -47,8 +47,8 @@ def listening(host: str, port: int, backlog: int = 8) -> Iterator[socket.socket]
 
 
 @contextlib.contextmanager
-def dropping(host: str, port: int) -> Iterator[None]:
-    """An address that answers no connection attempt: its queue is full."""
+def black_hole(host: str, port: int) -> Iterator[None]:
+    """Make connection attempts to the address hang, by filling the backlog of a listening socket."""
     with listening(host, port, 0), contextlib.ExitStack() as stack:
         for _ in range(16):
             sock = stack.enter_context(socket.socket())
@@ -65,10 +65,10 @@ def dropping(host: str, port: int) -> Iterator[None]:
 async def test_an_address_that_drops_packets_does_not_delay_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """PEER-12: neither does one before it that refuses."""
-    resolve(monkeypatch, "two.test", "127.0.0.3", "127.0.0.2", "127.0.0.1")
+    """PEER-12: An earlier address that refuses the connection causes no delay either."""
+    fake_dns(monkeypatch, "two.test", "127.0.0.3", "127.0.0.2", "127.0.0.1")
     async with client(node_id="a") as a:
-        with dropping("127.0.0.2", a.listen.port):
+        with black_hole("127.0.0.2", a.listen.port):
             async with client(f"two.test:{a.listen.port}", node_id="b") as b:
                 await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
 
@@ -77,8 +77,8 @@ async def test_an_address_that_drops_packets_does_not_delay_the_next(
 async def test_an_address_where_tls_hangs_does_not_delay_the_next(
     monkeypatch: pytest.MonkeyPatch, ca: Authority
 ) -> None:
-    """PEER-12: its connection is closed."""
-    resolve(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
+    """PEER-12: The connection with the stalled handshake is closed."""
+    fake_dns(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     async with client(node_id="a", tls=ca.issue("a")) as a:
         with listening("127.0.0.2", a.listen.port) as hanging:
             async with client(f"two.test:{a.listen.port}", node_id="b", tls=ca.issue("b")) as b:
@@ -94,9 +94,9 @@ async def test_an_address_where_tls_hangs_does_not_delay_the_next(
 async def test_an_address_without_a_hello_is_tried_last_the_next_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """PEER-12: it is not the node that is looked for."""
+    """PEER-12: An address that accepts the connection but stays silent probably belongs to another service."""
     monkeypatch.setattr(mesh_module, "HELLO_SECONDS", 0.1)
-    resolve(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
+    fake_dns(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     async with client(node_id="a") as a:
         with listening("127.0.0.2", a.listen.port):
             async with client(f"two.test:{a.listen.port}", node_id="b") as b:
@@ -107,9 +107,10 @@ async def test_an_address_without_a_hello_is_tried_last_the_next_time(
 async def test_an_address_with_a_wrong_certificate_does_not_stop_the_next(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """PEER-12: it may belong to another cluster."""
-    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
-    resolve(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
+    """PEER-12: The first address may belong to another cluster."""
+    ours = authority(tmp_path / "ours")
+    theirs = authority(tmp_path / "theirs", "other")
+    fake_dns(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     async with (
         client(node_id="a", tls=ours.issue("a")) as a,
         client(node_id="x", host="127.0.0.2", port=a.listen.port, tls=theirs.issue("x")),
@@ -122,8 +123,9 @@ async def test_an_address_with_a_wrong_certificate_does_not_stop_the_next(
 async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """PEER-5: a name that hangs has one thread, and a slow one is reached in the end."""
-    answer, asked = threading.Event(), list[str]()
+    """PEER-5: A hanging lookup occupies only one thread, and its result is used when it finally arrives."""
+    answer = threading.Event()
+    asked: list[str] = []
     found = socket.getaddrinfo
 
     def slow(host: str, *args: Any, **kwargs: Any) -> Any:
@@ -138,7 +140,7 @@ async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
     monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
     try:
         async with client(node_id="a") as a, client(f"slow.test:{a.listen.port}", node_id="b") as b:
-            await fails_to_dial(b, 3)
+            await wait_for_failed_dials(b, 3)
             assert len(asked) == 1
             answer.set()
             await meshed(a, b)
@@ -147,7 +149,7 @@ async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
 
 
 async def test_a_timeout_names_the_step_that_was_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The operator sees whether DNS or the host was slow."""
+    """The error tells the operator whether DNS or the host was slow."""
     answer = threading.Event()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: [answer.wait(20.0)][:0])
     try:
@@ -158,67 +160,69 @@ async def test_a_timeout_names_the_step_that_was_slow(monkeypatch: pytest.Monkey
 
 
 async def test_a_name_without_an_address_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is dialled again like any other."""
+    """An empty DNS answer raises `OSError`, so the dial is retried like any other failure."""
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: [])
     with pytest.raises(OSError, match="did not resolve to any address"):
         await Dialer().connect(Address("empty.test", 1), 5.0, None)
 
 
 async def test_first_bytes_from_the_peer_are_not_lost() -> None:
-    """PEER-5: several attempts may run, and the protocol comes only when one has won."""
-    said = b"SSH-2.0-server\r\n" * 1000
+    """PEER-5: Several attempts may race, so bytes can arrive before the winner's protocol is attached."""
+    banner = b"SSH-2.0-server\r\n" * 1000
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(said)
+        writer.write(banner)
         writer.close()
 
-    class Heard(asyncio.BufferedProtocol):
+    class Collector(asyncio.BufferedProtocol):
         def __init__(self) -> None:
-            self.room = bytearray(1000)
+            self.buffer = bytearray(1000)
             self.data = b""
 
         def get_buffer(self, sizehint: int) -> bytearray:
-            return self.room
+            return self.buffer
 
         def buffer_updated(self, nbytes: int) -> None:
-            self.data += self.room[:nbytes]
+            self.data += self.buffer[:nbytes]
 
     async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
-        place = Address(*server.sockets[0].getsockname())
-        transport = await Dialer().connect(place, 5.0, None)
+        address = Address(*server.sockets[0].getsockname())
+        transport = await Dialer().connect(address, 5.0, None)
         await asyncio.sleep(0.02)  # uvloop reads meanwhile
-        heard = Heard()
-        attach_protocol(transport, heard)
-        await until(lambda: heard.data == said)
+        collector = Collector()
+        attach_protocol(transport, collector)
+        await until(lambda: collector.data == banner)
 
 
-# Which addresses, and in which order.
+# The order in which addresses are tried.
 
 
 def test_ipv4_and_ipv6_addresses_alternate() -> None:
-    """RFC 8305 section 4: so a network without working IPv6 costs little time."""
-    six, four = [Address(f"::{n}", 1) for n in range(3)], [Address(f"10.0.0.{n}", 1) for n in range(2)]
+    """Address families alternate, so that broken IPv6 costs little time (RFC 8305, section 4)."""
+    six = [Address(f"::{n}", 1) for n in range(3)]
+    four = [Address(f"10.0.0.{n}", 1) for n in range(2)]
     assert interleaved([*six, *four, *six]) == [six[0], four[0], six[1], four[1], six[2]]
 
 
 def test_failed_addresses_come_last_and_removed_ones_are_forgotten() -> None:
-    """So each address is tried at some time, although only some are tried at once."""
-    dialler, name = Dialer(), Address("name", 1)
-    places = [Address(f"10.0.0.{n}", 1) for n in range(ADDRESSES_MAX + 2)]
-    assert dialler._in_order(name, places) == places[:ADDRESSES_MAX]
-    for place in places[:ADDRESSES_MAX]:
-        dialler.record_failure(name, place.host)
-    assert dialler._in_order(name, places) == [*places[ADDRESSES_MAX:], *places[: ADDRESSES_MAX - 2]]
-    dialler.record_failure(name, places[0].host)
-    assert dialler._in_order(name, places[:2]) == [places[1], places[0]]
-    assert len(dialler._failed[name]) == 2
+    """Every address is tried eventually, although each dial tries at most `ADDRESSES_MAX` of them."""
+    dialer = Dialer()
+    name = Address("name", 1)
+    addresses = [Address(f"10.0.0.{n}", 1) for n in range(ADDRESSES_MAX + 2)]
+    assert dialer._in_order(name, addresses) == addresses[:ADDRESSES_MAX]
+    for address in addresses[:ADDRESSES_MAX]:
+        dialer.record_failure(name, address.host)
+    assert dialer._in_order(name, addresses) == [*addresses[ADDRESSES_MAX:], *addresses[: ADDRESSES_MAX - 2]]
+    dialer.record_failure(name, addresses[0].host)
+    assert dialer._in_order(name, addresses[:2]) == [addresses[1], addresses[0]]
+    assert len(dialer._failed[name]) == 2
 
 
-# The first of several.
+# Racing several connection attempts.
 
 
 class Attempts:
-    """Connection attempts and their outcomes."""
+    """Fake connection attempts whose outcomes the test decides."""
 
     def __init__(self) -> None:
         self.begun: list[str] = []
@@ -243,7 +247,7 @@ class Attempts:
 
 
 async def test_attempts_start_one_after_the_other_and_the_losers_are_cancelled() -> None:
-    """RFC 8305 section 5."""
+    """Attempts are staggered, and the first success cancels the rest (RFC 8305, section 5)."""
     attempts = Attempts()
     race = attempts.race("a", "b", "c", delay=0.01)
     await until(lambda: len(attempts.begun) == 3)
@@ -254,7 +258,7 @@ async def test_attempts_start_one_after_the_other_and_the_losers_are_cancelled()
 
 
 async def test_after_a_failure_the_next_begins_at_once() -> None:
-    """RFC 8305 section 5. The most informative error is raised."""
+    """A failure skips the delay (RFC 8305, section 5). If all fail, the most informative error is raised."""
     attempts = Attempts()
     race = attempts.race("a", "b", "c", delay=60.0)
     for name, error in (("a", OSError("a")), ("b", ssl.SSLError("b")), ("c", OSError("c"))):
@@ -265,7 +269,7 @@ async def test_after_a_failure_the_next_begins_at_once() -> None:
 
 
 async def test_of_two_that_succeed_at_once_one_is_discarded() -> None:
-    """Its connection is closed unused."""
+    """The second result is passed to the discard callback, which closes the unused connection."""
     attempts = Attempts()
     race = attempts.race("a", "b", delay=0.01)
     await until(lambda: len(attempts.begun) == 2)
@@ -276,7 +280,7 @@ async def test_of_two_that_succeed_at_once_one_is_discarded() -> None:
 
 
 async def test_a_cancelled_caller_ends_all_attempts() -> None:
-    """A node that ends leaves no task behind."""
+    """Canceling the caller cancels every attempt, so a node that shuts down leaves no task behind."""
     attempts = Attempts()
     race = attempts.race("a", "b", delay=0.01)
     await until(lambda: len(attempts.begun) == 2)
@@ -287,7 +291,7 @@ async def test_a_cancelled_caller_ends_all_attempts() -> None:
 
 
 async def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PEER-12: it was made at the moment when its caller was cancelled."""
+    """PEER-12: A connection established just as the caller is canceled does not leak."""
     made: list[asyncio.Transport] = []
     attempt = Dialer._attempt
 
@@ -298,8 +302,8 @@ async def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(Dialer, "_attempt", late)
     with listening("127.0.0.1", 0) as there:
-        place = Address("127.0.0.1", there.getsockname()[1])
-        connecting = asyncio.create_task(Dialer().connect(place, 5.0, None))
+        address = Address("127.0.0.1", there.getsockname()[1])
+        connecting = asyncio.create_task(Dialer().connect(address, 5.0, None))
         with pytest.raises(asyncio.CancelledError):
             await connecting
         assert made[0].is_closing()
@@ -308,7 +312,9 @@ async def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.Mo
 
 async def test_the_winner_is_discarded_when_the_caller_gives_up_before_the_losers_have_ended() -> None:
     """PEER-5."""
-    losing, go_on, discarded = asyncio.Event(), asyncio.Event(), list[str]()
+    losing = asyncio.Event()
+    go_on = asyncio.Event()
+    discarded: list[str] = []
 
     async def win() -> str:
         return "winner"

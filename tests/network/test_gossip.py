@@ -16,7 +16,7 @@ from tests.support.peers import Listener, peer_of
 
 
 async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> None:
-    """PEER-4: a peer list that names another node at that address is ignored."""
+    """PEER-4: A peer list entry that names another node at a connected address is ignored."""
     async with Listener() as listener, client(node_id="a") as a, client(a, node_id="b") as b:
         await meshed(a, b)
         connection = dialled(a, identity_of(b).node_id)
@@ -47,7 +47,7 @@ async def _echo(here: DistributedActorSystem, there: DistributedActorSystem) -> 
 
 
 async def test_malformed_addresses_in_gossip_are_ignored() -> None:
-    """PEER-5: so are invalid node ids; a host name that DNS cannot look up does no harm."""
+    """PEER-5: Invalid node ids are ignored too, and a host name that cannot be resolved does no harm."""
     async with Listener() as listener, client(node_id="a") as a, peer_of(a, "x") as peer:
         wrong = [
             ["b", ""],
@@ -72,7 +72,7 @@ async def test_malformed_addresses_in_gossip_are_ignored() -> None:
 
 
 async def test_a_node_that_has_gone_is_not_passed_on() -> None:
-    """PEER-1: neither one that was connected, nor one that this node only heard of."""
+    """PEER-1: A peer list omits both disconnected nodes and nodes known only from other peer lists."""
     async with client(node_id="a") as a, peer_of(a, "here") as here:
         async with peer_of(a, "gone"):
             here.say(p.PEER_LIST, "here", {"peers": [["heard", "127.0.0.1:9"]]})
@@ -86,7 +86,7 @@ async def test_a_node_that_has_gone_is_not_passed_on() -> None:
 
 
 async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
-    """PEER-1: a large cluster must not keep others away."""
+    """PEER-1: An oversized peer list would prevent new nodes from connecting to a large cluster."""
     async with client(node_id="a", max_frame_size=64 << 10) as a, peer_of(a, "x") as peer:
         for batch in range(8):
             told = [[f"node{batch}-{n}", f"{'h' * 240}{batch}-{n}:9"] for n in range(128)]
@@ -104,7 +104,7 @@ async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
 
 @pytest.mark.extended
 async def test_the_members_of_the_cluster_are_never_forgotten() -> None:
-    """PEER-2: however long they are away."""
+    """PEER-2: A member stays in the address book however long it is disconnected."""
     async with cluster(2) as (one, two):
         node_of(one).tick()
         await two.shutdown()

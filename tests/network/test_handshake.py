@@ -12,7 +12,8 @@ from casty.wire.messages import Hello
 
 ME = Identity(NodeId("me"), StoreId(bytes(16)), b"m" * 16, "casty", 3, True)
 THEM = Hello(NodeId("them"), "casty", StoreId(b"s" * 16), b"t" * 16, "actor", "host:1", 3)
-ONE, TWO = ClusterId(b"1" * 16), ClusterId(b"2" * 16)
+ONE = ClusterId(b"1" * 16)
+TWO = ClusterId(b"2" * 16)
 
 
 @pytest.mark.parametrize(
@@ -28,7 +29,7 @@ ONE, TWO = ClusterId(b"1" * 16), ClusterId(b"2" * 16)
     ],
 )
 def test_a_matching_hello_is_accepted(hello: Hello, cluster_id: ClusterId | None) -> None:
-    """HELLO-4: cluster ids are compared if both have one, sizes if both are members without one."""
+    """HELLO-4: Cluster ids are compared if both nodes have one, and sizes if both are members without one."""
     assert check_hello(hello, ME, cluster_id) is None
 
 
@@ -41,7 +42,7 @@ def test_members_of_a_forming_cluster_need_the_same_size() -> None:
 
 
 def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None:
-    """HELLO-4: the reason names the one that waits, on both sides."""
+    """HELLO-4: On both sides, the error names the node that can only join."""
     for size, mine, words in (
         (JOIN_ONLY, 3, "node them can only join an existing cluster, and node me is not in one yet"),
         (3, JOIN_ONLY, "node me can only join an existing cluster, and node them is not in one yet"),
@@ -78,7 +79,7 @@ def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None
     ],
 )
 def test_a_wrong_hello_is_refused(hello: Hello, code: str, rule: str, words: str) -> None:
-    """HELLO-4 to HELLO-6: with code, rule, both values, and the remedy."""
+    """HELLO-4 to HELLO-6: The rejection gives the error code, the rule and the conflicting values."""
     rejection = check_hello(hello, ME, ONE)
     assert rejection is not None
     assert (rejection.code, rejection.rule) == (code, rule)

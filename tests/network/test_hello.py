@@ -1,4 +1,4 @@
-"""The handshake on real connections: which peers are accepted or refused, and the reasons."""
+"""The handshake between nodes: which peers are accepted or refused, and why."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.peers import Listener, Peer, frame, peer_of
 async def test_an_error_before_the_hello_closes_without_an_answer(
     payload: object, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """HELLO-1, ERROR-1: it is logged, even without a reason."""
+    """HELLO-1, ERROR-1: The error is logged even if its payload is malformed."""
     async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
         peer.say(p.ERROR, "", payload)
         assert await peer.refused() is None
@@ -38,7 +38,7 @@ async def test_an_error_before_the_hello_closes_without_an_answer(
 async def test_both_sides_log_the_reason_of_a_refusal(
     theirs: dict[str, Any], words: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """HELLO-4, ERROR-2; rule 52: the operator finds a wrong setting in either log."""
+    """HELLO-4, ERROR-2: An operator can find the wrong setting in either node's log."""
     async with node(node_id="a") as a, node(a, node_id="b", **theirs) as b:
         await until(lambda: "refuses this node" in caplog.text and "closing the connection" in caplog.text)
         assert not a.peers
@@ -48,14 +48,16 @@ async def test_both_sides_log_the_reason_of_a_refusal(
 
 @pytest.mark.parametrize("kind", [*range(1, 4), *range(5, 10), *range(12, 20), 0, 200])
 async def test_anything_before_the_hello_closes_the_connection(kind: int) -> None:
-    """HELLO-1; ERROR-1: an ERROR is not answered."""
+    """HELLO-1, ERROR-1: Every frame type gets the error HELLO_EXPECTED, except ERROR, which is never
+    answered.
+    """
     async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
         peer.say(kind, "x", {"code": "X", "rule": "Y", "text": "Z"})
         assert await peer.refused() == (None if kind == p.ERROR else "HELLO_EXPECTED")
 
 
 async def test_a_seed_that_refuses_is_dialed_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PEER-2: a seed is never given up."""
+    """PEER-2: A node retries a seed forever, however the seed refuses it."""
     monkeypatch.setattr(book_module, "BACKOFF_MIN", 0.005)
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         for refusal in (
@@ -74,7 +76,7 @@ async def test_a_seed_that_refuses_is_dialed_again(monkeypatch: pytest.MonkeyPat
 
 
 async def test_half_a_hello_is_answered_with_hello_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """HELLO-3: case D-34 checks only that the connection ends."""
+    """HELLO-3: This checks the error code, because the case D-34 checks only that the connection closes."""
     monkeypatch.setattr(mesh_module, "HELLO_SECONDS", 0.1)
     async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
         peer.send(peer.hello()[:-1])
@@ -82,7 +84,7 @@ async def test_half_a_hello_is_answered_with_hello_timeout(monkeypatch: pytest.M
 
 
 async def test_at_most_64_connections_wait_for_a_hello() -> None:
-    """CLIENT-5, pending_hellos_max: one more replaces the oldest; connections with a hello do not count."""
+    """CLIENT-5: One more connection evicts the oldest. Connections that have sent a hello do not count."""
     async with client(node_id="a") as a:
         strangers: list[Peer] = []
         for number in range(65):
@@ -102,7 +104,7 @@ async def test_at_most_64_connections_wait_for_a_hello() -> None:
 async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """HELLO-7: the clock of uvloop counts milliseconds, and an answer may be faster."""
+    """HELLO-7: uvloop's clock counts milliseconds, so a ping and its pong can have the same timestamp."""
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.25)
     async with client(node_id="a") as a, peer_of(a) as first, peer_of(a, greet=False) as second:
         clock = node_of(a).loop.time

@@ -25,8 +25,8 @@ pytestmark = pytest.mark.event_loops
 
 
 @contextlib.asynccontextmanager
-async def served(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Peer]]:
-    """A node with a leader and an actor, and a well-behaved peer; both are still well in the end."""
+async def healthy_node(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Peer]]:
+    """Start a one-node cluster with an actor and a well-behaved peer. On exit, check that both still work."""
     async with cluster(1, **options) as (system,):
         await system.spawn(Echo, name="echo")
         async with peer_of(system, "good") as good:
@@ -40,38 +40,40 @@ async def served(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, 
 
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_bytes_do_no_harm(seed: int) -> None:
-    """ERROR-3 (conformance X-01): before the hello and after it, as noise and as damaged frames."""
+    """ERROR-3 (conformance X-01): The peer sends noise and corrupted frames, both before and after
+    its hello.
+    """
     rng = random.Random(seed)
-    async with served() as (system, _):
+    async with healthy_node() as (system, _):
         for _ in range(8):
             greeted = rng.random() < 0.7
             async with peer_of(system, "hostile", greet=greeted, lane=rng.choice(["actor", "raft"])) as peer:
                 for _ in range(rng.randrange(1, 20)):
-                    peer.send(_noise(rng))
+                    peer.send(_random_frame(rng))
                 await asyncio.sleep(0)
                 with contextlib.suppress(ConnectionError):
                     await within(peer.writer.drain())
 
 
-def _noise(rng: random.Random) -> bytes:
+def _random_frame(rng: random.Random) -> bytes:
     if rng.random() < 0.1:
         return rng.randbytes(rng.randrange(1, 200))
     kind = rng.choice([*range(20), 200])
     name = rng.choice(["hostile", "echo", "", "x"])
-    payload = _value(rng, 3) if rng.random() < 0.5 else _shaped(rng, kind)
+    payload = _random_value(rng, 3) if rng.random() < 0.5 else _plausible_payload(rng, kind)
     data = bytearray(frame(kind, name, payload))
     if rng.random() < 0.2:
         data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
     return bytes(data)
 
 
-def _shaped(rng: random.Random, kind: int) -> object:
-    """The fields of that type with something in each that may be right."""
+def _plausible_payload(rng: random.Random, kind: int) -> object:
+    """Return a payload with most field names of the frame type, and random values."""
     shape = p.SHAPES.get(p.TYPE_NAMES.get(kind, ""), ())
-    return {field.name: _value(rng, 2) for field in shape if rng.random() < 0.9}
+    return {field.name: _random_value(rng, 2) for field in shape if rng.random() < 0.9}
 
 
-def _value(rng: random.Random, depth: int) -> Any:
+def _random_value(rng: random.Random, depth: int) -> Any:
     scalars = [None, True, 0, 1, -1, 1 << 62, (1 << 64) - 1, 1.5, "", "x", "hostile", b"", bytes(16), bytes(17)]
     if depth == 0 or rng.random() < 0.6:
         return rng.choice(scalars)
@@ -79,17 +81,17 @@ def _value(rng: random.Random, depth: int) -> Any:
         return msgpack.ExtType(rng.randrange(20), rng.randbytes(rng.randrange(8)))
     count = rng.randrange(4)
     if rng.random() < 0.5:
-        return [_value(rng, depth - 1) for _ in range(count)]
-    return {rng.choice(["id", "term", "x", "members"]): _value(rng, depth - 1) for _ in range(count)}
+        return [_random_value(rng, depth - 1) for _ in range(count)]
+    return {rng.choice(["id", "term", "x", "members"]): _random_value(rng, depth - 1) for _ in range(count)}
 
 
 _TYPES = [2, 3, 5, 6, 7, 8, 12, 13, 14, 15, 17, 18, 19]
-"""All but ERROR, which is never answered (ERROR-1): see case F-21."""
+"""Frame types that report a bad payload. ERROR is absent, since it is never answered (ERROR-1, case F-21)."""
 
 
 async def test_wrong_peer_lists_are_refused() -> None:
-    """PAYLOAD-2: so is a second hello."""
-    async with served() as (system, _), peer_of(system) as peer:
+    """PAYLOAD-2: A second hello is rejected in the same way."""
+    async with healthy_node() as (system, _), peer_of(system) as peer:
         for payload in ({}, {"peers": None}, {"peers": [["x"]]}, {"peers": [[1, "x:1"]]}):
             peer.say(p.PEER_LIST, "peer", payload)
             assert (await peer.error())[0] == "BAD_PAYLOAD"
@@ -114,9 +116,10 @@ async def test_wrong_peer_lists_are_refused() -> None:
     ids=["empty", "never used", "two values", "deep", "deep map", "array", "map", "bin", "ext", "not utf-8"],
 )
 async def test_an_invalid_payload_is_refused(payload: bytes) -> None:
-    """PAYLOAD-5, PAYLOAD-6 (conformance X-02, X-03): without recursion, and without memory for announced
-    sizes."""
-    async with served() as (system, _), peer_of(system) as peer:
+    """PAYLOAD-5, PAYLOAD-6 (conformance X-02, X-03): The decoder neither recurses nor allocates memory for
+    the sizes that a payload announces.
+    """
+    async with healthy_node() as (system, _), peer_of(system) as peer:
         for kind in _TYPES if payload == b"\xa2\xff\xff" else (p.ACTOR_MSG, *_TYPES):
             name = "peer" if kind not in (1, 2, 3, 5, 6, 17) else "echo"
             peer.send(encode_frame(kind, name, payload))
@@ -126,8 +129,8 @@ async def test_an_invalid_payload_is_refused(payload: bytes) -> None:
 
 
 async def test_the_asker_gets_an_error_for_a_value_that_cannot_be_decoded() -> None:
-    """VALUE-3, VALUE-4 (conformance X-04, T-03): the connection stays."""
-    async with served() as (system, _), peer_of(system) as peer:
+    """VALUE-3, VALUE-4 (conformance X-04, T-03): The connection stays open."""
+    async with healthy_node() as (system, _), peer_of(system) as peer:
         system.register_type(Point)
 
         def dataclass(name: object, fields: object) -> msgpack.ExtType:
@@ -156,8 +159,8 @@ async def test_the_asker_gets_an_error_for_a_value_that_cannot_be_decoded() -> N
 
 
 async def test_unknown_frame_types_are_reported_once_and_skipped(caplog: pytest.LogCaptureFixture) -> None:
-    """FRAME-6, FRAME-7 (conformance F-09): with one line in the log."""
-    async with served() as (system, _), peer_of(system) as peer:
+    """FRAME-6, FRAME-7 (conformance F-09): Each unknown type gets one ERROR frame and one log line."""
+    async with healthy_node() as (system, _), peer_of(system) as peer:
         for kind in (0, 10, 11, 200, 255, 0, 200):
             peer.send(encode_frame(kind, "é", b"anything"))
         for _ in range(3):
@@ -172,7 +175,7 @@ async def test_unknown_frame_types_are_reported_once_and_skipped(caplog: pytest.
 async def test_an_error_frame_is_logged_escaped_and_not_answered(caplog: pytest.LogCaptureFixture) -> None:
     """ERROR-1."""
     with caplog.at_level(logging.WARNING):
-        async with served() as (system, _), peer_of(system) as peer:
+        async with healthy_node() as (system, _), peer_of(system) as peer:
             peer.say(p.ERROR, "", {"code": "X" * 1000, "rule": "\n", "text": "one\ntwo\x1b[31m" + "y" * 5000})
             assert await peer.ask("nobody", 1)
     line = next(record.getMessage() for record in caplog.records if "reported" in record.getMessage())

@@ -15,7 +15,10 @@ from tests.support.peers import frame, peer_of
 async def test_a_new_process_gets_the_node_id_of_a_silent_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """HELLO-7: a restart does not wait until the old connection times out. Its frames wait meanwhile."""
+    """HELLO-7: A restarted node need not wait for its old connection to time out.
+
+    Its early frames are held until the conflict is resolved.
+    """
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.05)
     async with client(node_id="a") as a, peer_of(a) as silent, peer_of(a, greet=False) as newcomer:
         newcomer.send(newcomer.hello(), frame(p.LOOKUP_REQ, "x", {"id": 3}))
@@ -29,7 +32,7 @@ async def test_a_new_process_gets_the_node_id_of_a_silent_one(
 
 @pytest.mark.extended
 async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    """HELLO-7: the second one is compared with the first one, which now has the id."""
+    """HELLO-7: The second newcomer is checked against the first, which holds the node id by then."""
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a), peer_of(a, greet=False) as one:
         one.send(one.hello())
@@ -38,7 +41,7 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
             two.send(two.hello())
             await one.next()
             await one.next()
-            answering = asyncio.create_task(one.error())  # answers pings while it waits for what never comes
+            answering = asyncio.create_task(one.error())  # no error comes, but this answers pings
             assert await two.refused() == "NODE_ID_IN_USE"
             boots = {
                 connection.hello.boot_id
@@ -50,7 +53,7 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
 
 
 async def test_a_new_process_that_disconnects_replaces_no_incumbent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """HELLO-7: no connection is closed for it."""
+    """HELLO-7: The incumbent's connection stays open."""
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a) as incumbent:
         async with peer_of(a, greet=False) as newcomer:

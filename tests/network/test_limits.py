@@ -1,8 +1,8 @@
-"""Every limit of `spec/protocol.toml` that the cluster layer enforces: at the limit, and just above.
+"""The networking limits of `spec/protocol.toml`, tested at each limit and just above it.
 
-The others have their tests elsewhere: pending_hellos_max in `test_hello`, peers_max in `test_address_book`,
-depth_max in `test_refused_asks`, batches and chunks in `test_address` and `test_restarts`, hello_* and ping_*
-in the conformance cases D-34, D-35, D-42 and D-43.
+Other modules test the remaining limits: `pending_hellos_max` in `test_hello`, `peers_max` in
+`test_address_book`, `depth_max` in `test_refused_asks`, and batch and chunk sizes in `test_address` and
+`test_restarts`. The conformance cases D-34, D-35, D-42 and D-43 test the hello and ping limits.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.peers import frame, peer_of
 
 
 def test_the_limits_of_the_code_match_the_specification() -> None:
-    """protocol.toml: the constants of the code have other names."""
+    """Constants that the library defines under its own names equal those in `protocol.toml`."""
     assert p.HELLO_BYTES_MAX == connection.HELLO_BYTES_MAX
     assert p.HELLO_SECONDS_MAX == mesh.HELLO_SECONDS
     assert p.PING_IDLE_SECONDS == mesh.PING_SECONDS
@@ -38,7 +38,7 @@ LIMIT = 64 << 10
 
 
 async def test_a_frame_of_the_limit_is_accepted_and_one_byte_more_is_not() -> None:
-    """FRAME-4, frame_bytes_max: header and name included; recognised from the header alone."""
+    """FRAME-4: `frame_bytes_max` includes the header and the name, and the header alone reveals a violation."""
     async with client(node_id="a", max_frame_size=LIMIT) as a:
         await a.spawn(Echo, name="echo")
         async with peer_of(a) as speaker:
@@ -53,7 +53,7 @@ async def test_a_frame_of_the_limit_is_accepted_and_one_byte_more_is_not() -> No
 
 
 async def test_message_at_the_size_limit_is_sent_and_one_byte_more_is_not() -> None:
-    """frame_bytes_max at the sender: MessageTooLargeError, and nothing is sent."""
+    """The sender enforces `frame_bytes_max` by raising `MessageTooLargeError`."""
     async with pair(max_frame_size=LIMIT) as (a, b):
         await a.spawn(Echo, name="echo")
         ref = b.ref("echo", node="a")
@@ -66,7 +66,9 @@ async def test_message_at_the_size_limit_is_sent_and_one_byte_more_is_not() -> N
 
 
 async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() -> None:
-    """MSG-11, name_bytes_max: names have at most 255 bytes; a longer one names no actor (conformance F-08)."""
+    """MSG-11 (conformance F-08): An actor name has at most 255 bytes, so a ref with a longer name reaches no
+    actor.
+    """
     async with pair() as (a, b):
         longest = "é" * 127 + "x"
         await a.spawn(Echo, name=longest)
@@ -85,7 +87,7 @@ async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() ->
 
 @pytest.mark.parametrize("number", [p.NUMBER_MAX, (1 << 64) - 1])
 async def test_numbers_have_their_maximum(number: int) -> None:
-    """PAYLOAD-3, number_max: a timeout is a u63, an id a u64."""
+    """PAYLOAD-3: A timeout is an unsigned 63-bit integer, and a request id an unsigned 64-bit integer."""
     async with client(node_id="a") as a:
         await a.spawn(Echo, name="echo")
         async with peer_of(a) as speaker:

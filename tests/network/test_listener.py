@@ -26,8 +26,8 @@ pytestmark = pytest.mark.event_loops
 
 
 @contextlib.asynccontextmanager
-async def dialled_by(address: tuple[str, int], count: int) -> AsyncIterator[list[asyncio.StreamReader]]:
-    """Open connections that never send anything."""
+async def idle_connections(address: tuple[str, int], count: int) -> AsyncIterator[list[asyncio.StreamReader]]:
+    """Open `count` connections that never send anything, and yield their readers."""
     pairs = [await asyncio.open_connection(*address) for _ in range(count)]
     try:
         yield [reader for reader, _ in pairs]
@@ -37,17 +37,16 @@ async def dialled_by(address: tuple[str, int], count: int) -> AsyncIterator[list
 
 
 async def test_a_name_with_two_addresses_has_one_port() -> None:
-    """Other nodes may use either address."""
+    """A node listens on the same port at every address of its host name, since peers may use any."""
     async with client(node_id="a", host="localhost") as a:
         assert a.listen.host == "localhost"
-        places = {
-            str(place[4][0])
-            for place in socket.getaddrinfo("localhost", a.listen.port, type=socket.SOCK_STREAM)
+        hosts = {
+            str(host[4][0]) for host in socket.getaddrinfo("localhost", a.listen.port, type=socket.SOCK_STREAM)
         }
         reached = 0
-        for place in places:
-            with contextlib.suppress(OSError):  # IPv6 may be off, though the name knows of it
-                _, writer = await asyncio.open_connection(place, a.listen.port)
+        for host in hosts:
+            with contextlib.suppress(OSError):  # the name may resolve to ::1 with IPv6 disabled
+                _, writer = await asyncio.open_connection(host, a.listen.port)
                 writer.close()
                 reached += 1
         listener = mesh_of(a).listener
@@ -57,9 +56,9 @@ async def test_a_name_with_two_addresses_has_one_port() -> None:
 
 @pytest.mark.parametrize("left", [0, 1, 2], ids=["none", "IPv4", "both"])
 async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One of the host's addresses must belong to this machine."""
-    places = ["127.0.0.1", "127.0.0.2"][:left] + ["203.0.113.1", "203.0.113.2"][left:]
-    found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (place, 0)) for place in places]
+    """Listening succeeds if at least one of the host name's addresses belongs to this machine."""
+    hosts = ["127.0.0.1", "127.0.0.2"][:left] + ["203.0.113.1", "203.0.113.2"][left:]
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, 0)) for host in hosts]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     if left == 0:
         with pytest.raises(
@@ -68,13 +67,13 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
             await client(node_id="a").serve()
         return
     async with client(node_id="a") as a:
-        for place in places[:left]:
-            _, writer = await asyncio.open_connection(place, a.listen.port)
+        for host in hosts[:left]:
+            _, writer = await asyncio.open_connection(host, a.listen.port)
             writer.close()
 
 
 async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() -> None:
-    """Both may bind the port before either listens."""
+    """Two sockets can bind one port, so the conflict may show only when the second starts listening."""
     one, two = (
         Listener(_no_connection, mesh_of(client(node_id="a")).admission, tls=None, tls_seconds=1)
         for _ in range(2)
@@ -94,7 +93,7 @@ def _no_connection() -> Connection:
 
 
 async def test_both_ends_of_a_connection_send_small_frames_at_once() -> None:
-    """PEER-10: an answer does not wait for the acknowledgement of the one before it."""
+    """PEER-10: Both ends set TCP_NODELAY, so a reply does not wait for the previous one to be acknowledged."""
     async with client(node_id="a") as a, client(a, node_id="b") as b:
         await until(lambda: routes_of(a).all() and routes_of(b).all())
         for connection in (*routes_of(a).all(), *routes_of(b).all()):
@@ -104,16 +103,16 @@ async def test_both_ends_of_a_connection_send_small_frames_at_once() -> None:
 
 
 async def test_an_invalid_host_name_is_refused() -> None:
-    """The error also has the port."""
+    """The error names both the host and the port."""
     with pytest.raises(OSError, match=r"cannot listen on a{70}:0: invalid host name: "):
         await client(node_id="a", host="a" * 70).serve()
 
 
 async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Path) -> None:
-    """The limit pending_hellos_max: a TLS handshake that never ends counts like a missing hello."""
+    """An unfinished TLS handshake counts toward `pending_hellos_max`, like a missing hello."""
     async with client(node_id="a", tls=authority(tmp_path).issue("a")) as a:
         handshakes = mesh_of(a).admission.handshakes
-        async with dialled_by(a.listen, PENDING_HELLOS_MAX + 3) as readers:
+        async with idle_connections(a.listen, PENDING_HELLOS_MAX + 3) as readers:
             for reader in readers[:3]:
                 assert await within(reader.read()) == b""
             assert len(handshakes) == PENDING_HELLOS_MAX
@@ -122,7 +121,7 @@ async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Pat
 
 
 async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> None:
-    """Rule 24: no task and no socket is left."""
+    """Shutdown leaves no task or socket behind, even for connections that never sent a hello."""
     for tls in (None, authority(tmp_path).issue("a")):
         async with client(node_id="a", tls=tls) as a:
             pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
@@ -141,7 +140,7 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
 async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """However often accept() fails. Afterwards the waiting connections are accepted."""
+    """Repeated failures of `accept` are logged once, and waiting connections are accepted afterwards."""
     monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.01)
     plain = socket.socket.accept
     failures = 0
@@ -168,13 +167,13 @@ async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
 def test_connections_leave_an_eighth_of_the_descriptors(
     limit: int, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And at least 16, for the log, snapshots and directories."""
+    """At least 16 file descriptors are always reserved for the log, snapshots and directories."""
     monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
     assert listener_module.descriptors_for_connections() == most
 
 
 async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A closed socket accepts nothing."""
+    """Shutdown cancels the retry timer, which would otherwise use the closed socket."""
     monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.01)
 
     def accept(listening: socket.socket) -> tuple[socket.socket, object]:
@@ -182,7 +181,7 @@ async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -
 
     async with client(node_id="a") as a:
         monkeypatch.setattr(socket.socket, "accept", accept)
-        async with dialled_by(a.listen, 1):
+        async with idle_connections(a.listen, 1):
             listener = mesh_of(a).listener
             assert listener is not None
             await until(lambda: listener._retries)

@@ -19,7 +19,7 @@ from tests.support.peers import Listener, peer_of
 
 
 async def test_one_seed_is_enough_for_a_full_mesh() -> None:
-    """PEER-1, PEER-2 (conformance D-08): a full mesh from one seed."""
+    """PEER-1, PEER-2 (conformance D-08)"""
     async with (
         client(node_id="a") as a,
         client(a, node_id="b") as b,
@@ -34,8 +34,9 @@ async def test_one_seed_is_enough_for_a_full_mesh() -> None:
 async def test_slow_dns_lookups_do_not_use_the_threads_of_the_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """PEER-5: a process waits for those threads when it ends."""
-    found, answer = socket.getaddrinfo, threading.Event()
+    """PEER-5: Lookups avoid the loop's default executor, because a process waits for those threads at exit."""
+    found = socket.getaddrinfo
+    answer = threading.Event()
 
     def slow(host: str, *args: Any, **kwargs: Any) -> Any:
         if host.endswith(".invalid"):
@@ -54,7 +55,7 @@ async def test_slow_dns_lookups_do_not_use_the_threads_of_the_loop(
 
 
 async def test_a_node_that_comes_back_on_another_port_is_found_there() -> None:
-    """PEER-4: its own hello has the new address."""
+    """PEER-4: The node's own hello updates its address."""
     async with client(node_id="b") as b:
         boots: list[bytes] = []
         ports: list[int] = []
@@ -68,28 +69,30 @@ async def test_a_node_that_comes_back_on_another_port_is_found_there() -> None:
         assert boots[0] != boots[1]
 
 
-def said_of_itself(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """The log lines of a node that has dialled itself. This is normal, because all nodes may have the same
-    seeds."""
+def own_address_log_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the log lines in which a node reports having dialed itself.
+
+    Nothing may be logged as a warning, because it is normal to give all nodes the same seeds.
+    """
     assert not logged(caplog)
-    return [said for record in caplog.records if "own address" in (said := record.getMessage())]
+    return [line for record in caplog.records if "own address" in (line := record.getMessage())]
 
 
 async def test_a_node_ignores_its_own_address_among_the_seeds(caplog: pytest.LogCaptureFixture) -> None:
-    """PEER-3: also an alias, which only the hello reveals."""
+    """PEER-3: This includes an alias, which the node recognizes only by receiving its own hello."""
     caplog.set_level(logging.INFO)
     port = free_port()
     async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="a", port=port) as a:  # noqa: SIM117 (reads in the order it happens)
         async with client(a, node_id="b") as b:
             await meshed(a, b)
-            await until(lambda: bool(said_of_itself(caplog)))
+            await until(lambda: bool(own_address_log_lines(caplog)))
             assert set(a.peers) == {"b"}
             assert list(address_book_of(a).seeds) == [Address("localhost", port)]
-    assert said_of_itself(caplog) == [f"localhost:{port} is this node's own address"]
+    assert own_address_log_lines(caplog) == [f"localhost:{port} is this node's own address"]
 
 
 async def test_a_node_recognises_itself_behind_a_forwarded_port(caplog: pytest.LogCaptureFixture) -> None:
-    """PEER-3: the ends of the connection differ, but the node knows its own hello."""
+    """PEER-3: The socket addresses do not match, but the node recognizes its own hello."""
     caplog.set_level(logging.INFO)
     async with Listener() as forwarder, client(forwarder.address, node_id="a") as a:
         outside = await forwarder.next()
@@ -99,11 +102,11 @@ async def test_a_node_recognises_itself_behind_a_forwarded_port(caplog: pytest.L
         await until(lambda: Address("127.0.0.1", forwarder.port) in address_book_of(a)._own)
         assert address_book_of(a).next_due() is None
         writer.close()
-    assert said_of_itself(caplog) == [f"{forwarder.address} is this node's own address"]
+    assert own_address_log_lines(caplog) == [f"{forwarder.address} is this node's own address"]
 
 
 async def test_two_names_for_one_node_give_one_connection() -> None:
-    """PEER-7: the newer connection of a lane stays; neither is dialled again."""
+    """PEER-7: The newer connection of a lane is kept, and neither name is dialed again."""
     async with client(node_id="a") as a:
         port = a.listen.port
         async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="b") as b:
@@ -126,7 +129,7 @@ async def test_ipv6_addresses_go_in_brackets() -> None:
 
 
 async def test_a_wildcard_host_is_dialed_where_its_connection_came_from() -> None:
-    """PEER-4; rule 61: the default node id is not 0.0.0.0, because three such nodes would have one id."""
+    """PEER-4: The default node id does not contain 0.0.0.0, which would be the same on every machine."""
     async with client(node_id="a") as a, client(a, host="0.0.0.0") as b, client(a, host="") as c:
         await meshed(a, b, c)
         assert a.peers[identity_of(b).node_id] == Address("127.0.0.1", b.listen.port)
@@ -136,7 +139,7 @@ async def test_a_wildcard_host_is_dialed_where_its_connection_came_from() -> Non
 
 
 async def test_other_nodes_dial_the_advertised_address() -> None:
-    """LAUNCH-3, PEER-4 (conformance D-01)."""
+    """LAUNCH-3, PEER-4 (conformance D-01)"""
     async with Listener() as listener, client(advertise=listener.address) as a:
         assert a.node_id == listener.address
         async with client(a, node_id="b") as b:

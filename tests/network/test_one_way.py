@@ -29,26 +29,26 @@ from tests.cluster.harness import (
 )
 from tests.log.inside import core_of, raft_host_of
 from tests.network.inside import routes_of
-from tests.network.test_dialling import dropping
+from tests.network.test_dialling import black_hole
 from tests.support.peers import Listener, frame, peer_of
 
 
-def nowhere() -> str:
-    """An address without a listener."""
+def unused_address() -> str:
+    """Return an address at which nothing listens."""
     return f"127.0.0.1:{free_port()}"
 
 
 @contextlib.asynccontextmanager
 async def one_way() -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
-    """Node b has dialled a, which cannot dial b."""
-    async with client(node_id="a") as a, client(a, node_id="b", advertise=nowhere()) as b:
+    """Start two nodes, `a` and `b`, where `b` has dialed `a` but `a` cannot dial `b`."""
+    async with client(node_id="a") as a, client(a, node_id="b", advertise=unused_address()) as b:
         await until(lambda: (NodeId("b"), "actor") in routes_of(a).reverse)
         yield a, b
 
 
 @pytest.mark.extended
 async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> None:
-    """PEER-13: n1 has an entry that n2 lacks, so only n1 can lead; and only n2 can dial."""
+    """PEER-13: Only the node with the longer log can be elected, and only the other node can dial."""
     async with cluster(2, each=durable(tmp_path)) as (n1, n2):
         leader = await append([n1, n2], "both")
         other = n2 if leader is n1 else n1
@@ -63,7 +63,7 @@ async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> No
         )
         names = str(leader.node_id), str(other.node_id)
     async with node(size=2, node_id=names[0], persistence_dir=tmp_path / names[0]) as first:
-        where: dict[str, Any] = {"advertise": nowhere(), "persistence_dir": tmp_path / names[1]}
+        where: dict[str, Any] = {"advertise": unused_address(), "persistence_dir": tmp_path / names[1]}
         async with node(first, size=2, node_id=names[1], **where) as second:
             assert await leader_of([first, second]) is first
             await within(second.wait_ready())
@@ -84,13 +84,13 @@ async def test_an_inflight_lookup_asks_a_new_node_that_cannot_be_dialed() -> Non
     """PEER-13."""
     async with client(node_id="a") as a:
         searching = asyncio.create_task(a.lookup("echo", timeout=None))
-        async with client(a, node_id="b", advertise=nowhere()) as b:
+        async with client(a, node_id="b", advertise=unused_address()) as b:
             await b.spawn(Echo, name="echo")
             assert await (await within(searching)).ask(1) == 1
 
 
 async def test_no_message_overtakes_another_when_the_node_can_be_dialed_after_all() -> None:
-    """PEER-13, MSG-2: frames stay on the connection that b dialled while it is open."""
+    """PEER-13, MSG-2: Frames stay on the connection that `b` dialed for as long as it is open."""
     port = free_port()
     async with client(node_id="a") as a, client(a, node_id="b", advertise=f"127.0.0.1:{port}") as b:
         await until(lambda: (NodeId("b"), "actor") in routes_of(a).reverse)
@@ -101,7 +101,8 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialed_after_al
             await asyncio.gather(pipe(reader, back), pipe(there, writer))
 
         async with await asyncio.start_server(forward, "127.0.0.1", port):
-            ref, sent = a.ref("keeper", node="b"), 0
+            ref = a.ref("keeper", node="b")
+            sent = 0
             while ("b", "actor") not in routes_of(a).dialed or sent < 100:
                 await ref.send(sent)
                 sent += 1
@@ -124,10 +125,10 @@ async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 @pytest.mark.extended
 @pytest.mark.needs("loopback")
 async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -> None:
-    """PEER-13: after a second, although the attempt to dial still runs."""
+    """PEER-13: After one second the inbound connection is used, although the dial is still in progress."""
     port = free_port()
     async with client(node_id="a") as a:
-        with dropping("127.0.0.1", port):
+        with black_hole("127.0.0.1", port):
             async with peer_of(a, address=f"127.0.0.1:{port}") as peer:
                 asking = asyncio.create_task(a.ref("x", node="peer").ask(1, timeout=None))
                 asked = await peer.next()
@@ -139,10 +140,10 @@ async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -
 @pytest.mark.extended
 @pytest.mark.needs("loopback")
 async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
-    """PEER-13: the timer of a connection that has ended says nothing about a later one."""
+    """PEER-13: The timer of a closed connection does not affect a later connection."""
     port = free_port()
     async with client(node_id="a") as a:
-        with dropping("127.0.0.1", port):
+        with black_hole("127.0.0.1", port):
             routes = routes_of(a)
             async with peer_of(a, address=f"127.0.0.1:{port}"):
                 await until(lambda: routes.accepted)
@@ -156,11 +157,14 @@ async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
 
 
 async def test_raft_changes_over_as_soon_as_the_node_can_be_dialed() -> None:
-    """PEER-13, LEADER-7: the core begins anew on the new connection. Actors stay with the one that is open."""
+    """PEER-13, LEADER-7: Raft moves to the new connection and restarts replication, while actor traffic stays
+    on the old one.
+    """
     async with node(size=2, node_id="a") as a, Listener() as listener:
         hello: dict[str, Any] = {"member": True, "expected_size": 2, "store_id": listener.store_id}
-        routes, peer = routes_of(a), NodeId("peer")
-        async with peer_of(a, boot_id=listener.boot_id, lane="all", address=nowhere(), **hello):
+        routes = routes_of(a)
+        peer = NodeId("peer")
+        async with peer_of(a, boot_id=listener.boot_id, lane="all", address=unused_address(), **hello):
             await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.reverse))
             more = {"lane": "raft", "address": listener.address, **hello}
             async with peer_of(a, boot_id=listener.boot_id, **more):
@@ -173,17 +177,17 @@ async def test_raft_changes_over_as_soon_as_the_node_can_be_dialed() -> None:
 
 async def test_a_newer_connection_replaces_the_one_in_use() -> None:
     """PEER-13, PEER-7."""
-    async with client(node_id="a") as a, peer_of(a, address=nowhere()) as older:
+    async with client(node_id="a") as a, peer_of(a, address=unused_address()) as older:
         await until(lambda: (NodeId("peer"), "actor") in routes_of(a).reverse)
-        async with peer_of(a, boot_id=older.boot_id, address=nowhere()) as newer:
+        async with peer_of(a, boot_id=older.boot_id, address=unused_address()) as newer:
             await a.ref("x", node="peer").send(7)
-            said = await newer.next()
-            assert (said.type, said.name, said.payload) == (p.ACTOR_MSG, "x", 7)
+            received = await newer.next()
+            assert (received.type, received.name, received.payload) == (p.ACTOR_MSG, "x", 7)
         await until(lambda: not routes_of(a).reverse)
 
 
 async def test_the_node_that_dialed_reads_while_its_own_frames_wait() -> None:
-    """PEER-13, MSG-10: only the accepting node may wait, so they never wait for each other."""
+    """PEER-13, MSG-10: Only the accepting node may stop reading, so two nodes never wait for each other."""
     async with client(node_id="a") as a, Listener() as listener:
         keeper = await spawned(a, Keeper(), "keeper")
         async with peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address):
@@ -199,17 +203,17 @@ async def test_the_node_that_dialed_reads_while_its_own_frames_wait() -> None:
 
 @pytest.mark.extended
 async def test_a_connection_of_lane_all_carries_both_kinds_of_requests() -> None:
-    """PEER-13, PEER-7: a minimal node dials only one connection."""
-    hello: dict[str, Any] = {"lane": "all", "member": True, "expected_size": 2, "address": nowhere()}
+    """PEER-13, PEER-7: A minimal implementation dials only one connection for both Raft and actor traffic."""
+    hello: dict[str, Any] = {"lane": "all", "member": True, "expected_size": 2, "address": unused_address()}
     async with node(size=2, node_id="a") as a, peer_of(a, **hello) as peer:
         request = (await peer.next_of(p.PRE_VOTE_REQUEST)).payload
-        peer.send(frame(p.PRE_VOTE_RESPONSE, "peer", answer(request)))
+        peer.send(frame(p.PRE_VOTE_RESPONSE, "peer", grant_pre_vote(request)))
         await peer.next_of(p.VOTE_REQUEST)
         await a.ref("x", node="peer").send(7)
         assert (await peer.next_of(p.ACTOR_MSG)).payload == 7
 
 
-def answer(request: dict[str, int]) -> dict[str, object]:
-    """The grant of a pre-vote."""
+def grant_pre_vote(request: dict[str, int]) -> dict[str, object]:
+    """Return the payload of a response that grants the pre-vote request."""
     fields = {"term": request["term"], "request_term": request["term"], "seq": request["seq"]}
     return {**fields, "vote_granted": True}

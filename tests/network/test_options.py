@@ -13,7 +13,7 @@ from tests.cluster.harness import client
 
 
 async def test_a_node_that_cannot_listen_raises_and_leaves_nothing_open() -> None:
-    """Rule 50: it raises the bind error and stops the actors spawned before."""
+    """The node raises the bind error, and stops the actors that were spawned before it started."""
     stopped = asyncio.Event()
 
     class Last(Echo):
@@ -33,7 +33,7 @@ async def test_a_node_that_cannot_listen_raises_and_leaves_nothing_open() -> Non
 
 
 def test_invalid_options_are_refused_in_the_constructor() -> None:
-    """Rule 49: with the value and what was expected."""
+    """The error gives the invalid value and what was expected."""
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"port": 65536}, "port must be 0 to 65535, not 65536"),
         ({"port": -1}, "port must be"),

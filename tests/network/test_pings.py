@@ -11,7 +11,7 @@ from tests.support.peers import clogged, peer_of
 
 
 async def test_a_node_that_was_blocked_pings_before_it_disconnects() -> None:
-    """PEER-9: the silence may be its own fault."""
+    """PEER-9: The silence may have been caused by the node's own blocked event loop."""
     async with client(node_id="a") as a, peer_of(a) as peer:
         connection = accepted(a, "peer")
         connection.heard_at -= 60
@@ -23,21 +23,22 @@ async def test_a_node_that_was_blocked_pings_before_it_disconnects() -> None:
 
 
 def ping_long_ago(connection: Connection) -> None:
-    """As if the peer had been pinged, and nothing had come from it since."""
+    """Make the connection look as if a ping had gone unanswered for a minute."""
     connection.heard_at -= 60
     connection.pinged_at = connection.heard_at
 
 
 async def test_a_peer_that_reads_a_large_frame_slowly_is_alive() -> None:
-    """PEER-9: its pong waits behind the frame."""
+    """PEER-9: The ping is queued behind the large frame, so progress in sending counts as a sign of life."""
     async with clogged() as clog:
-        a, connection = clog.node, clog.connection
+        a = clog.node
+        connection = clog.connection
         node_of(a).tick()
         before = connection.out.backlog
         clog.peer.read_again()
         reading = asyncio.create_task(clog.peer.next())
         await until(lambda: connection.out.backlog < before)
-        ping_long_ago(connection)  # when nothing moved for a moment
+        ping_long_ago(connection)  # as if sending had stalled briefly
         node_of(a).tick()
         assert (connection.is_open, connection.pinged_at) == (True, None)
         assert len((await within(reading)).payload) == 15 << 20

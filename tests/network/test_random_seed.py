@@ -25,7 +25,7 @@ def draws(rng: Random) -> list[int]:
 
 
 def test_a_seed_repeats_the_numbers_of_one_node_and_one_purpose() -> None:
-    """spec/launch.md: one seed for a whole cluster must not make its nodes campaign in step."""
+    """Nodes that share a seed draw different numbers, so they do not start elections in lockstep."""
     first = draws(random_from(7, "n1", "elections"))
     assert draws(random_from(7, "n1", "elections")) == first
     others = [
@@ -37,7 +37,7 @@ def test_a_seed_repeats_the_numbers_of_one_node_and_one_purpose() -> None:
 
 
 def test_identities_never_repeat() -> None:
-    """FORM-1, FORM-6: two clusters with the same seed are still different."""
+    """FORM-1, FORM-6: Random bytes ignore the seed, so two clusters with the same seed get different ids."""
     assert random_from(7, "n1", "elections").randbytes(16) != random_from(7, "n1", "elections").randbytes(16)
 
 
@@ -57,22 +57,22 @@ async def test_a_cluster_id_never_repeats_for_any_seed() -> None:
     assert await cluster_id() != await cluster_id()
 
 
-class Tamed:
-    """Notes when a node that has just started means to campaign, and ends it."""
+class ElectionTimeoutProbe:
+    """A startup hook that records the node's first election timeout and then terminates the node."""
 
     def __init__(self) -> None:
-        self.timeout_ = 0.0
+        self.timeout_ms = 0.0
 
     async def prepare(self, system: DistributedActorSystem) -> None:
         deadline = core_of(system).deadline
         assert deadline is not None
-        self.timeout_ = deadline - node_of(system).loop.time() * 1000
+        self.timeout_ms = deadline - node_of(system).loop.time() * 1000
         os.kill(os.getpid(), signal.SIGTERM)
 
 
 @pytest.mark.parametrize("given", ["--random-seed", "CASTY_RANDOM_SEED"])
 def test_election_timeouts_depend_on_the_seed(given: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """LAUNCH-1, ELECT-1: given by the command line or by the environment."""
+    """LAUNCH-1, ELECT-1: The seed can come from the command line or from the environment."""
     arguments = [
         "node",
         "--node-id",
@@ -88,14 +88,14 @@ def test_election_timeouts_depend_on_the_seed(given: str, monkeypatch: pytest.Mo
         arguments += ["--random-seed", "7"]
     else:
         monkeypatch.setenv(given, "7")
-    tamed = Tamed()
-    assert launch.run_node(parse(arguments), tamed.prepare) == 0
+    probe = ElectionTimeoutProbe()
+    assert launch.run_node(parse(arguments), probe.prepare) == 0
     drawn = random_from(7, "n1", "elections").randint(1_000_000, 2_000_000)
-    assert drawn - 20_000 < tamed.timeout_ <= drawn
+    assert drawn - 20_000 < probe.timeout_ms <= drawn
 
 
 async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PEER-2: the jitter, so that a run can be repeated."""
+    """PEER-2: The backoff's jitter comes from the seed, so that a run can be reproduced."""
     monkeypatch.setattr(book, "BACKOFF_MIN", 1_000_000)
     monkeypatch.setattr(book, "BACKOFF_MAX", 1_000_000)
     async with Listener() as absent:

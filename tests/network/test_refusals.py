@@ -16,7 +16,9 @@ from tests.log.inside import raft_host_of
 from tests.network.inside import mesh_of
 from tests.support.peers import Listener, Peer
 
-A, B, C = Address("a", 1), Address("b", 2), Address("c", 3)
+A = Address("a", 1)
+B = Address("b", 2)
+C = Address("c", 3)
 
 
 # What counts as a refusal.
@@ -39,7 +41,7 @@ def test_the_error_needs_a_refusal_of_every_seed() -> None:
 
 
 def test_a_node_without_seeds_has_no_refusal_error() -> None:
-    """Refusals of other nodes do not count."""
+    """Refusals by nodes that are not seeds are ignored."""
     refusals = Refusals([])
     refusals.record(C, "SIZE_MISMATCH", "no seed")
     refusals.forget(C)
@@ -48,7 +50,9 @@ def test_a_node_without_seeds_has_no_refusal_error() -> None:
 
 
 def test_a_node_that_only_joins_waits_for_seeds_that_form_a_cluster() -> None:
-    """HELLO-4: they refuse it with SIZE_MISMATCH meanwhile."""
+    """HELLO-4: The seeds refuse the node with SIZE_MISMATCH until they have formed the cluster, so that is
+    not fatal.
+    """
     refusals = Refusals([A], join_only=True)
     refusals.record(A, "SIZE_MISMATCH", "in none yet")
     assert refusals.fatal_error() is None
@@ -57,7 +61,7 @@ def test_a_node_that_only_joins_waits_for_seeds_that_form_a_cluster() -> None:
 
 
 def test_the_own_address_does_not_count_as_a_seed() -> None:
-    """PEER-3: all nodes may be given the same seeds."""
+    """PEER-3: All nodes may be given the same seeds."""
     refusals = Refusals([A, B])
     refusals.record(B, "NODE_ID_IN_USE", "taken")
     refusals.record(A, "SELF_CONNECTION", "it is me")
@@ -66,14 +70,14 @@ def test_the_own_address_does_not_count_as_a_seed() -> None:
 
 @pytest.mark.parametrize("code", ["HELLO_TIMEOUT", "BAD_PAYLOAD", "HELLO_EXPECTED", "something else"])
 def test_temporary_problems_are_not_refusals(code: str) -> None:
-    """For example a seed that hangs."""
+    """Errors that a retry may fix, such as a seed that hangs, are not fatal."""
     refusals = Refusals([A])
     refusals.record(A, code, "nothing decided")
     assert refusals.fatal_error() is None
 
 
 def test_the_text_of_a_seed_is_shortened_and_escaped() -> None:
-    """It may be printed on a terminal."""
+    """A seed's error text is sanitized, because it may be printed on a terminal."""
     refusals = Refusals([A])
     refusals.record(A, "SIZE_MISMATCH", "\x1b[2J" + "x" * 10_000)
     fatal_error = str(refusals.fatal_error())
@@ -81,11 +85,11 @@ def test_the_text_of_a_seed_is_shortened_and_escaped() -> None:
     assert len(fatal_error) < TEXT_MAX + 100
 
 
-# What a node learns.
+# What `wait_ready` reports.
 
 
 @pytest.mark.parametrize(
-    ("told", "words"),
+    ("options", "words"),
     [
         (
             {"size": 5},
@@ -96,25 +100,25 @@ def test_the_text_of_a_seed_is_shortened_and_escaped() -> None:
     ],
     ids=["size", "cluster", "node id"],
 )
-async def test_a_seed_that_refuses_ends_the_wait_at_once(told: dict[str, Any], words: str) -> None:
-    """HELLO-4, HELLO-6: the error quotes the seed."""
-    async with node(node_id="seed") as seed, node(seed, **{"node_id": "n", **told}) as refused:
+async def test_a_seed_that_refuses_ends_the_wait_at_once(options: dict[str, Any], words: str) -> None:
+    """HELLO-4, HELLO-6: The error quotes the seed's reason."""
+    async with node(node_id="seed") as seed, node(seed, **{"node_id": "n", **options}) as refused:
         with pytest.raises(HandshakeError) as raised:
             await within(refused.wait_ready())
         assert str(raised.value).startswith(f"{seed.listen} and this node refuse each other: ")
         assert words in str(raised.value)
-        with pytest.raises(HandshakeError):  # it is still so
+        with pytest.raises(HandshakeError):  # the refusal is remembered
             await refused.wait_ready()
         with pytest.raises(TimeoutError) as late:
-            await seed.wait_ready(0)  # it has no seeds, and a node that dials it may be wrong
-        said = (
+            await seed.wait_ready(0)  # refusals of inbound peers are not fatal
+        expected = (
             "the cluster has not formed within 0 s: 1 of 3 members is connected (seed); this node refuses 127."
         )
-        assert str(late.value).startswith(said)
+        assert str(late.value).startswith(expected)
 
 
 async def test_a_seed_that_this_node_refuses_ends_the_wait_too() -> None:
-    """HELLO-4: the seed itself may have accepted this node."""
+    """HELLO-4: The wait fails even though the seed may have accepted this node."""
     async with Listener() as listener, node(listener.address, node_id="n") as refused:
         waiting = asyncio.create_task(refused.wait_ready())
         peer = await listener.next()
@@ -125,7 +129,7 @@ async def test_a_seed_that_this_node_refuses_ends_the_wait_too() -> None:
 
 
 async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
-    """The TimeoutError has what is known."""
+    """The `TimeoutError` reports the refusals received so far."""
     async with Listener() as absent, node(node_id="seed", size=5) as wrong:
         await absent.deafen()
         async with node(wrong, absent.address, node_id="n") as refused:
@@ -139,7 +143,7 @@ async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
 
 
 async def test_the_seeds_may_contain_the_own_address() -> None:
-    """PEER-3: it does not count, whether the node knows the address or not."""
+    """PEER-3: The node's own address is not counted as a seed, even if it advertises a different one."""
     async with Listener() as place, node(node_id="seed", size=5) as wrong:
         await place.deafen()
         for advertise in (None, "127.0.0.2:9"):
@@ -150,7 +154,7 @@ async def test_the_seeds_may_contain_the_own_address() -> None:
 
 
 async def test_a_corrected_seed_is_accepted() -> None:
-    """PEER-2: the node continues to dial it, and the cluster forms."""
+    """PEER-2: The node keeps dialing a seed that refused it, and forgets the refusal once it is accepted."""
 
     async def answer(peer: Peer, listener: Listener) -> None:
         hello = await peer.next()
@@ -182,7 +186,7 @@ async def _shut_down(system: DistributedActorSystem) -> None:
 
 
 async def test_a_refused_client_cannot_wait_for_readiness() -> None:
-    """It takes no part in Raft."""
+    """`wait_ready` raises on a non-member node, because it takes no part in Raft."""
     async with node(node_id="seed") as seed, client(seed, node_id="c", cluster="other") as refused:
         await until(mesh_of(refused).refusals.reasons)
         with pytest.raises(RuntimeError, match="member=True"):

@@ -44,8 +44,7 @@ from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, w
 from tests.log.harness import Lines, Notes, with_notes
 from tests.log.inside import raft_host_of
 from tests.network.inside import identity_of, mesh_of, node_of, routes_of
-from tests.network.test_tls import DAY, NOW, Authority, authority
-from tests.network.test_tls import replace as renew
+from tests.network.test_tls import DAY, NOW, Authority, authority, renew_by_rename
 from tests.replicated.inside import RawClient, engine_of
 from tests.support import ROOT, logged, syntax_tree
 from tests.support.peers import Peer, frame, peer_of
@@ -85,7 +84,7 @@ type OrderMessage = str | Done[Charge] | Refund
 
 
 class Order(ReplicatedActor[OrderMessage]):
-    """Replies with what it has got from its job, and from others that may send internal messages."""
+    """An actor that records the job results and internal messages it receives, and replies with them."""
 
     def __init__(self) -> None:
         self.seen: list[object] = []
@@ -104,6 +103,7 @@ def context(tls: TLS) -> ssl.SSLContext:
 
 @asynccontextmanager
 async def leader(ca: Authority, **options: Any) -> AsyncIterator[DistributedActorSystem]:
+    """Start a one-node TLS cluster with the test actors. `options` override fields of its `TLS` settings."""
     member = node(size=1, node_id="n1", tls=replace(ca.issue("n1"), **options))
     with_notes(member)
     member.register_type(Charge, "shop:Charge")
@@ -118,7 +118,7 @@ def tick(system: DistributedActorSystem) -> None:
 
 
 def test_the_table_has_every_frame_and_every_operation() -> None:
-    """A new one needs a decision. Until then it is for members only."""
+    """Every frame type and operation has an explicit role. One without a role would be for members only."""
     assert FRAMES.keys() == p.TYPE_NAMES.keys()
     for actor, (path, name) in SERVICES.items():
         tree = syntax_tree(ROOT / "casty" / path)
@@ -159,7 +159,9 @@ def test_the_manual_says_what_each_role_may_send() -> None:
 async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
     role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """HELLO-15: as an ask and as a message, and so is a worker. None of it reaches an actor or the core."""
+    """HELLO-15: Clients and workers are refused for both asks and sends, and nothing reaches an actor or
+    Raft.
+    """
     async with leader(ca) as n1, peer_of(n1, tls=context(ca.issue("web", role=role))) as peer:
         assert (await peer.ask("$cluster", {"op": "status"}))["value"]["role"] == "leader"
         reached: list[object] = []
@@ -186,7 +188,8 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
 async def test_a_client_reports_no_clock_disk_or_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca, heard = authority(tmp_path), list[Peers]()
+    ca = authority(tmp_path)
+    heard: list[Peers] = []
     async with leader(ca) as n1, peer_of(n1, "web", tls=context(ca.issue("web", role="client"))) as peer:
         monkeypatch.setitem(mesh_of(n1)._handlers, p.PEER_LIST, lambda _, message: heard.append(message))
         claims = Peers(NodeId("web"), (), 1, ClusterId(bytes(16)), clock=1, impaired=True, room=0, leaving=True)
@@ -203,7 +206,7 @@ def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> Non
 
 
 async def test_client_cannot_bypass_role_checks(ca: Authority) -> None:
-    """It sends no request that is for members, and asks no service that is."""
+    """A client can neither send member-only requests nor ask services that need a higher role."""
     web = ca.issue("web", role="client")
     async with leader(ca) as n1:
         async with casty.connect([str(n1.listen)], cluster=CLUSTER, tls=web) as light:
@@ -222,7 +225,9 @@ async def test_client_cannot_bypass_role_checks(ca: Authority) -> None:
     [("", False), ("client", False), ("worker", True), ("administrator", False), ("member", True)],
 )
 async def test_only_workers_and_members_take_and_report(role: str, may_work: bool, ca: Authority) -> None:
-    """JOB-1, [ACTOR-80]: every role reads the status, and no role sends what only the queue's actors do."""
+    """JOB-1, [ACTOR-80] Every role can read the queue's status, and no role can send the queue's internal
+    messages.
+    """
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
         await light.ref("order", Order).ask("pay", timeout=BOUND)
@@ -262,7 +267,9 @@ async def test_a_client_with_the_role_worker_does_a_job(ca: Authority) -> None:
 
 @pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
 async def test_no_role_sends_an_internal_message(role: str, ca: Authority) -> None:
-    """REPLICA-1, JOB-5, [ACTOR-79]: not in a session, and not through the session of a member."""
+    """REPLICA-1, JOB-5, [ACTOR-79] The message is refused both in a client's own session and when a member
+    forwards it.
+    """
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
         light.register_type(Charge, "shop:Charge")
@@ -282,7 +289,10 @@ class Replier(Actor[Any]):
 
 
 async def test_calls_by_role_and_their_log(ca: Authority, caplog: pytest.LogCaptureFixture) -> None:
-    """A client node works, and gets an error for the rest. The log names each caller."""
+    """A node with the client role can call actors but not administer.
+
+    The log names each administrative caller.
+    """
     caplog.set_level("INFO")
     ops = ca.issue("ops", role="administrator")
     async with (
@@ -317,6 +327,9 @@ async def test_calls_by_role_and_their_log(ca: Authority, caplog: pytest.LogCapt
 
 
 async def refusal(n1: DistributedActorSystem, tls: TLS, node_id: str, **hello: Any) -> str | None:
+    """Send a hello with the certificate, and return the error code with which the node closes the
+    connection.
+    """
     async with peer_of(n1, node_id, greet=False, tls=context(tls)) as peer:
         peer.send(peer.hello(**hello))
         return await peer.refused()
@@ -326,7 +339,7 @@ async def refusal(n1: DistributedActorSystem, tls: TLS, node_id: str, **hello: A
 async def test_only_a_member_may_act_as_a_member(
     role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """HELLO-14: it cannot take a member's ids, and its gossip is not read."""
+    """HELLO-14: A lesser role cannot take a member's node id or boot id, and its peer lists are ignored."""
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1:
         mesh = mesh_of(n1)
@@ -354,7 +367,7 @@ async def test_only_a_member_may_act_as_a_member(
 
 @pytest.mark.extended
 async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority) -> None:
-    """HELLO-14, HELLO-7: neither with the boot id of that node, nor with another one."""
+    """HELLO-14, HELLO-7: The attempt fails both with that node's boot id and with a new one."""
     own, evil = (ca.issue(name, role="client") for name in ("web", "evil"))
     async with leader(ca) as n1, client(n1, node_id="web1", tls=own) as web:
         await meshed(n1, web)
@@ -366,7 +379,9 @@ async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority)
 
 @pytest.mark.parametrize("role", ["client", "member"])
 async def test_only_a_member_can_call_the_data_stale(role: str, ca: Authority) -> None:
-    """HELLO-11: a node dials its clients, and a refusal comes before any hello."""
+    """HELLO-11: A node also dials its clients, and their refusal arrives before any hello, so the certificate
+    decides.
+    """
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(frame(p.ERROR, "", {"code": "STALE_DATA", "rule": "HELLO-11", "text": "delete it"}))
@@ -395,8 +410,9 @@ async def is_served(peer: Peer) -> bool:
 async def test_connections_close_when_trust_is_withdrawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """HELLO-16: only those of the certificate that has expired, or of the authority that has left."""
-    old, new = authority(tmp_path / "old"), authority(tmp_path / "new", "new")
+    """HELLO-16: Only connections whose certificate has expired, or whose authority was removed, are closed."""
+    old = authority(tmp_path / "old")
+    new = authority(tmp_path / "new", "new")
     old.file.write_bytes(old.file.read_bytes() + new.file.read_bytes())
     mine = old.issue("n1")
     short, good = (replace(new.issue("a", until=NOW + days * DAY), ca=old.file) for days in (20, 30))
@@ -411,7 +427,7 @@ async def test_connections_close_when_trust_is_withdrawn(
         tick(n1)
         await expiring.refused()
         assert await is_served(outdated)
-        renew(mine, new.issue("n1"))
+        renew_by_rename(mine, new.issue("n1"))
         old.file.write_bytes(new.file.read_bytes())
         tick(n1)
         await outdated.refused()
@@ -420,7 +436,8 @@ async def test_connections_close_when_trust_is_withdrawn(
 
 
 async def test_a_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path) -> None:
-    ca, other = authority(tmp_path), authority(tmp_path / "other", "other")
+    ca = authority(tmp_path)
+    other = authority(tmp_path / "other", "other")
     (trusted := tmp_path / "trusted.pem").write_bytes(ca.file.read_bytes())
     tls = replace(ca.issue("web", role="client"), ca=trusted)
     async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
@@ -436,8 +453,9 @@ async def test_a_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path)
 async def test_the_expiry_is_in_the_log_and_in_the_status(
     own: int, signer: int, text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Once, and not after the renewal. Another authority in the file does not count."""
-    ca, other = authority(tmp_path, until=NOW + signer * DAY), authority(tmp_path / "other", "other")
+    """The warning is logged once, and renewal clears it. Other authorities in the CA file are ignored."""
+    ca = authority(tmp_path, until=NOW + signer * DAY)
+    other = authority(tmp_path / "other", "other")
     ca.file.write_bytes(other.file.read_bytes() + ca.file.read_bytes())
     mine = ca.issue("n1", until=NOW + own * DAY)
     async with (
@@ -446,12 +464,13 @@ async def test_the_expiry_is_in_the_log_and_in_the_status(
     ):
         await meshed(a, b)
         tick(a)
-        [said], now = logged(caplog), status(raft_host_of(a), engine_of(a))
+        [said] = logged(caplog)
+        now = status(raft_host_of(a), engine_of(a))
         assert text in said
         assert text in now["expiring"]
         ends = {"node": NOW + own * DAY, "authority": NOW + signer * DAY}
         assert now["expires"] == {name: int(end.timestamp()) for name, end in ends.items()}
-        renew(mine, other.issue("n1"))
+        renew_by_rename(mine, other.issue("n1"))
         tick(a)
         assert status(raft_host_of(a), engine_of(a))["expiring"] is None
 
@@ -468,7 +487,7 @@ def test_the_warning_fits_the_lifetime(lifetime: int, left: float, warns: bool, 
 
 
 def test_dates_and_names_are_read_as_openssl_reads_them() -> None:
-    """Both forms of a date, and a file that also has a key."""
+    """The parser reads both X.509 date formats, and a PEM file that also contains a key."""
     folder = ROOT / "conformance" / "certificates"
     for name, year in (("client", "Dec 31 00:00:00 2999"), ("expired", "Jan  1 00:00:00 2001")):
         [found] = read_pem((folder / f"{name}.pem").read_bytes())

@@ -9,7 +9,7 @@ import pytest
 import casty
 from casty.cli.main import main
 from tests.cluster.harness import client, meshed, node, until, within
-from tests.network.test_dialling import resolve
+from tests.network.test_dialling import fake_dns
 from tests.network.test_tls import Authority
 
 pytestmark = [pytest.mark.needs("loopback"), pytest.mark.extended]
@@ -18,20 +18,22 @@ pytestmark = [pytest.mark.needs("loopback"), pytest.mark.extended]
 async def test_a_name_that_led_to_the_node_itself_is_resolved_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ca: Authority
 ) -> None:
-    """PEER-3: the node's own address stays first, and TLS must not hide which address failed."""
+    """PEER-3: The node's own address stays first in the DNS answer, and TLS must not hide which address
+    failed.
+    """
     caplog.set_level("INFO")
-    resolve(monkeypatch, "all.test", "127.0.0.2")
+    fake_dns(monkeypatch, "all.test", "127.0.0.2")
     async with client(node_id="a", tls=ca.issue("a")) as a:
         port = a.listen.port
         async with client(f"all.test:{port}", node_id="b", host="127.0.0.2", port=port, tls=ca.issue("b")) as b:
             await until(lambda: "own address" in caplog.text)
-            resolve(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
+            fake_dns(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
             await within(meshed(a, b))
 
 
 async def test_a_node_without_a_leader_dials_every_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PEER-2: the first node that answers does not know the other one."""
-    resolve(monkeypatch, "all.test", "127.0.0.1", "127.0.0.2")
+    """PEER-2: The first node that answers does not know the other one, so gossip cannot find it."""
+    fake_dns(monkeypatch, "all.test", "127.0.0.1", "127.0.0.2")
     async with (
         client(node_id="a") as a,
         client(node_id="b", host="127.0.0.2", port=a.listen.port),
@@ -44,8 +46,8 @@ async def test_a_node_without_a_leader_dials_every_address(monkeypatch: pytest.M
 async def test_clients_get_past_a_node_outside_the_cluster(
     monkeypatch: pytest.MonkeyPatch, cluster: str
 ) -> None:
-    """PEER-12: the node at the first address has not joined yet, or refuses the client."""
-    resolve(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
+    """PEER-12: The node at the first address either has not joined yet or refuses the client."""
+    fake_dns(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
     async with node(node_id="a", size=1, cluster="casty") as a:
         seed = f"all.test:{a.listen.port}"
         async with (
@@ -62,8 +64,8 @@ async def test_clients_get_past_a_node_outside_the_cluster(
 async def test_the_cli_gets_past_a_node_outside_the_cluster(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], cluster: str
 ) -> None:
-    """PEER-12: the first answer does not speak for the whole name."""
-    resolve(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
+    """PEER-12: The command tries the name's other addresses if the first node is not in the cluster."""
+    fake_dns(monkeypatch, "all.test", "127.0.0.2", "127.0.0.1")
     async with (
         node(node_id="wanted", size=1, cluster="casty") as wanted,
         node(node_id="x", size=3, host="127.0.0.2", port=wanted.listen.port, cluster=cluster),

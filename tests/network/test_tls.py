@@ -32,7 +32,7 @@ DAY = datetime.timedelta(days=1)
 
 
 class Authority(NamedTuple):
-    """Who signs certificates."""
+    """A certificate authority that issues test certificates into a directory."""
 
     name: x509.Name
     key: ec.EllipticCurvePrivateKey
@@ -50,7 +50,10 @@ class Authority(NamedTuple):
         common: str = "",
         role: str = "member",
     ) -> TLS:
-        """A certificate for these names, with its key. An empty role is none."""
+        """Issue a certificate and key for the DNS names, and return TLS settings that use them.
+
+        The common name defaults to the first name. An empty `role` gives a certificate without a role.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"casty-{role}")] if role else []
         subject = x509.Name([*_name(common or names[0]), *units])
@@ -94,7 +97,7 @@ def _builder(
 
 
 def authority(directory: Path, name: str = "authority", until: datetime.datetime = NOW + 60 * DAY) -> Authority:
-    """A new one, its own certificate in a file."""
+    """Create a self-signed certificate authority, and write its certificate to `directory / "ca.pem"`."""
     directory.mkdir(exist_ok=True)
     key = ec.generate_private_key(ec.SECP256R1())
     constraints = x509.BasicConstraints(ca=True, path_length=None)
@@ -107,22 +110,23 @@ def authority(directory: Path, name: str = "authority", until: datetime.datetime
     return Authority(_name(name), key, directory)
 
 
-def trusting(tls: TLS) -> ssl.SSLContext:
-    """For a dialler that shows this certificate, and accepts any."""
+def unverified_context(tls: TLS) -> ssl.SSLContext:
+    """Return a client context that presents this certificate and accepts any server certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.load_cert_chain(tls.cert, tls.key)
     return context
 
 
-async def fails_to_dial(system: DistributedActorSystem, times: int = 1) -> None:
-    """Waits until the attempts to dial one address have failed so often."""
+async def wait_for_failed_dials(system: DistributedActorSystem, times: int = 1) -> None:
+    """Wait until the node has failed to dial some address at least `times` times."""
     book = address_book_of(system)
     await until(lambda: any(tried.failures >= times for tried in book._attempts.values()))
 
 
 async def test_nodes_with_certificates_of_one_authority_talk(ca: Authority) -> None:
-    """PEER-2 under TLS, in both directions; large messages, too."""
+    """PEER-2: Nodes connect over TLS in both directions, and can exchange large messages."""
     async with (
         client(node_id="a", tls=ca.issue("a")) as a,
         client(a, node_id="b", tls=ca.issue("b")) as b,
@@ -135,7 +139,7 @@ async def test_nodes_with_certificates_of_one_authority_talk(ca: Authority) -> N
 
 @pytest.mark.parametrize("case", ["no certificate", "another authority", "expired"])
 async def test_a_peer_without_a_valid_certificate_is_refused(case: str, tmp_path: Path) -> None:
-    """Conformance T-05: neither as a dialler nor as whom one dials; the node serves others on."""
+    """Conformance T-05: The peer cannot connect in either direction, and the node keeps serving other peers."""
     ca = authority(tmp_path)
     mine = ca.issue("a")
     match case:
@@ -148,14 +152,14 @@ async def test_a_peer_without_a_valid_certificate_is_refused(case: str, tmp_path
         case _:
             theirs = ca.issue("x", until=NOW - DAY)
     if theirs is not None:
-        context = trusting(theirs)
+        context = unverified_context(theirs)
     async with client(node_id="a", tls=mine) as a:
         with pytest.raises((ssl.SSLError, ConnectionError, AssertionError)):
             async with peer_of(a, tls=context):
                 raise RuntimeError("it was let in")
         if theirs is not None:
             async with client(a, node_id="x", tls=theirs) as x:
-                await fails_to_dial(x)
+                await wait_for_failed_dials(x)
                 assert not x.peers
         assert not a.peers
         async with client(a, node_id="b", tls=ca.issue("b")) as b:
@@ -163,7 +167,7 @@ async def test_a_peer_without_a_valid_certificate_is_refused(case: str, tmp_path
 
 
 async def test_plaintext_on_a_tls_port_is_not_read(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Conformance T-04, HELLO-3: and a connection that never finishes its handshake does not stay."""
+    """HELLO-3 (conformance T-04): A connection that never finishes its TLS handshake is closed too."""
     monkeypatch.setattr("casty.network.mesh.HELLO_SECONDS", 0.1)
     async with client(node_id="a", tls=ca.issue("a")) as a:
         async with peer_of(a, greet=False) as peer:
@@ -172,13 +176,15 @@ async def test_plaintext_on_a_tls_port_is_not_read(ca: Authority, monkeypatch: p
         async with peer_of(a, greet=False) as silent:
             assert await silent.refused() is None
         async with client(a, node_id="b") as b:
-            await fails_to_dial(b)
+            await wait_for_failed_dials(b)
             assert not a.peers
             assert not b.peers
 
 
 async def test_a_certificate_can_be_asked_to_name_the_node(ca: Authority) -> None:
-    """HELLO-9 (conformance T-06): by its common name or an alternative name."""
+    """HELLO-9 (conformance T-06): The node id may match either the common name or a subject
+    alternative name.
+    """
     strict = ca.issue("a")
     strict = TLS(strict.cert, strict.key, strict.ca, check_node_id=True)
     async with client(node_id="a", tls=strict) as a:
@@ -186,7 +192,7 @@ async def test_a_certificate_can_be_asked_to_name_the_node(ca: Authority) -> Non
             async with client(a, node_id="b", tls=theirs) as b:
                 await meshed(a, b)
             await until(lambda: not a.peers)
-        async with peer_of(a, "b", greet=False, tls=trusting(ca.issue("x"))) as peer:
+        async with peer_of(a, "b", greet=False, tls=unverified_context(ca.issue("x"))) as peer:
             peer.send(peer.hello())
             assert await peer.refused() == "CERTIFICATE_MISMATCH"
         assert not a.peers
@@ -195,47 +201,56 @@ async def test_a_certificate_can_be_asked_to_name_the_node(ca: Authority) -> Non
 async def test_a_seed_that_is_not_trusted_is_named_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """HELLO-4: a certificate of another authority ends the wait for the cluster, with a word on why."""
-    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
+    """HELLO-4: A seed with a certificate from another authority makes `wait_ready` fail with an explanation."""
+    ours = authority(tmp_path / "ours")
+    theirs = authority(tmp_path / "theirs", "other")
     async with (
         client(node_id="stranger", tls=theirs.issue("stranger")) as stranger,
         node(stranger, node_id="here", tls=ours.issue("here")) as here,
     ):
         with pytest.raises(HandshakeError, match=r"its certificate is not trusted: .*certificate"):
             await within(here.wait_ready())
-        await fails_to_dial(here, 2)
-    said = [record.message for record in caplog.records if "is not trusted" in record.message]
-    assert len(said) == 1
-    assert said[0].startswith(f"{stranger.listen} cannot be a peer: its certificate is not trusted: ")
+        await wait_for_failed_dials(here, 2)
+    lines = [record.message for record in caplog.records if "is not trusted" in record.message]
+    assert len(lines) == 1
+    assert lines[0].startswith(f"{stranger.listen} cannot be a peer: its certificate is not trusted: ")
 
 
 async def test_the_name_of_the_host_can_be_checked(ca: Authority) -> None:
-    """Off by default, for nodes are often known by address only."""
+    """`check_hostname` rejects a certificate for another host.
+
+    The option is off by default, because nodes are often known only by their IP address.
+    """
     async with client(node_id="a", tls=ca.issue("elsewhere.example")) as a:
         mine = ca.issue("b")
         strict = TLS(mine.cert, mine.key, mine.ca, check_hostname=True)
         async with client(a, node_id="b", tls=strict) as b:
-            await fails_to_dial(b)
+            await wait_for_failed_dials(b)
             assert not routes_of(b).dialed
 
 
 async def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
-    """The node does not start, and says which file it is."""
+    """The node refuses to start, and the error names the unusable file."""
     ca = authority(tmp_path)
     good = ca.issue("a")
     wrong: list[tuple[TLS, str]] = [
         (TLS(tmp_path / "none", good.key, good.ca), "cannot use certificate .*none"),
         (TLS(good.cert, ca.issue("b").key, good.ca), "cannot use certificate"),
         (TLS(good.cert, good.key, tmp_path / "none"), "cannot use certificate authority .*none"),
-        (TLS(good.cert, locked(good), good.ca), "cannot use certificate .*locked.*: the key is encrypted"),
+        (
+            TLS(good.cert, encrypted_key(good), good.ca),
+            "cannot use certificate .*locked.*: the key is encrypted",
+        ),
     ]
     for tls, words in wrong:
         with pytest.raises(ssl.SSLError, match=f"^{words}"):
             await client(tls=tls).serve()
 
 
-def locked(tls: TLS) -> Path:
-    """The key, encrypted: OpenSSL would ask at the terminal for the password."""
+def encrypted_key(tls: TLS) -> Path:
+    """Write an encrypted copy of the key, for which OpenSSL would prompt for a password, and return
+    its path.
+    """
     key = serialization.load_pem_private_key(Path(tls.key).read_bytes(), None)
     path = Path(tls.key).with_suffix(".locked")
     path.write_bytes(
@@ -251,32 +266,35 @@ def locked(tls: TLS) -> Path:
 async def test_certificates_that_become_unusable_are_tried_again(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PEER-2: files are looked at for each attempt, so that they can be replaced while the node runs."""
+    """PEER-2: The files are checked on every dial, so they can be replaced while the node runs."""
     monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
     mine = ca.issue("b")
     async with client(node_id="a", tls=ca.issue("a")) as a:
         b = client(a, node_id="b", tls=mine)
         async with b:
             await meshed(a, b)
-            rewrite(mine, TLS(mine.key, mine.key, mine.ca))  # a key is no certificate
+            renew_in_place(mine, TLS(mine.key, mine.key, mine.ca))  # a key is not a valid certificate
             for connection in routes_of(b).all():
                 connection.abort()
-            await meshed(a, b)  # by the last good one
-            rewrite(mine, ca.issue("b"))
+            await meshed(a, b)  # using the last valid certificate
+            renew_in_place(mine, ca.issue("b"))
             for connection in routes_of(b).all():
                 connection.abort()
             await meshed(a, b)
 
 
 async def test_a_renewed_certificate_is_shown_without_a_restart(ca: Authority) -> None:
-    """To those who dial the node as to those it dials; whether files are replaced or rewritten."""
-    mine, other = ca.issue("a"), ca.issue("b")
+    """Inbound and outbound connections use the new certificate, whether the files were replaced or
+    overwritten.
+    """
+    mine = ca.issue("a")
+    other = ca.issue("b")
     async with client(node_id="a", tls=mine) as a, client(a, node_id="b", tls=other) as b:
         await meshed(a, b)
-        for renew in (replace, rewrite):
+        for renew in (renew_by_rename, renew_in_place):
             renewed = ca.issue("a")
             renew(mine, renewed)
-            assert await shown(a, other) == der(renewed)
+            assert await presented_certificate(a, other) == der(renewed)
             for connection in routes_of(b).all():
                 connection.abort()
             await until(lambda: not b.peers)
@@ -291,60 +309,66 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(ca: Authority) -
 async def test_the_last_good_certificate_is_shown_while_the_files_cannot_be_used(
     step: str, ca: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One line tells of it, however many connections come; and one when the files are good again."""
+    """The node logs one warning however many connections arrive, and one line when the files are usable
+    again.
+    """
     caplog.set_level("INFO")
-    mine, other, renewed = ca.issue("a"), ca.issue("b"), ca.issue("a")
+    mine = ca.issue("a")
+    other = ca.issue("b")
+    renewed = ca.issue("a")
     before = der(mine)
     async with client(node_id="a", tls=mine) as a:
-        begin_to_renew(step, mine, renewed)
+        renew_partially(step, mine, renewed)
         for _ in range(3):
-            assert await shown(a, other) == before
-        [said] = logged(caplog)
-        assert "keeps its current TLS certificate" in said
-        assert str(mine.cert) in said
+            assert await presented_certificate(a, other) == before
+        [lines] = logged(caplog)
+        assert "keeps its current TLS certificate" in lines
+        assert str(mine.cert) in lines
         if step == "directory":
             os.rmdir(mine.cert)
-        rewrite(mine, renewed)
+        renew_in_place(mine, renewed)
         for _ in range(3):
-            assert await shown(a, other) == der(renewed)
+            assert await presented_certificate(a, other) == der(renewed)
     good = [record.message for record in caplog.records if "now uses" in record.message]
     assert good == [f"this node now uses the changed TLS certificate in {mine.cert}"]
 
 
 async def test_an_authority_that_is_added_is_trusted_without_a_restart(tmp_path: Path) -> None:
-    """The file of authorities is one of the files."""
-    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "theirs")
-    mine, other = ours.issue("a"), theirs.issue("b")
+    """The CA file is reloaded, like the certificate and the key."""
+    ours = authority(tmp_path / "ours")
+    theirs = authority(tmp_path / "theirs", "theirs")
+    mine = ours.issue("a")
+    other = theirs.issue("b")
     async with client(node_id="a", tls=mine) as a:
         with pytest.raises((ssl.SSLError, ConnectionError, AssertionError)):
-            await shown(a, other)
+            await presented_certificate(a, other)
         ours.file.write_bytes(ours.file.read_bytes() + theirs.file.read_bytes())
-        assert await shown(a, other) == der(mine)
+        assert await presented_certificate(a, other) == der(mine)
 
 
 def test_certificates_are_read_again_only_where_they_have_changed(tmp_path: Path) -> None:
-    """A look at the files' times is all that an ordinary connection costs."""
+    """While the files are unchanged, a new connection costs only a check of their modification times."""
     mine = authority(tmp_path).issue("a")
-    said: list[str] = []
-    fresh = Certificates(mine, lambda text, is_trouble: said.append(text))
-    assert fresh.for_accepting() is not fresh.for_accepting(), "a change now would not show in the times"
+    lines: list[str] = []
+    fresh = Certificates(mine, lambda text, is_trouble: lines.append(text))
+    assert fresh.for_accepting() is not fresh.for_accepting(), "recent files must be reloaded"
     for path in (mine.cert, mine.key, mine.ca):
         os.utime(path, (1e9, 1e9))
     with pytest.MonkeyPatch.context() as patch:
         now = time.time()
         patch.setattr(time, "time", lambda: now + 10)
-        checked = Certificates(mine, lambda text, is_trouble: said.append(text))
+        checked = Certificates(mine, lambda text, is_trouble: lines.append(text))
         assert checked.for_accepting() is checked.for_accepting()
         assert checked.for_dialing() is checked.for_dialing()
-        assert said == []
+        assert lines == []
         context = checked.for_accepting()
-        rewrite(mine, authority(tmp_path).issue("a"))
+        renew_in_place(mine, authority(tmp_path).issue("a"))
         assert checked.for_accepting() is not context
-        assert len(said) == 1
+        assert len(lines) == 1
 
 
-def begin_to_renew(step: str, mine: TLS, renewed: TLS) -> None:
-    """One of the states in which files are on the way."""
+def renew_partially(step: str, mine: TLS, renewed: TLS) -> None:
+    """Leave the certificate files in the half-renewed state that `step` names."""
     cert = Path(mine.cert)
     match step:
         case "key only":
@@ -360,15 +384,15 @@ def begin_to_renew(step: str, mine: TLS, renewed: TLS) -> None:
             cert.mkdir()
 
 
-def replace(tls: TLS, renewed: TLS) -> None:
-    """As certbot does, and Kubernetes: a new file takes the old one's name. The key comes first."""
+def renew_by_rename(tls: TLS, renewed: TLS) -> None:
+    """Renew a certificate by renaming new files over the old ones, key first, as certbot and Kubernetes do."""
     for old, new in ((tls.key, renewed.key), (tls.cert, renewed.cert)):
         Path(new).with_suffix(".copy").write_bytes(Path(new).read_bytes())
         Path(new).with_suffix(".copy").replace(old)
 
 
-def rewrite(tls: TLS, renewed: TLS) -> None:
-    """As `cp` does. The certificate comes first."""
+def renew_in_place(tls: TLS, renewed: TLS) -> None:
+    """Renew a certificate by overwriting its files in place, certificate first, as `cp` does."""
     for old, new in ((tls.cert, renewed.cert), (tls.key, renewed.key)):
         Path(old).write_bytes(Path(new).read_bytes())
 
@@ -377,9 +401,9 @@ def der(tls: TLS) -> bytes:
     return ssl.PEM_cert_to_DER_cert(Path(tls.cert).read_text())
 
 
-async def shown(system: DistributedActorSystem, to: TLS) -> bytes:
-    """The certificate that the node shows to who dials it."""
-    async with peer_of(system, "peer", tls=trusting(to)) as peer:
+async def presented_certificate(system: DistributedActorSystem, to: TLS) -> bytes:
+    """Connect to the node with the certificate `to`, and return the DER certificate that the node presents."""
+    async with peer_of(system, "peer", tls=unverified_context(to)) as peer:
         found = peer.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         assert isinstance(found, bytes)
         return found

@@ -9,12 +9,12 @@ from casty.system import ActorSystem
 
 @pytest.fixture
 def system(request: pytest.FixtureRequest) -> ActorSystem:
-    """The test runs inside `async with` this system: see `tests/conftest.py`."""
+    """Return an actor system. `tests/conftest.py` enters it before the test and shuts it down afterwards."""
     assert "virtual_time" not in request.fixturenames, "a test in virtual time enters its system itself"
     return ActorSystem()
 
 
 @pytest.fixture
 def notes() -> list[str]:
-    """Where actors write down what happens to them."""
+    """Return a list in which actors record what happens to them."""
     return []

@@ -18,7 +18,7 @@ from tests.support.actors import Fail, Keep, Pause, Say, make_busy, spawn_server
 
 
 async def test_a_failure_reaches_the_asker_at_once(system: ActorSystem) -> None:
-    """[ACTOR-8] With `timeout=None`, waiting for it would take for ever."""
+    """[ACTOR-8] The ask has no timeout, so it would hang if the failure were not reported."""
     _, ref = await spawn_server(system)
     original = ZeroDivisionError("division by zero")
     with pytest.raises(ActorFailedError, match="ZeroDivisionError: division by zero") as caught:
@@ -46,7 +46,7 @@ async def test_a_failure_after_the_reply_does_not_change_it(system: ActorSystem)
 
 
 async def test_pending_asks_fail_immediately_when_an_actor_stops(system: ActorSystem) -> None:
-    """[ACTOR-9] Queued, being handled, and handled without a reply."""
+    """[ACTOR-9] This covers asks that are queued, being handled, or were handled without a reply."""
     _, ref = await spawn_server(system)
     handled = await until_it_waits(ref.ask(Keep(), timeout=None))
     pause = Pause.new()
@@ -62,7 +62,7 @@ async def test_pending_asks_fail_immediately_when_an_actor_stops(system: ActorSy
 
 
 async def test_asks_that_were_answered_later_are_not_failed_when_the_actor_stops(system: ActorSystem) -> None:
-    """[ACTOR-9] However many there were: what is over is forgotten."""
+    """[ACTOR-9] The actor forgets answered asks, so its list of deferred replies stays small."""
     server, ref = await spawn_server(system)
     for number in range(200):
         question = await until_it_waits(ref.ask(Keep()))
@@ -75,7 +75,7 @@ async def test_asks_that_were_answered_later_are_not_failed_when_the_actor_stops
 
 
 def test_every_error_of_an_ask_says_what_kind_it_is() -> None:
-    """[ACTOR-10] So that a caller can catch the builtin, or all of Casty's at once."""
+    """[ACTOR-10] A caller can catch either the matching builtin exception or `CastyError`."""
     assert issubclass(AskTimeoutError, TimeoutError)
     assert issubclass(ActorStoppedError, ActorUnavailableError)
     for error in (ActorFailedError, ActorUnavailableError, AskTimeoutError, ReentrancyError):

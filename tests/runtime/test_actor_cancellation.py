@@ -1,4 +1,4 @@
-"""An actor whose task is cancelled from outside stops in the usual way (guarantees.md)."""
+"""Actors whose task is canceled from outside, which must still stop cleanly (guarantees.md)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.actors import Gated, Noted, spawn_child
 
 
 async def test_an_actor_cancelled_in_on_error_stops(notes: list[str]) -> None:
-    """[ACTOR-29] That it was about to decide makes no difference."""
+    """[ACTOR-29] The actor stops even though `on_error` would have let it continue."""
 
     class Deciding(Noted):
         async def on_error(self, exc: Exception) -> bool:
@@ -33,7 +33,9 @@ async def test_an_actor_cancelled_in_on_error_stops(notes: list[str]) -> None:
 
 @pytest.mark.extended
 def test_closing_the_loop_under_running_actors_wakes_no_task(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-29] There is no loop any more to tell anyone; asyncio says what there is to say."""
+    """[ACTOR-29] A closed loop cannot notify anyone, so the only output is asyncio's own warning about
+    pending tasks.
+    """
     notes: list[str] = []
 
     async def main() -> tuple[Any, ...]:
@@ -46,7 +48,7 @@ def test_closing_the_loop_under_running_actors_wakes_no_task(caplog: pytest.LogC
         await settle()
         return ref, asking, queued
 
-    gc.collect()  # what other tests have left is not our subject
+    gc.collect()  # discard garbage from earlier tests
     caplog.clear()
     loop = asyncio.new_event_loop()
     kept = loop.run_until_complete(main())
@@ -59,7 +61,9 @@ def test_closing_the_loop_under_running_actors_wakes_no_task(caplog: pytest.LogC
 
 
 async def test_the_on_stop_of_a_cancelled_actor_is_like_any_other(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-23] [ACTOR-21] The cancellation ended what the actor was doing; it is over when on_stop begins."""
+    """[ACTOR-23] [ACTOR-21] The cancellation is over when `on_stop` begins, so a `CancelledError` raised
+    there is a failure.
+    """
 
     class Leaking(Noted):
         async def on_stop(self) -> None:
@@ -77,7 +81,7 @@ async def test_the_on_stop_of_a_cancelled_actor_is_like_any_other(caplog: pytest
 
 
 async def test_a_cancelled_task_stops_its_actor(notes: list[str]) -> None:
-    """[ACTOR-29] As a loop does when it is torn down; on_stop may wait even then."""
+    """[ACTOR-29] A loop cancels all tasks at teardown, and `on_stop` can still await afterwards."""
 
     class Patient(Noted):
         async def on_stop(self) -> None:
@@ -101,13 +105,13 @@ async def test_a_cancelled_task_stops_its_actor(notes: list[str]) -> None:
 
 
 def task_of(name: str) -> asyncio.Task[Any]:
-    """The task of the one actor of this name that has one at the moment."""
+    """Return the task of the running actor with this name."""
     (task,) = [task for task in asyncio.all_tasks() if task.get_name() == name]
     return task
 
 
 async def test_an_actor_cancelled_in_on_stop_is_over_at_once() -> None:
-    """[ACTOR-29] [ACTOR-24] Its children stop too, although it no longer waits for them."""
+    """[ACTOR-29] [ACTOR-24] Canceling the task interrupts `on_stop`, and the pending `stop` call returns."""
     system = ActorSystem()
     hanging = asyncio.Event()
 
@@ -126,7 +130,7 @@ async def test_an_actor_cancelled_in_on_stop_is_over_at_once() -> None:
 
 
 async def test_a_parent_cancelled_while_its_children_stop_takes_them_along(notes: list[str]) -> None:
-    """[ACTOR-29] [ACTOR-24] [ACTOR-23] Its own `on_stop` comes after theirs, as ever."""
+    """[ACTOR-29] [ACTOR-24] [ACTOR-23] The parent's `on_stop` still runs after those of its children."""
     system = ActorSystem()
     parent = await system.spawn(Noted, name="parent", notes=notes, label="parent")
     child = await parent.ask(spawn_child(notes))
@@ -139,7 +143,9 @@ async def test_a_parent_cancelled_while_its_children_stop_takes_them_along(notes
 
 
 def test_a_loop_torn_down_during_a_shutdown_leaves_no_on_stop_out(notes: list[str]) -> None:
-    """[ACTOR-29] [ACTOR-23] As Ctrl-C does, while parents wait for their children."""
+    """[ACTOR-29] [ACTOR-23] Ctrl-C tears the loop down like this, possibly while parents are waiting for
+    their children.
+    """
 
     async def main() -> None:
         system = ActorSystem()

@@ -34,7 +34,7 @@ async def test_children_stop_before_their_parent_the_youngest_first(notes: list[
 
 
 async def test_a_stopping_actor_spawns_no_children(system: ActorSystem) -> None:
-    """[ACTOR-24] Nor does one that has stopped."""
+    """[ACTOR-24] An actor that has already stopped cannot spawn children either."""
     actor = Noted([])
     ref = await system.spawn(lambda: actor, name="a")
 
@@ -51,7 +51,7 @@ async def test_a_stopping_actor_spawns_no_children(system: ActorSystem) -> None:
 
 
 async def test_a_child_that_is_starting_stops_with_its_parent(notes: list[str]) -> None:
-    """[ACTOR-24] [ACTOR-16] The caller of `spawn` gets the reason."""
+    """[ACTOR-24] [ACTOR-16] The caller of `spawn` gets an error that gives the reason."""
     async with ActorSystem() as system:
         actor = Noted(notes, "parent")
         parent = await system.spawn(lambda: actor)
@@ -65,7 +65,7 @@ async def test_a_child_that_is_starting_stops_with_its_parent(notes: list[str]) 
 
 
 async def test_a_child_may_finish_starting_while_its_parent_stops(notes: list[str]) -> None:
-    """[ACTOR-24] Then it is stopped like any other: it has started, so on_stop is called."""
+    """[ACTOR-24] The child has then started, so it is stopped normally and its `on_stop` runs."""
     async with ActorSystem() as system:
         actor = Noted(notes, "parent")
         parent = await system.spawn(lambda: actor)
@@ -82,7 +82,7 @@ async def test_a_child_may_finish_starting_while_its_parent_stops(notes: list[st
 
 
 class Parent(Noted):
-    """Notes its children's ends, and spawns them again while there are lives left."""
+    """An actor that records when its children stop, and respawns up to `lives` that have failed."""
 
     lives = 1
 
@@ -113,7 +113,7 @@ async def test_a_parent_hears_of_a_child_that_failed_and_may_spawn_it_again(note
 
 
 async def test_a_parent_hears_of_a_child_that_was_stopped(notes: list[str]) -> None:
-    """[ACTOR-25] It is told before the messages that wait, and outlives the end."""
+    """[ACTOR-25] The parent is notified before it handles its queued messages, and keeps running."""
     async with ActorSystem() as system:
         parent = await system.spawn(Parent, notes=notes, label="parent")
         child = await parent.ask(spawn_child(notes))
@@ -133,7 +133,7 @@ async def test_a_parent_hears_of_a_child_that_was_stopped(notes: list[str]) -> N
 
 
 async def test_a_busy_parent_hears_of_each_of_its_children(system: ActorSystem, notes: list[str]) -> None:
-    """[ACTOR-25] In the order in which they stopped."""
+    """[ACTOR-25] Notifications arrive in the order in which the children stopped."""
     parent = await system.spawn(Parent, notes=notes, label="parent")
     children = [await parent.ask(spawn_child([], name)) for name in ("a", "b", "c")]
     go = asyncio.Event()
@@ -153,7 +153,7 @@ async def test_a_busy_parent_hears_of_each_of_its_children(system: ActorSystem, 
 
 
 async def test_a_child_that_could_not_start_has_not_stopped(notes: list[str]) -> None:
-    """[ACTOR-16] [ACTOR-25] Else a parent that replaces its children would go round for ever."""
+    """[ACTOR-16] [ACTOR-25] Otherwise a parent that replaces its stopped children would loop forever."""
 
     class Unwilling(Noted):
         async def on_start(self) -> None:
@@ -192,7 +192,7 @@ async def test_a_failing_on_child_stopped_is_a_failure_of_the_parent(caplog: pyt
 
 
 async def test_a_parent_hears_of_a_child_that_stops_while_it_starts_itself(notes: list[str]) -> None:
-    """[ACTOR-25] After on_start has returned."""
+    """[ACTOR-25] The notification is delivered after the parent's `on_start` has returned."""
 
     class Impatient(Parent):
         async def on_start(self) -> None:

@@ -23,7 +23,7 @@ class Ping(Request[str]):
 
 
 class Answering(Actor[Any]):
-    """Answers with its class's name."""
+    """An actor that replies with the name of its class."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         ctx.reply(type(self).__name__)
@@ -66,7 +66,7 @@ class NoSuper(Answering):
 
 
 class Guarded(Answering):
-    """Lets no attribute be set, and has any that is asked for."""
+    """An actor that rejects every attribute assignment and pretends to have every attribute."""
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"no {name} here")
@@ -122,7 +122,7 @@ class Decorated(Answering):
 
 
 class Returning(Answering):
-    """Not async, but what it returns can be awaited."""
+    """An actor whose `receive` is not async, but returns an awaitable."""
 
     def receive(self, msg: Any, ctx: Context[Any]) -> Any:
         return super().receive(msg, ctx)
@@ -171,7 +171,7 @@ WORKING: list[Any] = [
 
 @pytest.mark.parametrize("kind", WORKING)
 async def test_a_class_may_be_written_in_many_ways(system: ActorSystem, kind: Any) -> None:
-    """[ACTOR-18] [ACTOR-19] It starts, has its context, answers, has children, and stops."""
+    """[ACTOR-18] [ACTOR-19] Each kind of class starts, gets a context, replies, spawns children and stops."""
     made: list[Actor[Any]] = []
 
     def make() -> Actor[Any]:
@@ -189,7 +189,7 @@ async def test_a_class_may_be_written_in_many_ways(system: ActorSystem, kind: An
     assert await (await system.spawn(kind)).ask(1) == name
 
 
-# -------------------------------------------------------------------------------------------- what does not
+# -------------------------------------------------------------------------------------------- what fails
 
 
 class NoReceive(Actor[int]):
@@ -207,7 +207,7 @@ class TooFew(Answering):
 
 
 class TooMany(Answering):
-    async def receive(self, msg: Any, ctx: Any, more: Any) -> None:  # type: ignore[override]  # the same
+    async def receive(self, msg: Any, ctx: Any, more: Any) -> None:  # type: ignore[override]  # deliberate mistake
         pass
 
 
@@ -217,17 +217,17 @@ class NoSelf(Answering):
 
 
 class Greedy(Answering):
-    async def on_start(self, context: Any) -> None:  # type: ignore[override]  # the same
+    async def on_start(self, context: Any) -> None:  # type: ignore[override]  # deliberate mistake
         pass
 
 
 class Curious(Answering):
-    def on_error(self, exc: Exception, msg: Any) -> bool:  # type: ignore[override]  # the same
+    def on_error(self, exc: Exception, msg: Any) -> bool:  # type: ignore[override]  # deliberate mistake
         return True
 
 
 class Childless(Answering):
-    async def on_child_stopped(self, child: Any) -> None:  # type: ignore[override]  # the same
+    async def on_child_stopped(self, child: Any) -> None:  # type: ignore[override]  # deliberate mistake
         pass
 
 
@@ -242,18 +242,18 @@ class Generating(Answering):
 
 
 class NotCallable(Answering):
-    on_start = None  # type: ignore[assignment]  # the same
+    on_start = None  # type: ignore[assignment]  # deliberate mistake
 
 
 class HasContext(Answering):
     @property
-    def context(self) -> Any:  # type: ignore[override]  # the same
+    def context(self) -> Any:  # type: ignore[override]  # deliberate mistake
         return None
 
 
 @dataclass
 class FieldContext(Answering):
-    context: int = 1  # type: ignore[assignment]  # the same
+    context: int = 1  # type: ignore[assignment]  # deliberate mistake
 
 
 class TooEarly(Answering):
@@ -309,7 +309,7 @@ FORM = r"write `async def receive\(self, msg, ctx\)`"
 async def test_a_class_that_cannot_work_is_refused_when_it_is_spawned(
     system: ActorSystem, kind: Any, error: type[Exception], text: str
 ) -> None:
-    """[ACTOR-18] In words that say what to change; the name is free and nothing else is left."""
+    """[ACTOR-18] The error says what to change, and the name stays free."""
     for _ in range(2):
         with pytest.raises(error, match=text):
             await system.spawn(kind, name="a")
@@ -317,25 +317,27 @@ async def test_a_class_that_cannot_work_is_refused_when_it_is_spawned(
 
 
 class Sync(Answering):
-    """Forgets `async`, in all hooks."""
+    """An actor whose author forgot `async` on its hooks."""
 
     def receive(self, msg: Any, ctx: Any) -> None:  # type: ignore[override]  # as users write it
         pass
 
-    def on_stop(self) -> None:  # type: ignore[override]  # the same
+    def on_stop(self) -> None:  # type: ignore[override]  # deliberate mistake
         pass
 
-    def on_child_stopped(self, child: ActorRef[Any], exc: Any) -> None:  # type: ignore[override]  # the same
+    def on_child_stopped(self, child: ActorRef[Any], exc: Any) -> None:  # type: ignore[override]  # deliberate mistake
         pass
 
 
 class SyncStart(Answering):
-    def on_start(self) -> None:  # type: ignore[override]  # the same
+    def on_start(self) -> None:  # type: ignore[override]  # deliberate mistake
         pass
 
 
 async def test_hook_that_is_not_async_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-18] Only its result shows it: a function that is not async may return something to await."""
+    """[ACTOR-18] The mistake shows only in the result, since a plain function may legitimately return an
+    awaitable.
+    """
     async with ActorSystem() as system:
         sync: Any = Sync
         ref = await system.spawn(sync, name="a")

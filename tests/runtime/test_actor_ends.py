@@ -24,12 +24,12 @@ NOTHING = "messages discarded: 0, asks refused: 0"
 
 @pytest.fixture(autouse=True)
 def everything_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """Normal ends are logged at DEBUG."""
+    """Capture DEBUG records, the level at which normal stops are logged."""
     caplog.set_level(logging.DEBUG, "casty")
 
 
-def ends(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
-    """The level and text of each line about an end. No other line is an error."""
+def stop_lines(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
+    """Return the level and text of each log line about a stopped actor, and check that no other is an error."""
     records = [record for record in caplog.records if record.name.startswith("casty")]
     found = [
         record for record in records if re.search(r"^actor \S+ (stopped|did not start)", record.getMessage())
@@ -40,16 +40,16 @@ def ends(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
     return [(record.levelname, record.getMessage()) for record in found]
 
 
-async def with_mail(ref: ActorRef[Any], message: object) -> asyncio.Task[Any]:
-    """Sends a busy actor the message, two more after it, and an ask."""
+async def fill_mailbox(ref: ActorRef[Any], message: object) -> asyncio.Task[Any]:
+    """Send `message` and two more messages to a busy actor, then start an ask and return its task."""
     await ref.send(message)
     await ref.send("first")
     await ref.send("second")
     return await until_it_waits(ref.ask("asked", timeout=None))
 
 
-async def held_up(ref: ActorRef[Any]) -> asyncio.Event:
-    """Keeps a `Noted` busy until the event is set."""
+async def keep_busy(ref: ActorRef[Any]) -> asyncio.Event:
+    """Keep a `Noted` actor busy until the returned event is set."""
     go = asyncio.Event()
     await ref.send(go)
     await asyncio.sleep(0)
@@ -57,11 +57,13 @@ async def held_up(ref: ActorRef[Any]) -> asyncio.Event:
 
 
 async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] The cause, the message and what was discarded; the traceback leads to the actor's code."""
+    """[ACTOR-20] The line gives the cause, the message type and what was discarded, and has the actor's
+    traceback.
+    """
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
-        go = await held_up(ref)
-        asked = await with_mail(ref, ValueError("oh"))
+        go = await keep_busy(ref)
+        asked = await fill_mailbox(ref, ValueError("oh"))
         go.set()
         with pytest.raises(
             ActorStoppedError, match=r"actor a has stopped: ValueError\('oh'\) in receive of Value"
@@ -69,7 +71,7 @@ async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogC
             await asked
         with pytest.raises(ActorStoppedError, match=r"^actor a has stopped$"):
             await ref.ask("late")
-    assert ends(caplog) == [
+    assert stop_lines(caplog) == [
         (
             "ERROR",
             "actor a stopped: ValueError('oh') in receive of ValueError; "
@@ -84,7 +86,7 @@ async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogC
 
 
 class Deciding(Noted):
-    """Decides as it was told."""
+    """An actor whose `on_error` calls the given function."""
 
     def __init__(self, notes: list[str], decide: Callable[[Exception], bool]) -> None:
         super().__init__(notes)
@@ -95,7 +97,7 @@ class Deciding(Noted):
 
 
 def raising(error: BaseException) -> Callable[[Exception], bool]:
-    """An on_error that raises."""
+    """Return an `on_error` function that raises `error`."""
 
     def decide(exc: Exception) -> bool:
         raise error
@@ -120,7 +122,7 @@ async def test_outcome_of_on_error_is_logged_in_the_same_line(
         ref = await system.spawn(Deciding, name="a", notes=[], decide=decide)
         with pytest.raises(ActorFailedError):
             await ref.ask(ValueError())
-    assert ends(caplog) == [
+    assert stop_lines(caplog) == [
         ("ERROR", f"actor a stopped: ValueError() in receive of ValueError{more}; {NOTHING}")
     ]
 
@@ -129,8 +131,10 @@ async def test_outcome_of_on_error_is_logged_in_the_same_line(
 async def test_a_line_and_its_traceback_can_be_written_whatever_was_raised(
     name: str, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
-    """[ACTOR-20]: `logging` would leave out the line, or the traceback."""
-    caplog.set_level(logging.CRITICAL + 1, "casty")  # the runner's own handler is to see none of them
+    """[ACTOR-20] `logging` would silently drop the line or the traceback if it could not format the
+    exception.
+    """
+    caplog.set_level(logging.CRITICAL + 1, "casty")  # keep these records away from pytest's handler
     file = logging.FileHandler(tmp_path / "log", encoding="utf-8")
     failed: list[logging.LogRecord] = []
     file.handleError = failed.append  # type: ignore[method-assign,assignment]
@@ -156,7 +160,7 @@ async def test_a_line_and_its_traceback_can_be_written_whatever_was_raised(
 
 
 async def test_survived_failure_is_not_logged_as_a_stop(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] It is an error all the same, and the line says that it goes on."""
+    """[ACTOR-20] The failure is still logged as an error, and the line says that the actor continues."""
     async with ActorSystem() as system:
         ref = await system.spawn(Deciding, name="a", notes=[], decide=lambda exc: True)
         with pytest.raises(ActorFailedError):
@@ -164,7 +168,7 @@ async def test_survived_failure_is_not_logged_as_a_stop(caplog: pytest.LogCaptur
         assert logged(caplog) == ["actor a failed in receive of ValueError and will continue: ValueError('oh')"]
         assert caplog.records[-1].exc_info is not None
         caplog.clear()
-    assert ends(caplog) == [("DEBUG", f"actor a stopped; {NOTHING}")]
+    assert stop_lines(caplog) == [("DEBUG", f"actor a stopped; {NOTHING}")]
 
 
 async def test_an_actor_that_does_not_start_says_so(caplog: pytest.LogCaptureFixture) -> None:
@@ -185,13 +189,13 @@ async def test_an_actor_that_does_not_start_says_so(caplog: pytest.LogCaptureFix
             await spawning
         with pytest.raises(ActorStoppedError, match=r"has stopped: ValueError\('no'\) in on_start"):
             await asked
-    assert ends(caplog) == [
+    assert stop_lines(caplog) == [
         ("ERROR", "actor a did not start: ValueError('no') in on_start; messages discarded: 1, asks refused: 1")
     ]
 
 
 async def test_failing_on_stop_is_included_in_the_stop_log_line(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] [ACTOR-23] Also after another fault, and then both tracebacks are shown."""
+    """[ACTOR-20] [ACTOR-23] If `on_stop` fails after another failure, both tracebacks are logged."""
 
     class Clumsy(Noted):
         async def on_stop(self) -> None:
@@ -202,10 +206,10 @@ async def test_failing_on_stop_is_included_in_the_stop_log_line(caplog: pytest.L
         await system.stop(ref)
         ref = await system.spawn(Clumsy, name="b", notes=[])
         await ref.send(ValueError("oh"))
-    huff = "KeyError('in a huff') in on_stop"
-    assert ends(caplog) == [
-        ("ERROR", f"actor a stopped: {huff}; {NOTHING}"),
-        ("ERROR", f"actor b stopped: ValueError('oh') in receive of ValueError, then {huff}; {NOTHING}"),
+    stop_error = "KeyError('in a huff') in on_stop"
+    assert stop_lines(caplog) == [
+        ("ERROR", f"actor a stopped: {stop_error}; {NOTHING}"),
+        ("ERROR", f"actor b stopped: ValueError('oh') in receive of ValueError, then {stop_error}; {NOTHING}"),
     ]
     text = caplog.records[-1].exc_text or ""
     assert "ValueError: oh" in text
@@ -213,13 +217,13 @@ async def test_failing_on_stop_is_included_in_the_stop_log_line(caplog: pytest.L
 
 
 async def test_a_stop_that_was_asked_for_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] By `system.stop`, by `ctx.stop`, with a parent, with the system."""
+    """[ACTOR-20] This covers `system.stop`, `ctx.stop`, stopping the parent, and shutting down the system."""
     notes: list[str] = []
     async with ActorSystem() as system:
         await system.stop(await system.spawn(Noted, name="a", notes=notes))
         ref = await system.spawn(Noted, name="b", notes=notes)
-        pause = await held_up(ref)
-        asked = await with_mail(ref, lambda ctx: ctx.stop())
+        pause = await keep_busy(ref)
+        asked = await fill_mailbox(ref, lambda ctx: ctx.stop())
         pause.set()
         with pytest.raises(ActorStoppedError):
             await asked
@@ -227,7 +231,7 @@ async def test_a_stop_that_was_asked_for_is_not_an_error(caplog: pytest.LogCaptu
         await parent.ask(spawn_child(notes, name="d"))
         await system.stop(parent)
         await system.spawn(Noted, name="e", notes=notes)
-    assert ends(caplog) == [
+    assert stop_lines(caplog) == [
         ("DEBUG", f"actor a stopped; {NOTHING}"),
         ("DEBUG", "actor b stopped; messages discarded: 2, asks refused: 1"),
         ("DEBUG", f"actor d stopped; {NOTHING}"),
@@ -239,7 +243,7 @@ async def test_a_stop_that_was_asked_for_is_not_an_error(caplog: pytest.LogCaptu
 async def test_asks_that_were_handled_without_a_reply_count_as_refused(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """[ACTOR-20] [ACTOR-9] Those that have given up are not counted."""
+    """[ACTOR-20] [ACTOR-9] Asks that were already canceled are not counted."""
 
     class Mute(Actor[str]):
         async def receive(self, msg: str, ctx: Context[str]) -> None:
@@ -255,16 +259,18 @@ async def test_asks_that_were_handled_without_a_reply_count_as_refused(
         await ref.send("fail")
         with pytest.raises(ActorStoppedError, match="actor a stopped before it replied to str"):
             await waiting
-    assert ends(caplog) == [
+    assert stop_lines(caplog) == [
         ("ERROR", "actor a stopped: ValueError('oh') in receive of str; messages discarded: 0, asks refused: 1")
     ]
 
 
 async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] [ACTOR-29] No fault of its own, but work was interrupted, and the line says which."""
+    """[ACTOR-20] [ACTOR-29] The actor did nothing wrong, but its work was interrupted, and the line says
+    where.
+    """
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=notes)
-        asked = await with_mail(ref, asyncio.Event())
+        asked = await fill_mailbox(ref, asyncio.Event())
         (task,) = [task for task in asyncio.all_tasks() if task.get_name() == "a"]
         task.cancel()
         with pytest.raises(ActorStoppedError):
@@ -272,7 +278,7 @@ async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.L
         spawning = await until_it_waits(system.spawn(Gated, name="b", notes=notes, gate=asyncio.Event()))
         spawning.cancel()
         await asyncio.wait([spawning])
-    assert ends(caplog) == [
+    assert stop_lines(caplog) == [
         (
             "WARNING",
             "actor a stopped: its task was cancelled in receive of Event; "
@@ -283,17 +289,17 @@ async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.L
 
 
 async def test_a_fault_while_the_actor_drains_is_a_fault(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] [ACTOR-22] The stop was asked for; the end was another."""
+    """[ACTOR-20] [ACTOR-22] The failure is logged as the cause, although a stop had been requested."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
-        pause = await held_up(ref)
-        asked = await with_mail(ref, ValueError("oh"))
+        pause = await keep_busy(ref)
+        asked = await fill_mailbox(ref, ValueError("oh"))
         stopping = await until_it_waits(system.stop(ref))
         pause.set()
         await stopping
         with pytest.raises(ActorStoppedError):
             await asked
-    assert ends(caplog) == [
+    assert stop_lines(caplog) == [
         (
             "ERROR",
             "actor a stopped: ValueError('oh') in receive of ValueError; "
@@ -314,14 +320,14 @@ async def test_a_failing_on_child_stopped_is_named(caplog: pytest.LogCaptureFixt
         child = await parent.ask(spawn_child([]))
         await system.stop(child)
         await settle()
-    assert ends(caplog)[1] == (
+    assert stop_lines(caplog)[1] == (
         "ERROR",
         f"actor parent stopped: LookupError('child is gone') in on_child_stopped; {NOTHING}",
     )
 
 
 async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] An exception may be long, have a repr of several lines, or none."""
+    """[ACTOR-20] An exception's repr may be very long, span several lines, or raise."""
 
     class Wordy(Exception):
         def __repr__(self) -> str:
@@ -332,7 +338,7 @@ async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptur
             ref = await system.spawn(Noted, name="a", notes=[])
             await ref.send(error)
             await settle()
-    (_, wordy), (_, unspeakable) = ends(caplog)
+    (_, wordy), (_, unspeakable) = stop_lines(caplog)
     assert "\n" not in wordy
     assert len(wordy) < 400
     assert "two\\nlines" in wordy
@@ -345,7 +351,9 @@ async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptur
 async def test_failure_is_logged_even_if_stopping_is_slow(
     system: ActorSystem, notes: list[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-20] A child that is busy holds up the end, and so the line; another one says what it waits for."""
+    """[ACTOR-20] A busy child delays the final log line, so an earlier line reports the failure and
+    the wait.
+    """
     monkeypatch.setattr(cell, "SLOW_STOP_SECONDS", 0.001)
     parent = await system.spawn(Noted, name="parent", notes=notes)
     child = await parent.ask(spawn_child(notes))
@@ -360,11 +368,11 @@ async def test_failure_is_logged_even_if_stopping_is_slow(
     ]
     go.set()
     await settle()
-    assert ends(caplog)[-1][0] == "ERROR"
+    assert stop_lines(caplog)[-1][0] == "ERROR"
 
 
 async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20] Logs of several nodes are read together."""
+    """[ACTOR-20] The node id is needed because the logs of several nodes are often merged."""
     async with Node() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
         await ref.send(ValueError("oh"))
@@ -373,7 +381,9 @@ async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
 
 
 async def test_raising_dead_letter_hook_does_not_disrupt_stopping() -> None:
-    """[ACTOR-20] [ACTOR-3] [ACTOR-9] Whatever it raises: askers behind the letter are told."""
+    """[ACTOR-20] [ACTOR-3] [ACTOR-9] Whatever the hook raises, the asks queued behind the dead letter still
+    get their error.
+    """
 
     class Outcome(BaseException):
         pass
@@ -383,8 +393,8 @@ async def test_raising_dead_letter_hook_does_not_disrupt_stopping() -> None:
 
     async with ActorSystem(on_dead_letter=hook) as system:
         ref = await system.spawn(Noted, name="a", notes=[])
-        pause = await held_up(ref)
-        asked = await with_mail(ref, ValueError("oh"))
+        pause = await keep_busy(ref)
+        asked = await fill_mailbox(ref, ValueError("oh"))
         pause.set()
         with pytest.raises(ActorStoppedError):
             await asked

@@ -1,4 +1,4 @@
-"""Any exception in an actor's code: asks are answered, and the system can be stopped (guarantees.md)."""
+"""Exceptions of every kind in actor code. Asks must still finish, and the system must stop (guarantees.md)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.raising import EXCEPTIONS, WAYS, ClosedError, OutcomeError, R
 @pytest.fixture(params=EXCEPTIONS)
 def error(request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture) -> BaseException:
     if request.param == "surrogate":
-        caplog.set_level(logging.CRITICAL, "casty")  # the runner cannot pass on such a traceback
+        caplog.set_level(logging.CRITICAL, "casty")  # pytest cannot serialize this traceback
     return EXCEPTIONS[request.param]()
 
 
@@ -31,7 +31,7 @@ def way(request: pytest.FixtureRequest) -> str:
 
 
 class Hooked(Noted):
-    """Awaits `act()` in one of its hooks. It stops after a failure."""
+    """An actor that awaits `act()` in the named hook, and stops after a failure."""
 
     def __init__(self, hook: str, act: Callable[[], Awaitable[None]]) -> None:
         super().__init__([])
@@ -61,7 +61,7 @@ class Hooked(Noted):
 
 
 async def test_an_unreadable_exception_is_an_ordinary_failure(way: str) -> None:
-    """[ACTOR-21]: pytest cannot show it either, so it is not in the list above."""
+    """[ACTOR-21] This exception is not in `EXCEPTIONS`, because pytest cannot display it either."""
     async with ActorSystem() as system:
         with pytest.raises(ActorStartError, match=r"on_start of actor @\d+ raised .*ClosedError"):
             await system.spawn(Hooked, "on_start", lambda: do_raise(ClosedError(), way))
@@ -74,8 +74,8 @@ async def test_an_unreadable_exception_is_an_ordinary_failure(way: str) -> None:
     assert system.dead_letter_count == 0
 
 
-async def is_over(system: ActorSystem, ref: ActorRef[Any]) -> None:
-    """The actor has stopped, answers no ask, and its name is free."""
+async def assert_stopped(system: ActorSystem, ref: ActorRef[Any]) -> None:
+    """Assert that the actor has stopped, refuses asks, and has released its name."""
     await settle()
     with pytest.raises(ActorStoppedError):
         await ref.ask("late", timeout=None)
@@ -96,18 +96,18 @@ async def test_any_exception_in_receive_fails_the_ask(error: BaseException, way:
         if verdict:
             assert await ref.ask("hello") == "hello"
         else:
-            await is_over(system, ref)
+            await assert_stopped(system, ref)
 
 
 async def test_any_exception_in_receive_fails_the_queued_asks(error: BaseException, way: str) -> None:
-    """[ACTOR-9] Asks that are queued, and one that was handled without a reply."""
+    """[ACTOR-9] Every ask queued behind the failing message gets `ActorStoppedError`."""
     async with ActorSystem() as system:
         ref = await system.spawn(Raising, name="a", error=error, way=way)
         await ref.send("raise")
         asked = [asyncio.create_task(ref.ask(text, timeout=None)) for text in ("one", "two")]
         outcomes = await asyncio.gather(*asked, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [ActorStoppedError] * 2
-        await is_over(system, ref)
+        await assert_stopped(system, ref)
 
 
 async def test_spawn_wraps_any_exception_of_on_start(error: BaseException, way: str) -> None:
@@ -141,14 +141,14 @@ async def test_spawn_wraps_any_exception_of_a_constructor(system: ActorSystem, e
 async def test_the_actor_ends_after_any_exception_in_on_stop(
     system: ActorSystem, error: BaseException, way: str, by_fault: bool
 ) -> None:
-    """[ACTOR-23] Of an idle actor and of one that fails."""
+    """[ACTOR-23] This holds both for an idle actor and for one that is stopping after a failure."""
     ref = await system.spawn(Hooked, "on_stop", lambda: do_raise(error, way), name="a")
     if by_fault:
         with pytest.raises(ActorFailedError):
             await ref.ask(ValueError(), timeout=None)
     else:
         await system.stop(ref, timeout=None)
-    await is_over(system, ref)
+    await assert_stopped(system, ref)
 
 
 async def test_the_actor_ends_after_any_exception_in_on_error(error: BaseException, way: str) -> None:
@@ -164,7 +164,7 @@ async def test_the_actor_ends_after_any_exception_in_on_error(error: BaseExcepti
         ref = await system.spawn(Deciding, name="a", error=error, way=way)
         with pytest.raises(ActorFailedError, match="ValueError"):
             await ref.ask(ValueError(), timeout=None)
-        await is_over(system, ref)
+        await assert_stopped(system, ref)
 
 
 async def test_any_exception_in_on_child_stopped_is_a_failure(error: BaseException, way: str) -> None:
@@ -173,14 +173,14 @@ async def test_any_exception_in_on_child_stopped_is_a_failure(error: BaseExcepti
         ref = await system.spawn(Hooked, "on_child_stopped", lambda: do_raise(error, way), name="a")
         child = await ref.ask(spawn_child([]))
         await system.stop(child)
-        await is_over(system, ref)
+        await assert_stopped(system, ref)
 
 
 # ------------------------------------------------------------------------------------------- cancellations
 
 
 class Cancelling(Noted):
-    """Cancels its own task."""
+    """An actor that cancels its own task on request."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         task = asyncio.current_task()
@@ -194,7 +194,7 @@ class Cancelling(Noted):
             case "cancel and not":
                 task.cancel()
                 task.uncancel()
-                if sys.version_info < (3, 13):  # where that does not yet take back what has not been raised
+                if sys.version_info < (3, 13):  # `uncancel` leaves the cancellation pending
                     try:
                         await asyncio.sleep(0)
                     except asyncio.CancelledError:
@@ -206,11 +206,11 @@ class Cancelling(Noted):
 
 @pytest.mark.parametrize("message", ["cancel", "cancel and wait"])
 async def test_an_actor_that_cancels_its_own_task_stops(system: ActorSystem, message: str) -> None:
-    """[ACTOR-29] Also where it waits for nothing afterwards; its askers are told."""
+    """[ACTOR-29] The actor stops even if it never awaits afterwards, and its callers get an error."""
     ref = await system.spawn(Cancelling, name="a", notes=[])
     with pytest.raises(ActorStoppedError):
         await ref.ask(message, timeout=None)
-    await is_over(system, ref)
+    await assert_stopped(system, ref)
 
 
 async def test_a_withdrawn_cancellation_does_not_stop_the_actor(system: ActorSystem) -> None:
@@ -221,7 +221,7 @@ async def test_a_withdrawn_cancellation_does_not_stop_the_actor(system: ActorSys
 
 
 async def test_an_actor_that_cancels_its_own_start_does_not_start(system: ActorSystem) -> None:
-    """[ACTOR-16] [ACTOR-29] Though on_start returns: a spawn that raises leaves no actor behind."""
+    """[ACTOR-16] [ACTOR-29] Although `on_start` returns, `spawn` raises and leaves no actor behind."""
 
     class Starting(Noted):
         async def on_start(self) -> None:
@@ -236,7 +236,7 @@ async def test_an_actor_that_cancels_its_own_start_does_not_start(system: ActorS
 
 @pytest.mark.parametrize("hook", ["on_start", "on_stop", "on_error", "on_child_stopped", "receive"])
 async def test_a_cancelled_hook_that_raises_another_exception_blocks_no_caller(hook: str) -> None:
-    """[ACTOR-29] A cancellation from outside that the hook turns into another exception."""
+    """[ACTOR-29] The hook catches an external cancellation and raises a different exception instead."""
     waiting = asyncio.Event()
 
     async def turn() -> None:
@@ -264,10 +264,10 @@ async def test_a_cancelled_hook_that_raises_another_exception_blocks_no_caller(h
         assert isinstance(outcomes[-1], (ActorStartError, ActorStoppedError, ActorFailedError, type(None)))
 
 
-# ------------------------------------------------------------------------- what ends the program ends it
+# -------------------------------------------------------------------- KeyboardInterrupt and SystemExit
 
 
-def set_already() -> asyncio.Event:
+def set_event() -> asyncio.Event:
     event = asyncio.Event()
     event.set()
     return event
@@ -276,10 +276,14 @@ def set_already() -> asyncio.Event:
 FATAL = [KeyboardInterrupt, SystemExit]
 
 
-def ends_program(
+def run_until_fatal(
     fatal: type[BaseException], before: Callable[[ActorSystem], Coroutine[Any, Any, list[asyncio.Task[Any]]]]
 ) -> list[Any]:
-    """Runs `before` until the program ends; then the system must stop. What its tasks came to."""
+    """Run `before` until `fatal` escapes from the event loop, then shut the system down.
+
+    Returns:
+        The result or exception of each task that `before` returned.
+    """
     loop = asyncio.new_event_loop()
     system = ActorSystem()
     tasks: list[asyncio.Task[Any]] = []
@@ -311,7 +315,9 @@ def ends_program(
 def test_a_fatal_exception_answers_the_askers_first(
     fatal: type[BaseException], in_which: str, way: str
 ) -> None:
-    """[ACTOR-21] [ACTOR-9] It goes out of the loop, and through no asker. Then the system can be stopped."""
+    """[ACTOR-21] [ACTOR-9] The exception escapes from the loop, never from an `ask`, and the system can still
+    be shut down.
+    """
 
     async def before(system: ActorSystem) -> list[asyncio.Task[Any]]:
         await system.spawn(Noted, name="other", notes=[])
@@ -319,13 +325,13 @@ def test_a_fatal_exception_answers_the_askers_first(
         message: Any = {"receive": "fatal", "on_error": ValueError(), "on_stop": lambda ctx: ctx.stop()}
         if in_which == "on_child_stopped":
             child = await ref.ask(spawn_child([]))
-            unanswered = await until_it_waits(ref.ask(set_already(), timeout=None))
+            unanswered = await until_it_waits(ref.ask(set_event(), timeout=None))
             await child.send(ValueError())
             return [unanswered]
         asked = [message[in_which], "queued"]
         return [asyncio.create_task(ref.ask(each, timeout=None)) for each in asked]
 
-    outcomes = ends_program(fatal, before)
+    outcomes = run_until_fatal(fatal, before)
     assert all(isinstance(each, (ActorStoppedError, ActorFailedError, type(None))) for each in outcomes), (
         outcomes
     )
@@ -337,19 +343,19 @@ def test_a_fatal_exception_in_on_start_fails_the_spawn(fatal: type[BaseException
 
     class Fatal(Noted):
         async def on_start(self) -> None:
-            await self.context.spawn(Gated, name="child", notes=[], gate=set_already())
+            await self.context.spawn(Gated, name="child", notes=[], gate=set_event())
             await do_raise(fatal(), way)
 
     async def before(system: ActorSystem) -> list[asyncio.Task[Any]]:
         return [asyncio.create_task(system.spawn(Fatal, name="a", notes=[]))]
 
-    (outcome,) = ends_program(fatal, before)
+    (outcome,) = run_until_fatal(fatal, before)
     assert isinstance(outcome, ActorStartError)
 
 
 @pytest.mark.parametrize("fatal", FATAL)
 def test_a_fatal_exception_during_shutdown_leaves_no_actor_behind(fatal: type[BaseException]) -> None:
-    """[ACTOR-21] [ACTOR-26] The others' on_stop runs all the same."""
+    """[ACTOR-21] [ACTOR-26] The other actors' `on_stop` hooks still run."""
     notes: list[str] = []
 
     class Fatal(Noted):
@@ -368,10 +374,9 @@ def test_a_fatal_exception_during_shutdown_leaves_no_actor_behind(fatal: type[Ba
 
 
 async def test_ask_near_the_recursion_limit_leaves_no_actor_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-9] Wherever in this library the stack ends: the actor can be stopped, and goes on where it can."""
-    monkeypatch.setattr(
-        sys, "unraisablehook", lambda _: None
-    )  # that of pytest may need more stack than is left
+    """[ACTOR-9] Wherever in Casty the stack overflows, the actor can still be stopped."""
+    # pytest's own hook may need more stack than is left.
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
 
     class Deep(Noted):
         async def receive(self, msg: Any, ctx: Context[Any]) -> None:
@@ -392,7 +397,7 @@ async def test_ask_near_the_recursion_limit_leaves_no_actor_stuck(monkeypatch: p
 
 
 async def test_actor_stops_if_its_coroutine_is_closed_externally(system: ActorSystem) -> None:
-    """[ACTOR-9] [ACTOR-29] Nothing in it may wait any more, so no hook runs; but its askers are told."""
+    """[ACTOR-9] [ACTOR-29] A closed coroutine cannot await, so no hook runs, but pending asks get an error."""
     go = asyncio.Event()
     ref = await system.spawn(Noted, name="a", notes=[])
     asked = [await until_it_waits(ref.ask(each, timeout=None)) for each in (go, "queued")]
@@ -402,7 +407,7 @@ async def test_actor_stops_if_its_coroutine_is_closed_externally(system: ActorSy
     for each in asked:
         with pytest.raises(ActorStoppedError):
             await each
-    await is_over(system, ref)
+    await assert_stopped(system, ref)
     task.cancel()
     await asyncio.wait([task])
-    assert isinstance(task.exception(), RuntimeError)  # there is nothing left that it could run
+    assert isinstance(task.exception(), RuntimeError)  # a closed coroutine cannot be resumed

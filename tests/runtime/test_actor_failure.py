@@ -16,14 +16,15 @@ from tests.support.actors import Noted, Sturdy
 
 
 async def test_on_error_can_keep_the_actor_and_its_state(notes: list[str]) -> None:
-    """[ACTOR-20] For asked messages as for sent ones."""
+    """[ACTOR-20] This holds for both sent and asked messages."""
     async with ActorSystem() as system:
         ref = await system.spawn(Sturdy, notes=notes)
         await ref.send(ValueError("sent"))
         with pytest.raises(ActorFailedError):
             await ref.ask(ValueError("asked"))
         assert await ref.ask("a") == "a"
-    sent, asked = "on_error ValueError('sent')", "on_error ValueError('asked')"
+    sent = "on_error ValueError('sent')"
+    asked = "on_error ValueError('asked')"
     assert notes == ["starts", sent, asked, "handles a", "stops"]
 
 
@@ -54,7 +55,7 @@ async def test_an_exception_without_a_text_is_an_ordinary_failure(notes: list[st
 @pytest.mark.parametrize(("verdict", "goes_on"), [(True, True), (False, False), (1, True), (None, False)])
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_on_error_may_be_async(system: ActorSystem, verdict: Any, goes_on: bool, is_async: bool) -> None:
-    """[ACTOR-20] A coroutine is truthy, but one that was never awaited must not keep the actor alive."""
+    """[ACTOR-20] A coroutine object is truthy, so the result must be awaited before it is tested."""
 
     class Deciding(Noted):
         def on_error(self, exc: Exception) -> Any:
@@ -88,7 +89,9 @@ async def test_a_cancelled_inner_task_is_a_failure_of_the_actor(notes: list[str]
 
 @pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])
 def test_the_interpreters_own_exceptions_pass_through(notes: list[str], fatal: type[BaseException]) -> None:
-    """[ACTOR-21] [ACTOR-9] The program ends, and nothing hangs on the way out."""
+    """[ACTOR-21] [ACTOR-9] `KeyboardInterrupt` and `SystemExit` escape from the loop, and a later shutdown
+    does not hang.
+    """
     refs: list[ActorRef[Any]] = []
     loop = asyncio.new_event_loop()
     system = ActorSystem()

@@ -32,7 +32,7 @@ async def test_a_sender_cancelled_when_its_message_has_room_has_sent_it() -> Non
 
 
 async def test_a_sender_cancelled_while_the_actor_is_faster_has_sent_it() -> None:
-    """[ACTOR-5] Woken first, the actor has handled the message before its sender can take it back."""
+    """[ACTOR-5] The actor wakes first, and handles the message before the canceled sender can withdraw it."""
     async with ActorSystem(mailbox_size=1) as system:
         recorder = await system.spawn(Recorder)
         pause = await make_busy(recorder)
@@ -47,10 +47,11 @@ async def test_a_sender_cancelled_while_the_actor_is_faster_has_sent_it() -> Non
 
 
 async def test_a_cancelled_sender_that_was_being_let_in_leaves_its_room_to_the_next() -> None:
-    """[ACTOR-5] The actor took the message before its own, which made room for it, when it was gone already."""
+    """[ACTOR-5] The free slot is offered to a sender that was just canceled, and must pass to the next one."""
     async with ActorSystem(mailbox_size=1) as system:
         recorder = await system.spawn(Recorder)
-        first, second = await make_busy(recorder), Pause.new()
+        first = await make_busy(recorder)
+        second = Pause.new()
         await recorder.send(second)
         gone, next_one = (asyncio.create_task(recorder.send(name)) for name in ("gone", "next"))
         await asyncio.sleep(0)
@@ -63,7 +64,7 @@ async def test_a_cancelled_sender_that_was_being_let_in_leaves_its_room_to_the_n
 
 
 class Busy(Actor[int]):
-    """Sends itself as many messages as the first one says."""
+    """An actor that, on receiving `n`, sends itself `n` messages."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -94,7 +95,7 @@ async def test_a_held_back_sender_outlasts_messages_the_actor_sends_itself() -> 
 
 
 async def test_blocked_senders_are_released_when_the_actor_stops() -> None:
-    """[ACTOR-5] Their messages are dead letters."""
+    """[ACTOR-5] The messages of the blocked senders become dead letters."""
     async with ActorSystem(mailbox_size=1) as system:
         recorder = await system.spawn(Recorder)
         await make_busy(recorder)
@@ -122,7 +123,7 @@ class Boundless(Recorder):
 
 
 async def test_a_class_has_a_mailbox_of_its_own() -> None:
-    """[ACTOR-5] Its size counts, not that of the system."""
+    """[ACTOR-5] The class's mailbox size overrides the system's default."""
     async with ActorSystem(mailbox_size=2) as system:
         for kind, sent in ((Patient, 1), (Recorder, 2), (Boundless, 5)):
             recorder = await system.spawn(kind)
@@ -136,7 +137,7 @@ async def test_a_class_has_a_mailbox_of_its_own() -> None:
 
 
 async def test_a_full_mailbox_can_refuse_new_messages() -> None:
-    """[ACTOR-5] A sent one is a dead letter, and an asker gets the error at once."""
+    """[ACTOR-5] A sent message becomes a dead letter, and an ask fails immediately."""
     letters: list[DeadLetter] = []
     async with ActorSystem(on_dead_letter=letters.append) as system:
         recorder = await system.spawn(Refusing, name="recorder")
@@ -156,7 +157,10 @@ async def test_a_full_mailbox_can_refuse_new_messages() -> None:
 
 
 async def test_a_full_mailbox_can_drop_its_oldest_message() -> None:
-    """[ACTOR-5] What was dropped is a dead letter or fails, and the sender of the new one notices nothing."""
+    """[ACTOR-5] A dropped send becomes a dead letter and a dropped ask fails.
+
+    The new sender notices nothing.
+    """
     letters: list[DeadLetter] = []
     async with ActorSystem(on_dead_letter=letters.append) as system:
         recorder = await system.spawn(Forgetful, name="recorder")
@@ -175,7 +179,7 @@ async def test_a_full_mailbox_can_drop_its_oldest_message() -> None:
 
 @pytest.mark.parametrize("kind", [Refusing, Forgetful])
 async def test_a_sender_that_never_waits_does_not_stop_a_full_actor(kind: type[Recorder]) -> None:
-    """[ACTOR-5] The actor runs between two messages, so most of them are handled."""
+    """[ACTOR-5] The actor gets to run between sends, so many of the messages are handled."""
     async with ActorSystem() as system:
         recorder = await system.spawn(kind)
         for number in range(1000):
@@ -184,7 +188,7 @@ async def test_a_sender_that_never_waits_does_not_stop_a_full_actor(kind: type[R
 
 
 class Reminder(Actor[str]):
-    """Sends itself messages by a timer, although its mailbox is full."""
+    """An actor that sends itself messages, directly and by timer, while its mailbox is full."""
 
     mailbox = Mailbox(1, when_full="refuse")
 
@@ -215,7 +219,7 @@ async def test_an_actor_s_own_messages_and_timers_are_never_refused(system: Acto
 
 
 class Pair(Actor[int]):
-    """Sends two messages to the next actor for each one, with a number one lower."""
+    """An actor that, on receiving a positive `n`, sends `n - 1` twice to the next actor."""
 
     mailbox = Mailbox(1)
 
@@ -231,7 +235,7 @@ class Pair(Actor[int]):
 
 
 async def run_circle(system: ActorSystem, size: int) -> list[int]:
-    """How many messages each actor of the circle has handled."""
+    """Run a ring of `size` actors until all messages are handled, and return each actor's message count."""
     actors = [Pair() for _ in range(size)]
     refs = [await system.spawn(lambda actor=actor: actor, name=f"a{at}") for at, actor in enumerate(actors)]
     for at, actor in enumerate(actors):
@@ -248,8 +252,10 @@ async def run_circle(system: ActorSystem, size: int) -> list[int]:
 async def test_actors_that_wait_for_each_other_s_mailboxes_continue(
     size: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-5] Each message becomes two, so all mailboxes are full. No message is lost, and the log has one
-    line."""
+    """[ACTOR-5] Each message produces two, so all mailboxes fill up.
+
+    Nothing is lost, and the deadlock is logged once.
+    """
     async with ActorSystem() as system:
         assert sum(await run_circle(system, size)) == 2**8 - 1
         assert system.dead_letter_count == 0
@@ -258,7 +264,7 @@ async def test_actors_that_wait_for_each_other_s_mailboxes_continue(
 
 
 class Asking(Actor[str]):
-    """Asks the other actor, which sends to this one meanwhile."""
+    """An actor that asks its partner, which sends messages back before it replies."""
 
     mailbox = Mailbox(1)
 
@@ -278,7 +284,8 @@ class Asking(Actor[str]):
 
 async def test_an_actor_does_not_wait_for_room_at_the_actor_that_asks_it(system: ActorSystem) -> None:
     """[ACTOR-5]"""
-    first, second = Asking(), Asking()
+    first = Asking()
+    second = Asking()
     second.other = await system.spawn(lambda: first)
     first.other = await system.spawn(lambda: second)
     assert await second.other.ask("ask", timeout=30) == "sent"

@@ -104,7 +104,7 @@ class Named(Protocol):
     ],
 )
 def test_a_union_is_taken_apart(annotation: Any, expected: tuple[type, ...]) -> None:
-    """[ACTOR-6] Whatever it is made of."""
+    """[ACTOR-6] Unions, aliases, generics, literals and type variables all resolve to runtime classes."""
     assert message_types(Base[annotation]) == expected
 
 
@@ -167,7 +167,7 @@ def test_the_message_type_is_found_through_all_bases(actor_class: Any, expected:
 
 
 async def test_a_class_made_with_arguments_is_remembered_with_them(system: ActorSystem) -> None:
-    """[ACTOR-6] Also where a function makes it."""
+    """[ACTOR-6] The type arguments are kept even if a factory function creates the actor."""
     refs: list[Any] = [await system.spawn(BoxOf[int]), await system.spawn(lambda: BoxOf[str]())]
     cells = [system._registry.find(ref.address) for ref in refs]
     assert [message_types(cell.generic_kind) for cell in cells if cell is not None] == [
@@ -196,7 +196,9 @@ def test_a_class_is_called_by_module_and_qualified_name() -> None:
 
 
 def test_a_class_of_a_module_run_with_m_is_called_by_the_modules_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Rule 31: else no node that has imported the module could look for it by its class."""
+    """The class is named by its importable module rather than `__main__`, so that other nodes can
+    look it up.
+    """
     main = ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr(Counter, "__module__", "__main__")

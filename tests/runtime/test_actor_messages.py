@@ -55,7 +55,7 @@ async def test_an_unknown_message_is_delivered_and_its_ask_ends_without_a_reply(
 
 
 class Keeper(Actor[list[int]]):
-    """Keeps the first list it is sent, and replies with it, or with something that cannot be copied."""
+    """An actor that keeps the first list it receives and replies with it. `[0]` gets an uncopyable reply."""
 
     def __init__(self) -> None:
         self.kept: list[int] = []
@@ -67,26 +67,26 @@ class Keeper(Actor[list[int]]):
 
 async def test_messages_are_passed_by_reference(system: ActorSystem) -> None:
     """[ACTOR-7]"""
-    renewer = await system.spawn(Keeper)
+    keeper = await system.spawn(Keeper)
     numbers = [1]
-    assert await renewer.ask(numbers) is numbers
+    assert await keeper.ask(numbers) is numbers
 
 
 async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None:
     """[ACTOR-7]"""
     async with CopyingActorSystem() as system:
-        renewer = await system.spawn(Keeper)
+        keeper = await system.spawn(Keeper)
         numbers = [1]
-        await renewer.send(numbers)
+        await keeper.send(numbers)
         numbers.append(2)
-        reply = await renewer.ask([])
+        reply = await keeper.ask([])
         assert reply == [1]
         reply.append(3)
-        assert await renewer.ask([]) == [1]
+        assert await keeper.ask([]) == [1]
 
 
 async def test_refs_in_copied_messages_stay_the_refs_they_are() -> None:
-    """VALUE-5: a ref is local again at home."""
+    """VALUE-5: A ref that is decoded in its own system becomes the local ref again."""
     async with CopyingActorSystem() as system:
         echo = await system.spawn(Echo)
         message = Introduce(echo)
@@ -97,12 +97,12 @@ async def test_refs_in_copied_messages_stay_the_refs_they_are() -> None:
 async def test_a_message_that_cannot_be_copied_raises_in_its_sender_and_is_not_sent() -> None:
     """[ACTOR-7] VALUE-1"""
     async with CopyingActorSystem() as system:
-        renewer: Any = await system.spawn(Keeper)
+        keeper: Any = await system.spawn(Keeper)
         with pytest.raises(SerializationError, match=r"list\[0\]: .*object"):
-            await renewer.send([object()])
+            await keeper.send([object()])
         with pytest.raises(SerializationError, match=r"list\[0\]: .*object"):
-            await renewer.ask([object()])
-        assert await renewer.ask([5]) == [5]
+            await keeper.ask([object()])
+        assert await keeper.ask([5]) == [5]
 
 
 async def test_a_reply_that_cannot_be_copied_raises_in_the_asker_and_spares_the_actor(
@@ -110,9 +110,9 @@ async def test_a_reply_that_cannot_be_copied_raises_in_the_asker_and_spares_the_
 ) -> None:
     """[ACTOR-7]"""
     async with CopyingActorSystem() as system:
-        renewer = await system.spawn(Keeper)
+        keeper = await system.spawn(Keeper)
         with pytest.raises(ResultLostError, match="of type object"):
-            await renewer.ask([0])
-        assert await renewer.ask([5]) == [0]
+            await keeper.ask([0])
+        assert await keeper.ask([5]) == [0]
     (line,) = logged(caplog)
     assert re.fullmatch(r"actor @1 replied to list with a object that cannot be copied: .+", line)

@@ -12,7 +12,7 @@ from casty.system import ActorSystem
 
 
 class Selfish(Actor[str]):
-    """Asks itself, directly or from another task."""
+    """An actor that asks itself, either directly or from another task."""
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
         match msg:
@@ -31,7 +31,7 @@ class Selfish(Actor[str]):
 
 
 async def test_an_actor_that_asks_itself_fails_at_once(system: ActorSystem) -> None:
-    """[ACTOR-14] Whether it was idle before or busy."""
+    """[ACTOR-14] The ask fails whether the actor was idle or busy when the message arrived."""
     selfish = await system.spawn(Selfish, name="selfish")
     idle = await selfish.ask("own task", timeout=None)
     await selfish.send("name")
@@ -48,7 +48,7 @@ async def test_an_actor_may_ask_itself_from_another_task(system: ActorSystem) ->
 
 
 async def test_an_actor_that_asks_itself_while_it_starts_fails_at_once(system: ActorSystem) -> None:
-    """[ACTOR-14] Else `spawn` would wait for an answer that can come only after it."""
+    """[ACTOR-14] Otherwise `spawn` would wait for a reply that cannot come until `spawn` has finished."""
 
     class Hasty(Actor[str]):
         async def on_start(self) -> None:
@@ -61,7 +61,7 @@ async def test_an_actor_that_asks_itself_while_it_starts_fails_at_once(system: A
 
 
 class Circle(Actor[str]):
-    """Asks the next one in the circle."""
+    """An actor that forwards each ask to the next actor in a ring."""
 
     def __init__(self, timeout: float | None) -> None:
         self.timeout = timeout
@@ -74,7 +74,8 @@ class Circle(Actor[str]):
 
 async def test_ask_cycle_times_out_and_names_the_busy_actor(system: ActorSystem) -> None:
     """[ACTOR-14]"""
-    first, second = Circle(timeout=None), Circle(timeout=0.001)
+    first = Circle(timeout=None)
+    second = Circle(timeout=0.001)
     second.next = await system.spawn(lambda: first, name="first")
     first.next = await system.spawn(lambda: second, name="second")
     text = "AskTimeoutError: actor first did not reply to str in 0.001 s: still queued"

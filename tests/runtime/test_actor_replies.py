@@ -63,7 +63,10 @@ async def test_a_reply_without_an_ask_does_nothing(system: ActorSystem) -> None:
 
 
 async def test_a_reply_finds_its_own_asker_however_late_it_comes(system: ActorSystem) -> None:
-    """[ACTOR-12] [ACTOR-8] With one context for all messages, both would be answered to the last asker."""
+    """[ACTOR-12] [ACTOR-8] Each message has its own context.
+
+    With a shared one, both replies would go to the last caller.
+    """
     server, ref = await spawn_server(system)
     first = await until_it_waits(ref.ask(Keep()))
     second = await until_it_waits(ref.ask(Keep()))

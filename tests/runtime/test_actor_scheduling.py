@@ -25,7 +25,7 @@ async def test_a_busy_actor_lets_others_run_after_128_messages(system: ActorSyst
 
 
 async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver(system: ActorSystem) -> None:
-    """[ACTOR-4] With a plain queue, 10,000 awaited puts leave the consumer without a single loop iteration."""
+    """[ACTOR-4] With a plain `asyncio.Queue`, 10,000 awaited puts would never let the consumer run."""
     recorder = await system.spawn(Recorder)
     backlog_max = 0
     cell = system._registry.find(recorder.address)
@@ -37,7 +37,7 @@ async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver(system: Act
 
 
 async def test_asking_in_a_loop_does_not_starve_the_others() -> None:
-    """[ACTOR-4] Though none of these asks needs a loop iteration."""
+    """[ACTOR-4] `ask` yields periodically, even though none of these calls has to wait."""
     iterations = 0
 
     def count_iteration() -> None:
@@ -58,7 +58,7 @@ request: ContextVar[str] = ContextVar("request", default="none")
 
 
 class Reader(Actor[str]):
-    """Replies with the context variable, and sets it when told to."""
+    """An actor that sets a context variable to any message but "read", and replies with its value."""
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
         if msg != "read":
@@ -101,7 +101,7 @@ async def test_asking_an_idle_actor_takes_no_loop_iteration(system: ActorSystem)
 
 
 class Link(Actor[str]):
-    """One of a chain; passes the ask on to the next, and replies with how long the chain is from here."""
+    """An actor in a chain, which forwards each ask and replies with the length of the chain from itself on."""
 
     def __init__(self, next_link: Any) -> None:
         self.next_link = next_link
@@ -111,7 +111,7 @@ class Link(Actor[str]):
 
 
 async def test_a_long_chain_of_asks_does_not_overflow_the_stack(system: ActorSystem) -> None:
-    """[ACTOR-15] Three hundred actors, each asking the next from within its own receive."""
+    """[ACTOR-15] Each of 300 actors asks the next one from inside its own `receive`."""
     link: Any = None
     for _ in range(300):
         link = await system.spawn(Link, next_link=link)
@@ -119,7 +119,7 @@ async def test_a_long_chain_of_asks_does_not_overflow_the_stack(system: ActorSys
 
 
 class Nested(Actor[int]):
-    """Spawns another one inside its `on_start`, and that one another, `depth` times."""
+    """An actor that spawns a chain of `depth` descendants, each from its parent's `on_start`."""
 
     def __init__(self, depth: int) -> None:
         self.depth = depth

@@ -16,7 +16,7 @@ from tests.support.actors import Gated, Noted
 
 
 async def test_messages_sent_while_an_actor_starts_wait_for_it(notes: list[str]) -> None:
-    """[ACTOR-16] It is not found before it has started, but it may have handed out its ref."""
+    """[ACTOR-16] `lookup` does not find a starting actor, but the actor may already have handed out its ref."""
     async with ActorSystem() as system:
         gate = asyncio.Event()
         actor = Gated(notes, gate)
@@ -36,7 +36,7 @@ async def test_messages_sent_while_an_actor_starts_wait_for_it(notes: list[str])
 
 
 class Unwilling(Noted):
-    """Spawns a child and raises while it starts."""
+    """An actor whose `on_start` spawns a child and then raises."""
 
     async def on_start(self) -> None:
         self.note("starts")
@@ -79,7 +79,7 @@ async def test_a_failing_constructor_fails_spawn(system: ActorSystem) -> None:
 
 
 async def test_a_cancelled_spawn_leaves_no_actor_behind(notes: list[str]) -> None:
-    """[ACTOR-17] Cancelled while on_start waits, which is cancelled with it."""
+    """[ACTOR-17] Canceling `spawn` also cancels the `on_start` that it is waiting for."""
     async with ActorSystem() as system:
         spawning = asyncio.create_task(system.spawn(Gated, name="a", notes=notes, gate=asyncio.Event()))
         await settle()
@@ -91,7 +91,7 @@ async def test_a_cancelled_spawn_leaves_no_actor_behind(notes: list[str]) -> Non
 
 
 async def test_a_spawn_cancelled_as_the_actor_has_started_stops_it_again(system: ActorSystem) -> None:
-    """[ACTOR-17] on_start has returned, so on_stop is called."""
+    """[ACTOR-17] `on_start` has already returned, so `on_stop` is called."""
     notes: list[str] = []
     gate = asyncio.Event()
     spawning = asyncio.create_task(system.spawn(Gated, name="a", notes=notes, gate=gate))
@@ -107,7 +107,7 @@ async def test_a_spawn_cancelled_as_the_actor_has_started_stops_it_again(system:
 
 
 async def test_any_keyword_but_name_goes_to_the_constructor(notes: list[str]) -> None:
-    """[ACTOR-18] One that is called as what `spawn` itself takes, too."""
+    """[ACTOR-18] This includes `actor`, which is also the name of the first parameter of `spawn`."""
 
     class Friend(Noted):
         def __init__(self, actor: list[str]) -> None:
@@ -120,7 +120,7 @@ async def test_any_keyword_but_name_goes_to_the_constructor(notes: list[str]) ->
 
 
 async def test_a_class_that_returns_the_same_object_is_spawned_once(system: ActorSystem) -> None:
-    """[ACTOR-18] The object is checked again, although its class is known."""
+    """[ACTOR-18] Each object is checked, even if its class has been spawned before."""
 
     only: list[Any] = []
 
@@ -159,7 +159,7 @@ async def test_a_class_that_sets_its_own_context_never_starts(system: ActorSyste
 
 
 async def test_the_context_is_there_in_on_start_without_any_constructor(system: ActorSystem) -> None:
-    """[ACTOR-19] `Early` does not call `super().__init__()`."""
+    """[ACTOR-19] The actor need not call `super().__init__()`."""
 
     class Early(Actor[str]):
         def __init__(self) -> None:

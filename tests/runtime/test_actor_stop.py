@@ -67,7 +67,7 @@ async def test_ctx_stop_works_in_on_start_and_from_elsewhere(notes: list[str]) -
 
 
 async def test_stop_cancels_what_takes_too_long(notes: list[str], caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-22] Messages behind it are refused, on_stop is called all the same."""
+    """[ACTOR-22] Queued messages become dead letters, and `on_stop` still runs."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=notes)
         await ref.send(asyncio.Event())
@@ -89,12 +89,13 @@ async def test_stopping_twice_is_stopping_once(notes: list[str]) -> None:
 
 
 async def test_a_cancelled_stop_continues_without_its_caller(notes: list[str]) -> None:
-    """[ACTOR-22] And without disturbing those who wait for the same."""
+    """[ACTOR-22] Other callers that wait for the same actor to stop are unaffected."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, notes=notes)
         go = asyncio.Event()
         await ref.send(go)
-        first, second = asyncio.create_task(system.stop(ref)), asyncio.create_task(system.stop(ref))
+        first = asyncio.create_task(system.stop(ref))
+        second = asyncio.create_task(system.stop(ref))
         await settle()
         first.cancel()
         await asyncio.wait([first])
@@ -116,7 +117,7 @@ async def test_only_refs_of_this_system_can_be_stopped() -> None:
 async def test_an_on_stop_that_takes_too_long_is_cancelled(
     leak: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-23] Not so one that raises CancelledError or TimeoutError of its own."""
+    """[ACTOR-23] A `CancelledError` that `on_stop` raises by itself is not reported as a timeout."""
 
     class Lingering(Noted):
         stop_timeout = 0.001
@@ -159,7 +160,7 @@ async def test_the_name_of_an_actor_is_taken_until_on_stop_has_returned(system: 
 
 
 async def test_an_actor_that_has_stopped_keeps_no_state_alive(system: ActorSystem) -> None:
-    """[ACTOR-33] Also while a ref to it still exists."""
+    """[ACTOR-33] The actor object is released even while a ref to it exists."""
     probe = Probe[str]()
     ref = await system.spawn(lambda: probe)
     await system.stop(ref)

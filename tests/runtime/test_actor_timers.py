@@ -25,7 +25,7 @@ async def test_send_after_can_be_cancelled(virtual_time: None) -> None:
 
 
 async def test_timers_end_with_their_actor(virtual_time: None) -> None:
-    """[ACTOR-28] They are cancelled, and neither they nor later ones become dead letters."""
+    """[ACTOR-28] Timers are canceled when the actor stops, and no timer produces a dead letter."""
     async with ActorSystem() as system:
         probe = Probe[str]()
         ref = await system.spawn(lambda: probe)
@@ -39,7 +39,7 @@ async def test_timers_end_with_their_actor(virtual_time: None) -> None:
 
 
 async def test_a_timer_that_fires_as_its_actor_stops_is_silent(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-28] It is due, so nothing can cancel it any more, but its callback has not run yet."""
+    """[ACTOR-28] The timers are already due when the actor stops, but their callbacks have not run yet."""
     async with ActorSystem() as system:
         probe = Probe[str]()
         ref = await system.spawn(lambda: probe)
@@ -54,7 +54,7 @@ async def test_a_timer_that_fires_as_its_actor_stops_is_silent(caplog: pytest.Lo
 
 
 async def test_an_interval_sends_at_a_fixed_rate(virtual_time: None) -> None:
-    """[ACTOR-28] Times that pass while the loop is blocked are left out."""
+    """[ACTOR-28] Ticks that are missed while the event loop is blocked are skipped."""
     async with ActorSystem() as system:
         probe = Probe[str]()
         await system.spawn(lambda: probe)
@@ -76,7 +76,7 @@ async def test_an_interval_sends_at_a_fixed_rate(virtual_time: None) -> None:
 
 
 async def test_idle_actor_is_notified_repeatedly(virtual_time: None) -> None:
-    """[ACTOR-28] Each message that it handles begins the time again."""
+    """[ACTOR-28] Each message that the actor handles restarts the idle timer."""
     async with ActorSystem() as system:
         probe = Probe[str]()
         ref = await system.spawn(lambda: probe)
@@ -97,7 +97,7 @@ async def test_idle_actor_is_notified_repeatedly(virtual_time: None) -> None:
 
 
 @pytest.mark.parametrize("wrong", [0, 0.0, -1, float("nan")])
-async def test_an_interval_is_more_than_nothing(system: ActorSystem, wrong: float) -> None:
+async def test_an_interval_must_be_positive(system: ActorSystem, wrong: float) -> None:
     """[ACTOR-37]"""
     probe = Probe[str]()
     await system.spawn(lambda: probe)

@@ -45,7 +45,7 @@ async def test_a_timeout_says_how_far_the_message_has_come(system: ActorSystem) 
 
 
 async def test_a_reply_just_before_the_timeout_is_the_answer(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-10] The timer is due, but the reply was first in the same loop iteration."""
+    """[ACTOR-10] The timeout is due, but the reply comes earlier in the same loop iteration."""
     async with ActorSystem() as system:
         server, ref = await spawn_server(system)
         question = asyncio.create_task(ref.ask(Keep(), timeout=0))
@@ -76,7 +76,7 @@ async def test_the_timer_of_an_answered_ask_is_cancelled(system: ActorSystem) ->
 
 
 async def test_an_ask_given_up_before_it_was_started_is_skipped(system: ActorSystem) -> None:
-    """[ACTOR-13] Whether by timeout or by cancellation."""
+    """[ACTOR-13] The message is skipped whether the ask timed out or was canceled."""
     server, ref = await spawn_server(system)
     pause = await make_busy(ref)
     with pytest.raises(AskTimeoutError):
@@ -115,10 +115,10 @@ async def test_an_ask_given_up_after_it_was_started_is_not_interrupted() -> None
 def test_an_asker_cancelled_at_the_moment_of_a_failure_is_cancelled(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-13] asyncio does not log "exception was never retrieved"."""
+    """[ACTOR-13] asyncio must not log "exception was never retrieved" for the abandoned failure."""
 
     async def ask_on(ref: ActorRef[Any]) -> None:
-        for _ in range(256):  # the last of them pauses, with its answer in hand
+        for _ in range(256):  # the last ask yields after its outcome is known
             with contextlib.suppress(ActorFailedError):
                 await ref.ask(Fail(ValueError()))
 
@@ -138,7 +138,7 @@ def test_an_asker_cancelled_at_the_moment_of_a_failure_is_cancelled(
 
     # The records of the failures would keep the futures alive, and asyncio reports when it drops them.
     monkeypatch.setattr(logging.getLogger("casty.runtime.cell"), "disabled", True)
-    gc.collect()  # what other tests have left is not our subject
+    gc.collect()  # discard garbage from earlier tests
     caplog.clear()
     run(main())
     gc.collect()

@@ -48,7 +48,7 @@ async def test_a_dead_letter_hook_that_raises_does_no_harm(caplog: pytest.LogCap
 
 
 async def test_an_ask_to_a_stopped_actor_is_not_a_dead_letter(system: ActorSystem) -> None:
-    """[ACTOR-3] [ACTOR-9] Its asker knows."""
+    """[ACTOR-3] [ACTOR-9] The caller gets an error instead."""
     recorder = await system.spawn(Recorder, name="recorder")
     await system.stop(recorder)
     with pytest.raises(ActorStoppedError, match="actor recorder has stopped"):

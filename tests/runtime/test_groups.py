@@ -16,7 +16,7 @@ from tests.support import for_each, settle, until_it_waits
 
 
 class Worker(Actor[str]):
-    """Joins by itself, and fails or stops when it is told to."""
+    """An actor that joins the group "workers" when it starts, and fails or stops on request."""
 
     async def on_start(self) -> None:
         self.context.system.group("workers", Worker).join(self.context.self_ref)
@@ -29,7 +29,7 @@ class Worker(Actor[str]):
 
 
 async def test_actors_join_and_leave_and_stopping_leaves_the_group(system: ActorSystem) -> None:
-    """[ACTOR-55]: also one that fails. One that is restarted stays."""
+    """[ACTOR-55] An actor that fails also leaves the group, but one that is restarted stays."""
     workers = system.group("workers", Worker)
     assert workers is system.group("workers")
     refs = [await system.spawn(Worker, name=f"w{number}") for number in range(5)]
@@ -73,7 +73,7 @@ async def test_members_get_messages_round_robin(system: ActorSystem) -> None:
 
 
 async def test_a_key_moves_only_with_its_member(system: ActorSystem) -> None:
-    """[ACTOR-55]: the members get equal shares of the keys."""
+    """[ACTOR-55] Keys are spread evenly, and only those of a departing member are reassigned."""
     workers = system.group("workers")
     with pytest.raises(ActorNotFoundError, match="has no members"):
         workers.by_key("a")
@@ -87,7 +87,7 @@ async def test_a_key_moves_only_with_its_member(system: ActorSystem) -> None:
 
 
 async def test_a_key_has_the_same_member_in_every_process(system: ActorSystem) -> None:
-    """GROUP-2: pinned, because nodes of different versions must agree."""
+    """GROUP-2: The assignment is pinned, because nodes of different versions must agree on it."""
     workers = system.group("workers")
     for number in range(4):
         await system.spawn(Worker, name=f"w{number}")
@@ -97,14 +97,14 @@ async def test_a_key_has_the_same_member_in_every_process(system: ActorSystem) -
 
 @for_each("key", [None, 1.5, ("a",)])
 async def test_other_keys_are_refused(key: Any) -> None:
-    """[ACTOR-55]: their bytes could differ between processes."""
+    """[ACTOR-55] Other types have no encoding that is the same in every process."""
     async with ActorSystem() as system:
         with pytest.raises(TypeError, match="a routing key must be a str, bytes or an int, not"):
             system.group("workers").by_key(key)
 
 
 async def test_all_members_get_a_message(virtual_time: None) -> None:
-    """[ACTOR-55]: other tasks run now and then (ACTOR-4)."""
+    """[ACTOR-55], ACTOR-4: The group is large enough that `send_all` has to yield to other tasks."""
     async with ActorSystem() as system:
         probes = [Probe[str]() for _ in range(300)]
         listeners = system.group("listeners", Probe[str])
@@ -116,7 +116,7 @@ async def test_all_members_get_a_message(virtual_time: None) -> None:
 
 
 async def test_a_program_waits_for_members() -> None:
-    """[ACTOR-55]: until there are enough, the time is over or the system is shut down."""
+    """[ACTOR-55] The wait ends when there are enough members, on timeout, or at shutdown."""
     async with ActorSystem() as system:
         workers = system.group("workers")
         waiting = await until_it_waits(workers.wait(2))
@@ -153,7 +153,7 @@ async def test_only_actors_of_this_system_join() -> None:
 
 
 async def test_a_group_has_a_limited_size(system: ActorSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    """GROUP-1: because each node keeps the members of all others."""
+    """GROUP-1: The size is limited because every node stores the members of all other nodes."""
     monkeypatch.setattr(groups, "MEMBERS_MAX", 2)
     probes = [await system.spawn(Probe[str]) for _ in range(3)]
     listeners = system.group("listeners")
@@ -167,7 +167,7 @@ async def test_a_group_has_a_limited_size(system: ActorSystem, monkeypatch: pyte
 
 
 async def test_a_slow_receiver_does_not_delay_the_others(virtual_time: None) -> None:
-    """[ACTOR-55]: `send` waits for a full mailbox; the others get the message at once."""
+    """[ACTOR-55] While `send_all` waits for one full mailbox, the other members get the message immediately."""
     async with ActorSystem(mailbox_size=1) as system:
         gate = asyncio.Event()
 
@@ -176,7 +176,8 @@ async def test_a_slow_receiver_does_not_delay_the_others(virtual_time: None) -> 
                 await gate.wait()
 
         probe = Probe[str]()
-        slow, quick = await system.spawn(Slow, name="a"), await system.spawn(lambda: probe, name="b")
+        slow = await system.spawn(Slow, name="a")
+        quick = await system.spawn(lambda: probe, name="b")
         listeners = system.group("listeners", Probe[str])
         listeners.join(slow)
         listeners.join(quick)
@@ -190,7 +191,7 @@ async def test_a_slow_receiver_does_not_delay_the_others(virtual_time: None) -> 
 
 
 async def test_a_member_sends_to_all_without_waiting_for_itself() -> None:
-    """[ACTOR-5]: its own mailbox is full, and only it could make room."""
+    """[ACTOR-5] The sender's own mailbox is full, so waiting for it would deadlock."""
     done = asyncio.Event()
 
     class Talker(Worker):

@@ -22,7 +22,7 @@ caller: ContextVar[int] = ContextVar("caller")
 
 
 class Stepper(Actor[int]):
-    """Takes its next message when the test allows it."""
+    """An actor that handles one message each time the test releases `steps`."""
 
     def __init__(self) -> None:
         self.taken: list[int] = []
@@ -38,7 +38,7 @@ class Stepper(Actor[int]):
 @seeds(5)
 @pytest.mark.parametrize("when_full", ["wait", "refuse", "drop_oldest"])
 async def test_a_mailbox_behaves_like_a_list(when_full: WhenFull, seed: int) -> None:
-    """[ACTOR-5] A sender waits while its message is behind the first `size`. A cancelled call takes no room."""
+    """[ACTOR-5] A sender waits while its message is behind the first `size`. A canceled call frees its slot."""
     rng = Random(seed)
     size = rng.randint(1, 4)
 
@@ -53,7 +53,10 @@ async def test_a_mailbox_behaves_like_a_list(when_full: WhenFull, seed: int) -> 
         actor = Bounded()
         ref = await system.spawn(lambda: actor)
         await ref.ask(0)
-        calls, asks, queue, taken = dict[int, asyncio.Task[None]](), set[int](), list[int](), [0]
+        calls: dict[int, asyncio.Task[None]] = {}
+        asks: set[int] = set()
+        queue: list[int] = []
+        taken = [0]
         waiting = list[int]()
         for number in range(1, 200):
             step = rng.choice(["send", "send", "ask", "take", "take", "cancel"])
@@ -103,7 +106,7 @@ async def test_asks_that_have_timed_out_take_no_room(is_remote: bool) -> None:
 @pytest.mark.parametrize("is_traced", [False, True])
 @pytest.mark.parametrize(("size", "ticks"), [(3, 1), (None, 100)])
 async def test_timer_occupies_one_mailbox_slot(size: int | None, ticks: int, is_traced: bool) -> None:
-    """[ACTOR-5] Only in a mailbox that has a size."""
+    """[ACTOR-5] Ticks of a repeating timer are coalesced only in a bounded mailbox."""
     async with ActorSystem(mailbox_size=size, context=[caller] if is_traced else []) as system:
         recorder = Recorder()
         ref = await system.spawn(lambda: recorder)
@@ -117,7 +120,7 @@ async def test_timer_occupies_one_mailbox_slot(size: int | None, ticks: int, is_
 
 
 class Greeter(Actor[str]):
-    """Sends three messages to its boss, for each message and perhaps at its start."""
+    """An actor that sends three messages to `boss` for each one it receives, and optionally when it starts."""
 
     def __init__(self, boss: ActorRef[Any], delay: float, *, at_start: bool = False) -> None:
         self.boss = boss
@@ -180,7 +183,7 @@ async def test_a_sender_does_not_wait_for_an_actor_that_waits_for_it(wait: Wait,
 
 @pytest.mark.parametrize("delay", [0, 2])
 async def test_a_child_greets_its_parent_at_its_start(delay: float, caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-5] The parent waits in `spawn`."""
+    """[ACTOR-5] The parent is waiting in `spawn`, so it cannot empty its mailbox."""
 
     class Parent(Recorder):
         async def on_start(self) -> None:
@@ -196,7 +199,8 @@ async def test_a_child_greets_its_parent_at_its_start(delay: float, caplog: pyte
 async def test_a_cancelled_send_to_all_withdraws_the_messages_that_wait() -> None:
     """[ACTOR-5], [ACTOR-55]"""
     async with ActorSystem(mailbox_size=1) as system:
-        group, refs = system.group("all"), [await system.spawn(Recorder) for _ in range(2)]
+        group = system.group("all")
+        refs = [await system.spawn(Recorder) for _ in range(2)]
         pauses = [await make_busy(ref) for ref in refs]
         for ref in refs:
             group.join(ref)

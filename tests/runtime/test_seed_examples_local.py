@@ -157,54 +157,56 @@ async def create_db_connection():
 """
 
 
-def play(*examples: str, **names: Any) -> dict[str, Any]:
-    """Runs the examples one after the other, in one namespace, and returns it."""
+def run_examples(*examples: str, **names: Any) -> dict[str, Any]:
+    """Execute the examples in order in one namespace, and return that namespace."""
     for example in examples:
         exec(compile(example, "the seed", "exec"), names)
     return names
 
 
-async def play_inside(example: str, names: dict[str, Any]) -> None:
-    """Runs an example that awaits at top level."""
+async def run_async_example(example: str, names: dict[str, Any]) -> None:
+    """Execute an example that uses top-level `await`."""
     code = compile(example, "the seed", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     assert code.co_flags & inspect.CO_COROUTINE, "an example that awaits nothing"
     await eval(code, names)
 
 
 def test_actors_and_messages_and_the_actor_system(capsys: pytest.CaptureFixture[str]) -> None:
-    """*Actors and Messages*, *The Actor System*"""
-    play(GREETER, SYSTEM)
+    """The examples of "Actors and Messages" and "The Actor System" print their greeting."""
+    run_examples(GREETER, SYSTEM)
     assert capsys.readouterr().out == "Hello, World!\n"
 
 
 def test_leaving_the_block_at_once_loses_no_message(capsys: pytest.CaptureFixture[str]) -> None:
-    """*The Actor System*, without the sleep: "all actors are properly shut down"."""
-    play(GREETER, SYSTEM.replace("await asyncio.sleep(0)", "pass"))
+    """The example of "The Actor System" works without its sleep, because shutdown drains the mailbox."""
+    run_examples(GREETER, SYSTEM.replace("await asyncio.sleep(0)", "pass"))
     assert capsys.readouterr().out == "Hello, World!\n"
 
 
 async def test_the_fire_and_forget_pattern(capsys: pytest.CaptureFixture[str]) -> None:
-    """*Actor References*: "sends a message and returns immediately, without waiting for a response"."""
-    names = play(GREETER)
+    """In the example of "Actor References", `send` returns before the message is handled."""
+    names = run_examples(GREETER)
     async with ActorSystem() as system:
         names["greeter"] = await system.spawn(names["Greeter"])
-        await play_inside(SEND, names)
+        await run_async_example(SEND, names)
         assert capsys.readouterr().out == "", "the message was handled before send returned"
     assert capsys.readouterr().out == "Hello, Alice!\n"
 
 
 async def test_the_request_response_pattern() -> None:
-    """*Actor References*: "Returns 8"."""
-    names = play(COUNTER)
+    """In the example of "Actor References", `ask` returns 8."""
+    names = run_examples(COUNTER)
     async with ActorSystem() as system:
         names["system"] = system
-        await play_inside(USAGE, names)
+        await run_async_example(USAGE, names)
     assert names["value"] == 8
 
 
 async def test_context_and_actor_hierarchy() -> None:
-    """*Context and Actor Hierarchy*: the reply is a ref, and the child is found by its name."""
-    names = play(STAND_INS, SUPERVISOR)
+    """In the example of "Context and Actor Hierarchy", the reply is a ref to a child that `lookup` also
+    finds.
+    """
+    names = run_examples(STAND_INS, SUPERVISOR)
     async with ActorSystem() as system:
         supervisor = await system.spawn(names["Supervisor"])
         worker = await supervisor.ask(names["CreateWorker"]("7"))
@@ -216,8 +218,10 @@ async def test_context_and_actor_hierarchy() -> None:
 
 
 async def test_actor_lifecycle(capsys: pytest.CaptureFixture[str]) -> None:
-    """*Actor Lifecycle*: True continues, False terminates."""
-    names = play(STAND_INS, DATABASE)
+    """In the example of "Actor Lifecycle", the actor continues if `on_error` returns True, and stops
+    otherwise.
+    """
+    names = run_examples(STAND_INS, DATABASE)
     query = names["Query"]
     async with ActorSystem() as system:
         database = await system.spawn(names["DatabaseActor"])

@@ -31,12 +31,12 @@ AT_ONCE = Restart(times=3, delay=0.0)
 
 
 class Server(Actor[str]):
-    """Counts; fails on request; writes down what it lives through."""
+    """An actor that counts its messages, fails on request, and logs its messages and lifecycle events."""
 
     def __init__(self, log: list[str], starts: list[bool] | None = None) -> None:
         self.log = log
         self.starts = starts if starts is not None else []
-        """Whether each of the next starts succeeds; all later ones do."""
+        """Whether each of the next calls of `on_start` succeeds. Calls beyond the list succeed."""
         self.count = 0
 
     async def on_start(self) -> None:
@@ -64,18 +64,18 @@ class Server(Actor[str]):
         ctx.reply(self.count)
 
 
-async def failed(ref: ActorRef[str]) -> None:
+async def make_fail(ref: ActorRef[str]) -> None:
     with pytest.raises(ActorFailedError, match="ValueError: fail"):
         await ref.ask("fail")
 
 
 async def test_a_restarted_actor_is_new_and_keeps_its_ref_and_its_messages() -> None:
-    """[ACTOR-46]: the message that failed is not repeated."""
+    """[ACTOR-46] The message that caused the failure is not retried."""
     log: list[str] = []
     async with ActorSystem() as system:
         server = await system.spawn(Server, name="server", supervision=AT_ONCE, log=log)
         assert await server.ask("a") == 1
-        failing = asyncio.create_task(failed(server))
+        failing = asyncio.create_task(make_fail(server))
         await asyncio.sleep(0)
         assert await server.ask("b") == 1
         await failing
@@ -85,29 +85,31 @@ async def test_a_restarted_actor_is_new_and_keeps_its_ref_and_its_messages() -> 
 
 @pytest.mark.parametrize("where", ["spawn", "class", "system"])
 async def test_the_strategy_is_that_of_the_spawn_the_class_or_the_system(where: str) -> None:
-    """[ACTOR-46]: the first that there is."""
+    """[ACTOR-46] The argument of `spawn` takes precedence, then the class attribute, then the system's
+    default.
+    """
 
     class Mine(Server):
         supervision: ClassVar[Supervision | None] = AT_ONCE if where == "class" else None
 
     async with ActorSystem(supervision=AT_ONCE if where == "system" else Stop()) as system:
         server = await system.spawn(Mine, log=[], supervision=AT_ONCE if where == "spawn" else None)
-        await failed(server)
+        await make_fail(server)
         assert await server.ask("a") == 1
 
 
 async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
-    """[ACTOR-46]: `times` within `within` seconds."""
+    """[ACTOR-46] An actor is restarted at most `times` times in any `within` seconds."""
     log: list[str] = []
     server = await system.spawn(Server, log=log, supervision=Restart(times=2, delay=0.0))
     for _ in range(3):
-        await failed(server)
+        await make_fail(server)
     with pytest.raises(ActorStoppedError):
         await server.ask("a")
     assert log.count("start") == log.count("stop") == 3
     forgiving = await system.spawn(Server, log=[], supervision=Restart(times=1, within=0.0, delay=0.0))
     for _ in range(9):
-        await failed(forgiving)
+        await make_fail(forgiving)
     assert await forgiving.ask("a") == 1
 
 
@@ -116,7 +118,9 @@ async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
 async def test_actor_stops_normally_after_restarts(
     pause: float, virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-20], [ACTOR-46]: whether it has failed too often, or is stopped in the pause before a restart."""
+    """[ACTOR-20] [ACTOR-46] The actor either exceeds its restart limit or is stopped during the backoff
+    before a restart.
+    """
     failures: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context))
     async with ActorSystem() as system:
@@ -134,11 +138,11 @@ async def test_actor_stops_normally_after_restarts(
 
 
 async def test_a_start_that_fails_is_tried_again(system: ActorSystem) -> None:
-    """[ACTOR-46]: it counts as a failure. An object that did not start has no `on_stop`."""
+    """[ACTOR-46] A failed start counts toward the restart limit, and `on_stop` is not called for it."""
     log: list[str] = []
     starts = [True, False, False, True]
     server = await system.spawn(Server, log=log, starts=starts, supervision=Restart(times=3, delay=0.001))
-    await failed(server)
+    await make_fail(server)
     assert await server.ask("a") == 1
     assert log == ["start", "fail", "stop", "start", "start", "start", "a"]
     with pytest.raises(ActorStartError):
@@ -146,14 +150,14 @@ async def test_a_start_that_fails_is_tried_again(system: ActorSystem) -> None:
 
 
 async def test_everything_of_the_old_object_ends_with_it(system: ActorSystem) -> None:
-    """[ACTOR-46]: its children, its timers, and the asks that it has not answered."""
+    """[ACTOR-46] A restart stops the actor's children, cancels its timers and fails its unanswered asks."""
     log: list[str] = []
     server = await system.spawn(Server, log=log, supervision=AT_ONCE)
     await server.ask("child")
     await server.ask("timer")
     later = asyncio.create_task(server.ask("later"))
     await asyncio.sleep(0)
-    await failed(server)
+    await make_fail(server)
     with pytest.raises(ActorStoppedError, match="was restarted before it replied to str"):
         await later
     assert await server.ask("child") == 1  # the name is free again
@@ -165,12 +169,12 @@ async def test_everything_of_the_old_object_ends_with_it(system: ActorSystem) ->
 async def test_resume_keeps_the_object(system: ActorSystem) -> None:
     """[ACTOR-46]."""
     server = await system.spawn(Server, log=[], supervision=Resume())
-    await failed(server)
+    await make_fail(server)
     assert await server.ask("a") == 2
 
 
 class Parent(Actor[str]):
-    """Spawns two servers."""
+    """An actor that spawns two `Server` children with the given supervision strategy."""
 
     def __init__(self, log: list[str], strategy: Supervision) -> None:
         self.log = log
@@ -188,39 +192,39 @@ class Parent(Actor[str]):
 
 
 async def test_siblings_are_restarted_together(system: ActorSystem) -> None:
-    """[ACTOR-46]: each after its current message."""
+    """[ACTOR-46] Each sibling finishes its current message before it restarts."""
     log: list[str] = []
     parent = await system.spawn(Parent, log=log, strategy=Restart(siblings=True, delay=0.0))
     one, two = await parent.ask("children")
     assert [await one.ask("a"), await two.ask("a")] == [1, 1]
-    await failed(one)
+    await make_fail(one)
     assert [await one.ask("b"), await two.ask("b")] == [1, 1]
     assert log.count("start") == 4
 
 
 async def test_escalated_failure_fails_the_parent(system: ActorSystem) -> None:
-    """[ACTOR-46]: the parent's strategy decides, and its restart makes new children."""
+    """[ACTOR-46] The parent's own strategy applies, and restarting the parent creates new children."""
     log: list[str] = []
     parent = await system.spawn(Parent, log=log, strategy=Escalate(), supervision=AT_ONCE)
     one, _ = await parent.ask("children")
-    await failed(one)
+    await make_fail(one)
     new, _ = await parent.ask("children")
     assert await new.ask("a") == 1
     assert log.count("parent") == 2
     root = await system.spawn(Server, log=[], supervision=Escalate())
-    await failed(root)
+    await make_fail(root)
     with pytest.raises(ActorStoppedError):
         await root.ask("a")
 
 
 async def test_an_actor_can_be_stopped_during_the_pause() -> None:
-    """[ACTOR-22]: the pause ends at once, and a new object handles the queued messages."""
+    """[ACTOR-22] Stopping cuts the backoff short, and a new instance handles the queued messages."""
     dead: list[DeadLetter] = []
     log: list[str] = []
     async with ActorSystem(on_dead_letter=dead.append) as system:
         server = await system.spawn(Server, log=log, supervision=Restart(delay=1000.0, max_delay=1000.0))
-        await failed(server)
-        await failed(server)
+        await make_fail(server)
+        await make_fail(server)
         await server.send("queued")
         await system.stop(server, timeout=None)
         assert dead == []
@@ -245,7 +249,7 @@ async def test_a_cancelled_actor_is_not_restarted(system: ActorSystem) -> None:
 
 
 async def test_the_failure_of_another_actor_is_not_a_reason_to_stop(system: ActorSystem) -> None:
-    """[ACTOR-20]: unless `on_error` says so."""
+    """[ACTOR-20] An `ActorFailedError` from an ask stops the caller only if its `on_error` returns False."""
 
     class Asker(Actor[ActorRef[str]]):
         async def receive(self, msg: ActorRef[str], ctx: Context[ActorRef[str]]) -> None:
@@ -277,7 +281,7 @@ async def test_another_strategy_is_an_error(wrong: Any) -> None:
 
 
 class Family(Noted):
-    """Needs a line of descendants to start."""
+    """An actor that spawns a child and a grandchild while it starts."""
 
     async def on_start(self) -> None:
         if len(self.label) < 2:
@@ -287,11 +291,14 @@ class Family(Noted):
 @seeds(20)
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_stop_does_not_change_which_messages_are_handled(seed: int, virtual_time: None) -> None:
-    """[ACTOR-22], [ACTOR-26], [ACTOR-46]: whenever it comes, also in a restart or its pause."""
+    """[ACTOR-22] [ACTOR-26] [ACTOR-46] The stop may come at any time, including during a restart or its
+    backoff.
+    """
     rng = Random(seed)
     failures: dict[Supervision, int] = {Resume(): 99, Restart(times=3): 3, Restart(times=9): 9, Stop(): 0}
     strategy, allowed = rng.choice(list(failures.items()))
-    notes, expected = list[str](), list[str]()
+    notes: list[str] = []
+    expected: list[str] = []
     async with ActorSystem(supervision=strategy) as system:
         ref = await system.spawn(Family, notes)
         for number in range(12):
@@ -329,7 +336,7 @@ async def test_a_failure_during_a_stop_reaches_parent_and_siblings(
 async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
     virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-46]: the failure is in the log before the wait."""
+    """[ACTOR-46] The parent's failure is logged before it starts waiting for the child."""
     async with ActorSystem() as system:
         parent = await system.spawn(Noted, [], name="parent", supervision=AT_ONCE)
         child = await parent.ask(spawn_child([]))
@@ -346,7 +353,9 @@ async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
 async def test_no_tick_of_the_old_object_reaches_the_new_one(
     notes: list[str], size: int | None, virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-28], [ACTOR-23]: neither a queued one nor one of `on_stop`, whose failure is logged."""
+    """[ACTOR-28] [ACTOR-23] Queued ticks and timers set in `on_stop` are both dropped, and the failure of
+    `on_stop` is logged.
+    """
 
     class Ticking(Noted):
         async def on_stop(self) -> None:

@@ -21,7 +21,7 @@ from tests.support.actors import Node
 
 
 class Echo(Actor[Any]):
-    """Replies with the message, or calls it with the context."""
+    """An actor that replies with the message or, if it is callable, with the result of `await msg(ctx)`."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         ctx.reply(await msg(ctx) if callable(msg) else msg)
@@ -32,11 +32,11 @@ class Other(Actor[Any]):
 
 
 class Special(Echo):
-    """An Echo by inheritance."""
+    """A subclass of `Echo`."""
 
 
 def spawn(name: str) -> Callable[[Context[Any]], Coroutine[Any, Any, Any]]:
-    """A message that makes an Echo spawn another one."""
+    """Return a message that makes an `Echo` spawn a child with this name."""
 
     async def spawn(ctx: Context[Any]) -> Any:
         return await ctx.spawn(Echo, name=name)
@@ -103,13 +103,14 @@ async def test_an_invalid_name_is_refused(system: ActorSystem, name: str, text: 
 
 
 def test_the_limit_is_that_of_the_wire() -> None:
-    """[ACTOR-31] An actor whose name did not fit a frame could not be reached from another node."""
+    """[ACTOR-31] An actor whose name exceeded the protocol's limit could not be reached from another node."""
     assert NAME_BYTES_MAX == _protocol.NAME_BYTES_MAX
 
 
 async def test_an_actor_without_a_name_has_an_address(system: ActorSystem) -> None:
     """[ACTOR-31] The address is not a name, so `lookup` does not find it."""
-    first, second = await system.spawn(Echo), await system.spawn(Echo)
+    first = await system.spawn(Echo)
+    second = await system.spawn(Echo)
     assert [first.name, second.name] == [None, None]
     assert [first.address, second.address] == ["@1", "@2"]
     assert repr(first) == "<ActorRef @1>"
@@ -140,7 +141,7 @@ async def test_lookup_with_a_class_wants_just_that_class(system: ActorSystem) ->
 
 
 def test_the_class_of_a_script_is_another_one_where_it_is_imported() -> None:
-    """ACTOR-32: and the error says how to start the script."""
+    """ACTOR-32: The error explains how to run the script so that its classes get importable names."""
     with pytest.raises(TypeError, match="start it with `python -m MODULE`"):
         check_class("a", Special, "__main__:Special")
 
@@ -169,8 +170,8 @@ async def test_a_ref_on_a_node_says_so() -> None:
         assert ref == await twin.spawn(Echo, name="a"), "a node is known by its id alone"
 
 
-class FarRef(ActorRef[Any]):
-    """A ref of another kind, as a cluster has them."""
+class FakeRemoteRef(ActorRef[Any]):
+    """A stand-in for a remote actor ref."""
 
     def __init__(self, node_id: str, address: str) -> None:
         self._node_id = node_id
@@ -191,18 +192,18 @@ class FarRef(ActorRef[Any]):
 
 
 async def test_a_ref_of_another_kind_is_equal_too() -> None:
-    """[ACTOR-33] Nothing but the address tells refs apart."""
+    """[ACTOR-33] Refs are compared only by node id and address."""
     async with Node() as system:
         ref = await system.spawn(Echo, name="a")
-        far = FarRef("node-1", "a")
+        far = FakeRemoteRef("node-1", "a")
         assert {ref, far} == {ref}
-        assert far != FarRef("node-2", "a")
+        assert far != FakeRemoteRef("node-2", "a")
         assert (repr(far), far.name) == (repr(ref), ref.name)
         assert await far.ask("hello") == ("hello", 5.0)
 
 
 async def test_values_containing_refs_can_be_copied(system: ActorSystem) -> None:
-    """[ACTOR-33] The address is; the actor, its system and the event loop are not."""
+    """[ACTOR-33] Copying a value keeps its refs, without copying the actor, its system or the event loop."""
 
     @dataclass
     class Question:
@@ -250,7 +251,7 @@ async def _spawn(system: ActorSystem) -> Any:
 
 
 def test_two_systems_share_nothing() -> None:
-    """[ACTOR-34] Not even with one loop each, in a thread each."""
+    """[ACTOR-34] Two systems can run at the same time, each on its own event loop in its own thread."""
     answers: list[str] = []
 
     async def main(greeting: str) -> None:
@@ -290,7 +291,7 @@ async def test_using_actors_from_a_foreign_loop_raises_in_debug_mode(use: str) -
 
 
 async def test_replying_from_a_foreign_thread_raises_in_debug_mode() -> None:
-    """[ACTOR-34] The asker still waits for a valid reply."""
+    """[ACTOR-34] The ask stays pending until a valid reply arrives."""
     asyncio.get_running_loop().set_debug(True)
     async with ActorSystem() as system:
         echo = await system.spawn(Echo)
@@ -304,7 +305,9 @@ async def test_replying_from_a_foreign_thread_raises_in_debug_mode() -> None:
 
 
 async def test_debug_mode_works_like_any_other() -> None:
-    """[ACTOR-34] [ACTOR-4] The checks come on top."""
+    """[ACTOR-34] [ACTOR-4] The extra checks of asyncio's debug mode do not change how messages are
+    delivered.
+    """
     asyncio.get_running_loop().set_debug(True)
     async with ActorSystem() as system:
         echo = await system.spawn(Echo)

@@ -17,7 +17,7 @@ from tests.support.actors import Node
 
 
 class Asker:
-    """An asker at the end of a connection, as `casty.actor.Asker` describes it."""
+    """A fake remote caller that implements the `casty.actor.Asker` protocol."""
 
     def __init__(self) -> None:
         self.progress: Progress = "still queued"
@@ -50,7 +50,9 @@ class Doubler(Actor[int]):
 
 
 async def test_external_messages_are_delivered_without_waiting() -> None:
-    """[ACTOR-2] [ACTOR-15] By name or by number; an idle actor answers before `deliver` returns."""
+    """[ACTOR-2] [ACTOR-15] Named and anonymous actors can both be addressed, and an idle one replies before
+    `deliver` returns.
+    """
     async with Node() as system:
         await system.spawn(Doubler, name="named")
         unnamed = await system.spawn(Doubler)
@@ -74,7 +76,7 @@ async def test_an_unknown_address_fails_the_asker_or_makes_a_dead_letter() -> No
 
 
 async def test_a_message_of_another_type_is_refused() -> None:
-    """[ACTOR-6] True, by the way, is an int."""
+    """[ACTOR-6] A `bool` is accepted, because it is an `int`."""
     letters: list[DeadLetter] = []
     async with Node(on_dead_letter=letters.append) as system:
         await system.spawn(Doubler, name="doubler")
@@ -106,7 +108,9 @@ async def test_stopping_actor_is_treated_as_stopped() -> None:
 
 
 async def test_an_asker_that_is_gone_is_spared_the_answer() -> None:
-    """[ACTOR-13] [ACTOR-11] Its message is not started, or its reply is dropped and counted."""
+    """[ACTOR-13] [ACTOR-11] The message is skipped or, if it has already been handled, its reply is dropped
+    and counted.
+    """
     async with Node() as system:
         actor = Doubler()
         await system.spawn(lambda: actor, name="doubler")
@@ -124,7 +128,7 @@ async def test_an_asker_that_is_gone_is_spared_the_answer() -> None:
 
 
 async def test_an_asker_that_is_gone_is_not_refused_either() -> None:
-    """[ACTOR-13] The asker gets no second outcome."""
+    """[ACTOR-13] A caller that has given up does not get a second outcome."""
     async with Node() as system:
         gone = Asker()
         gone.is_gone = True
@@ -146,7 +150,7 @@ async def test_failures_name_the_node_they_happened_on() -> None:
 
 
 def test_distributed_makes_a_system_of_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The seed's factory: the arguments go where the seed says, the options through."""
+    """`ActorSystem.distributed` passes its arguments and options on to `DistributedActorSystem`."""
 
     def distributed_system(*args: Any, **options: Any) -> Any:
         return args, options

@@ -14,7 +14,7 @@ from tests.support import logged, run
 
 
 class Worker(Actor[Any]):
-    """Notes what it handles and when it stops; waits for events; calls what can be called."""
+    """An actor that waits for events, calls callables, and records other messages and its own stop."""
 
     def __init__(self, notes: list[str], label: str = "worker") -> None:
         self.notes = notes
@@ -34,7 +34,7 @@ class Worker(Actor[Any]):
 
 
 async def test_leaving_the_block_drains_and_stops_the_actors_the_youngest_first(notes: list[str]) -> None:
-    """[ACTOR-26] So an actor outlives those that were handed its ref when they were spawned."""
+    """[ACTOR-26] An actor thus outlives the actors that were given its ref when they were spawned."""
     async with ActorSystem() as system:
         older = await system.spawn(Worker, notes=notes, label="older")
         younger = await system.spawn(Worker, notes=notes, label="younger")
@@ -76,7 +76,7 @@ async def test_a_cancelled_block_stops_the_actors_too(notes: list[str]) -> None:
 
 
 async def test_actors_that_take_too_long_are_cancelled_all_at_once(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-26] Their on_stop is called all the same."""
+    """[ACTOR-26] The `on_stop` hooks of canceled actors still run."""
     notes: list[str] = []
     async with ActorSystem(shutdown_timeout=0.001) as system:
         for label in ("first", "second"):
@@ -116,7 +116,7 @@ async def test_after_shutdown_nothing_can_be_spawned_or_entered() -> None:
 
 
 async def test_no_top_level_actor_is_spawned_while_the_system_shuts_down() -> None:
-    """[ACTOR-26] Not even by an actor."""
+    """[ACTOR-26] `system.spawn` fails even when an actor calls it."""
     outcomes: list[Exception] = []
     async with ActorSystem() as system:
         worker = await system.spawn(Worker, notes=[])
@@ -135,7 +135,7 @@ async def test_no_top_level_actor_is_spawned_while_the_system_shuts_down() -> No
 
 
 async def test_shutting_down_twice_is_shutting_down_once(notes: list[str]) -> None:
-    """[ACTOR-26] Both calls return at the end."""
+    """[ACTOR-26] Both calls return once the shutdown is complete."""
     system = ActorSystem()
     await system.spawn(Worker, notes=notes)
     await asyncio.gather(system.shutdown(), system.shutdown())
@@ -165,7 +165,7 @@ async def test_a_cancelled_shutdown_continues_without_its_caller(notes: list[str
 
 
 async def test_an_actor_may_shut_its_system_down(notes: list[str]) -> None:
-    """[ACTOR-26] [ACTOR-27] It finishes its message, handles what it has, and is stopped."""
+    """[ACTOR-26] [ACTOR-27] The actor finishes its current message, drains its mailbox, and then stops."""
     async with ActorSystem() as system:
         worker = await system.spawn(Worker, notes=notes)
 
@@ -204,7 +204,7 @@ async def test_an_actor_may_stop_itself_or_its_parent_through_the_system(notes: 
 
 
 def test_the_phases_of_a_shutdown_come_in_order_whatever_fails() -> None:
-    """[ACTOR-26] What a cluster adds to them, it adds here."""
+    """[ACTOR-26] A distributed system extends these phases, so each must run even if an earlier one raises."""
     phases: list[str] = []
 
     class Phased(ActorSystem):
@@ -235,7 +235,10 @@ def test_the_phases_of_a_shutdown_come_in_order_whatever_fails() -> None:
 
 
 async def test_a_hundred_thousand_idle_actors_stop_in_no_time(system: ActorSystem) -> None:
-    """[ACTOR-26] [ACTOR-15] Without a task each; a tenth of that number is enough to see it."""
+    """[ACTOR-26] [ACTOR-15] Stopping an idle actor needs no task.
+
+    Ten thousand actors are enough to show that.
+    """
 
     class Idle(Actor[Any]):
         async def receive(self, msg: Any, ctx: Context[Any]) -> None: ...
@@ -252,7 +255,9 @@ async def test_a_hundred_thousand_idle_actors_stop_in_no_time(system: ActorSyste
 
 @pytest.mark.parametrize("stop_first", [False, True])
 async def test_a_supervisor_spawns_children_for_its_queued_messages(notes: list[str], stop_first: bool) -> None:
-    """[ACTOR-24] [ACTOR-26] That includes the last message, but not `on_stop`."""
+    """[ACTOR-24] [ACTOR-26] A stopping actor can spawn children up to its last message, but not in
+    `on_stop`.
+    """
 
     class Supervisor(Actor[str]):
         async def receive(self, msg: str, ctx: Context[str]) -> None:

@@ -16,7 +16,7 @@ from casty.base.arguments import SECONDS_MAX, checked_count, checked_flag, check
 from casty.testing import Probe
 from conformance import cli
 
-NO_TIMES: dict[str, Any] = {
+INVALID_DURATIONS: dict[str, Any] = {
     "NaN": math.nan,
     "negative": -0.001,
     "minus infinity": -math.inf,
@@ -35,28 +35,28 @@ NO_TIMES: dict[str, Any] = {
 }
 
 
-def kind_of(wrong: object) -> type[Exception]:
-    """ValueError for numbers out of bounds, TypeError for what is not a number."""
+def expected_error(wrong: object) -> type[Exception]:
+    """Return the expected error: `ValueError` for a number out of range, and `TypeError` for anything else."""
     is_number = isinstance(wrong, (int, float)) and not isinstance(wrong, bool)
     return ValueError if is_number else TypeError
 
 
-# ---------------------------------------------------------------------------------------------- the one check
+# ---------------------------------------------------------------------------------------------- the validators
 
 
-@pytest.mark.parametrize("wrong", NO_TIMES.values(), ids=NO_TIMES)
+@pytest.mark.parametrize("wrong", INVALID_DURATIONS.values(), ids=INVALID_DURATIONS)
 def test_an_invalid_time_is_refused_with_its_value(wrong: Any) -> None:
-    """[ACTOR-37]: the text names the argument, and shows in few characters what was given."""
-    with pytest.raises(kind_of(wrong), match=r"^delay must be .*, not ") as raised:
+    """[ACTOR-37] The error names the argument and shows a shortened form of the value."""
+    with pytest.raises(expected_error(wrong), match=r"^delay must be .*, not ") as raised:
         checked_seconds("delay", wrong)
     assert len(str(raised.value)) < 200
-    with pytest.raises(kind_of(wrong), match="pass None to wait indefinitely"):
+    with pytest.raises(expected_error(wrong), match="pass None to wait indefinitely"):
         checked_timeout(wrong)
 
 
 @pytest.mark.parametrize("right", [0, 0.0, -0.0, 1, 5e-324, 2.5, SECONDS_MAX, int(SECONDS_MAX)])
 def test_a_valid_time_is_accepted(right: float) -> None:
-    """[ACTOR-37]: an int is as good as a float."""
+    """[ACTOR-37] Both ints and floats are accepted."""
     assert checked_seconds("delay", right) == right
     assert type(checked_timeout(right)) is float
     assert checked_timeout(None) is None
@@ -73,17 +73,17 @@ def test_an_invalid_count_is_refused(wrong: Any) -> None:
 
 @pytest.mark.parametrize("wrong", [0, 1, "no", None, []])
 def test_an_invalid_flag_is_refused(wrong: Any) -> None:
-    """[ACTOR-37]: "no" would count as yes."""
+    """[ACTOR-37] Only bools are accepted, since a string such as "no" would count as true."""
     with pytest.raises(TypeError, match=r"^member must be True or False, not "):
         checked_flag("member", wrong)
     assert checked_flag("member", True) is True
 
 
-# ------------------------------------------------------------------------------------- wherever one is given
+# ------------------------------------------------------------------------------------- calls with a duration
 
 
 class Counting(Actor[Any]):
-    """Counts what it is sent."""
+    """An actor that replies with the number of messages it has received."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -93,9 +93,9 @@ class Counting(Actor[Any]):
         ctx.reply(self.count)
 
 
-type Given = Callable[[DistributedActorSystem, Any], Awaitable[Any]]
+type TimedCall = Callable[[DistributedActorSystem, Any], Awaitable[Any]]
 
-TIMEOUTS: dict[str, Given] = {
+TIMEOUTS: dict[str, TimedCall] = {
     "ask here": lambda system, time: system.ref("here", node="n1").ask("x", timeout=time),
     "ask elsewhere": lambda system, time: system.ref("there", node="n2").ask("x", timeout=time),
     "lookup": lambda system, time: system.lookup("here", timeout=time),
@@ -108,16 +108,16 @@ TIMEOUTS: dict[str, Given] = {
 }
 
 
-@pytest.mark.parametrize("wrong", NO_TIMES.values(), ids=NO_TIMES)
+@pytest.mark.parametrize("wrong", INVALID_DURATIONS.values(), ids=INVALID_DURATIONS)
 async def test_a_call_with_an_invalid_timeout_does_nothing(wrong: Any) -> None:
-    """[ACTOR-37]: nothing is sent, appended or stopped, on a node that could."""
+    """[ACTOR-37] Nothing is sent, appended or stopped, although the node is ready to do so."""
     fast: dict[str, Any] = {"heartbeat_interval": 0.01, "election_timeout": 0.02}
     async with DistributedActorSystem("127.0.0.1", 0, (), 1, node_id="n1", **fast) as system:
         here = await system.spawn(Counting, name="here")
         await system.wait_ready(20)
         index = system.commit_index
         for call in TIMEOUTS.values():
-            with pytest.raises(kind_of(wrong), match="timeout must be "):
+            with pytest.raises(expected_error(wrong), match="timeout must be "):
                 await call(system, wrong)
         assert await here.ask("x") == 1
         assert system.commit_index == index
@@ -144,26 +144,28 @@ async def test_timeout_of_none_is_unlimited_everywhere() -> None:
         await system.stop(here, timeout=None)
 
 
-@pytest.mark.parametrize("wrong", NO_TIMES.values(), ids=NO_TIMES)
-async def test_an_actor_has_no_such_times(system: ActorSystem, wrong: Any) -> None:
-    """[ACTOR-37], [ACTOR-23], [ACTOR-28]: its delays, and the time it has for `on_stop`."""
+@pytest.mark.parametrize("wrong", INVALID_DURATIONS.values(), ids=INVALID_DURATIONS)
+async def test_invalid_actor_durations_are_rejected(system: ActorSystem, wrong: Any) -> None:
+    """[ACTOR-37] [ACTOR-23] [ACTOR-28] Invalid timer delays, stop timeouts and ask timeouts are all
+    rejected.
+    """
 
     class Odd(Counting):
         stop_timeout = wrong
 
     probe = Probe[str]()
     ref = await system.spawn(lambda: probe)
-    with pytest.raises(kind_of(wrong), match="delay must be"):
+    with pytest.raises(expected_error(wrong), match="delay must be"):
         probe.context.send_after(wrong, "never")
-    with pytest.raises(kind_of(wrong), match=r"Odd\.stop_timeout must be"):
+    with pytest.raises(expected_error(wrong), match=r"Odd\.stop_timeout must be"):
         await system.spawn(Odd, name="odd")
-    with pytest.raises(kind_of(wrong)):
+    with pytest.raises(expected_error(wrong)):
         await ref.ask("x", timeout=wrong)
     assert probe.unread == 0
 
 
 async def test_an_actor_may_take_its_time_to_stop() -> None:
-    """[ACTOR-23]: None means no timeout."""
+    """[ACTOR-23] A `stop_timeout` of None means no timeout."""
 
     class Patient(Counting):
         stop_timeout = None
@@ -185,10 +187,10 @@ TIMES = ("heartbeat_interval", "election_timeout", "shutdown_timeout")
 
 
 @pytest.mark.parametrize("option", TIMES)
-@pytest.mark.parametrize("wrong", NO_TIMES.values(), ids=NO_TIMES)
-def test_a_node_has_no_such_times(option: str, wrong: Any) -> None:
+@pytest.mark.parametrize("wrong", INVALID_DURATIONS.values(), ids=INVALID_DURATIONS)
+def test_invalid_node_durations_are_rejected(option: str, wrong: Any) -> None:
     """[ACTOR-37]."""
-    with pytest.raises(kind_of(wrong), match=f"^{option} must be "):
+    with pytest.raises(expected_error(wrong), match=f"^{option} must be "):
         DistributedActorSystem("127.0.0.1", 0, **{option: wrong})
 
 
@@ -228,14 +230,14 @@ def test_a_node_has_no_such_times(option: str, wrong: Any) -> None:
         ({"on_dead_letter": "print"}, "on_dead_letter must be a function or another callable, not 'print'"),
     ],
 )
-def test_a_node_has_no_such_sizes_counts_and_flags(options: dict[str, Any], words: str) -> None:
+def test_invalid_node_sizes_counts_and_flags_are_rejected(options: dict[str, Any], words: str) -> None:
     """[ACTOR-37]."""
     with pytest.raises((TypeError, ValueError), match=words):
         DistributedActorSystem(**{"host": "127.0.0.1", "port": 0, **options})
 
 
 async def test_an_invalid_actor_name_is_refused() -> None:
-    """[ACTOR-37] [ACTOR-31]: a number that is looked for would just not be found."""
+    """[ACTOR-37] [ACTOR-31] A name of the wrong type raises `TypeError` instead of simply not being found."""
     wrong: Any = 5
     for system in (ActorSystem(), DistributedActorSystem("127.0.0.1", 0, node_id="n1")):
         with pytest.raises(TypeError, match="an actor's name must be a str, not 5"):
@@ -258,8 +260,8 @@ async def test_an_invalid_actor_name_is_refused() -> None:
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "-1", "0", "1e300", "x", "", "0x10"])
-def test_the_suite_takes_no_such_scale(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """By it all its bounds of time are multiplied."""
+def test_the_suite_rejects_an_invalid_scale(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The conformance suite rejects an invalid `--scale`, the factor for all of its timeouts."""
     with pytest.raises(SystemExit) as ended:
         cli.main(["run", f"--scale={text}", "--", "true"])
     assert ended.value.code == cli.USAGE
@@ -267,8 +269,8 @@ def test_the_suite_takes_no_such_scale(text: str, capsys: pytest.CaptureFixture[
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "1.5", "9" * 30, "٣", "nan", ""])
-def test_the_suite_takes_no_such_counts(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Of workers, for instance."""
+def test_the_suite_rejects_invalid_counts(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """The conformance suite rejects invalid values of `--workers` and `--repeat`."""
     for option in ("--workers", "--repeat"):
         with pytest.raises(SystemExit):
             cli.main(["run", f"{option}={text}", "--", "true"])

@@ -28,7 +28,7 @@ def seen() -> tuple[str, str]:
 
 
 class Relay(Actor[str]):
-    """Replies with the variables that it sees, or asks the next actor."""
+    """An actor that replies with the context variables it sees, or forwards the message to the next actor."""
 
     def __init__(self, following: ActorRef[str] | None = None) -> None:
         self.following = following
@@ -57,8 +57,8 @@ class Relay(Actor[str]):
                 ctx.reply(seen())
 
 
-def within(**values: str) -> Context:
-    """A context with these values of the variables, and no others."""
+def context_with(**values: str) -> Context:
+    """Return a context in which only the given variables are set."""
     context = Context()
     for variable in (request_id, tenant):
         if variable.name in values:
@@ -66,19 +66,19 @@ def within(**values: str) -> Context:
     return context
 
 
-async def asked(actor: ActorRef[str], msg: str, **values: str) -> Any:
-    return await asyncio.create_task(actor.ask(msg), context=within(**values))
+async def ask_with_context(actor: ActorRef[str], msg: str, **values: str) -> Any:
+    return await asyncio.create_task(actor.ask(msg), context=context_with(**values))
 
 
 async def test_context_variables_propagate_through_sends_and_asks() -> None:
-    """[ACTOR-48] Through two actors that know nothing of them. Each message has its own."""
+    """[ACTOR-48] Each message carries its own values, even through actors that never touch the variables."""
     async with ActorSystem(context=[request_id, tenant]) as system:
         last = await system.spawn(Relay)
         first = await system.spawn(Relay, following=last)
-        calls = [asked(first, "x", request_id=f"r{at}", tenant="t") for at in range(5)]
+        calls = [ask_with_context(first, "x", request_id=f"r{at}", tenant="t") for at in range(5)]
         assert await asyncio.gather(*calls) == [(f"r{at}", "t") for at in range(5)]
-        assert await asked(first, "x", request_id="r5") == ("r5", "none")
-        assert await asked(first, "x") == ("unset", "none")
+        assert await ask_with_context(first, "x", request_id="r5") == ("r5", "none")
+        assert await ask_with_context(first, "x") == ("unset", "none")
         assert {values for msg, values in await last.ask("notes") if msg == "x"} == {
             *((f"r{at}", "t") for at in range(5)),
             ("r5", "none"),
@@ -87,27 +87,27 @@ async def test_context_variables_propagate_through_sends_and_asks() -> None:
 
 
 async def test_only_the_named_context_variables_propagate() -> None:
-    """[ACTOR-15] The others are those of the spawner."""
+    """[ACTOR-15] All other variables keep the values that they had when the actor was spawned."""
     async with ActorSystem(context=[tenant]) as system:
         request_id.set("spawner")
         relay = await system.spawn(Relay)
-        assert await asked(relay, "x", request_id="r1", tenant="t") == ("spawner", "t")
+        assert await ask_with_context(relay, "x", request_id="r1", tenant="t") == ("spawner", "t")
 
 
 async def test_a_sender_without_a_value_does_not_give_that_of_the_spawner() -> None:
-    """[ACTOR-48] Nor that of the message before."""
+    """[ACTOR-48] The value from the previous message does not leak either."""
     async with ActorSystem(context=[request_id]) as system:
-        relay = await asyncio.create_task(system.spawn(Relay), context=within(request_id="spawn"))
-        assert await asked(relay, "x") == ("unset", "none")
-        await asked(relay, "x", request_id="before")
-        assert await asked(relay, "x") == ("unset", "none")
+        relay = await asyncio.create_task(system.spawn(Relay), context=context_with(request_id="spawn"))
+        assert await ask_with_context(relay, "x") == ("unset", "none")
+        await ask_with_context(relay, "x", request_id="before")
+        assert await ask_with_context(relay, "x") == ("unset", "none")
         assert (await relay.ask("notes"))[0] == ("on_start", ("spawn", "none"))
 
 
 async def test_a_failure_and_a_timer_belong_to_the_request_that_caused_them(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """[ACTOR-48] So the log lines about a failure can have its id."""
+    """[ACTOR-48] Log lines about a failure can therefore include the request id."""
 
     class Filter(logging.Filter):
         def filter(self, record: logging.LogRecord) -> bool:
@@ -118,9 +118,9 @@ async def test_a_failure_and_a_timer_belong_to_the_request_that_caused_them(
     try:
         async with ActorSystem(context=[request_id]) as system:
             relay = await system.spawn(Relay)
-            await asyncio.create_task(relay.send("later"), context=within(request_id="r1"))
+            await asyncio.create_task(relay.send("later"), context=context_with(request_id="r1"))
             with pytest.raises(ActorFailedError):
-                await asked(relay, "fail", request_id="r2")
+                await ask_with_context(relay, "fail", request_id="r2")
             notes: list[Any] = []
             while ("timer", ("r1", "none")) not in notes:
                 notes = await relay.ask("notes")
@@ -131,7 +131,7 @@ async def test_a_failure_and_a_timer_belong_to_the_request_that_caused_them(
 
 
 class Marking(Actor[Any]):
-    """Like `Recorder`, with the request of each message."""
+    """A `Recorder` that also records the request id of each message."""
 
     mailbox = Mailbox(2)
 
@@ -152,12 +152,12 @@ class Dropping(Marking):
 async def test_context_stays_with_its_message_when_others_are_withdrawn_or_dropped(
     kind: type[Marking], expected: list[str]
 ) -> None:
-    """[ACTOR-48], [ACTOR-5] The third sender is cancelled: if it still waits, its message is withdrawn."""
+    """[ACTOR-48] [ACTOR-5] The third sender is canceled, which withdraws its message if it is still waiting."""
     async with ActorSystem(context=[request_id]) as system:
         marking = await system.spawn(kind)
         pause = await make_busy(marking)
         senders = [
-            asyncio.create_task(marking.send(at), context=within(request_id=f"r{at}")) for at in range(4)
+            asyncio.create_task(marking.send(at), context=context_with(request_id=f"r{at}")) for at in range(4)
         ]
         await asyncio.sleep(0)
         senders[2].cancel()
@@ -179,9 +179,9 @@ async def test_a_restarted_actor_still_gets_the_variables() -> None:
     async with ActorSystem(context=[request_id]) as system:
         relay = await system.spawn(Fragile)
         with pytest.raises(ActorFailedError):
-            await asked(relay, "fail", request_id="r1")
-        assert await asked(relay, "x", request_id="r2") == ("r2", "none")
-        assert await asked(relay, "x") == ("unset", "none")
+            await ask_with_context(relay, "fail", request_id="r1")
+        assert await ask_with_context(relay, "x", request_id="r2") == ("r2", "none")
+        assert await ask_with_context(relay, "x") == ("unset", "none")
 
 
 async def test_a_receive_that_is_not_async_is_explained_as_without_tracing() -> None:
@@ -200,8 +200,8 @@ async def test_a_receive_that_is_not_async_is_explained_as_without_tracing() -> 
 type Calls = list[tuple[str, str, str]]
 
 
-def noting(calls: Calls) -> Interceptor:
-    """Notes when each operation begins and how it ends."""
+def recording_interceptor(calls: Calls) -> Interceptor:
+    """Return an interceptor that records each operation, and any exception it raises, in `calls`."""
 
     @contextmanager
     def interceptor(operation: str, actor: ActorRef[Any], message: object) -> Generator[None]:
@@ -216,9 +216,9 @@ def noting(calls: Calls) -> Interceptor:
 
 
 async def test_the_interceptor_surrounds_each_send_ask_and_receive() -> None:
-    """[ACTOR-49] It sees the exceptions, too."""
+    """[ACTOR-49] The interceptor also sees exceptions."""
     calls: Calls = []
-    async with ActorSystem(interceptor=noting(calls)) as system:
+    async with ActorSystem(interceptor=recording_interceptor(calls)) as system:
         relay = await system.spawn(Relay, name="relay")
         first = await system.spawn(Relay, name="first", following=relay)
         await first.ask("x")
@@ -254,7 +254,7 @@ def test_a_wrong_context_or_interceptor_is_refused(
 
 @seeds(10)
 async def test_a_message_has_only_the_values_of_its_sender(seed: int, virtual_time: None) -> None:
-    """[ACTOR-48] Whatever was set before: by `receive`, a hook, the interceptor or an object that failed."""
+    """[ACTOR-48] Values set earlier by `receive`, a hook, the interceptor or a failed instance never leak."""
     rng = Random(seed)
     own: ContextVar[int] = ContextVar("own", default=0)
     starts: list[tuple[str, str]] = []
@@ -299,12 +299,13 @@ async def test_a_message_has_only_the_values_of_its_sender(seed: int, virtual_ti
     async with ActorSystem(context=[request_id, tenant], interceptor=interceptor) as system:
         ended = await system.spawn(Relay)
         await system.stop(ended)
-        actor = await asyncio.create_task(system.spawn(Careless), context=within(tenant="spawner"))
-        calls, expected = list[asyncio.Task[Any]](), list[tuple[str, str, int]]()
+        actor = await asyncio.create_task(system.spawn(Careless), context=context_with(tenant="spawner"))
+        calls: list[asyncio.Task[Any]] = []
+        expected: list[tuple[str, str, int]] = []
         for number in range(1, 100):
             values = {name: str(number) for name in ("request_id", "tenant") if rng.random() < 0.3}
             msg = rng.choice(["fail", "watch", "wait", "x", "x"])
-            calls.append(asyncio.create_task(actor.ask(msg), context=within(**values)))
+            calls.append(asyncio.create_task(actor.ask(msg), context=context_with(**values)))
             expected.append((values.get("request_id", "unset"), values.get("tenant", "none"), number))
             if rng.random() < 0.1:
                 await asyncio.sleep(1)

@@ -17,7 +17,7 @@ from tests.support.actors import Noted
 
 
 class Watcher(Actor[ActorRef[Any]]):
-    """Watches the refs that it gets, and passes on what it learns."""
+    """An actor that watches each ref it receives, and puts the `Terminated` events in a queue."""
 
     def __init__(self) -> None:
         self.events: asyncio.Queue[Terminated] = asyncio.Queue()
@@ -38,7 +38,7 @@ class Fragile(Actor[str]):
 
 
 async def test_each_termination_is_reported_once(system: ActorSystem) -> None:
-    """[ACTOR-47]: how the actor has ended, also if it is watched twice."""
+    """[ACTOR-47] The event gives the reason, and watching an actor twice does not duplicate it."""
     watcher = Watcher()
     ref = await system.spawn(lambda: watcher)
     for message, reason, text in (("fail", "failed", "ValueError('fail')"), ("stop", "stopped", "")):
@@ -54,7 +54,7 @@ async def test_each_termination_is_reported_once(system: ActorSystem) -> None:
 
 
 async def test_only_refs_are_watched(system: ActorSystem) -> None:
-    """[ACTOR-47]: a name would be watched in vain."""
+    """[ACTOR-47] Passing a name raises an error, rather than creating a watch that never fires."""
     ref = await system.spawn(Watcher)
     name: Any = "fragile"
     with pytest.raises(ActorFailedError, match=r"TypeError: watch\(\) expects an ActorRef, not 'fragile'"):
@@ -73,7 +73,9 @@ async def test_restart_is_not_a_termination(system: ActorSystem) -> None:
 
 
 async def test_an_actor_that_no_longer_watches_learns_nothing(system: ActorSystem) -> None:
-    """[ACTOR-47]: also if the other one has just ended, and if the watcher has stopped."""
+    """[ACTOR-47] No event arrives even if the watched actor has just stopped, or if the watcher itself has
+    stopped.
+    """
     watcher = Watcher()
     ref = await system.spawn(lambda: watcher)
     for count in range(4):
@@ -98,7 +100,7 @@ async def test_an_actor_that_no_longer_watches_learns_nothing(system: ActorSyste
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: None) -> None:
-    """WATCH-1: the reasons are the same; a lost node is one more."""
+    """WATCH-1: Remote actors report the same reasons as local ones, plus "unreachable" for a lost node."""
     async with pair() as (a, b):
         watcher = Watcher()
         ref = await a.spawn(lambda: watcher)
@@ -117,7 +119,9 @@ async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: N
 
 
 async def test_a_shutdown_ends_actors_for_sure(virtual_time: None) -> None:
-    """[ACTOR-47], WATCH-1: their watchers on other nodes need not fear that they still live."""
+    """[ACTOR-47], WATCH-1: After a graceful shutdown, remote watchers get the reason "stopped" rather than
+    "unreachable".
+    """
     async with client(node_id="a") as a:
         b = client(a, node_id="b")
         await b.spawn(Probe[str], name="before the start")
@@ -125,14 +129,14 @@ async def test_a_shutdown_ends_actors_for_sure(virtual_time: None) -> None:
             await b.spawn(Probe[str], name="after it")
             refs = [await a.lookup(name, timeout=BOUND) for name in ("before the start", "after it")]
             ends = [asyncio.create_task(ref.terminated()) for ref in refs]
-            for ref in refs:  # after an answer, its watch is known there
+            for ref in refs:  # a reply proves that the earlier watch has arrived
                 with pytest.raises(ActorFailedError):
                     await ref.ask(1, timeout=BOUND)
         assert [(await within(end)).reason for end in ends] == ["stopped", "stopped"]
 
 
 async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
-    """WATCH-1: the actor may still live, and the event says so."""
+    """WATCH-1: The reason is "unreachable", because the actor may still be running."""
     async with client(node_id="a") as a:
         b = client(a, node_id="b")
         async with b:
@@ -152,16 +156,21 @@ async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
 @seeds(10)
 @pytest.mark.parametrize("is_remote", [False, True])
 async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int, virtual_time: None) -> None:
-    """[ACTOR-47], WATCH-1: the watcher is busy meanwhile, so earlier ends have not been reported yet."""
+    """[ACTOR-47], WATCH-1: The watcher is busy throughout, so the events of earlier actors with that name are
+    still queued.
+    """
 
     class Busy(Noted):
         async def on_terminated(self, event: Terminated) -> None:
             self.note(event.text)
 
-    rng, notes = Random(seed), list[str]()
+    rng = Random(seed)
+    notes: list[str] = []
     async with pair() as (a, b):
-        home, watcher = b if is_remote else a, Busy(notes)
-        ref, worker = await a.spawn(lambda: watcher), a.ref("worker", node=str(home.node_id))
+        home = b if is_remote else a
+        watcher = Busy(notes)
+        ref = await a.spawn(lambda: watcher)
+        worker = a.ref("worker", node=str(home.node_id))
         await ref.send(go := asyncio.Event())
         watched = dict[int, None]()
         for number in range(30):
@@ -184,12 +193,13 @@ async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int
 
 @pytest.mark.parametrize("reason", ["stopped", "unreachable"])
 async def test_repeated_watches_of_a_remote_actor_count_once(reason: str, virtual_time: None) -> None:
-    """[ACTOR-47], WATCH-1: and they leave no tasks and no open asks behind."""
+    """[ACTOR-47], WATCH-1: Repeated watches do not accumulate tasks."""
     async with pair() as (a, b):
         probe = Probe[str]()
         await a.spawn(lambda: probe)
         local = await b.spawn(Fragile, name="fragile")
-        there, tasks = await a.lookup("fragile"), len(asyncio.all_tasks())
+        there = await a.lookup("fragile")
+        tasks = len(asyncio.all_tasks())
         for _ in range(100):
             probe.watch(there)
         await asyncio.sleep(1)
@@ -206,7 +216,7 @@ async def test_repeated_watches_of_a_remote_actor_count_once(reason: str, virtua
 
 
 async def test_a_remote_watch_begins_before_the_next_ask(virtual_time: None) -> None:
-    """[ACTOR-47]: also if both arrive together."""
+    """[ACTOR-47] The order holds even if the watch and the ask arrive in the same batch."""
     async with pair() as (a, b):
         probe = Probe[str]()
         await a.spawn(lambda: probe)
