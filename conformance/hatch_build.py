@@ -6,7 +6,9 @@ the sdist.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
@@ -17,6 +19,15 @@ DIRECTORIES = {
     "spec": "conformance/spec",
 }
 """Maps each directory of the checkout to its location in both the sdist and the wheel."""
+
+LEADER_PAGE = "casty/docs/internals/leader.md"
+"""The page of the library's manual that has some of the rules that cases cite.
+
+Like `spec`, it keeps its path inside the package, so the links between the two and in reports stay valid.
+"""
+
+LINK_TO_RULES = re.compile(rf"\]\(((?:\.\./)*)\.\./(?=spec/|{re.escape(LEADER_PAGE)})")
+"""The start of a link from one of the suite's pages to rules. In the package, it needs one `../` less."""
 
 OMITTED = (
     # Hatchling itself puts these at the top of the sdist, or into the wheel's metadata.
@@ -41,6 +52,8 @@ class CollectFiles(BuildHookInterface[Any]):
         if is_from_sdist or version == "editable":
             return
         checkout = Path(self.root).parent
+        build_data["force_include"][str(checkout / LEADER_PAGE)] = f"conformance/{LEADER_PAGE}"
+        self._scratch = TemporaryDirectory()  # removed when the hook is garbage-collected
         for directory, target in DIRECTORIES.items():
             source = checkout / directory
             if not source.is_dir():
@@ -50,4 +63,13 @@ class CollectFiles(BuildHookInterface[Any]):
                 if file.is_dir() or name.startswith(OMITTED) or self.build_config.path_is_excluded(name):
                     continue
                 original = file.resolve()  # console.py links to the library, which the sdist lacks
+                if directory == "conformance" and file.suffix == ".md":
+                    original = self._copy_with_package_links(file, name)
                 build_data["force_include"][str(original)] = f"{target}/{file.relative_to(source).as_posix()}"
+
+    def _copy_with_package_links(self, page: Path, name: str) -> Path:
+        """Return a temporary copy of a page, whose links to rules work inside the installed package."""
+        copy = Path(self._scratch.name, name)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text(LINK_TO_RULES.sub(r"](\1", page.read_text(encoding="utf-8")), encoding="utf-8")
+        return copy

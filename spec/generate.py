@@ -36,7 +36,7 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
     yield from ((spec / "vectors" / name, text) for name, text in vectors.files())
     table = root / "casty" / "docs" / "internals" / "pitfalls.toml"
     yield table.with_suffix(".md"), pitfalls.page(pitfalls.load(table), source)
-    for page in sorted(spec.glob("*.md")):
+    for page in [*sorted(spec.glob("*.md")), root / protocol.LEADER_PAGE]:
         yield page, tables.fill_in(page.name, page.read_text(encoding="utf-8"), source)
 
 

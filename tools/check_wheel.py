@@ -113,6 +113,18 @@ def check_library_contents(wheel: Path) -> None:
 def check_suite_contents(wheel: Path) -> None:
     vectors = [f"conformance/{file.relative_to(ROOT)}" for file in ROOT.glob("spec/vectors/**/*.json")]
     check_contents(wheel, {"conformance", "wire_dump"}, [*SUITE_DATA, *vectors])
+    check_rule_links(wheel)
+
+
+def check_rule_links(wheel: Path) -> None:
+    """Check that the suite's table of rules links every rule to a heading in the wheel."""
+    files = read_files(wheel)
+    links = re.findall(r"\[([A-Z]+-\d+)\]\(([^#)]+)#", files["conformance/RULES.md"].decode())
+    if not links:
+        sys.exit(f"RULES.md in {wheel.name} has no links to rules")
+    for rule, page in links:
+        if f"\n### {rule}\n".encode() not in files.get(f"conformance/{page}", b""):
+            sys.exit(f"RULES.md in {wheel.name} links {rule} to {page}, which is missing or lacks that rule")
 
 
 def check_node(python: Path, folder: Path) -> None:

@@ -150,7 +150,7 @@ def _field(field: Field) -> str:
 
 
 def _rule(rule: Rule) -> str:
-    parts = [rule.id, rule.level, f"spec/{rule.page}.md#{rule.anchor}", rule.source, rule.text]
+    parts = [rule.id, rule.level, rule.link, rule.source, rule.text]
     arguments = [*map(_text, parts + [rule.why] * bool(rule.why))]
     if rule.clauses:
         arguments.append(f"clauses=({' '.join(f'{_text(clause)},' for clause in rule.clauses)})")

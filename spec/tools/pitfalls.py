@@ -55,7 +55,7 @@ def load(path: Path) -> list[Pitfall]:
 
 def page(pitfalls: Sequence[Pitfall], protocol: Protocol) -> str:
     """The text of `pitfalls.md`. Raises `ValueError` if a row names a test or a rule that does not exist."""
-    rules = {rule.id: f"../../../spec/{rule.page}.md#{rule.anchor}" for rule in protocol.rules}
+    rules = {rule.id: f"../../../{rule.link}" for rule in protocol.rules}
     if problems := list(_problems(pitfalls, rules)):
         raise ValueError("\n".join(f"pitfalls.toml: {problem}" for problem in problems))
     parts = [_HEAD]

@@ -11,7 +11,9 @@ from typing import Any
 SCALARS = ("u63", "u64", "bool", "str", "bin", "bin16", "value")
 FRAME_NAMES = ("actor", "node", "empty", "any")
 PAYLOADS = ("value", "any")
-PAGES = ("wire", "messaging", "cluster", "raft", "replicas", "storage", "launch", "actors", "store")
+PAGES = ("wire", "messaging", "cluster", "raft", "replicas", "storage", "launch", "actors", "store", "leader")
+LEADER_PAGE = "casty/docs/internals/leader.md"
+"""The path of the page "leader". Its rules are not normative, so it is the only page outside `spec`."""
 LEVELS = ("MUST", "SHOULD")
 CONNECTIONS = ("close", "keep")
 HAPPENED = ("no", "maybe", "yes")
@@ -133,9 +135,10 @@ class Rule:
     """The rest of a long rule, after `text`. They are numbered from 1."""
 
     @property
-    def anchor(self) -> str:
-        """The anchor of the rule on its page: ``spec/raft.md#vote-3``."""
-        return self.id.lower()
+    def link(self) -> str:
+        """The rule's page and anchor, relative to the repository, such as ``spec/raft.md#vote-3``."""
+        path = LEADER_PAGE if self.page == "leader" else f"spec/{self.page}.md"
+        return f"{path}#{self.id.lower()}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,7 +88,8 @@ def copy_of_spec(folder: Path) -> Path:
     for name in set(sources) - {"pitfalls.md"}:
         shutil.copy(SPEC / name, ensured(folder / "spec"))
     shutil.copy(SPEC.parent / "casty" / "base" / "_protocol.py", ensured(folder / "casty" / "base"))
-    shutil.copy(DOCS / "internals" / "pitfalls.toml", ensured(folder / "casty" / "docs" / "internals"))
+    for name in ("pitfalls.toml", "leader.md"):
+        shutil.copy(DOCS / "internals" / name, ensured(folder / "casty" / "docs" / "internals"))
     shutil.copy(SPEC.parent / "tools" / "wire_dump" / "casty.lua", ensured(folder / "tools" / "wire_dump"))
     return folder / "spec"
 
@@ -201,7 +202,8 @@ def test_a_row_of_pitfalls_names_only_what_exists(tmp_path: Path) -> None:
 def test_every_rule_has_an_anchor_on_its_page() -> None:
     """spec/raft.md#vote-3 leads to VOTE-3."""
     for rule in RULES.values():
-        page = SPEC / f"{rule['page']}.md"
+        folder = DOCS / "internals" if rule["page"] == "leader" else SPEC
+        page = folder / f"{rule['page']}.md"
         assert f"\n### {rule['id']}\n" in page.read_text()
 
 
