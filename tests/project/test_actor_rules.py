@@ -15,7 +15,7 @@ PAGE = (DOCS / "reference" / "guarantees.md").read_text()
 
 def rules() -> list[str]:
     """The rules of the page, in its order."""
-    return re.findall(r"^\*\*\[(ACTOR-\d+)\]", PAGE, flags=re.MULTILINE)
+    return re.findall(r"^### (ACTOR-\d+)$", PAGE, flags=re.MULTILINE)
 
 
 def cited() -> set[str]:

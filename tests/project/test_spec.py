@@ -213,7 +213,7 @@ def test_every_rule_has_an_anchor_on_its_page() -> None:
 @pytest.mark.extended
 def test_every_rule_that_a_file_cites_exists() -> None:
     pages = (DOCS / "reference" / "guarantees.md").read_text() + (DOCS / "internals" / "storage.md").read_text()
-    known: set[str] = {*RULES, *re.findall(r"^\*\*\[?([A-Z]+-\d+)", pages, re.MULTILINE)}
+    known: set[str] = {*RULES, *re.findall(r"^(?:\*\*|### )([A-Z]+-\d+)", pages, re.MULTILINE)}
     families = "|".join({id.partition("-")[0] for id in known})
     citation = re.compile(rf"(?<![\w-])(?:{families})-\d+(?![\w-])")  # not a part of the id of a vector
     root = SPEC.parent
