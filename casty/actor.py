@@ -16,7 +16,6 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
-from casty.base.old_names import reject_old_arguments, reject_old_attributes
 from casty.errors import ActorFailedError, ActorUnavailableError, ApplicationError, AskTimeoutError, CastyError
 
 type WhenFull = Literal["wait", "refuse", "drop_oldest"]
@@ -66,8 +65,6 @@ def checked_mailbox(mailbox: Mailbox) -> Mailbox:
     return mailbox
 
 
-@reject_old_arguments(pause="delay", pause_max="max_delay")
-@reject_old_attributes(pause="delay", pause_max="max_delay")
 @dataclass(frozen=True, slots=True)
 class Restart:
     """Supervision strategy that replaces a failed actor with a new instance.

@@ -8,12 +8,10 @@ from dataclasses import dataclass
 
 from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, line_of, raise_from_loop
 from casty.base.logs import logger_of
-from casty.base.old_names import reject_old_attributes
 
 logger = logger_of(__name__)
 
 
-@reject_old_attributes(place="location")
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
     """A message from `send` that could not be delivered, or whose delivery is uncertain.

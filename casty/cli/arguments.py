@@ -21,8 +21,6 @@ class _Parser(argparse.ArgumentParser):
     """An argument parser that exits with status 64 on a usage error, as spec/launch.md requires."""
 
     def error(self, message: str) -> NoReturn:
-        if "argument command: invalid choice: 'transfer'" in message:
-            message = "the command 'transfer' has been renamed to 'transfer-leadership'"
         self.print_usage(sys.stderr)
         self.exit(EXIT_USAGE, f"{self.prog}: {message}\n")
 

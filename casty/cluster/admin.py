@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from casty.actor import Context
 from casty.base.stalls import stall_timeout
@@ -46,9 +46,6 @@ from casty.wire import store_formats
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
 
-_RENAMED_FIELDS: Final = {"store_id": "storage_id", "silent": "seconds_since_contact"}
-
-
 class Member(NamedTuple):
     """A cluster member, as seen by the local node. Only the leader knows the other members' progress."""
 
@@ -70,14 +67,6 @@ class Member(NamedTuple):
     """The number of committed entries that the member is missing, or `None` if unknown."""
     seconds_since_contact: float | None = None
     """Seconds since the member last answered the leader. `None` on followers, and for the leader itself."""
-
-    # Type checkers would take `__getattr__` to mean that any attribute exists.
-    if not TYPE_CHECKING:  # type: ignore[misc]  # mypy allows no conditionals in a NamedTuple
-
-        def __getattr__(self, name: str) -> object:
-            if name in _RENAMED_FIELDS:
-                raise AttributeError(f"Member.{name} was renamed to Member.{_RENAMED_FIELDS[name]}")
-            raise AttributeError(f"'Member' object has no attribute {name!r}")
 
 
 def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:

@@ -8,7 +8,6 @@ from typing import Any, NamedTuple, Protocol
 from casty.actor import Envelope
 from casty.base.arguments import checked_seconds
 from casty.base.containers import PendingSet
-from casty.base.old_names import reject_old_attributes
 from casty.runtime.host import Host
 from casty.runtime.mailbox import BoundedMailbox, Queue
 
@@ -33,7 +32,6 @@ class Tick(NamedTuple):
     asker: None = None
 
 
-@reject_old_attributes(is_over="is_done")
 class Timer:
     """A one-shot timer that sends a message to its actor, and the base class of repeating timers."""
 

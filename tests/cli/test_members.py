@@ -61,9 +61,3 @@ async def test_a_command_that_cannot_reach_the_leader_says_that_nothing_was_done
     nodes.computers.network.cut(ADDRESS, nodes.computers.hosts[0].address)
     with pytest.raises(ChangeRefusedError, match="cannot reach the leader, n1"):
         await transfer(system, parse(["transfer-leadership", "n2"]))
-
-
-def test_old_transfer_command_fails_with_its_new_name(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit, match="64"):
-        parse(["transfer", "n2"])
-    assert "renamed to 'transfer-leadership'" in capsys.readouterr().err

@@ -15,7 +15,6 @@ import casty.testing
 from casty import ChangeRefusedError, CommitUncertainError, SystemStoppedError
 from casty.storage.files import FileStorage
 from casty.testing import Cluster
-from casty.types import Member
 from tests.cluster.harness import (
     BOUND,
     Recorder,
@@ -225,10 +224,3 @@ async def test_nodes_without_raft_know_the_leader() -> None:
         await until(lambda: client.leader_id == leader.node_id)
         await leader.shutdown()
         await until(lambda: client.leader_id in {each.node_id for each in others(nodes, leader)})
-
-
-@pytest.mark.parametrize(("old", "new"), [("store_id", "storage_id"), ("silent", "seconds_since_contact")])
-def test_old_member_field_fails_with_its_new_name(old: str, new: str) -> None:
-    member = Member("n1", "voter", bytes(16), None, True)
-    with pytest.raises(AttributeError, match=f"renamed to Member.{new}"):
-        getattr(member, old)

@@ -12,15 +12,6 @@ from casty.base.arguments import checked_seconds, shown_value
 from casty.errors import ApplicationError
 from casty.replicated.api.job_settings import check_max_crashes, check_worker_limits
 
-_RENAMED_SETTINGS = {"pause": "retry_delay", "pause_max": "max_retry_delay"}
-
-
-def reject_renamed_settings(cls: type) -> None:
-    """Raise TypeError if a job class uses the old name of a setting, which would be silently ignored."""
-    for old, new in _RENAMED_SETTINGS.items():
-        if type(getattr(cls, old, None)) in (int, float):
-            raise TypeError(f"{cls.__qualname__}.{old} was renamed in Casty 0.4; set {new} instead")
-
 
 class Internal:
     """A base class for messages that only replicated actors and their timers may send (ACTOR-79).
@@ -104,7 +95,6 @@ class Job[R]:
 
     def __init_subclass__(cls, **kwargs: object) -> None:
         super().__init_subclass__(**kwargs)
-        reject_renamed_settings(cls)
         check_max_crashes(cls.__qualname__, cls.max_crashes)
         check_worker_limits(cls.__qualname__, cls.concurrency_per_key, cls.rate_limit, cls.heartbeat_timeout)
 

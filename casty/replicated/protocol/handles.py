@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from casty.base.arguments import checked_flag
-from casty.base.old_names import reject_old_attributes
 from casty.replicated.api.jobs import progress_as
 from casty.replicated.store.keys import TimerRecord
 
@@ -49,7 +48,6 @@ def running(what: str) -> HandleOwner:
     return invocation
 
 
-@reject_old_attributes(is_over="is_done")
 @dataclass(frozen=True, slots=True)
 class StoredTimer:
     """A `Timer` that can be stored in a replicated actor's state."""
@@ -67,7 +65,6 @@ class StoredTimer:
         return running("a timer").effects().timer(self.key) is None
 
 
-@reject_old_attributes(is_over="is_done")
 @dataclass(frozen=True, slots=True)
 class StoredJob:
     """A `JobHandle` that can be stored in a replicated actor's state."""

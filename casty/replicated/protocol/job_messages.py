@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.arguments import checked_count, checked_seconds
 from casty.replicated.api.job_settings import check_max_crashes, check_worker_limits
-from casty.replicated.api.jobs import Job, reject_renamed_settings
+from casty.replicated.api.jobs import Job
 from casty.values.packing import pack, unpack
 
 NAME: Final = "$jobs"
@@ -69,7 +69,6 @@ class Limits(NamedTuple):
             seconds = checked_seconds(f"{kind.__qualname__}.{name}", getattr(kind, name), least=0.001)
             return math.ceil(1000 * seconds)
 
-        reject_renamed_settings(kind)  # one may have been assigned after the class was defined
         if kind.max_attempts is not None:
             checked_count(f"{kind.__qualname__}.max_attempts", kind.max_attempts, least=1, most=1 << 31)
         check_max_crashes(kind.__qualname__, kind.max_crashes)

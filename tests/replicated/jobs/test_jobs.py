@@ -540,19 +540,3 @@ async def test_a_class_may_get_its_name_after_its_worker(cluster: Cluster) -> No
     await world.begin(Pay(7))
     await asyncio.sleep(1)
     assert await world.ends() == [7]
-
-
-@pytest.mark.parametrize(("old", "new"), [("pause", "retry_delay"), ("pause_max", "max_retry_delay")])
-def test_a_renamed_job_setting_fails_with_its_new_name(old: str, new: str) -> None:
-    with pytest.raises(TypeError, match=f"Old.{old} was renamed .* set {new} instead"):
-        type("Old", (Job,), {old: 2.0})
-
-
-async def test_a_renamed_setting_assigned_later_fails_on_use(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Pay, "pause", 1, raising=False)
-    with pytest.raises(TypeError, match="set retry_delay instead"):
-        world.system.worker(Pay, lambda job, ctx: job.cents)
-    with pytest.raises(ActorFailedError, match="set retry_delay instead"):
-        await world.begin(Pay(7))
