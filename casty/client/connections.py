@@ -33,7 +33,7 @@ from casty.network.handshake import (
     check_certificate,
     check_hello,
     cluster_mismatch,
-    describe_client_refusal,
+    shown_error,
 )
 from casty.network.routes import address_of
 from casty.network.tls import TLS, Certificates
@@ -284,7 +284,7 @@ class Connections:
                 connection.send(wire.encode(Ping(number, pong=True)))
             case ErrorFrame() as refusal:
                 connection.has_failed = True
-                text = describe_client_refusal(target.address, refusal)
+                text = f"{target.address} refuses this client: {shown_error(refusal)}"
                 self._record_problem(target, text, refusal.code in PERMANENT_REFUSALS)
                 connection.close()
             case _:

@@ -308,8 +308,8 @@ class Operations(Service):
                     answer: dict[str, Any] = await ref.ask({"op": "status"}, timeout=ANSWER_SECONDS)
                     return answer
                 case {"op": "snapshot"} if "file_format" not in request:
-                    # The command would label the data as its own format, and 0.3 would then restore it.
-                    text = "this command runs Casty 0.3, and cannot work with later versions: upgrade it"
+                    # The command would label the backup with its own, older format.
+                    text = "the backup request names no file format; upgrade the `casty` command"
                     return _answer(Result.REFUSED, text)
                 case {"op": "snapshot"}:
                     return await self._backups.part(request.get("backup"), int(request.get("offset", 0)))

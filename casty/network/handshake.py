@@ -21,7 +21,6 @@ from casty.node.node import Node
 from casty.node.options import JOIN_ONLY
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.frames import Frame
-from casty.wire.member_schema import UPGRADE_FROM_V0_3
 from casty.wire.messages import REQUESTS_VERSION, ErrorFrame, Hello, Ping
 
 logger = logger_of(__name__)
@@ -41,8 +40,6 @@ PERMANENT_REFUSALS = frozenset(
 )
 """Error codes of rejections that persist until an operator reconfigures one of the nodes."""
 
-_REQUESTS_V0_3 = 3
-"""The request format of Casty 0.3."""
 
 TEXT_MAX = 300
 """Maximum number of characters quoted from a peer's error message."""
@@ -68,17 +65,10 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
             f"but node {me.node_id} speaks version {PROTOCOL_VERSION}; run compatible versions of Casty"
         )
         return ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
-    if hello.light and hello.requests == _REQUESTS_V0_3:
-        text = f"{hello.node_id} runs Casty 0.3, and cannot work with later versions: {UPGRADE_FROM_V0_3}"
-        return ProtocolError("VERSION_MISMATCH", "CLIENT-3", text)
     if hello.light and hello.requests != REQUESTS_VERSION:
-        if hello.requests is None:
-            theirs = "of Casty 0.2"
-        else:
-            theirs = f"version {hello.requests}"
         text = (
-            f"{hello.node_id} uses the request format {theirs}, but {me.node_id} uses version "
-            f"{REQUESTS_VERSION}: use one version of Casty for both"
+            f"{hello.node_id} uses the request format {hello.requests or 'without a version'}, "
+            f"but {me.node_id} uses format {REQUESTS_VERSION}; run compatible versions of Casty"
         )
         return ProtocolError("VERSION_MISMATCH", "CLIENT-3", text)
     if hello.expected_size == 0:
@@ -441,14 +431,6 @@ def level_of(code: str) -> int:
     """Return the log level for a connection that closes with this error code."""
     # Dialing itself is normal for a node when the whole cluster uses one seed list.
     return logging.DEBUG if code == "SELF_CONNECTION" else logging.WARNING
-
-
-def describe_client_refusal(address: Address, error: ErrorFrame) -> str:
-    """Explain the ERROR with which the node at `address` refused this client."""
-    # Casty 0.3 refuses before it sends a hello, so only its wording reveals its version.
-    if error.text.endswith(f" of version {_REQUESTS_V0_3}: use one version of Casty for both"):
-        return f"{address} runs Casty 0.3, and cannot work with later versions: {UPGRADE_FROM_V0_3}"
-    return f"{address} refuses this client: {shown_error(error)}"
 
 
 def shown_error(error: ErrorFrame) -> str:

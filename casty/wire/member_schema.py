@@ -22,17 +22,9 @@ CALLBACK: Final = ""
 STORE: Final = store_formats.machine_name(store_formats.INITIAL)
 """The names of the two state machines that a member can have."""
 
-MACHINES_V0_2: Final = frozenset({"$leases", "$replicas"})
-"""State machines advertised by Casty 0.2, whose command headers look like corrupt batches to later versions."""
+INCOMPATIBLE_MACHINES: Final = frozenset({"$leases", "$replicas", "$store"})
+"""State machines that write an incompatible log format. A member that has one is refused (spec PEER-16)."""
 
-STORE_V0_3: Final = "$store"
-"""The name of the store in Casty 0.3, which cannot read the requests and records of later versions."""
-
-UPGRADE_FROM_V0_3: Final = (
-    "take a backup with 0.3, stop all nodes, workers and clients, upgrade them, and restart them with their "
-    "data. See casty/docs/operations/upgrade-from-0.3.md"
-)
-"""The advice in every refusal of Casty 0.3. Peers quote only the first 300 characters of a refusal."""
 
 _TYPED: Final = (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER)
 """Codes of the msgpack extensions whose body starts with a type name."""

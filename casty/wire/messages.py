@@ -54,7 +54,7 @@ class Undecodable(NamedTuple):
 
 
 REQUESTS_VERSION: Final = 4
-"""Format version of REQUESTS and RESPONSES frames. Casty 0.2 used another format and advertises no version."""
+"""Format version of REQUESTS and RESPONSES frames."""
 
 
 class Hello(NamedTuple):

@@ -24,7 +24,7 @@ OUTSIDE_THE_CORE = {
     "PERSIST-6": "the store's syncs: tests/storage",
     "PERSIST-7": "the store's syncs: tests/storage; power cuts: the case P-10",
     "PERSIST-8": "the shell's writer: tests/processes/test_full_disks.py",
-    "READ-5": "the actor $log: tests/network/test_version_0_2.py; its read index: the case Q-27",
+    "READ-5": "the actor $log: tests/network/test_version_mismatch.py; its read index: the case Q-27",
     "TRANSFER-3": "the shell's shutdown: tests/cluster",
 }
 """Rules that the core has no part in, and where they are proved."""

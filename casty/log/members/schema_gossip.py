@@ -12,7 +12,7 @@ from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
 from casty.node.node import Node
 from casty.raft.types import NodeId
-from casty.wire.member_schema import MACHINES_V0_2, STORE_V0_3, UPGRADE_FROM_V0_3, Schema
+from casty.wire.member_schema import INCOMPATIBLE_MACHINES, Schema
 from casty.wire.messages import Peers
 
 
@@ -55,10 +55,7 @@ def _schema_in(commands: bytes, sender: NodeId) -> Schema:
         schema = Schema.decode(commands)
     except ValueError as error:
         raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
-    if schema.machines & MACHINES_V0_2:
-        text = f"node {sender} runs Casty 0.2, and cannot share a log with later versions"
-        raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
-    if STORE_V0_3 in schema.machines:
-        text = f"node {sender} runs Casty 0.3, and cannot work with later versions: {UPGRADE_FROM_V0_3}"
+    if schema.machines & INCOMPATIBLE_MACHINES:
+        text = f"node {sender} writes an incompatible log format; run compatible versions of Casty"
         raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
     return schema
