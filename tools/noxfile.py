@@ -58,7 +58,6 @@ STEPS: Final = {
         "mutants",
         "simulate_apps",
         "refactorings",
-        "deploys",
         "upgrade",
         "hosts",
         "our_node",
@@ -282,12 +281,6 @@ def simulate_apps(session: Session) -> None:
 def refactorings(session: Session) -> None:
     """Check that stored values survive random refactorings."""
     run(session, "python tools/simulate.py refactorings 1060..1360 --jobs 2")
-
-
-@nox.session
-def deploys(session: Session) -> None:
-    """Deploy and roll back each kind of schema change."""
-    run(session, "python tools/stress deploys")
 
 
 @nox.session

@@ -1,7 +1,4 @@
-"""Each row of `reference/schema-changes.md` is deployed to the shop and rolled back, in virtual time.
-
-`tools/stress deploys` does the same with real processes.
-"""
+"""Each row of `reference/schema-changes.md` is deployed to the shop and rolled back, in virtual time."""
 
 from __future__ import annotations
 
@@ -23,11 +20,11 @@ from casty import ApplicationError, Client, DistributedActorSystem, JobContext
 from casty.cli.admin import repairs
 from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.testing import Cluster, run
-from stress.deploys.page import CLAIMS, CODE
-from stress.deploys.rows import ROWS
-from stress.deploys.traffic import SteadyProviders
-from stress.deploys.trial import NODES, try_row
-from stress.deploys.versions import Version, side_by_side
+from tests.project.deploys.page import CLAIMS, CODE
+from tests.project.deploys.rows import ROWS
+from tests.project.deploys.traffic import SteadyProviders
+from tests.project.deploys.trial import NODES, try_row
+from tests.project.deploys.versions import Version, side_by_side
 
 FAST = [
     ROWS["add an attribute"],

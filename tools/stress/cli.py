@@ -4,7 +4,6 @@
     tools/dev run python tools/stress transfers --seed 7      the same faults as in each run with this seed
     tools/dev run python tools/stress transfers --help        what the workload does and checks
     tools/dev run python tools/stress checkouts               another workload: the example `shop`
-    tools/dev run python tools/stress deploys                 the manual's table of changes, on that shop
     tools/dev run python tools/stress upgrade [REVISION]      a rolling upgrade of Casty itself, and a rollback
     tools/dev hosts                                           the blocking client in Django, Celery and others
 
@@ -28,7 +27,6 @@ from pathlib import Path
 
 from casty.cli.console import program
 from stress.checkouts import run as checkouts
-from stress.deploys import run as deploys
 from stress.hosts import run as hosts
 from stress.nodes import CheckError
 from stress.rounds import Rounds
@@ -38,7 +36,6 @@ from stress.upgrade import run as upgrade
 WORKLOADS = {
     "transfers": transfers,
     "checkouts": checkouts,
-    "deploys": deploys,
     "upgrade": upgrade,
     "hosts": hosts,
 }
@@ -55,7 +52,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
             name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
         )
         add = own.add_argument
-        if workload not in (deploys, upgrade, hosts):  # they have no random faults
+        if workload not in (upgrade, hosts):  # they have no random faults
             add(
                 "--seconds",
                 type=float,

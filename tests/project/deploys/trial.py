@@ -8,11 +8,11 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import Final, Protocol
 
 from casty import CastyError, Client
-from stress.deploys.page import Deploy, Result
-from stress.deploys.rows import Clients, Migrate, Row, Step
-from stress.deploys.traffic import WAIT_SECONDS, Caller, SteadyProviders, Traffic
-from stress.deploys.versions import Version
 from stress.nodes import CheckError
+from tests.project.deploys.page import Deploy, Result
+from tests.project.deploys.rows import Clients, Migrate, Row, Step
+from tests.project.deploys.traffic import WAIT_SECONDS, Caller, SteadyProviders, Traffic
+from tests.project.deploys.versions import Version
 
 NODES: Final = "n1", "n2", "n3"
 

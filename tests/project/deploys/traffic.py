@@ -16,8 +16,8 @@ from casty import Changed, Client, UpToDate
 from shop import Checkout, Summary
 from stress.checkouts.books import Books, Inventory
 from stress.checkouts.providers import Providers
-from stress.deploys.versions import Version
 from stress.nodes import CheckError
+from tests.project.deploys.versions import Version
 
 ACCOUNTS: Final = "stock/tea", "stock/cup", "wallet/ann"
 

@@ -6,8 +6,8 @@ import textwrap
 from dataclasses import dataclass
 from typing import Final
 
-from stress.deploys.page import CODE, without_imports
-from stress.deploys.versions import SHOP, Version
+from tests.project.deploys.page import CODE, without_imports
+from tests.project.deploys.versions import SHOP, Version
 
 
 @dataclass(frozen=True)
