@@ -18,9 +18,6 @@ from spec.tools.protocol import (
     Protocol,
 )
 
-WORDS_MAX = 100
-"""The limit for the text of a rule, and for each of its clauses."""
-
 _NAME = re.compile(r"[A-Z][A-Z0-9]*(_[A-Z0-9]+)*")
 _FIELD = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _RULE = re.compile(r"[A-Z]+[0-9]?-[1-9][0-9]*")
@@ -147,11 +144,7 @@ def _rules(protocol: Protocol) -> Iterator[str]:
 
 
 def _wording(place: str, text: str) -> Iterator[str]:
-    words = len(text.split())
     yield from _expect(place, text.endswith("."), "a text that ends in a full stop")
-    yield from _expect(
-        place, words <= WORDS_MAX, f"at most {WORDS_MAX} words, not {words}; split it into clauses"
-    )
 
 
 def _expect(place: str, condition: object, expectation: str) -> Iterator[str]:

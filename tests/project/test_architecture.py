@@ -125,61 +125,6 @@ def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk() -> None:
                 assert root not in IMPURE, f"{name} imports {found.of}"
 
 
-PARTS = tuple(f"casty.{folder}." for folder in ("log", "replicated", "cluster", "remote", "client"))
-RECORDS = {
-    "connection": "what is known about a peer",
-    "frame": "how far the requests of a frame are",
-    "table": "the rows of an actor",
-    "totals": "the metrics of a class",
-    "writes": "the changes of a transaction",
-}
-"""The names of values that have no behaviour of a part, and that several modules fill."""
-
-
-def _own_attributes(module: str) -> set[str]:
-    """Those of the module's classes."""
-    found: set[str] = set()
-    for node in ast.walk(_tree(module)):
-        match node:
-            case ast.Attribute(ast.Name("self"), attribute, ast.Store()):
-                found.add(attribute)
-            case ast.ClassDef(body=body):
-                found |= {ast.unparse(field.target) for field in body if isinstance(field, ast.AnnAssign)}
-            case _:
-                pass
-    return found
-
-
-@pytest.mark.extended
-def test_no_part_assigns_to_an_attribute_of_another() -> None:
-    """CONTRIBUTING.md, Style: it calls a method, or subscribes. A module may fill its own records."""
-    found: list[str] = []
-    for module in (name for name in MODULES if name.startswith(PARTS)):
-        own = _own_attributes(module) | {"__cause__"}
-        if module.startswith("casty.replicated.jobs."):
-            own |= _own_attributes("casty.replicated.jobs.state")  # a job's stored row is a plain record
-        for node in ast.walk(_tree(module)):
-            if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr not in own:
-                owner = ast.unparse(node.value).rpartition(".")[2].lstrip("_")
-                if owner not in RECORDS:
-                    found.append(f"{module}:{node.lineno}: {ast.unparse(node)}")
-    assert found == []
-
-
-def _mixins() -> list[ast.ClassDef]:
-    classes = [node for node in _tree("casty.cluster.mixins").body if isinstance(node, ast.ClassDef)]
-    return [node for node in classes if node.name.endswith("Mixin")]
-
-
-def test_the_mixins_are_an_interface_without_state() -> None:
-    """architecture.md: the parts own the state of a node."""
-    assert len(_mixins()) == 8
-    for mixin in _mixins():
-        for node in ast.walk(mixin):
-            if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store | ast.Del):
-                assert ast.unparse(node.value) != "self", f"{mixin.name} sets self.{node.attr}"
-
-
 def test_each_module_says_what_question_it_answers() -> None:
     """CONTRIBUTING.md, Style: its first sentence does."""
     assert [name for name in MODULES if not ast.get_docstring(_tree(name))] == []

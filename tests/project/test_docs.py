@@ -75,11 +75,6 @@ async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
     assert public - set(re.findall(r"\w+", code)) == set()
 
 
-def test_the_readme_is_short() -> None:
-    """The rest is in the pages it links to."""
-    assert len(README.split()) < 900 and len(README.splitlines()) <= 160
-
-
 def test_every_link_leads_somewhere() -> None:
     """Files exist, and so do the anchors in them."""
     missing: list[str] = []

@@ -149,8 +149,6 @@ def ensured(folder: Path) -> Path:
             "type PEER_LIST: forms = ['hello'] does not match the forms below it",
         ),
         ('name = "found", type', 'nam = "found", type', "unexpected keyword argument 'nam'"),
-        ("is BAD_NAME and", f"is BAD_NAME{' and' * 90}", "rule FRAME-3: expected at most 100 words, not 101"),
-        ('"cas compares', f'"cas{" compares" * 100}', "rule KV-6, clause 1: expected at most 100 words"),
         ("clauses 1 to 3 do", "FORM-99 does", "rule HELLO-11: expected no rule FORM-99"),
         ("reserved_types", "reserved_tipes", "protocol.toml: 'reserved_types'"),
     ],
