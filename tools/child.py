@@ -1,4 +1,8 @@
-"""`Child`, a script in another process that reads commands from standard input and answers in JSON."""
+"""The process launcher of the tests, stress tests and benchmarks.
+
+`spawn` starts any command, and `Child` controls the running process. `start` combines the two for a Python
+script that prints its address, and then answers each line of standard input with a line of JSON.
+"""
 
 from __future__ import annotations
 
@@ -6,51 +10,95 @@ import asyncio
 import contextlib
 import json
 import os
+import signal
 import sys
-from collections.abc import Mapping
-from typing import IO, Any
+from asyncio.subprocess import PIPE, Process
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any, Self
+
+
+async def spawn(
+    *command: str,
+    cwd: Path | None = None,
+    variables: Mapping[str, str] = {},
+    stdin: int = PIPE,
+    stdout: int | IO[bytes] = PIPE,
+    stderr: IO[bytes] | None = None,
+    pass_fds: Sequence[int] = (),
+) -> Process:
+    """Start a command in a new session, with `variables` added to its environment.
+
+    The session lets `Child.kill` reach the command's descendants. Linux also shares the processors among
+    sessions, so one busy child cannot starve the others.
+    """
+    return await asyncio.create_subprocess_exec(
+        *command,
+        cwd=cwd,
+        env={**os.environ, **variables},
+        stdin=stdin,
+        stdout=stdout,
+        stderr=stderr,
+        pass_fds=pass_fds,
+        start_new_session=True,
+    )
 
 
 class Child:
-    """A running script. It ends when its standard input is closed."""
+    """A process that `spawn` has started. Leaving an `async with` block calls `stop`."""
 
-    def __init__(self, process: asyncio.subprocess.Process, listen: str) -> None:
-        self.listen = listen
-        """The address that it printed first."""
-        self._process = process
-
-    async def command(self, text: str) -> Any:
-        """Sends a line and returns the answer."""
-        assert self._process.stdin is not None and self._process.stdout is not None
-        self._process.stdin.write(f"{text}\n".encode())
-        return json.loads(await self._process.stdout.readline())
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.listen = ""
+        """The address that the process listens on, once it has printed one."""
 
     @property
     def pid(self) -> int:
-        return self._process.pid
+        return self.process.pid
 
     def signal(self, number: int) -> None:
-        self._process.send_signal(number)
+        """Send a signal to the process, but not to its descendants."""
+        os.kill(self.pid, number)
+
+    def write_line(self, line: str) -> None:
+        """Write a line to the process's standard input."""
+        assert self.process.stdin is not None
+        self.process.stdin.write(f"{line}\n".encode())
+
+    async def read_line(self) -> str:
+        """Return the next line of standard output with its newline, or an empty string at the end."""
+        assert self.process.stdout is not None
+        return (await self.process.stdout.readline()).decode(errors="replace")
+
+    async def command(self, text: str) -> Any:
+        """Send a line and return the decoded JSON reply. Raise ValueError if the process exits instead."""
+        self.write_line(text)
+        return json.loads(await self.read_line())
+
+    async def wait(self) -> int:
+        """Wait for the process to exit, and return its exit status. Its output can still be read."""
+        return await self.process.wait()
 
     async def kill(self) -> int:
-        """Sends SIGKILL, unless it has ended by itself. Returns its exit status."""
+        """Send SIGKILL to whatever still runs in the process's group, and return the process's exit status."""
         with contextlib.suppress(ProcessLookupError):
-            self._process.kill()
-        return await self._ended()
+            os.killpg(self.process.pid, signal.SIGKILL)
+        return await self._wait_and_close()
 
     async def stop(self) -> int:
-        """Closes its standard input and waits for the end. Returns its exit status."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-        return await self._ended()
+        """Close standard input to ask the process to exit, and return its exit status."""
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+        return await self._wait_and_close()
 
-    async def _ended(self) -> int:
-        """Since Python 3.13, `wait` leaves pipes open. `communicate` would fail while an answer is awaited."""
-        status = await self._process.wait()
-        self._process._transport.close()  # type: ignore[attr-defined] # there is no public way
+    async def _wait_and_close(self) -> int:
+        # Since Python 3.13, `wait` leaves the pipes open. `communicate` would close them, but it fails while
+        # another task is waiting for a reply.
+        status = await self.process.wait()
+        self.process._transport.close()  # type: ignore[attr-defined] # there is no public way
         return status
 
-    async def __aenter__(self) -> Child:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -64,29 +112,20 @@ async def start(
     errors: IO[bytes] | None = None,
     variables: Mapping[str, str] = {},
 ) -> Child:
-    """Starts a script and waits until it has printed its address. `errors` gets its standard error.
+    """Start a Python script, and wait until it has printed its address.
 
-    The `variables` are added to its environment.
+    The script's standard error goes to `errors`, and `variables` are added to its environment. If it exits
+    without printing anything, the result's `listen` is empty.
     """
-    process = await asyncio.create_subprocess_exec(
-        python,
-        script,
-        *arguments,
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=errors,
-        env={**os.environ, **variables},
-        start_new_session=True,  # Linux shares the processors among sessions
-    )
-    assert process.stdout is not None
+    child = Child(await spawn(python, script, *arguments, stderr=errors, variables=variables))
     try:
-        listen = await process.stdout.readline()
-    except BaseException:  # the caller gives up
-        await Child(process, "").kill()
+        child.listen = (await child.read_line()).strip()
+    except BaseException:  # A canceled caller never gets the child, so nobody else could stop it.
+        await child.kill()
         raise
-    return Child(process, listen.decode(errors="replace").strip())
+    return child
 
 
 async def read_line() -> str:
-    """In the child: the next line of standard input, read in a thread."""
+    """Read a line of this process's own standard input without blocking the event loop. Scripts call this."""
     return await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)

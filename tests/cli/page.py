@@ -109,7 +109,7 @@ class Machines:
     async def signal(self, machine: str, number: signal.Signals) -> None:
         """Send a signal to the node on `machine`, and wait for it to exit."""
         self._nodes[machine].signal(number)
-        await self._nodes[machine].ended()
+        await self._nodes[machine].wait()
 
     async def run(self, machine: str, line: str, expected: str) -> str:
         """Run a command line on a machine, and return its output with the page's addresses and paths."""

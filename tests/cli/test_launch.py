@@ -40,7 +40,7 @@ def started(
 
 async def ready(process: NodeProcess) -> Any:
     """Read the node's READY line, and return its JSON payload."""
-    word, _, rest = (await process.line()).partition(" ")
+    word, _, rest = (await process.read_line()).partition(" ")
     assert word == "READY", process.log
     said = json.loads(rest)
     process.listen = said["listen"]
@@ -65,7 +65,7 @@ async def test_a_node_prints_ready_ends_on_sigterm_and_keeps_its_id(tmp_path: Pa
             await peer.greet()
             assert (await peer.ask("$echo", 42))["value"] == 42
         n1.signal(signal.SIGTERM)
-        assert (await n1.ended(), await n1.line()) == (0, "")
+        assert (await n1.wait(), await n1.read_line()) == (0, "")
         assert "node n1 listens on" in n1.log
     async with started(tmp_path, *options, "--advertise", "127.0.0.1:9") as n1:
         assert (await ready(n1))["node_id"] == "n1"
@@ -73,7 +73,7 @@ async def test_a_node_prints_ready_ends_on_sigterm_and_keeps_its_id(tmp_path: Pa
             await peer.greet()
             assert (await peer.ask("$kv", {"op": "put", "key": "a", "value": 1}, timeout_ms=9000))["value"]
             n1.signal(signal.SIGINT)
-            assert await n1.ended() == 0
+            assert await n1.wait() == 0
 
 
 @pytest.mark.slow
@@ -88,15 +88,15 @@ async def test_the_end_of_standard_input_ends_a_node_only_with_the_option(tmp_pa
     ):
         assert (await ready(minds))["node_id"] == "from-file"
         assert (await ready(stays))["node_id"] == "stays"
-        assert await at_its_end.ended() == 0
+        assert await at_its_end.wait() == 0
         for each in (minds, stays):
-            each.tell("anything")
+            each.write_line("anything")
             assert each.process.stdin is not None
             each.process.stdin.close()
-        assert (await minds.ended(), await minds.line()) == (0, "")
+        assert (await minds.wait(), await minds.read_line()) == (0, "")
         assert stays.process.returncode is None
         stays.signal(signal.SIGTERM)
-        assert await stays.ended() == 0
+        assert await stays.wait() == 0
 
 
 @pytest.mark.slow
@@ -108,8 +108,8 @@ async def test_the_exit_status_tells_the_kind_of_error(tmp_path: Path) -> None:
 
     async def check(expected: int, *arguments: str, **environment: str) -> None:
         async with started(tmp_path, *arguments, log=str(expected), **environment) as it:
-            assert (await it.ended(), "Traceback" in it.log, bool(it.log)) == (expected, False, expected != 0)
-            out = await it.line() + await it.line()
+            assert (await it.wait(), "Traceback" in it.log, bool(it.log)) == (expected, False, expected != 0)
+            out = await it.read_line() + await it.read_line()
             assert out == ("" if expected else json.dumps(launch.description()) + "\n")
 
     await asyncio.gather(
@@ -202,7 +202,7 @@ async def test_a_node_of_this_library_joins_one_in_another_process(tmp_path: Pat
         await until(lambda: "there" in here.peers)
         assert await (await here.lookup("$echo", timeout=BOUND)).ask([1, "x"]) == [1, "x"]
         there.signal(signal.SIGTERM)
-        assert await there.ended() == 0
+        assert await there.wait() == 0
 
 
 async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> None:
@@ -223,5 +223,5 @@ async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> Non
                 await until(lambda: any(tried.failures for tried in attempts))
                 assert not liar.peers
             there.signal(signal.SIGTERM)
-            assert await there.ended() == 0
+            assert await there.wait() == 0
             assert "not liar [CERTIFICATE_MISMATCH, HELLO-9]" in there.log

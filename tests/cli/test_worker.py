@@ -137,11 +137,11 @@ async def test_worker_waits_for_the_cluster_and_ends_its_attempt_on_a_signal(
             TENANT.set("ann")
             office = client.ref("office", Office)
             await office.ask("letter", timeout=BOUND)
-            assert await printer.line() == "letter\n"
+            assert await printer.read_line() == "letter\n"
             printer.signal(signal.SIGTERM)
             await until(lambda: "is finishing its running jobs" in printer.log)
-            printer.tell("printed")
-            assert await printer.ended() == 0
+            printer.write_line("printed")
+            assert await printer.wait() == 0
             async with asyncio.timeout(BOUND):
                 results = await anext(each async for each in office.observe(Results()) if each)
             assert results == ["printed for ann in attempt 1"]
@@ -160,11 +160,11 @@ async def test_neither_a_handler_that_hangs_nor_a_refusal_keeps_it_alive(tmp_pat
                 connect([n1.listen]) as client,
             ):
                 await client.ref("office", Office).ask("letter", timeout=BOUND)
-                assert await printer.line() == "letter\n"
+                assert await printer.read_line() == "letter\n"
                 printer.signal(signal.SIGINT)
-                assert await printer.ended() == 0
+                assert await printer.wait() == 0
         async with worker(tmp_path, "work", "--seeds", n1.listen, "--cluster", "other") as stranger:
-            assert await stranger.ended() == 69
+            assert await stranger.wait() == 69
             assert "CLUSTER_MISMATCH" in stranger.log.splitlines()[-1]
 
 
@@ -224,10 +224,10 @@ async def test_worker_notifies_systemd(
         assert heard[1].endswith("\nWATCHDOG=1")
         async with member(tmp_path, "--port", str(port)), connect([seed]) as client:
             await client.ref("office", Office).ask("letter", timeout=BOUND)
-            assert await printer.line() == "letter\n"
+            assert await printer.read_line() == "letter\n"
             await until(lambda: "STATUS=ready\nWATCHDOG=1" in heard)
             printer.signal(signal.SIGTERM)
             await until(lambda: heard[-1] == "STOPPING=1")
-            printer.tell("printed")
-            assert await printer.ended() == 0
+            printer.write_line("printed")
+            assert await printer.wait() == 0
     loop.remove_reader(systemd)

@@ -133,9 +133,9 @@ async def test_an_interrupt_stops_a_running_handler(tmp_path: Path, function: st
         assert await status_after(report, None) == "page 7"
         interrupted = time.monotonic()
         await report.ask("interrupt", timeout=BOUND)
-        assert await worker.line() == "interrupted\n"
+        assert await worker.read_line() == "interrupted\n"
         print(f"the handler stopped {time.monotonic() - interrupted:.2f} s after the interrupt")
         assert await status_after(report, "page 7") == "failed: may_have_acted=True"
         worker.signal(signal.SIGTERM)
-        assert await worker.ended() == 0
+        assert await worker.wait() == 0
         assert "Traceback" not in worker.log

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
-import signal
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Any, override
+
+from child import Child, spawn
 
 from tests.cluster.harness import REAL_ELECTION_SECONDS
 from tests.support import ROOT
@@ -36,52 +36,44 @@ def limited(resource: str, most: int) -> tuple[str, ...]:
     return (sys.executable, "-c", code)
 
 
-class NodeProcess:
-    """`casty node`, or another module, perhaps under another program."""
+class NodeProcess(Child):
+    """A process that runs `casty node` or another module. Waiting for it fails after `BOUND` seconds."""
 
-    def __init__(self, process: asyncio.subprocess.Process, log: Path, *, is_under: bool) -> None:
-        self.process = process
-        self.listen = ""
+    def __init__(self, process: asyncio.subprocess.Process, log: Path, *, is_traced: bool) -> None:
+        super().__init__(process)
         self._log = log
-        self._is_under = is_under
+        self._is_traced = is_traced
         self.peers: list[Peer] = []
 
     @property
+    @override
     def pid(self) -> int:
-        """The node's own, where strace is its parent."""
-        if not self._is_under:
+        """The process id of the node itself, even if it runs as a child of strace."""
+        if not self._is_traced:
             return self.process.pid
-        own = self.process.pid
-        return int(Path(f"/proc/{own}/task/{own}/children").read_text().split()[0])
+        strace = self.process.pid
+        return int(Path(f"/proc/{strace}/task/{strace}/children").read_text().split()[0])
 
     @property
     def log(self) -> str:
-        """What it has written to standard error so far."""
+        """Everything that the process has written to standard error so far."""
         return self._log.read_text()
 
-    async def line(self) -> str:
-        """The next line of its standard output; empty if there is none any more."""
-        assert self.process.stdout is not None
+    @override
+    async def read_line(self) -> str:
         async with asyncio.timeout(BOUND):
-            return (await self.process.stdout.readline()).decode()
+            return await super().read_line()
 
-    def tell(self, line: str) -> None:
-        """Writes a line to its standard input."""
-        assert self.process.stdin is not None
-        self.process.stdin.write(line.encode() + b"\n")
+    @override
+    async def wait(self) -> int:
+        async with asyncio.timeout(BOUND):
+            return await super().wait()
 
     async def ready(self) -> None:
-        line = await self.line()
+        """Wait for the node's READY line, and store the address from it in `listen`."""
+        line = await self.read_line()
         assert line.startswith("READY "), f"{line!r}\n{self.log}"
         self.listen = json.loads(line.removeprefix("READY "))["listen"]
-
-    def signal(self, number: signal.Signals) -> None:
-        os.kill(self.pid, number)
-
-    async def ended(self) -> int:
-        """Its exit status, once it has one."""
-        async with asyncio.timeout(BOUND):
-            return await self.process.wait()
 
     async def connect(self, node_id: str = "peer") -> Peer:
         """A connection before the hellos."""
@@ -104,24 +96,15 @@ async def node(
         arguments = ("node", "--node-id", node_id, "--persistence-dir", str(folder / node_id), *arguments)
     log = folder / f"{node_id}.log"
     with log.open("ab") as errors:
-        process = await asyncio.create_subprocess_exec(
-            *(*under, sys.executable, "-m", module, *arguments),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=errors,
-            cwd=ROOT,
-            start_new_session=True,
-        )
-    started = NodeProcess(process, log, is_under=under[:1] == ("strace",))
+        process = await spawn(*under, sys.executable, "-m", module, *arguments, cwd=ROOT, stderr=errors)
+    started = NodeProcess(process, log, is_traced=under[:1] == ("strace",))
     try:
         yield started
     finally:
         # A socket that a failed test leaves open would fail a later test with a ResourceWarning.
         for peer in started.peers:
             peer.close()
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        await process.communicate()
+        await started.kill()
 
 
 ALONE = ("--expected-cluster-size", "1", "--election-timeout", "0.1", "--heartbeat-interval", "0.03")

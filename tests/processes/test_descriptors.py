@@ -129,14 +129,14 @@ def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: P
             poor, _, at_poor, at_rich = nodes
             await committed(at_poor, at_rich)
             term = (await status(at_rich))["term"]
-            poor.tell("hoard")
-            assert (await poor.line()).startswith("HOARDED ")
+            poor.write_line("hoard")
+            assert (await poor.read_line()).startswith("HOARDED ")
             waiting = [await poor.connect(f"waiting{number}") for number in range(5)]
             greeted = [asyncio.create_task(peer.greet()) for peer in waiting]
             while "this node has paused accepting connections: " not in poor.log:
                 await committed(at_poor, at_rich)
-            poor.tell("let go")
-            assert await poor.line() == "LET GO\n"
+            poor.write_line("let go")
+            assert await poor.read_line() == "LET GO\n"
             await asyncio.gather(*greeted)
             assert (await status(waiting[0]))["term"] == term
             assert (await status(at_rich))["term"] == term

@@ -20,8 +20,8 @@ async def test_a_second_process_on_a_directory_that_is_in_use_is_refused(tmp_pat
         (tmp_path / "second").mkdir()
         (tmp_path / "second" / "n1").symlink_to(tmp_path / "n1")
         async with node(tmp_path / "second", *ALONE, "--log-level", "error") as second:
-            assert await second.ended() == 78
-            assert await second.line() == ""
+            assert await second.wait() == 78
+            assert await second.read_line() == ""
         place = tmp_path / "second" / "n1"
         said = (
             f"casty node: {place}: in use by process {holder.pid}; "
@@ -33,6 +33,6 @@ async def test_a_second_process_on_a_directory_that_is_in_use_is_refused(tmp_pat
         assert (await kv(peer, 1, op="put", key="a", value=1))["ok"]
         peer.close()
         holder.signal(signal.SIGTERM)
-        assert await holder.ended() == 0
+        assert await holder.wait() == 0
     async with node(tmp_path, *ALONE) as free_again:
         await free_again.ready()

@@ -54,8 +54,8 @@ def test_disk_error_exits_with_its_status_and_one_log_line(
             await peer.greet()
             acknowledged = await incremented(peer)
             assert acknowledged > 0
-            assert await failing.ended() == 74, failing.log
-            assert await failing.line() == ""
+            assert await failing.wait() == 74, failing.log
+            assert await failing.read_line() == ""
             peer.close()
             lines = failing.log.splitlines()
             said = [line for line in lines if line.startswith("casty node: ")]
@@ -91,9 +91,9 @@ def test_a_disk_error_is_raised_by_the_block_and_by_all_calls(
     async def main() -> None:
         directory = str(tmp_path / "d")
         async with node(tmp_path, how, directory, under=under, module="tests.processes.scribe") as scribe:
-            assert await scribe.line() == "READY\n", scribe.log
-            told = [await scribe.line() for _ in range(5)]
-            assert await scribe.ended() == 0, scribe.log
+            assert await scribe.read_line() == "READY\n", scribe.log
+            told = [await scribe.read_line() for _ in range(5)]
+            assert await scribe.wait() == 0, scribe.log
         assert [line.split()[0] for line in told] == ["APPEND", "LATER", "LATER", "LATER", "RAISED"]
         assert told[-1].startswith(f"RAISED StorageError {directory}: ")
         assert all(words in line and directory in line for line in told)
@@ -113,9 +113,9 @@ async def test_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
         peer = await hanging.connect()
         await peer.greet()
         counting = asyncio.create_task(incremented(peer))
-        assert await hanging.line() == "HANGS\n"
+        assert await hanging.read_line() == "HANGS\n"
         hanging.signal(signal.SIGTERM)
-        assert await hanging.ended() == 0
+        assert await hanging.wait() == 0
         acknowledged = await counting
         assert acknowledged > 0
         assert hanging.log.count("the disk of node n1 has hung for 5 s") == 1
@@ -139,10 +139,10 @@ async def test_node_exits_although_a_snapshot_hangs(tmp_path: Path) -> None:
         peer = await hanging.connect()
         await peer.greet()
         assert (await kv(peer, 1, op="put", key="a", value=1))["ok"]
-        assert await hanging.line() == "HANGS\n"
+        assert await hanging.read_line() == "HANGS\n"
         assert (await kv(peer, 2, op="put", key="a", value=2))["ok"]  # and holds up no commit
         hanging.signal(signal.SIGTERM)
-        assert await hanging.ended() == 0
+        assert await hanging.wait() == 0
         assert hanging.log.count("the disk of node n1 has hung for 5 s") == 1
         peer.close()
 
@@ -153,8 +153,8 @@ async def test_a_signal_stops_a_node_that_hangs_in_its_start(call: str, tmp_path
     """LAUNCH-4: it never prints READY then."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     async with node(tmp_path, call, "0", *data, *ALONE, module=HANGING) as hanging:
-        assert await hanging.line() == "HANGS\n"
+        assert await hanging.read_line() == "HANGS\n"
         hanging.signal(signal.SIGTERM)
-        assert await hanging.ended() == 0, hanging.log
-        assert await hanging.line() == ""
+        assert await hanging.wait() == 0, hanging.log
+        assert await hanging.read_line() == ""
         assert "Traceback" not in hanging.log

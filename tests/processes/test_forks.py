@@ -64,8 +64,8 @@ async def test_a_forked_child_holds_nothing_of_a_killed_node(way: str, tmp_path:
         peer = await killed.connect()
         await peer.greet()
         assert (await kv(peer, 1, op="put", key="a", value=1))["ok"]
-        killed.tell("fork")
-        word, child = (await killed.line()).split()
+        killed.write_line("fork")
+        word, child = (await killed.read_line()).split()
         assert word == "CHILD"
         assert (await kv(peer, 2, op="put", key="a", value=2))["ok"]
         late = await killed.connect("late")

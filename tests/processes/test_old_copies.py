@@ -42,7 +42,7 @@ class Cluster:
     async def kill(self, name: str) -> None:
         process = self.nodes.pop(name)
         process.signal(signal.SIGKILL)
-        await process.ended()
+        await process.wait()
 
     async def ask(self, name: str, actor: str, **request: Any) -> dict[str, Any]:
         (answer,) = await self.ask_all(name, actor, [request])

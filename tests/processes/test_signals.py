@@ -108,7 +108,7 @@ async def test_repeated_signals_do_not_disturb_a_shutdown(number: signal.Signals
 
 async def told_without_end(told: NodeProcess, number: signal.Signals) -> int:
     """Its exit status, when a signal came again and again until it had one."""
-    ending = asyncio.create_task(told.ended())
+    ending = asyncio.create_task(told.wait())
     while not ending.done():
         if told.process.returncode is None:
             with contextlib.suppress(ProcessLookupError):  # it has just ended
@@ -125,10 +125,10 @@ async def test_the_end_of_standard_input_is_noticed_while_a_node_starts(tmp_path
         async with node(
             tmp_path, "lock_directory", "0", *data, *ALONE, module="tests.processes.hanging_disk"
         ) as hanging:
-            assert await hanging.line() == "HANGS\n"
+            assert await hanging.read_line() == "HANGS\n"
             assert hanging.process.stdin is not None
             hanging.process.stdin.close()
-            assert await hanging.ended() == 0, hanging.log
+            assert await hanging.wait() == 0, hanging.log
     finally:
         del os.environ["CASTY_EXIT_ON_EOF"]
 

@@ -388,10 +388,10 @@ async def test_node_exits_if_its_event_loop_stays_blocked(tmp_path: Path, is_tol
     """[ACTOR-86]: here an ordinary actor blocks it."""
     async with alone(tmp_path) as (member, _):
         asking = asyncio.create_task(operate(member.listen, "blocker", "sleep"))
-        assert await member.line() == "blocks\n"
+        assert await member.read_line() == "blocks\n"
         if is_told:
             member.signal(signal.SIGTERM)
-        assert await member.ended() == status
+        assert await member.wait() == status
         assert "exiting because" in member.log
         assert is_told or "is blocked by actor" in member.log
         asking.cancel()

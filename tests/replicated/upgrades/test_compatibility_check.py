@@ -406,7 +406,7 @@ async def test_code_that_hangs_or_crashes_the_process_is_tried_only_twice(
     monkeypatch.setenv("STRIKE", strike)
     for _ in range(2 if strike == "end" else 0):
         async with process(tmp_path, f"{__name__}:setup", *ALONE) as member:
-            assert await member.ended() == 1
+            assert await member.wait() == 1
     async with process(tmp_path, f"{__name__}:setup", *ALONE) as member, asyncio.timeout(BOUND):
         await member.ready()
         while "5 of the actors" not in (status := await run_casty("status", member.listen)).out:

@@ -18,19 +18,18 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import os
 import signal
 import sqlite3
 import sys
 import time
-from asyncio.subprocess import DEVNULL, STDOUT
+from asyncio.subprocess import DEVNULL
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from child import Child
+from child import Child, spawn
 
 from casty import Client, connect
 from conformance.harness.proxy.network import Network
@@ -80,7 +79,7 @@ class Processes:
         self._network = network
         self._commands = dict.fromkeys(("worker1", "worker2"), ("-m", "casty", "worker", worker))
         self._programs: dict[str, Child] = {}
-        self._environment = os.environ | {"PYTHONPATH": str(EXAMPLES)}
+        self._variables = {"PYTHONPATH": str(EXAMPLES)}
 
     async def form(self) -> None:
         for name in MEMBERS:
@@ -88,7 +87,7 @@ class Processes:
         await asyncio.gather(*map(self._start, MEMBERS))
 
     async def start_programs(self, providers: str) -> None:
-        self._environment |= {"CASTY_SEEDS": ",".join(self.proxies.values()), "PROVIDERS": providers}
+        self._variables |= {"CASTY_SEEDS": ",".join(self.proxies.values()), "PROVIDERS": providers}
         await asyncio.gather(*map(self._start, (*self._commands, "copy")))
 
     async def end_programs(self) -> None:
@@ -118,16 +117,16 @@ class Processes:
             self._network.serve(name, address)
             return
         with (self._nodes.folder / f"{name}.log").open("ab") as log:
-            process = await asyncio.create_subprocess_exec(
+            process = await spawn(
                 sys.executable,
                 *self._commands.get(name, ("-m", "shop_copy")),
                 cwd=self._nodes.folder,
-                env=self._environment,
+                variables=self._variables,
                 stdin=DEVNULL,
                 stdout=log,
-                stderr=STDOUT,
+                stderr=log,
             )
-        self._programs[name] = Child(process, "")
+        self._programs[name] = Child(process)
 
     async def _kill(self, name: str) -> None:
         if name in MEMBERS:

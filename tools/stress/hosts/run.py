@@ -15,15 +15,16 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import re
 import signal
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
+
+from child import Child, spawn
 
 from casty import connect
 from stress.hosts.node import Notes, Read
@@ -141,15 +142,14 @@ async def running(command: str, folder: Path) -> AsyncIterator[None]:
             "GUNICORN_CMD_ARGS": f"--bind fd://{listener.fileno()} --no-control-socket",
             "UWSGI_HTTP_SOCKET": f"fd://{listener.fileno()}",
         }
-        process = await asyncio.create_subprocess_exec(
+        process = await spawn(
             *(MODULES.get(word, word) for word in command.split()),
             cwd=folder,
-            env=os.environ | settings,
+            variables=settings,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=log,
             stderr=log,
             pass_fds=[listener.fileno()],
-            start_new_session=True,
         )
     callers = [asyncio.create_task(request(port, folder)) for _ in range(CALLERS) if "mysite.wsgi" in command]
     try:
@@ -163,9 +163,7 @@ async def running(command: str, folder: Path) -> AsyncIterator[None]:
     except TimeoutError:
         raise CheckError("it does not end") from None
     finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        await process.wait()
+        await Child(process).kill()
         await asyncio.gather(*callers, return_exceptions=True)
 
 
