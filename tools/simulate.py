@@ -1,19 +1,19 @@
 #!/usr/bin/env python3
-"""Simulates clusters with all kinds of faults in virtual time. Each seed is one cluster.
+"""Simulate clusters under random faults in virtual time. Each seed determines one run.
 
-`core` simulates only the core of Raft. `apps` runs an application on full nodes, with connections, threads and
-disks, while an operator restores, deploys and so on. It checks the guarantees by what the clients saw, and is
-many times slower. `refactorings` deploys random changes of a random program, and rolls them back.
+`core` simulates only the Raft core. `apps` runs an application on complete nodes, with connections, threads and
+disks, while an operator restores backups and deploys code. It checks the guarantees against what the clients
+observed, and is much slower. `refactorings` deploys random changes to a random program, and rolls them back.
 
     tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
     tools/simulate.py apps 230                    replay one seed and print all events
     tools/simulate.py apps 0..1000000 --minutes 10 --keep-going
     tools/simulate.py core 0..1000000 --guided    prefer variations of seeds that reached new situations
-    tools/simulate.py apps --without clock,leases leave out some events, kinds of work or faults
-    tools/simulate.py apps --only-with restore    run only the seeds that have all these parts
-    tools/simulate.py core --mutants              check that the simulator finds the mutants
+    tools/simulate.py apps --without clock,leases disable some events, workloads or faults
+    tools/simulate.py apps --only-with restore    run only the seeds that include all of these
+    tools/simulate.py core --mutants              check that the simulator kills its mutants
 
-Exit status: 0 if every seed kept every rule; 1 if one did not. The output then has the command that replays it.
+The exit status is 0 if every seed passed. Otherwise it is 1, and the output shows how to replay the failure.
 """
 
 from __future__ import annotations
@@ -41,25 +41,25 @@ from tests.simulation.core.states import POSSIBLE, Situation
 
 LAST_LINES = 40
 VARIATIONS = 4
-"""How often to vary a seed that reached a new situation."""
+"""The number of variations that `--guided` runs of each seed that reached a new situation."""
 
 
 class Simulator(NamedTuple):
-    """What runs the seeds."""
+    """The simulator selected on the command line, with its options."""
 
     name: str
     without: tuple[str, ...]
-    """What `apps` leaves out."""
+    """The events, workloads and faults that the `apps` simulator must disable."""
 
     def command(self, seed: int) -> str:
-        """The command line that replays a seed."""
+        """Return the command line that replays a seed."""
         without = f" --without {shlex.quote(','.join(self.without))}" if self.without else ""
         return f"tools/simulate.py {self.name} {seed}{without}"
 
 
 @program
 def main() -> int:
-    """Runs the command line. Returns 1 if a seed broke a rule."""
+    """Run the command line, and return 1 if a seed failed or a mutant survived, else 0."""
     options = _parse()
     if options.mutants:
         from tests.mutants.simulator import TOOLS, run_mutants
@@ -114,7 +114,7 @@ def _parts(text: str) -> tuple[str, ...]:
 
 
 def _chosen(options: argparse.Namespace) -> Iterable[int]:
-    """The seeds that have the parts of `--only-with`."""
+    """Return the requested seeds whose plans include everything that `--only-with` names."""
     seeds: range = options.seeds
     if not options.only_with:
         return seeds
@@ -124,7 +124,7 @@ def _chosen(options: argparse.Namespace) -> Iterable[int]:
 
 
 def _seeds(text: str) -> range:
-    """The seeds `A..B`, without B, or one seed."""
+    """Parse a single seed, or a range `A..B` that excludes B."""
     first, dots, end = text.partition("..")
     return range(int(first), int(end) if dots else int(first) + 1)
 
@@ -167,7 +167,9 @@ def _run(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
 
 
 def _try(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
-    """An exception of the simulator fails this seed only, so that a long run can go on."""
+    """Run one seed, and report an exception in the simulator as its failure so that other seeds can
+    continue.
+    """
     try:
         return _run(simulator, seed, traced=traced)
     except Exception as error:
@@ -206,7 +208,7 @@ def _run_many(options: argparse.Namespace) -> int:
 
 
 def _in_parallel(options: argparse.Namespace, seeds: Plain) -> Iterator[Outcome]:
-    """Yields the outcomes in the order of the seeds, for any number of jobs."""
+    """Run seeds in a process pool, and yield their outcomes in submission order."""
     until = time.monotonic() + 60 * (options.minutes or float("inf"))
     # A process that simulates nodes ends after 50 seeds, to release its memory.
     batch, seeds_per_process = (20, None) if options.simulator.name == "core" else (10, 50)
@@ -216,21 +218,23 @@ def _in_parallel(options: argparse.Namespace, seeds: Plain) -> Iterator[Outcome]
 
 
 class Plain:
-    """The seeds in their order."""
+    """A source of seeds that yields them in the given order."""
 
     def __init__(self, seeds: Iterable[int]) -> None:
         self._left = iter(seeds)
 
     def take(self, count: int) -> list[int]:
-        """The next seeds; empty at the end."""
+        """Return up to `count` more seeds, or an empty list if none remain."""
         return list(islice(self._left, count))
 
     def learn(self, outcome: Outcome) -> None:
-        """Does nothing, because the order is fixed."""
+        """Ignore the outcome, because the order of seeds is fixed."""
 
 
 class Guided(Plain):
-    """Half new seeds, half variations of seeds that reached a new situation."""
+    """A source of seeds that fills up to half of each batch with variations of seeds that reached
+    new states.
+    """
 
     def __init__(self, seeds: range) -> None:
         super().__init__(seeds)
@@ -255,7 +259,7 @@ class Guided(Plain):
 
 
 def _explain(simulator: Simulator, failed: Outcome) -> None:
-    """Runs a failed seed again to print its last events. The first run does not record them."""
+    """Report a failed seed, and run it again with tracing enabled to print its last events."""
     print(f"seed {failed.seed}: {_result(failed)}")
     _print_events(
         simulator, [line[:200] for line in _try(simulator, failed.seed, traced=True).trace[-LAST_LINES:]]
@@ -281,7 +285,7 @@ def _print_counts(counts: Mapping[str, int]) -> None:
 
 
 class Summary:
-    """The totals of many seeds, and the seeds that committed too little."""
+    """The combined statistics of many seeds, with lists of those that failed or made too little progress."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()

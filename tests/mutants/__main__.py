@@ -1,11 +1,13 @@
-"""`python -m tests.mutants`: checks that each mutant of `suite.toml` is killed by the cases that it names,
-and that their failures blame a rule that it breaks.
+"""Check that the conformance suite kills each mutant in `suite.toml`.
 
-    python -m tests.mutants                     all of them, two at a time
-    python -m tests.mutants --only 'vote-*'     some
-    python -m tests.mutants --sample 24         some of those that scripted cases find; others for each commit
-    python -m tests.mutants --benign            the harmless changes, through every case of their layer
-    python -m tests.mutants --reference CMD     another implementation, where a case wants one
+A mutant is a copy of the library with one deliberate bug. Each case that its entry names must fail, and must
+blame a rule that the mutant breaks.
+
+    python -m tests.mutants                     run all mutants, two at a time
+    python -m tests.mutants --only 'vote-*'     run the mutants whose name matches
+    python -m tests.mutants --sample 24         run a sample of quick mutants that varies with the commit
+    python -m tests.mutants --benign            check that harmless changes pass every case of their layer
+    python -m tests.mutants --reference CMD     use CMD as the other implementation in mixed clusters
 
 A case that cannot run, because a system program or the other implementation is missing, kills no
 mutants. Such cases are listed and counted, even with --benign. If a case fails unexpectedly, its
@@ -47,17 +49,19 @@ from tests.mutants.table import load as load_mutants
 _FOUND = (State.FAIL, State.NONSTRICT)
 _NOT_PLAYED = (State.SKIP, State.UNSUPPORTED)
 PROGRAM = "from casty.__main__ import run\n\nraise SystemExit(run())\n"
-"""A script beside the changed library, where Python looks first."""
+"""The script that starts a node. It is written next to the mutated library, so that Python imports
+that copy.
+"""
 NODE = ("node", "--event-loop", "asyncio")
-"""Its arguments. uvloop is not mutated, and hides some bugs: it sets TCP_NODELAY itself."""
+"""The arguments for `PROGRAM`. They avoid uvloop, which hides some bugs by setting TCP_NODELAY itself."""
 
 REFERENCE = ("node", str(LIBRARY.parent / "conformance" / "javascript" / "node.mjs"))
-"""The other implementation of mixed clusters, unless another is named."""
+"""The default command for the other implementation in mixed clusters."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What the cases said of one mutant."""
+    """The outcomes of the conformance cases that ran against one mutant."""
 
     mutant: Mutant
     outcomes: tuple[Outcome, ...]
@@ -65,17 +69,19 @@ class Result:
 
     @property
     def wrong(self) -> list[Outcome]:
-        """Outcomes that are not as they should be: a killer that passed, or a benign change that did not."""
+        """The unexpected outcomes, such as a case that missed its mutant or that failed a benign change."""
         return [outcome for outcome in self.outcomes if not self._is_right(outcome)]
 
     @property
     def killers(self) -> tuple[str, ...]:
-        """The cases that found it."""
+        """The ids of the cases that detected the mutant."""
         return tuple(outcome.case for outcome in self.outcomes if outcome.state in _FOUND)
 
     @property
     def remarks(self) -> list[str]:
-        """A line for each case that was not played, and for the evidence of each wrong outcome."""
+        """Report lines for cases that did not run or blamed the wrong rule, and for the location of any
+        evidence.
+        """
         unplayed = (*_NOT_PLAYED, State.HARNESS_ERROR)
         lines = [f"{it.case} {it.state}: {it.reason}" for it in self.outcomes if it.state in unplayed]
         misblamed = [it for it in self.outcomes if it.state in _FOUND and self._blames_another_rule(it)]
@@ -89,7 +95,11 @@ class Result:
         return broken(self.mutant, load())
 
     def _blames_another_rule(self, outcome: Outcome) -> bool:
-        """A broken invariant is a proof, so its rules are right even if they only follow from the bug."""
+        """Return whether a failure blames none of the rules that the mutant breaks.
+
+        An invariant violation is exempt, because it proves that its rules were broken, if only as a
+        consequence.
+        """
         return bool(self._broken) and not outcome.invariant and set(self._broken).isdisjoint(_blamed(outcome))
 
     def _is_right(self, outcome: Outcome) -> bool:
@@ -106,7 +116,7 @@ def _blamed(outcome: Outcome) -> list[str]:
 
 @program
 def main() -> int:
-    """Runs the command line and returns the exit status."""
+    """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="*", help="those whose name fits this pattern")
     parser.add_argument("--benign", action="store_true")
@@ -152,13 +162,13 @@ def main() -> int:
 
 
 def _prepare_worker() -> None:
-    """Loads the cases and exempts them from garbage collection, whose pauses count toward a stall."""
+    """Load the cases and exempt them from garbage collection, whose pauses would count as stalls."""
     load()
     gc.freeze()
 
 
 def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) -> Result:
-    """Builds one mutant and runs the cases that must kill it, or that a benign one must pass."""
+    """Build one mutant, and run the cases that must kill it or, if it is benign, that it must pass."""
     cases = load()
     began = time.monotonic()
     with ExitStack() as cleanup:
@@ -199,7 +209,7 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
 
 
 def _run_patiently(case: Case, settings: Settings, fork_server: ForkServer) -> Outcome:
-    """Runs a case, and repeats it with longer timeouts if stalls of the suite leave it without a verdict."""
+    """Run a case, and retry with longer timeouts if it has no verdict because the suite itself stalled."""
     for factor in (1, 2, 4):
         outcome = run_case(case, replace(settings, scale=factor * settings.scale), fork_server=fork_server)
         if not outcome.stalled:
@@ -208,7 +218,7 @@ def _run_patiently(case: Case, settings: Settings, fork_server: ForkServer) -> O
 
 
 def _checked(mutant: Mutant, outcome: Outcome) -> Outcome:
-    """The outcome, or an error if a node has failed because the mutant no longer fits the library."""
+    """Return `outcome`, or turn it into a harness error if a node's log shows that the mutant is stale."""
     logs = Path(outcome.artifacts).glob("nodes/*/stderr.txt") if outcome.artifacts else ()
     error = mutant.stale_error("\n".join(log.read_text(encoding="utf-8", errors="replace") for log in logs))
     if error is None:
@@ -217,7 +227,7 @@ def _checked(mutant: Mutant, outcome: Outcome) -> Outcome:
 
 
 def _is_found_quickly(mutant: Mutant) -> bool:
-    """Whether scripted cases find it. A live cluster or the model may need several runs to fail."""
+    """Return whether only quick scripted cases kill the mutant. Other cases may need several runs to fail."""
     cases = [load()[id] for id in mutant.killed_by]
     return all(it.layer is Layer.SCRIPTED and "nightly" not in it.tags and it.group != "model" for it in cases)
 

@@ -12,36 +12,40 @@ LIBRARY: Final = Path(__file__).resolve().parents[2] / "casty"
 
 
 class DriftError(ValueError):
-    """The code to be changed is not there exactly once: the table must follow the code."""
+    """The code that a mutant edits does not occur exactly once, so its table entry needs updating."""
 
 
 class Edit(NamedTuple):
-    """One change in one function. `find` and `code` are Python source."""
+    """One source change that a mutant makes. `find` and `code` are Python source."""
 
     mutant: str
     at: str
-    """`module:function` or `module:Class.method`; a class or a constant is named in the same way."""
+    """The definition to edit, as `module:function`, `module:Class.method`, `module:Class` or
+    `module:CONSTANT`.
+    """
     find: str
-    """An expression, a keyword argument, statements, or `case` or `except` clauses."""
+    """The code to match: an expression, a keyword argument, statements, or `case` or `except` clauses."""
     verb: Literal["replace", "before", "after"]
-    """Whether `code` replaces what was found, or comes before or after the statement that contains it."""
+    """Whether `code` replaces the match, or is inserted before or after the statement that contains it."""
     code: str
 
 
 class Place(NamedTuple):
-    """Where a node stands in a syntax tree: in a field of its parent, or at a position of that list."""
+    """The location of a syntax tree node: a field of its parent and, if that field is a list, a
+    position in it.
+    """
 
     parent: ast.AST
     field: str
     position: int | None
 
     def nodes(self, count: int = 1) -> list[ast.AST]:
-        """The node here and its next siblings, at most `count`."""
+        """Return up to `count` consecutive sibling nodes, starting at this location."""
         value: Any = getattr(self.parent, self.field)
         return [value] if self.position is None else value[self.position : self.position + count]
 
     def put(self, nodes: Sequence[ast.AST], *, skip: int = 0, count: int = 0) -> None:
-        """Puts `nodes` in the place of `count` nodes, behind the first `skip`."""
+        """Replace `count` nodes with `nodes`, starting `skip` positions after this location."""
         if self.position is None:
             (node,) = nodes
             setattr(self.parent, self.field, node)
@@ -53,16 +57,16 @@ class Place(NamedTuple):
 
 
 class Scope(NamedTuple):
-    """A function, a class or a constant."""
+    """The definition of a function, class or constant in the library."""
 
     module: str
     name: str
-    """With that of its class."""
+    """The qualified name, such as `Class.method`."""
     place: Place
 
 
 class Match(NamedTuple):
-    """What an edit names, as it was found."""
+    """The location of the code that an edit matches, with its enclosing definition and statement."""
 
     scope: Scope
     place: Place
@@ -70,18 +74,18 @@ class Match(NamedTuple):
 
 
 class Library:
-    """The modules of a package as syntax trees, which edits change. Nothing is written."""
+    """A package's modules as syntax trees, which edits change in memory only."""
 
     def __init__(self, root: Path = LIBRARY) -> None:
         self._root = root
         self._trees: dict[str, ast.Module] = {}
 
     def change(self, edit: Edit) -> Path:
-        """Makes the change and returns the module's path below the package. Raises `DriftError`."""
+        """Apply an edit and return the module's path within the package. Raise `DriftError` if it is stale."""
         return self.change_at(self.locate(edit), edit)
 
     def change_at(self, match: Match, edit: Edit) -> Path:
-        """Like `change`, for code that has been located."""
+        """Apply an edit at a known match, and return the module's path within the package."""
         scope, place, statement = match
         count, nodes = len(_parse(edit.find)), _parse(edit.code)
         if edit.verb == "replace":
@@ -92,13 +96,14 @@ class Library:
         return _path(scope.module)
 
     def source(self, path: Path) -> str:
-        """The module as it is now."""
+        """Return the source of a module, including the edits made so far."""
         return ast.unparse(self._tree(".".join(path.with_suffix("").parts))) + "\n"
 
     def locate(self, edit: Edit) -> Match:
-        """Finds what the edit names. Raises `DriftError` if that is not there exactly once.
+        """Find the code that an edit matches, and raise `DriftError` unless it occurs exactly once.
 
-        A function that has left its module is looked for in the whole package; a method also outside its class.
+        If the definition is no longer in its module, this searches the whole package, first for its qualified
+        name and then for its bare name.
         """
         home, _, name = edit.at.partition(":")
         last = name.rpartition(".")[2]
@@ -114,7 +119,7 @@ class Library:
         return found[0]
 
     def search(self, edit: Edit) -> list[Match]:
-        """Finds the code in whatever function has it."""
+        """Return every match for the edit's code in the package, ignoring the location that the edit names."""
         return _matches(
             edit, [s for s in self._everything() if not isinstance(s.place.nodes()[0], ast.ClassDef)]
         )
@@ -124,7 +129,7 @@ class Library:
         return [scope for path in paths for scope in self._definitions(".".join(path.with_suffix("").parts))]
 
     def _definitions(self, module: str) -> list[Scope]:
-        """What the module and its classes define."""
+        """Return the top-level definitions of a module, and the members of its classes."""
         found: list[Scope] = []
         for place in _body(self._tree(module)):
             outer, (node,) = _name(place), place.nodes()
@@ -149,7 +154,7 @@ def _body(parent: ast.Module | ast.ClassDef) -> list[Place]:
 
 
 def _name(place: Place) -> str:
-    """What the statement defines, if anything."""
+    """Return the name that the statement at `place` defines, or an empty string."""
     match place.nodes()[0]:
         case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
             return name
@@ -173,7 +178,10 @@ def _matches(edit: Edit, scopes: Sequence[Scope]) -> list[Match]:
 
 
 def _walk(place: Place, statement: Place) -> Iterator[tuple[Place, Place]]:
-    """This place and all below it, each with that of its statement. A lone expression is one place."""
+    """Yield the location of this node and of each descendant, paired with that of its enclosing statement.
+
+    An expression statement and its expression count as one location.
+    """
     (node,) = place.nodes()
     if isinstance(node, ast.stmt):
         statement = place
@@ -187,7 +195,7 @@ def _walk(place: Place, statement: Place) -> Iterator[tuple[Place, Place]]:
 
 
 def _parse(source: str) -> Sequence[ast.AST]:
-    """The statements or clauses of the source."""
+    """Parse source that consists of statements, `case` clauses or `except` clauses."""
     if source.startswith("case "):
         indented = "\n".join(f" {line}" for line in source.splitlines())
         return cast(ast.Match, ast.parse(f"match _:\n{indented}").body[0]).cases
@@ -197,7 +205,9 @@ def _parse(source: str) -> Sequence[ast.AST]:
 
 
 def _in_form_of(old: ast.AST, nodes: Sequence[ast.AST]) -> list[ast.AST]:
-    """Parsed statements as what may replace `old`: statements, expressions or keyword arguments."""
+    """Convert parsed statements to the same kind of node as `old`: statement, expression or keyword
+    argument.
+    """
     if isinstance(old, ast.expr):
         return [cast(ast.Expr, node).value for node in nodes]
     if isinstance(old, ast.keyword):
@@ -207,7 +217,10 @@ def _in_form_of(old: ast.AST, nodes: Sequence[ast.AST]) -> list[ast.AST]:
 
 
 def _shapes(nodes: Sequence[ast.AST]) -> list[str]:
-    """Texts that are equal for equal code, whether it is an expression, a statement or a keyword argument."""
+    """Return a comparison key for each node that ignores formatting and syntactic position.
+
+    For example, the keyword argument `a=1` and the statement `a = 1` have the same key.
+    """
     shapes: list[str] = []
     for node in nodes:
         match node:

@@ -31,7 +31,7 @@ _CODE: Final = re.compile(
 
 @program
 def main() -> int:
-    """Runs the command line and returns the exit status."""
+    """Run the command line and return the exit status."""
     pairs = [argument.partition("=") for argument in sys.argv[1:]]
     if any(not old or not new for old, _, new in pairs):
         print(__doc__)
@@ -48,7 +48,7 @@ def main() -> int:
 
 
 def renamed(text: str, names: Mapping[str, str]) -> str:
-    """The table with other names in its code."""
+    """Return the text of a mutant table with `names` substituted in its code and address fields."""
     if not names:
         return text
     words = re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, sorted(names, key=len, reverse=True)))})(?!\w)")
@@ -56,7 +56,7 @@ def renamed(text: str, names: Mapping[str, str]) -> str:
 
 
 def update_addresses(table: Path, library: Library) -> list[str]:
-    """Writes down where moved code is now. Returns what is wrong with the entries that no longer fit."""
+    """Rewrite a table's `at` fields to follow moved code, and return an error message for each stale edit."""
     problems, addresses = list[str](), list[str]()
     for edit in (edit for mutant in load(table) for edit in mutant.edits):
         try:

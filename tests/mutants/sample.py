@@ -1,4 +1,4 @@
-"""Chooses a sample of mutants that changes with the commit, so that CI tries all of them over time."""
+"""Selection of a sample of mutants that changes with each commit, so that CI covers all of them over time."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from pathlib import Path
 
 
 def spread[T](items: Sequence[T], count: int, rotation: int) -> list[T]:
-    """At most `count` items at equal distances, the first at the position `rotation`."""
+    """Return up to `count` evenly spaced items, starting at index `rotation` and wrapping around."""
     count = min(count, len(items))
     return [items[(rotation + at * len(items) // count) % len(items)] for at in range(count)]
 
 
 def rotation_of(folder: Path) -> int:
-    """A checksum of the commit's id; without git, of the Python files in the folder.
+    """Return a checksum of the current commit id or, without git, of the Python files in `folder`.
 
-    The number of commits would not do: it is always 1 in a shallow clone.
+    The number of commits would not work, because it is always 1 in a shallow clone.
     """
     try:
         state = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=folder, stderr=subprocess.DEVNULL)

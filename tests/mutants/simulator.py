@@ -1,7 +1,4 @@
-"""Checks that a simulator kills the mutants of a table.
-
-`tools/simulate.py core --mutants` does so for the core, and `apps --mutants` for all that is around it.
-"""
+"""Mutation testing of the simulators, which `tools/simulate.py SIMULATOR --mutants` runs."""
 
 from __future__ import annotations
 
@@ -19,23 +16,23 @@ from tests.mutants.edits import LIBRARY
 from tests.mutants.table import APPS, REFACTORINGS, SIMULATOR, Mutant, load, note_seeds
 
 TOOLS = {SIMULATOR: "core", APPS: "apps", REFACTORINGS: "refactorings"}
-"""What runs the seeds that kill the mutants of each table."""
+"""The name of the simulator that must kill the mutants in each table."""
 
 SEEDS_MAX = 800
-"""No mutant may need more."""
+"""The number of seeds within which a simulator must kill each mutant."""
 
 
 class Result(NamedTuple):
     mutant: Mutant
     seed: int | None
-    """The first seed that found it; None if it survived."""
+    """The first seed that killed the mutant, or None if it survived."""
     invariant: str
 
 
 def run_mutants(jobs: int = 2, only: str | None = None, table: Path = SIMULATOR) -> int:
-    """Runs all mutants, prints a table, and returns 1 if one survived.
+    """Run the mutants whose name matches `only`, print the results, and return 1 if any survived, else 0.
 
-    The table gets the number of seeds that each needed.
+    This also records in the table how many seeds it took to kill each mutant.
     """
     chosen = [mutant for mutant in load(table) if only is None or re.search(only, mutant.name)]
     for mutant in chosen:
@@ -54,7 +51,7 @@ def run_mutants(jobs: int = 2, only: str | None = None, table: Path = SIMULATOR)
 
 
 def try_mutant(mutant: Mutant, seeds: range = range(SEEDS_MAX), tool: str = TOOLS[SIMULATOR]) -> Result:
-    """Writes a mutated copy of the library, and runs seeds on it until one fails."""
+    """Write a mutated copy of the library, and simulate seeds on it until one fails."""
     with TemporaryDirectory() as folder:
         mutant.write_to(Path(folder))
         simulate = LIBRARY.parent / "tools" / "simulate.py"

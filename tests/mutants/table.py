@@ -1,5 +1,8 @@
-"""The tables of mutants: `suite.toml` for the conformance cases; `simulator.toml`, `apps.toml` and
-`refactorings.toml` for the simulators of the core, of applications and of refactorings."""
+"""The loader for the tables of mutants.
+
+`suite.toml` tests the conformance suite. `simulator.toml`, `apps.toml` and `refactorings.toml` test the `core`,
+`apps` and `refactorings` simulators.
+"""
 
 from __future__ import annotations
 
@@ -23,42 +26,51 @@ STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "Type
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A deliberate bug. In the suite's table, one without `killed_by` is benign: every case must pass it."""
+    """A deliberate bug in the library.
+
+    In `suite.toml`, an entry without `killed_by` is instead a benign change, which every case must accept.
+    """
 
     name: str
     edits: tuple[Edit, ...]
     rules: tuple[str, ...] = ()
-    """What it breaks; in the suite's table only where that is not the first rule of each case: see `broken`."""
+    """The ids of the rules that the mutant breaks. `broken_rules` gives the default for `suite.toml`."""
     killed_by: tuple[str, ...] = ()
-    """The conformance cases that find it."""
+    """The ids of the conformance cases that must detect the mutant."""
     nonstrict: tuple[str, ...] = ()
-    """Cases that call a benign change NONSTRICT, because it leaves out what a SHOULD asks for."""
+    """The cases that must report NONSTRICT for this benign change, because it ignores a SHOULD rule."""
     layers: tuple[str, ...] = ()
-    """The layers whose cases a benign change must pass; by default, the scripted one."""
+    """The layers whose cases a benign change must pass. The default is the scripted layer."""
     seeds: int | None = None
-    """In the simulators' tables: how many seeds the last run needed to find it."""
+    """The number of seeds that a simulator needed to kill the mutant when it was last run."""
     only_with: tuple[str, ...] = ()
-    """In the table of applications: the parts that a seed needs to find it. Other seeds are left out."""
+    """The events, workloads or faults that an `apps` seed needs to kill the mutant. Other seeds are skipped."""
     raises: str = ""
-    """One of `STALE_ERRORS` that is the effect of the bug, as when the bug removes a check of types."""
+    """The name of an exception in `STALE_ERRORS` that is this mutant's intended effect, and so counts as a
+    kill.
+    """
 
     def stale_error(self, output: str) -> str | None:
-        """The line of the output which shows that the mutated code no longer fits the code around it, if any.
+        """Return the line of `output` that shows the mutant is stale, such as a `NameError`, or None.
 
-        A test then fails because of this error, and may be unable to find the bug itself.
+        A failure caused by such an error does not show that the check can detect the intended bug.
         """
         names = "|".join(name for name in STALE_ERRORS if name != self.raises)
         found = re.search(rf"^.*\b({names})\b.*$", output, re.MULTILINE)
         return found[0].strip()[:200] if found else None
 
     def changed(self) -> dict[Path, str]:
-        """The source of each changed module, by its path below `casty/`. Raises `DriftError`."""
+        """Return the mutated source of each edited module, keyed by its path within `casty/`.
+
+        Raises:
+            DriftError: An edit does not match the library exactly once.
+        """
         library = Library()
         paths = [library.change(edit) for edit in self.edits]
         return {path: library.source(path) for path in paths}
 
     def write_to(self, folder: Path) -> None:
-        """Copies the library into `folder` and changes the copy. Raises `DriftError`."""
+        """Write a mutated copy of the library into `folder`. Raise `DriftError` if an edit is stale."""
         changed = self.changed()
         shutil.copytree(LIBRARY, folder / "casty")  # with its byte code, which is valid for unchanged modules
         for path, source in changed.items():
@@ -66,7 +78,7 @@ class Mutant:
 
 
 def load(path: Path) -> list[Mutant]:
-    """All mutants of a table."""
+    """Return the mutants in the TOML table at `path`."""
     rows: dict[str, dict[str, Any]] = tomllib.loads(path.read_text(encoding="utf-8"))
     return [
         Mutant(
@@ -85,7 +97,7 @@ def load(path: Path) -> list[Mutant]:
 
 
 def note_seeds(path: Path, name: str, seeds: int) -> None:
-    """Writes into a simulator's table how many seeds it took to kill that mutant."""
+    """Update a simulator's table with the number of seeds that it took to kill the named mutant."""
     before, head, after = path.read_text(encoding="utf-8").partition(f'["{name}"]\n')
     entry, blank, rest = after.partition("\n\n")  # a second change follows after an empty line
     kept = [line for line in entry.splitlines() if not line.startswith("seeds = ")]
@@ -94,7 +106,7 @@ def note_seeds(path: Path, name: str, seeds: int) -> None:
 
 
 def _edit(name: str, row: dict[str, Any]) -> Edit:
-    """Raises `ValueError` unless the row says in exactly one way what to do."""
+    """Build an `Edit` from a table row, and raise `ValueError` unless the row specifies exactly one action."""
     given = [key for key in ("remove", "find", "replace", "before", "after") if key in row]
     match given:
         case ["remove"]:
@@ -106,5 +118,7 @@ def _edit(name: str, row: dict[str, Any]) -> Edit:
 
 
 def broken(mutant: Mutant, cases: Mapping[str, Case]) -> tuple[str, ...]:
-    """The rules that it breaks: those it names, else the first of each case that finds it."""
+    """Return the rules that a mutant breaks: those it lists, or else the first rule of each case
+    that kills it.
+    """
     return mutant.rules or tuple(dict.fromkeys(cases[id].rules[0] for id in mutant.killed_by))

@@ -1,4 +1,6 @@
-"""The simulation of applications kills mutants: a few here, all with `tools/simulate.py apps --mutants`."""
+"""Tests that the application simulator kills a few mutants. `tools/simulate.py apps --mutants` runs
+them all.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,9 @@ class Log:
 
 
 def code_at(place: Place) -> str:
-    """The function, class or constant there, and the next one: a change may add code between them."""
+    """Return the source of the definition at `place` and of the next one, since an edit may insert code
+    between.
+    """
     return "\n".join(map(ast.unparse, place.nodes(2)))
 
 

@@ -1,4 +1,4 @@
-"""The simulator kills mutants: a few quick ones here, all with `tools/simulate.py core --mutants`."""
+"""Tests that the Raft simulator kills a few quick mutants. `tools/simulate.py core --mutants` runs them all."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_the_mutant_is_killed(mutant: Mutant) -> None:
 
 
 def test_no_bug_of_the_tables_needs_too_many_seeds() -> None:
-    """`--mutants` notes how many seeds each needs."""
+    """No seed count that `--mutants` has recorded in the tables exceeds `SEEDS_MAX`."""
     needed = {
         mutant.name: mutant.seeds for table in TOOLS for mutant in load(table) if mutant.seeds is not None
     }

@@ -1,4 +1,4 @@
-"""The suite's table is complete: every rule that can be tested and every case has a mutant."""
+"""Tests that `suite.toml` has a mutant for every testable rule and for every conformance case."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
 
 
 def test_every_case_is_seen_to_fail() -> None:
-    """A case that no mutant names may be one that cannot fail. Toy stores fail the cases of a store."""
+    """Every protocol case kills a mutant, which proves that it can fail. Store cases use faulty
+    stores instead.
+    """
     named = {id for mutant in HARMFUL for id in mutant.killed_by}
     cases = {id for id, case in load().items() if case.profile == "protocol"}
     assert cases

@@ -1,1 +1,1 @@
-"""Tests of the consensus core, rule by rule: the name of a test is a claim, its docstring quotes the rule."""
+"""Unit tests of the Raft core. Each test's name states a claim, and its docstring cites the rules it checks."""

@@ -1,7 +1,7 @@
-"""A harness for several real servers, with a network and disks that work step by step.
+"""A harness that runs several real Raft cores on a network and disks that advance in lockstep.
 
-Time does not pass by itself. All messages are delivered, then all writes become durable, and so on until no
-server has anything left to do. `transcript` lists what happened, one line for each event.
+Time advances only when a test says so. The harness delivers all messages, then syncs all writes, and repeats
+until every server is idle. `transcript` records one line for each event.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ def _never() -> bool:
 
 
 class Cluster:
+    """A group of connected `Server` objects, indexed by server id."""
     def __init__(self, *servers: Server) -> None:
         self.servers = {server.raft.me: server for server in servers}
         self.transcript: list[str] = []
@@ -51,7 +52,7 @@ class Cluster:
     # ---------------------------------------------------------------------------------------- what happens
 
     def times_out(self, who: ServerId, *, until: Callable[[], bool] = _never) -> None:
-        """No server has heard a leader for long, and `who` is the first to campaign."""
+        """Advance all clocks past the election timeout, let `who` campaign first, and run until idle."""
         for server in self.servers.values():
             server.later(2 * ELECTION)
         self._note(f"{who.node_id} times out")
@@ -59,7 +60,9 @@ class Cluster:
         self.settle(until=until)
 
     def heartbeat(self, who: ServerId) -> None:
-        """The leader sends its next heartbeats, unless it steps down."""
+        """Advance `who` to its next deadline, at which a leader sends heartbeats or steps down, and run until
+        idle.
+        """
         self[who].tick()
         self.settle()
 
@@ -77,7 +80,9 @@ class Cluster:
         remove: Members = (),
         until: Callable[[], bool] = _never,
     ) -> None:
-        """An operator asks `who` to change the members."""
+        """Request a membership change on server `who`, and run until the cluster is idle or
+        `until()` is true.
+        """
         named = (("add", add), ("learn", learn), ("remove", remove))
         wanted = " ".join(f"{verb} {' '.join(map(name, servers))}" for verb, servers in named if servers)
         self._note(f"{name(who)} is asked to {wanted}")
@@ -90,21 +95,21 @@ class Cluster:
         self.settle()
 
     def wait(self, ms: int) -> None:
-        """Time passes for all servers alike, and messages arrive every 50 ms."""
+        """Advance all clocks by `ms`, delivering messages and syncing writes every 50 ms."""
         for _ in range(0, ms, 50):
             for server in list(self.servers.values()):
                 server.wait(50)
             self.settle()
 
     def cut_off(self, *who: ServerId) -> None:
-        """These servers can no longer exchange messages with any server, including each other."""
+        """Disconnect these servers from every other server, including each other."""
         self._cut |= set(who)
         for server, peers in self._pairs(who):
             for peer in peers:
                 server.disconnects(peer)
 
     def heal(self, *who: ServerId) -> None:
-        """These servers, or all, are connected again to all that are not cut off, on new connections."""
+        """Reconnect these servers, or by default all, to every server that is not cut off."""
         back = set(who) or self._cut
         self._cut = self._cut - back
         for server, peers in self._pairs(back):
@@ -112,7 +117,7 @@ class Cluster:
         self.settle()
 
     def join(self, server: Server) -> None:
-        """Adds a server. It replaces one that has the same node id."""
+        """Add and connect a server, replacing any that has the same node id."""
         me = server.raft.me
         for gone in [who for who in self.servers if who.node_id == me.node_id]:
             del self.servers[gone]
@@ -125,12 +130,13 @@ class Cluster:
         self.settle()
 
     def restart(self, who: ServerId) -> None:
-        """Crashes and restarts a server: it has new connections and a new boot id."""
+        """Crash and restart a server, which reconnects with a new boot id."""
         self.join(self[who].restarted())
 
     def settle(self, *, until: Callable[[], bool] = _never) -> None:
-        """Everything that is sent arrives, and everything written becomes durable, `until` something is
-        true."""
+        """Deliver messages and sync writes until the cluster is idle, or until `until()` is true after a
+        delivery.
+        """
         self._announce()
         while any(server.outbox or server.writes for server in self.servers.values()):
             for server in list(self.servers.values()):
@@ -148,7 +154,7 @@ class Cluster:
 
     @property
     def terms(self) -> set[tuple[int, ...]]:
-        """The different logs of the servers, each as the terms of its entries."""
+        """The distinct logs in the cluster, each given as the terms of its entries."""
         return {server.terms for server in self.servers.values()}
 
     @property
@@ -158,13 +164,13 @@ class Cluster:
     # ---------------------------------------------------------------------------------------------- mechanics
 
     def _pairs(self, cut: Iterable[ServerId]) -> list[tuple[Server, list[ServerId]]]:
-        """Every server with the peers whose connection changes when `cut` are cut off or reconnected."""
+        """Return each server with the peers whose connection changes when `cut` is isolated or reconnected."""
         cut = set(cut)
         all_servers = list(self.servers)
         return [(self[a], [b for b in all_servers if a != b and {a, b} & cut]) for a in all_servers]
 
     def _announce(self) -> None:
-        """The connected servers tell each other which cluster they belong to, if that has changed."""
+        """Tell each server the cluster ids of the peers that it can reach, if these have changed."""
         clusters = {who: n.configuration.cluster_id for who, n in self.servers.items() if n.raft.configuration}
         for who, server in self.servers.items():
             reachable = {other for other in self.servers if other == who or not {who, other} & self._cut}
@@ -210,12 +216,12 @@ class Cluster:
 
 
 def name(who: ServerId) -> str:
-    """The node id, with a prime if the node has lost its first store."""
+    """Return a server's name for the transcript: its node id, with a prime if its disk has been replaced."""
     return who.node_id if who.store_id[0] == int(who.node_id[1:]) else f"{who.node_id}′"
 
 
 def _grouped(letters: list[Outgoing]) -> list[tuple[str, str]]:
-    """Receivers and message as text; equal messages in a row are one line."""
+    """Format messages as (receivers, text) pairs, merging consecutive identical messages."""
     lines: list[tuple[str, str]] = []
     for letter in letters:
         text = _text(letter.message)
@@ -255,20 +261,20 @@ def _text(message: Message | Refusal) -> str:
 
 
 def _entry(index: int, entry: Entry) -> str:
-    """Index and kind; for a change of the members, also the new configuration."""
+    """Format an entry's index and kind, and the new configuration if it is a membership change."""
     if entry.kind is not EntryKind.MEMBERS or index == 1:
         return f"{index}:{entry.kind}"
     return f"{index}:members {lists(decode_configuration(entry.data))}"
 
 
 def lists(configuration: Configuration) -> str:
-    """The lists of a configuration that are not empty."""
+    """Format the non-empty member lists of a configuration, such as "voters={n1 n2 n3}"."""
     named = zip(configuration._fields[1:5], configuration[1:5], strict=True)
     return " ".join(f"{name}={_names(servers)}" for name, servers in named if servers)
 
 
 def _kept(write: Write) -> str:
-    """What a write makes durable."""
+    """Describe the contents of a write for the transcript."""
     said: list[str] = []
     if write.hard_state is not None:
         vote = write.hard_state.voted_for

@@ -1,11 +1,11 @@
-"""A harness for one real server; the test plays all the others.
+"""A harness for one real Raft core, in which the test plays all the other servers.
 
-    n1 = member(1, 1, 2)                              # formed, with a log of these terms
-    n1.hears(N2, append(2, prev=(3, 2)))              # one message in ...
-    assert n1.says(N2) == [success(2, match=3)]       # ... and all its messages to n2 since the last call
+    n1 = member(1, 1, 2)                            # a member whose log entries have these terms
+    n1.receives(N2, append(2, prev=(3, 2)))         # deliver one message from n2
+    assert n1.sent_to(N2) == [success(2, match=3)]  # take all messages to n2 since the last call
 
-Every write is durable at once, unless the disk is `slow`: then it waits for `fsync`. Time advances only with
-`tick`, `wait`, `jump` and `later`.
+Writes are durable immediately, unless `slow` is set, in which case they wait for `fsync`. Time advances only
+through `tick`, `wait`, `jump` and `later`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from tests.support.snapshots import DATA, with_data
 
 
 class Server:
-    """A server with its disk and clock, and everything it has sent, applied and reported."""
+    """A Raft core with a fake disk and clock, which records everything that it sends, applies and reports."""
 
     def __init__(self, recovered: Recovered, *, me: ServerId = N1, options: Options, seed: int = 1) -> None:
         self.raft = Raft(me, options, recovered, Random(seed), Millis(0))
@@ -64,9 +64,9 @@ class Server:
         self.writes: list[Write] = []
         """The writes that are not durable yet."""
         self.chunk_loads: list[LoadChunk] = []
-        """The parts of snapshots that the disk has not read yet."""
+        """The pending requests to read snapshot chunks from disk."""
         self.received = b""
-        """The data of the snapshot that arrives."""
+        """The data written so far for the incoming snapshot."""
         self.outbox: list[Outgoing] = []
         self.applied: list[Committed | Stored | Restored] = []
         self.refused: list[object] = []
@@ -87,7 +87,7 @@ class Server:
             self.step(Received(sender, message, via))
 
     def proposes(self, *data: bytes) -> None:
-        """The application proposes these; its data stands for each proposal."""
+        """Propose one command for each item. The data also serves as the proposal's key."""
         for item in data:
             self.step(Proposed(item, item))
 
@@ -99,7 +99,9 @@ class Server:
         self.step(Disconnected(peer))
 
     def discovers(self, *servers: ServerId, formed: Iterable[ServerId] = ()) -> None:
-        """Exactly these servers have said hello; `formed` are those that belong to the cluster of `CLUSTER`."""
+        """Report exactly these servers as discovered, of which those in `formed` have announced the id
+        `CLUSTER`.
+        """
         self.step(Discovered(frozenset(servers), dict.fromkeys(formed, CLUSTER)))
 
     def changes(
@@ -110,41 +112,41 @@ class Server:
         remove: Iterable[ServerId] = (),
         timeout: int = 10_000,
     ) -> None:
-        """The members are to change."""
+        """Request a membership change that adds voters, adds learners or removes servers."""
         added, learning, removed = (frozenset(each.node_id for each in some) for some in (add, learn, remove))
         self.step(ChangeRequested("change", added, learning, removed, Millis(timeout)))
 
     def hands_over(self, to: ServerId | None = None) -> None:
-        """Another server, or any, is to lead."""
+        """Request a leadership transfer to `to`, or by default to any voter."""
         self.step(TransferRequested("transfer", to.node_id if to is not None else None))
 
     def compacts(self, snapshot: Snapshot) -> None:
         self.step(SnapshotTaken(snapshot))
 
     def tick(self) -> None:
-        """Advances time to the server's next deadline."""
+        """Advance the clock to the server's next deadline, and fire its timer."""
         assert self.raft.deadline is not None, "nothing is to happen by time alone"
         self.now = max(self.now, self.raft.deadline)
         self.step(Ticked())
 
     def later(self, ms: int) -> None:
-        """Advances time without a tick."""
+        """Advance the clock by `ms` without firing the server's timer."""
         self.now += ms
 
     def jump(self, ms: int) -> None:
-        """Advances time at once, and then ticks if a deadline has passed."""
+        """Advance the clock by `ms` in one step, and then fire the timer if a deadline has passed."""
         self.later(ms)
         self.wait(0)
 
     def wait(self, ms: int) -> None:
-        """Advances time, with a tick at each deadline of the server."""
+        """Advance the clock by `ms`, firing the timer at each deadline along the way."""
         end = self.now + ms
         while self.raft.deadline is not None and self.raft.deadline <= end:
             self.tick()
         self.now = end
 
     def fsync(self, count: int | None = None) -> None:
-        """Makes the oldest writes durable, or all of them."""
+        """Make the oldest `count` pending writes durable, or by default all of them."""
         done = self.writes[:count]
         if done:
             del self.writes[: len(done)]
@@ -153,7 +155,7 @@ class Server:
             self.step(Persisted(done[-1].token))
 
     def load(self) -> None:
-        """Reads the parts of snapshots that the server wants to send."""
+        """Complete all pending reads of snapshot chunks."""
         while self.chunk_loads:
             load = self.chunk_loads.pop(0)
             data = DATA[load.snapshot][load.offset : load.offset + load.size]
@@ -164,7 +166,7 @@ class Server:
         self._settle()
 
     def restarted(self) -> Server:
-        """The server after a crash and a restart: it has only what was durable."""
+        """Return a new `Server` that starts from this one's durable state, as after a crash."""
         return Server(self.kept, me=self.raft.me, options=self.options, seed=2)
 
     # ---------------------------------------------------------------------------------------- effects out
@@ -200,23 +202,23 @@ class Server:
     # --------------------------------------------------------------------------------------- state and results
 
     def says(self, peer: ServerId) -> list[Message]:
-        """Its messages to `peer` since the last call, without ERRORs."""
+        """Remove and return the messages sent to `peer`, except ERROR messages."""
         said = [m.message for m in self.outbox if m.to == peer and not isinstance(m.message, Refusal)]
         self.outbox = [m for m in self.outbox if m.to != peer or isinstance(m.message, Refusal)]
         return said
 
     def objects(self) -> list[tuple[str, str]]:
-        """Code and rule of each ERROR that it has sent since the last call."""
+        """Remove the ERROR messages from the outbox, and return the code and rule id of each."""
         said = [m.message for m in self.outbox if isinstance(m.message, Refusal)]
         self.outbox = [m for m in self.outbox if not isinstance(m.message, Refusal)]
         return [(error.code, error.rule) for error in said]
 
     def appends(self, peer: ServerId) -> list[AppendEntriesRequest]:
-        """The AppendEntries requests among `says(peer)`."""
+        """Remove the messages sent to `peer`, and return the AppendEntries requests among them."""
         return [message for message in self.says(peer) if isinstance(message, AppendEntriesRequest)]
 
     def forget(self) -> None:
-        """Drops all messages so far."""
+        """Discard all messages sent so far."""
         self.outbox.clear()
 
     @property
@@ -237,44 +239,47 @@ class Server:
 
     @property
     def configuration(self) -> Configuration:
-        """The one in force."""
+        """The configuration in force. The server must have a log."""
         assert self.raft.configuration is not None, "it has no log"
         return self.raft.configuration
 
     @property
     def results(self) -> list[str]:
-        """How the changes and transfers ended since the last call."""
+        """The results of membership changes and leadership transfers. Reading this property clears them."""
         results = [str(outcome.result) for outcome in self.outcomes]
         self.outcomes.clear()
         return results
 
     @property
     def terms(self) -> tuple[int, ...]:
-        """The terms of the entries in its log, after the snapshot."""
+        """The term of each entry that the log retains."""
         log = self.raft.log
         return tuple(log.term_at(Index(index)) or 0 for index in range(log.base_index + 1, log.last_index + 1))
 
     @property
     def applied_data(self) -> list[bytes]:
-        """The data of the entries that the application got."""
+        """The data of every committed entry that was delivered from memory to the state machine."""
         done = [item for item in self.applied if isinstance(item, Committed)]
         return [entry.data for item in done for entry in item.entries]
 
     def snapshot_at(self, index: int) -> Snapshot:
-        """A snapshot of its state after that entry."""
+        """Return a snapshot of this server's log up to `index`, with placeholder data."""
         last, origin = Index(index), self.raft.origin
         term = self.raft.log.term_at(last)
         assert origin is not None and term is not None
         return with_data(Snapshot(last, term, origin, self.raft.configuration_at(last)), b"state")
 
     def warned(self, *words: str) -> bool:
-        """Whether one log line above level INFO contains all these words."""
+        """Return whether the server has logged a warning or error that contains all of these words."""
         lines = [line.text for line in map(log_line, self.notices) if line.level > logging.INFO]
         return any(all(word in line for word in words) for line in lines)
 
 
 def received(before: bytes, write: Write) -> bytes:
-    """The data of the snapshot that arrives, with the chunks of one more write. It must be right at the end."""
+    """Append a write's chunks to the incoming snapshot data `before`, and return the result.
+
+    This asserts that the chunks are contiguous, and that a completed snapshot has the expected data.
+    """
     for chunk in write.chunks:
         before = b"" if chunk.offset == 0 else before
         assert chunk.offset == len(before), f"{chunk} comes after {len(before)} bytes"
@@ -284,7 +289,7 @@ def received(before: bytes, write: Write) -> bytes:
 
 
 def _written(kept: Recovered, write: Write) -> Recovered:
-    """The disk's contents after one more write, as `Write` describes it."""
+    """Return the contents of a disk after applying `write` to it."""
     if write == Write(write.token, chunks=write.chunks):
         return kept
     entries, snapshot = list(kept.entries), kept.snapshot

@@ -1,4 +1,4 @@
-"""Servers in the states that tests start from: fresh, locked, member, candidate, leader."""
+"""Factories for servers in the states that tests start from: fresh, locked, member, candidate and leader."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.raft.shorthand import (
 
 
 def fresh(size: int = 3, *, term: int = 0, me: ServerId = N1, discovered: bool = True) -> Server:
-    """A server with an empty disk, or one with only a term. It has discovered exactly n1 to n<size>."""
+    """Return a server with no log and no member list, which by default has discovered n1 to n<size>."""
     recovered = Recovered(me.store_id, HardState(Term(term)))
     n = Server(recovered, me=me, options=Options(expected_size=size))
     if discovered:
@@ -32,7 +32,7 @@ def fresh(size: int = 3, *, term: int = 0, me: ServerId = N1, discovered: bool =
 
 
 def locked(size: int = 3, *, term: int = 1, voted_for: ServerId | None = None, me: ServerId = N1) -> Server:
-    """A server that is locked to the list n1 to n<size>, without entry 1."""
+    """Return a server that has locked the member list n1 to n<size> for cluster formation, but has no log."""
     hard = HardState(Term(term), voted_for, members(size))
     n = Server(Recovered(me.store_id, hard), me=me, options=Options(expected_size=size))
     n.discovers(*members(size))
@@ -49,9 +49,9 @@ def member(
     me: ServerId = N1,
     options: Options | None = None,
 ) -> Server:
-    """A server of a formed cluster with a log of these terms, after the snapshot where one is given.
+    """Return a cluster member that is connected to all peers, and whose log entries have these terms.
 
-    Its own term is that of the last entry, unless said otherwise. All peers are connected.
+    The entries follow the snapshot `after`, if given. The current term defaults to that of the last entry.
     """
     first = 1 if after is None else after.last_included_index + 1
     entries = log(*terms, size=size) if after is None else commands(first, *terms)
@@ -65,7 +65,7 @@ def member(
 
 
 def with_log(*entries: Entry, me: ServerId = N1, options: Options | None = None) -> Server:
-    """A server with this log, in the term of the last entry. All servers of its configuration are connected."""
+    """Return a server with this log, in the term of its last entry and connected to all members."""
     recovered = Recovered(me.store_id, HardState(entries[-1].term), None, entries)
     n = Server(recovered, me=me, options=options or Options(expected_size=3))
     n.connects(*sorted(n.configuration.servers - {me}))
@@ -74,12 +74,12 @@ def with_log(*entries: Entry, me: ServerId = N1, options: Options | None = None)
 
 
 def learner() -> Server:
-    """n5, a learner of the cluster of n1 to n3."""
+    """Return n5 as a learner in a cluster whose voters are n1 to n3."""
     return with_log(entry_one(1), members_entry(1, configuration(learners=(N5,))), me=N5)
 
 
 def elect(n: Server) -> Server:
-    """Times out, and gets all pre-votes and votes that it asks for."""
+    """Make `n` the leader by firing its election timer and granting all of its pre-vote and vote requests."""
     n.tick()
     for kind in (PreVoteRequest, VoteRequest):
         for to, message, _ in list(n.outbox):
@@ -91,7 +91,9 @@ def elect(n: Server) -> Server:
 
 
 def formed(size: int = 3) -> Server:
-    """A fresh server that has just won a formation. Its messages since then are not read yet."""
+    """Return a server that has just won a new cluster's first election, with its first requests in
+    the outbox.
+    """
     n = fresh(size)
     peers = members(size)[1:]
     n.connects(*peers)
@@ -108,7 +110,7 @@ def formed(size: int = 3) -> Server:
 def candidate(
     *terms: int, size: int = 3, term: int | None = None, after: Snapshot | None = None
 ) -> tuple[Server, VoteRequest]:
-    """A member that has just asked for votes in `term` + 1, and its request."""
+    """Return a member that has just become a candidate in `term` + 1, and the vote request that it sent."""
     n = member(*terms, size=size, term=term, after=after)
     return n, campaign(n, size)
 
@@ -120,7 +122,7 @@ def leader(
     after: Snapshot | None = None,
     options: Options | None = None,
 ) -> Server:
-    """A member that has just been elected in `term` + 1. Its messages since then are not read yet."""
+    """Return a member that has just been elected in `term` + 1, with its first requests in the outbox."""
     n = member(*terms, size=size, term=term, after=after, options=options)
     request = campaign(n, size)
     n.forget()
@@ -129,7 +131,7 @@ def leader(
 
 
 def steady(*terms: int, size: int = 3, options: Options | None = None) -> Server:
-    """A leader whose followers have all entries and know the commit index."""
+    """Return a leader whose followers have all of its entries and know its commit index."""
     n = leader(*terms, size=size, options=options)
     for _ in range(3):
         acknowledge(n, *members(size)[1:])
@@ -138,7 +140,7 @@ def steady(*terms: int, size: int = 3, options: Options | None = None) -> Server
 
 
 def campaign(n: Server, size: int) -> VoteRequest:
-    """Times out and gets all pre-votes; returns the RequestVote that it then sends to every peer."""
+    """Fire the election timer, grant a majority of pre-votes, and return the resulting vote request."""
     peers = [peer for peer in members(size) if peer != n.raft.me]
     ask = pre_votes(n, peers[0])
     for peer in peers[: size // 2]:
@@ -149,13 +151,13 @@ def campaign(n: Server, size: int) -> VoteRequest:
 
 
 def pre_votes(n: Server, peer: ServerId = N2) -> PreVoteRequest:
-    """Times out; returns the PreVoteRequest that it then sends to `peer` and all others."""
+    """Fire the election timer, and return the pre-vote request that `n` sends to `peer`."""
     n.tick()
     return only(n.says(peer), PreVoteRequest)
 
 
 def win(n: Server, request: VoteRequest, size: int) -> None:
-    """Exactly as many peers as needed grant their votes."""
+    """Grant a candidate's vote request from just enough peers to elect it."""
     peers = [peer for peer in members(size) if peer != n.raft.me]
     for peer in peers[: size // 2]:
         n.hears(peer, yes(request))
@@ -163,19 +165,21 @@ def win(n: Server, request: VoteRequest, size: int) -> None:
 
 
 def only[M: Request](messages: list[Message], kind: type[M]) -> M:
-    """The one message of that kind."""
+    """Return the message of type `kind`, asserting that there is exactly one."""
     found = [message for message in messages if isinstance(message, kind)]
     assert len(found) == 1, f"expected one {kind.__name__} in {messages}"
     return found[0]
 
 
 def acknowledge(n: Server, *peers: ServerId) -> None:
-    """Each peer acknowledges all AppendEntries that it has got since the last call."""
+    """Answer every AppendEntries request that `n` has sent to these peers with success."""
     for peer in peers:
         for request in n.appends(peer):
             n.hears(peer, yes(request))
 
 
 def sent(n: Server, peer: ServerId = N2) -> list[tuple[int, int]]:
-    """For each AppendEntries to `peer`: where it begins, and the number of its entries."""
+    """Take the AppendEntries requests sent to `peer`, and return the `prev_log_index` and entry
+    count of each.
+    """
     return [(message.prev_log_index, len(message.entries)) for message in n.appends(peer)]

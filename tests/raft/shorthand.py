@@ -1,6 +1,6 @@
-"""Short constructors for Raft's values.
+"""Short constructors for Raft messages, log entries and snapshots.
 
-A position in a log is a pair, index first: ``last=(3, 2)`` is entry 3 of term 2. Entry 1 of a log contains the
+A log position is an (index, term) pair, so ``last=(3, 2)`` is entry 3 of term 2. Entry 1 of a log holds the
 member list. Every other entry is a command whose data is its own position.
 """
 
@@ -34,11 +34,12 @@ from casty.raft.types import (
 from tests.support.snapshots import DATA, with_data
 
 ELECTION = 1000
+"""The default election timeout of `Options`, in milliseconds."""
 HEARTBEAT = 300
-"""The defaults of `Options`, in milliseconds."""
+"""The default heartbeat interval of `Options`, in milliseconds."""
 
 SEQ = 77
-"""The seq of the test's requests, if its value does not matter."""
+"""The default sequence number of the requests that tests send."""
 
 
 CLUSTER = ClusterId(b"c" * 16)
@@ -46,14 +47,16 @@ CLUSTER = ClusterId(b"c" * 16)
 
 
 def server(number: int, store: int | None = None) -> ServerId:
-    """Server n<number> with its first store, or with another one."""
+    """Return the id of server n<number>. Pass `store` to give it a different storage id, as after a
+    lost disk.
+    """
     return ServerId(NodeId(f"n{number}"), StoreId(bytes([store or number]) * 16))
 
 
 N1, N2, N3, N4, N5 = (server(number) for number in range(1, 6))
 
 REBORN = server(1, store=9)
-"""n1 after it lost its disk."""
+"""The server id of n1 after it has lost its disk."""
 
 
 def members(size: int) -> Members:
@@ -74,12 +77,12 @@ def configuration(
     learners: Members = (),
     newcomers: Members = (),
 ) -> Configuration:
-    """By default, n1 to n<size> vote."""
+    """Return a configuration whose voters are `servers`, or by default n1 to n<size>."""
     return Configuration(CLUSTER, servers or members(size), outgoing, learners, newcomers)
 
 
 def members_entry(term: int, configuration: Configuration) -> Entry:
-    """An entry that brings this configuration."""
+    """Return a log entry that contains this configuration."""
     return Entry(Term(term), EntryKind.MEMBERS, encode_configuration(configuration))
 
 
@@ -96,12 +99,12 @@ def noop(term: int) -> Entry:
 
 
 def commands(first: int, *terms: int) -> tuple[Entry, ...]:
-    """Commands of these terms, from index `first` on."""
+    """Return one command entry for each term, at consecutive indexes starting from `first`."""
     return tuple(command(first + place, term) for place, term in enumerate(terms))
 
 
 def log(*terms: int, size: int = 3) -> tuple[Entry, ...]:
-    """A whole log of entries with these terms; entry 1 lists n1 to n<size>."""
+    """Return a complete log whose entries have these terms. Entry 1 lists n1 to n<size> as the voters."""
     return (entry_one(terms[0], size), *commands(2, *terms[1:])) if terms else ()
 
 
@@ -114,7 +117,9 @@ def snapshot(
     servers: Members | None = None,
     now: Configuration | None = None,
 ) -> Snapshot:
-    """A snapshot of a cluster that `servers` formed. Its configuration is `now` if that has changed."""
+    """Return a snapshot of a cluster founded by `servers`. Pass `now` if the configuration has
+    since changed.
+    """
     first = configuration(size, servers=servers)
     return with_data(Snapshot(Index(index), Term(term), first.voters, now or first), data)
 
@@ -141,7 +146,7 @@ def pre_vote(
     members: Members = THREE,
     seq: int = SEQ,
 ) -> PreVoteRequest:
-    """ "Would you vote for me in `term` + 1?" """
+    """Return a pre-vote request, which asks whether the receiver would grant its vote in `term` + 1."""
     return PreVoteRequest(Term(term), seq, Index(last[0]), Term(last[1]), formation, members)
 
 
@@ -152,7 +157,7 @@ def append(
     commit: int = 0,
     seq: int = SEQ,
 ) -> AppendEntriesRequest:
-    """AppendEntries; without entries, a heartbeat."""
+    """Return an AppendEntries request, which is a heartbeat if it has no entries."""
     return AppendEntriesRequest(Term(term), seq, Index(prev[0]), Term(prev[1]), Index(commit), entries)
 
 
@@ -166,7 +171,9 @@ def install(
     checksum: int | None = None,
     seq: int = SEQ,
 ) -> InstallSnapshotRequest:
-    """The chunk of the snapshot at `offset`, by default up to the end."""
+    """Return an InstallSnapshot request with `length` bytes from `offset`, or by default all
+    remaining bytes.
+    """
     data = DATA[snapshot][offset : None if length is None else offset + length]
     return InstallSnapshotRequest(
         term=Term(term),
@@ -191,7 +198,7 @@ def granted(term: int, *, seq: int = SEQ) -> VoteResponse:
 
 
 def denied(term: int, *, asked: int | None = None, seq: int = SEQ) -> VoteResponse:
-    """A denied vote from a server in `term`; `asked` is the request's term if that is another."""
+    """Return a vote denial from a server in `term`. Pass `asked` if the request had a different term."""
     return VoteResponse(Term(term), Term(term if asked is None else asked), seq, False)
 
 
@@ -214,7 +221,7 @@ def refusal(
     hint: tuple[int, int | None] | None = None,
     seq: int = SEQ,
 ) -> AppendEntriesResponse:
-    """A refusal from a server in `term`. The hint is conflict_index and conflict_term."""
+    """Return an AppendEntries rejection from a server in `term`. `hint` is (conflict_index, conflict_term)."""
     index, hint_term = hint or (None, None)
     return AppendEntriesResponse(
         Term(term),
@@ -234,7 +241,7 @@ def installed(term: int, index: int, size: int, *, seq: int = SEQ) -> InstallSna
 def wants(
     term: int, index: int, offset: int, *, asked: int | None = None, seq: int = SEQ
 ) -> InstallSnapshotResponse:
-    """Not installed; the next byte that the follower needs is at `offset`."""
+    """Return an InstallSnapshot response that asks for the chunk at `offset`."""
     request_term = Term(term if asked is None else asked)
     return InstallSnapshotResponse(Term(term), request_term, seq, Index(index), offset, False)
 
@@ -242,11 +249,11 @@ def wants(
 # ---------------------------------------------------------------------------- what a peer answers to the server
 
 type Question = VoteRequest | PreVoteRequest | AppendEntriesRequest | InstallSnapshotRequest
-"""A request that has a response."""
+"""The Raft requests that expect a response."""
 
 
 def yes(request: Question, *, upto: int | None = None) -> Response:
-    """A positive answer: the vote is granted, all entries are durable, the snapshot is installed."""
+    """Return a response that grants the vote, or acknowledges the entries or snapshot chunk, in `request`."""
     term, seq = request.term, request.seq
     match request:
         case VoteRequest():
@@ -262,7 +269,7 @@ def yes(request: Question, *, upto: int | None = None) -> Response:
 
 
 def no(request: Question, *, term: int | None = None, hint: tuple[int, int | None] | None = None) -> Response:
-    """A negative answer, from a peer in `term` if that is not the request's."""
+    """Return a response that rejects `request`, from a peer in `term` or by default in the request's term."""
     own, seq = Term(term or request.term), request.seq
     match request:
         case VoteRequest():

@@ -32,19 +32,21 @@ def asks(n: Server, key: object = "key", via: object = None) -> None:
 
 
 def passed(n: Server) -> list[tuple[object, int]]:
-    """The barriers passed since this was last looked at, each with the commit index it was passed at."""
+    """Remove and return the barriers that the server has passed, as (key, commit index) pairs."""
     found = [(key, int(index)) for key, index in n.passed]
     n.passed.clear()
     return found
 
 
 def knows(n: Server) -> bool:
-    """Whether it would pass a barrier at once."""
+    """Return whether the server would pass a new barrier immediately."""
     return n.raft.would_pass
 
 
 def test_a_leader_passes_once_an_entry_of_its_term_is_committed() -> None:
-    """COMMIT-1, LEADER-2; §8: "the leader must have the latest information on which entries are committed"."""
+    """COMMIT-1, LEADER-2; §8: A new leader does not know which entries are committed until it commits one of
+    its own.
+    """
     n1 = leader(1, 1, 2)
     asks(n1, "before")
     assert passed(n1) == []  # it has every committed entry, and does not know which those are
@@ -59,7 +61,9 @@ def test_a_leader_passes_once_an_entry_of_its_term_is_committed() -> None:
 
 
 def test_a_server_that_is_alone_passes_when_it_leads() -> None:
-    """COMMIT-1: a majority of one; after a restart its commit index begins at the snapshot's."""
+    """COMMIT-1: A single server is its own majority. After a restart, its commit index starts at
+    its snapshot.
+    """
     n1 = member(2, 2, size=1, after=snapshot(5, 1, size=1))
     asks(n1)
     assert n1.commit == 5
@@ -69,7 +73,9 @@ def test_a_server_that_is_alone_passes_when_it_leads() -> None:
 
 
 def test_a_follower_passes_at_the_commit_index_that_its_leader_tells_it_after_the_question() -> None:
-    """APPEND-5: not capped by what it has itself."""
+    """APPEND-5: A follower waits for the leader's commit index, even if that is beyond the end of
+    its own log.
+    """
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(3, 1), commit=3), via=NEW)
     asks(n1, via=NEW)
@@ -85,7 +91,7 @@ def test_a_follower_passes_at_the_commit_index_that_its_leader_tells_it_after_th
 
 
 def test_a_request_that_may_have_left_before_the_question_tells_nothing() -> None:
-    """PEER-6: one that was under way does not know what was committed meanwhile."""
+    """PEER-6: A request that was already in flight cannot report commits that happened after it was sent."""
     n1 = member(1, 1)
     asks(n1)
     n1.hears(N2, append(1, prev=(2, 1), commit=2), via=OLD)
@@ -100,7 +106,7 @@ def test_a_request_that_may_have_left_before_the_question_tells_nothing() -> Non
 
 
 def test_a_leader_that_has_not_committed_in_its_term_does_not_know_what_is_committed() -> None:
-    """LEADER-2, §8, Figure 8: its commit index may lie behind that of the leader before it."""
+    """LEADER-2, §8, Figure 8: A new leader's commit index may be lower than that of its predecessor."""
     n1 = member(1, 1, 1)
     asks(n1, via=NEW)
     n1.hears(N2, append(2, noop(2), prev=(3, 1), commit=1), via=NEW)
@@ -112,7 +118,9 @@ def test_a_leader_that_has_not_committed_in_its_term_does_not_know_what_is_commi
 
 
 def test_the_commit_index_of_a_later_leader_also_passes_a_barrier() -> None:
-    """COMMIT-1, §5.4: it has all that was committed; once it has committed anything, that lies below."""
+    """COMMIT-1, §5.4: Once a later leader commits an entry of its term, its commit index covers all earlier
+    commits.
+    """
     n1 = member(1, 1)
     asks(n1, via=NEW)
     n1.hears(N2, append(1, prev=(2, 1), commit=4), via=NEW)
@@ -123,7 +131,9 @@ def test_the_commit_index_of_a_later_leader_also_passes_a_barrier() -> None:
 
 
 def test_a_follower_that_is_elected_passes_as_a_leader() -> None:
-    """LEADER-2: no other server has to say anything."""
+    """LEADER-2: A follower that becomes the leader can pass its pending barriers without hearing from another
+    leader.
+    """
     n1 = member(1, 1)
     asks(n1)
     win(n1, campaign(n1, 3), 3)
@@ -134,7 +144,9 @@ def test_a_follower_that_is_elected_passes_as_a_leader() -> None:
 
 
 def test_a_leader_that_is_deposed_passes_nothing_by_itself() -> None:
-    """TERM-1: it must hear from its successor, as any other follower."""
+    """TERM-1: A deposed leader must hear from its successor before it passes a barrier, like any other
+    follower.
+    """
     n1 = leader(1, 1)
     asks(n1)
     n1.hears(N2, append(3, noop(3), prev=(2, 1), commit=2), via=NEW)
@@ -145,7 +157,7 @@ def test_a_leader_that_is_deposed_passes_nothing_by_itself() -> None:
 
 
 def test_a_snapshot_counts_as_what_it_holds() -> None:
-    """SNAP-5, SNAP-6: the entry that the leader told of is gone, its successors are here."""
+    """SNAP-5, SNAP-6: A barrier is passed even if the entry that it waits for arrives inside a snapshot."""
     n1 = member(1)
     asks(n1, via=NEW)
     n1.hears(N2, append(2, commit=7), via=NEW)  # what a leader sends beside a snapshot
@@ -157,7 +169,9 @@ def test_a_snapshot_counts_as_what_it_holds() -> None:
 
 
 def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
-    """LEADER-2, §8: it says nothing of the leader's own term."""
+    """LEADER-2, §8: A snapshot that ends in an earlier term does not show that the leader has committed in its
+    own term.
+    """
     n1 = member(1)
     asks(n1, via=NEW)
     n1.hears(N2, append(2, commit=0), via=NEW)
@@ -167,7 +181,7 @@ def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
 
 
 def test_a_compacted_log_still_knows_its_last_term() -> None:
-    """SNAP-9: the snapshot's last term stands for the entry."""
+    """SNAP-9: The snapshot's last term stands in for the term of the discarded entry."""
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(3, 1), commit=3))
     n1.step(SnapshotTaken(snapshot(3, 1)))
@@ -178,7 +192,7 @@ def test_a_compacted_log_still_knows_its_last_term() -> None:
 
 
 def test_a_learner_is_told_like_any_follower() -> None:
-    """MEMBERS-1: "Learners get the log"."""
+    """MEMBERS-1: A learner receives the log, so it passes barriers in the same way as a voter."""
     n5 = learner()
     asks(n5, via=NEW)
     n5.hears(N2, append(1, prev=(2, 1), commit=2), via=NEW)
@@ -186,7 +200,7 @@ def test_a_learner_is_told_like_any_follower() -> None:
 
 
 def test_a_server_without_a_cluster_passes_nothing() -> None:
-    """FORM-6: nothing is committed before entry 1 is."""
+    """FORM-6: Nothing is committed until the cluster's first entry is."""
     n1 = fresh()
     asks(n1, via=NEW)
     n1.wait(5000)
@@ -212,7 +226,9 @@ def test_only_a_valid_request_of_the_leader_passes_a_barrier(how: str) -> None:
 
 
 def test_a_cancelled_barrier_is_not_passed() -> None:
-    """APPEND-5: the next question waits for a request of its own; each key is passed once."""
+    """APPEND-5: A later barrier waits for its own request from the leader, and each key is passed
+    at most once.
+    """
     n1 = member(1, 1)
     asks(n1, "gone", via=NEW)
     n1.step(BarrierLifted("gone"))
@@ -227,7 +243,11 @@ def test_a_cancelled_barrier_is_not_passed() -> None:
 
 @pytest.mark.parametrize("replaces", [True, False])
 def test_a_server_that_will_replace_a_lost_one_waits_for_its_place(replaces: bool) -> None:
-    """MEMBERS-12: until then, the lost server counts. Without the option, this may never happen."""
+    """MEMBERS-12: With `replace_lost_disks`, a server with a new disk passes barriers only once it has replaced
+    the old one.
+
+    Without that option it does not wait, because the replacement may never happen.
+    """
     options = Options(expected_size=3, replace_lost_disks=replaces)
     n1 = with_log(entry_one(1), noop(1), me=REBORN, options=options)
     asks(n1, via=NEW)

@@ -31,11 +31,11 @@ from tests.raft.shorthand import (
 )
 
 COPY = server(3, store=9)
-"""n3 after it lost its disk."""
+"""The server id of n3 after it has lost its disk."""
 
 
 def passes(n: Server, *answering: ServerId, ms: int = HEARTBEAT, times: int = 1) -> None:
-    """Time passes, and these servers acknowledge everything."""
+    """Advance the clock by `ms` and let these servers acknowledge every request, repeating `times` times."""
     for _ in range(times):
         n.jump(ms)
         for _ in range(3):
@@ -43,7 +43,7 @@ def passes(n: Server, *answering: ServerId, ms: int = HEARTBEAT, times: int = 1)
 
 
 def history(n: Server) -> list[Configuration]:
-    """The configurations in its log after entry 1, oldest first."""
+    """Return the configurations in the server's log after entry 1, oldest first."""
     entries = n.raft.log.between(Index(2), n.raft.log.last_index)
     return [decode_configuration(entry.data) for entry in entries if entry.kind is EntryKind.MEMBERS]
 
@@ -52,8 +52,9 @@ def history(n: Server) -> list[Configuration]:
 
 
 def test_a_new_voter_first_gets_the_log_then_both_lists_decide_then_the_new_one() -> None:
-    """MEMBERS-8, MEMBERS-9: "First, the new list becomes voters, and the old one outgoing. When that is
-    committed, the outgoing list becomes empty"; before that, new servers are newcomers."""
+    """MEMBERS-8, MEMBERS-9: A new voter first catches up as a newcomer. The leader then commits the joint and
+    the final configuration.
+    """
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4])
@@ -74,7 +75,9 @@ def test_a_new_voter_first_gets_the_log_then_both_lists_decide_then_the_new_one(
 def test_a_change_without_new_voters_needs_fewer_steps(
     learn: list[ServerId], remove: list[ServerId], steps: list[Configuration]
 ) -> None:
-    """MEMBERS-8: only voters change in two steps; MEMBERS-9 is about new servers."""
+    """MEMBERS-8, MEMBERS-9: Only a change of voters needs a joint configuration, and only new servers need to
+    catch up.
+    """
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(learn=learn, remove=remove)
@@ -83,7 +86,7 @@ def test_a_change_without_new_voters_needs_fewer_steps(
 
 
 def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
-    """MEMBERS-9: it is not a newcomer, but must have caught up, too."""
+    """MEMBERS-9: A promoted learner is not listed as a newcomer, but it must still have caught up."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     acknowledge(n1, N2, N3)
     n1.changes(add=[N4])
@@ -93,7 +96,7 @@ def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
 
 
 def test_a_lost_disk_is_replaced_by_adding_its_node_again() -> None:
-    """MEMBERS-8, FORM-1: (n3, the old store) leaves and (n3, the new store) joins, in one change."""
+    """MEMBERS-8, FORM-1: One change removes n3 with its old storage id and adds n3 with its new one."""
     n1 = steady(1)
     n1.connects(COPY)
     n1.changes(add=[COPY])
@@ -104,7 +107,7 @@ def test_a_lost_disk_is_replaced_by_adding_its_node_again() -> None:
 
 
 def test_each_step_waits_until_the_one_before_is_committed() -> None:
-    """MEMBERS-7: "appended only when the previous step is committed"."""
+    """MEMBERS-7."""
     n1 = steady(1)
     n1.changes(remove=[N3])
     acknowledge(n1, N2)
@@ -115,7 +118,9 @@ def test_each_step_waits_until_the_one_before_is_committed() -> None:
 
 
 def test_no_op_membership_change_takes_one_entry() -> None:
-    """MEMBERS-7: "also takes such an entry". A caller may repeat a change whose outcome was lost."""
+    """MEMBERS-7: A change with no effect still commits an entry. Callers may retry a change whose outcome they
+    missed.
+    """
     n1 = steady(1)
     n1.changes(add=[N2, N3], remove=[N5])
     before = n1.results
@@ -124,8 +129,9 @@ def test_no_op_membership_change_takes_one_entry() -> None:
 
 
 def test_a_leader_that_was_replaced_does_not_call_a_change_done() -> None:
-    """MEMBERS-7: "A leader reports a change as done only when its last entry is committed". n2 leads already,
-    and may have removed n3."""
+    """MEMBERS-7: A change is done only when its entry commits, because a newer leader may have changed the
+    membership.
+    """
     n1 = steady(1)
     n1.changes(add=[N3])
     n1.hears(N2, append(3, prev=(2, 2)))
@@ -136,7 +142,7 @@ def test_a_leader_that_was_replaced_does_not_call_a_change_done() -> None:
 
 
 def just_elected(*entries: Entry) -> Server:
-    """A leader that knows that this log is committed, but not whether its own no-op is."""
+    """Return a new leader that knows these entries are committed, but has not yet committed its own no-op."""
     n1 = with_log(*entries)
     n1.hears(N2, append(1, prev=(len(entries), 1), commit=len(entries)))
     return elect(n1)
@@ -178,8 +184,9 @@ NOT_NOW: dict[str, Callable[[], Server]] = {
 
 @pytest.mark.parametrize("why", NOT_NOW)
 def test_a_change_must_wait_for_its_time(why: str) -> None:
-    """MEMBERS-7: "only when the configuration in force is committed and has no outgoing servers, and when an
-    entry of the leader's term is committed". The caller may try again."""
+    """MEMBERS-7: A change is rejected until the current configuration is final and committed, and the leader
+    has committed an entry of its term. The caller may retry.
+    """
     n1 = NOT_NOW[why]()
     before = n1.terms
     n1.changes(remove=[N2])
@@ -187,15 +194,17 @@ def test_a_change_must_wait_for_its_time(why: str) -> None:
 
 
 def test_a_server_that_is_not_connected_cannot_be_added() -> None:
-    """MEMBERS-9: it may not exist, and the leader does not know its store."""
+    """MEMBERS-9: The leader cannot add a disconnected node, because it does not know the node's storage id."""
     n1 = steady(1)
     n1.changes(add=[N4])
     assert (n1.results, n1.terms) == (["busy"], (1, 2))
 
 
 def test_a_voter_that_is_away_stays_one_while_others_change() -> None:
-    """MEMBERS-8: only what the caller names changes. The voter cannot be added again: its node may come back
-    with another store, and would not have been replaced."""
+    """MEMBERS-8: A change affects only the nodes that it names.
+
+    A disconnected voter cannot be added again, because it may return with a new disk that was not replaced.
+    """
     n1 = steady(1, size=5)
     n1.disconnects(N5)
     n1.changes(add=[N5])
@@ -206,7 +215,7 @@ def test_a_voter_that_is_away_stays_one_while_others_change() -> None:
 
 
 def test_a_cluster_keeps_at_least_one_voter() -> None:
-    """MEMBERS-1: "only voters must be non-empty"."""
+    """MEMBERS-1."""
     n1 = steady(1)
     n1.changes(remove=THREE)
     assert (n1.results, n1.terms) == (["refused"], (1, 2))
@@ -216,7 +225,9 @@ def test_a_cluster_keeps_at_least_one_voter() -> None:
 
 
 def test_a_newcomer_that_does_not_answer_is_removed_again() -> None:
-    """MEMBERS-9: "If that takes too long ... the leader removes them from the list"; the old voters decide."""
+    """MEMBERS-9: The leader removes a new server that does not catch up in time, using only the old voters'
+    quorum.
+    """
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4], timeout=2000)
@@ -228,7 +239,9 @@ def test_a_newcomer_that_does_not_answer_is_removed_again() -> None:
 
 
 def test_a_newcomer_that_falls_behind_must_catch_up_first() -> None:
-    """MEMBERS-9, thesis §4.2.1: a round that takes longer than an election timeout is followed by another."""
+    """MEMBERS-9, thesis §4.2.1: A catch-up round that takes longer than an election timeout is followed by
+    another round.
+    """
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4])
@@ -247,8 +260,10 @@ def test_a_newcomer_that_falls_behind_must_catch_up_first() -> None:
 
 
 def test_the_new_voters_must_be_there_before_they_decide() -> None:
-    """MEMBERS-9: "a majority of the new voters has answered a request that was sent after that". Without n2, n3
-    could leave, but n1 alone could then commit nothing. n2 may have lost its disk a moment ago."""
+    """MEMBERS-9: A majority of the new voters must answer a fresh request before the change proceeds.
+
+    Otherwise n3 could be removed just after n2 lost its disk, leaving n1 unable to commit.
+    """
     n1 = steady(1)
     n1.proposes(b"x")
     earlier = n1.appends(N2)
@@ -268,7 +283,9 @@ def test_the_new_voters_must_be_there_before_they_decide() -> None:
 
 
 def test_answers_of_different_times_are_not_a_majority() -> None:
-    """MEMBERS-9: "must answer another request within an election timeout"; n2 may be gone when n3 answers."""
+    """MEMBERS-9: The new voters must answer within one election timeout, because n2 may be gone by the time n3
+    answers.
+    """
     n1 = steady(1, size=5)
     n1.changes(remove=[N5])
     acknowledge(n1, N2)
@@ -279,8 +296,9 @@ def test_answers_of_different_times_are_not_a_majority() -> None:
 
 
 def test_a_voter_that_is_lost_after_its_answer_does_not_count() -> None:
-    """MEMBERS-9: "an answer counts only while the server is connected"; without n4 and n5, the old voters have
-    a majority, and the new ones have not."""
+    """MEMBERS-9: A response counts only while its sender is connected. Without n4 and n5, the new voters have
+    no majority.
+    """
     n1 = steady(1, size=5)
     n1.changes(remove=[N3], timeout=3000)
     acknowledge(n1, N4)
@@ -292,8 +310,9 @@ def test_a_voter_that_is_lost_after_its_answer_does_not_count() -> None:
 
 
 def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> None:
-    """MEMBERS-9: "Then each of them ... must answer another request"; the others alone would be a majority, but
-    one that can lose no further server."""
+    """MEMBERS-9: Every new voter must answer again after catching up, or the cluster could be left with no
+    fault tolerance.
+    """
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4], timeout=3000)
@@ -304,7 +323,7 @@ def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> Non
 
 
 def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None:
-    """MEMBERS-9, FORM-1: the server that was to join does not exist any more."""
+    """MEMBERS-9, FORM-1: The change fails because the server that was joining no longer exists."""
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4])
@@ -315,7 +334,7 @@ def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None
 
 
 def test_change_cannot_be_undone_after_the_joint_configuration() -> None:
-    """MEMBERS-9: "The first step is irreversible", however long it takes."""
+    """MEMBERS-9: Once the joint configuration is in the log, the change continues regardless of its timeout."""
     n1 = steady(1)
     n1.changes(remove=[N3], timeout=1)
     acknowledge(n1, N2)
@@ -330,7 +349,7 @@ def test_change_cannot_be_undone_after_the_joint_configuration() -> None:
 
 
 def test_a_new_leader_takes_the_second_step() -> None:
-    """MEMBERS-8: "Any leader that finds outgoing servers takes the second step"."""
+    """MEMBERS-8: A new leader that finds a joint configuration completes the change."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(4, outgoing=THREE))))
     acknowledge(n1, N2, N3)
     passes(n1, N2, N3)
@@ -338,7 +357,9 @@ def test_a_new_leader_takes_the_second_step() -> None:
 
 
 def test_a_new_leader_removes_the_newcomers() -> None:
-    """MEMBERS-9: "or if a new leader finds newcomers": their caller has been told that the outcome is open."""
+    """MEMBERS-9: A new leader removes servers that were still catching up. Their caller was told that the
+    outcome is unknown.
+    """
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(newcomers=(N4,)))))
     before = n1.configuration
     acknowledge(n1, N2)
@@ -346,7 +367,9 @@ def test_a_new_leader_removes_the_newcomers() -> None:
 
 
 def test_a_new_leader_takes_no_step_before_it_has_committed_one_entry() -> None:
-    """MEMBERS-7: "and when an entry of the leader's term is committed"; here, the joint list is committed."""
+    """MEMBERS-7: A new leader must commit an entry of its own term first, even if the joint configuration is
+    committed.
+    """
     n1 = just_elected(entry_one(1), members_entry(1, configuration(4, outgoing=THREE)))
     acknowledge(n1, N4)
     before = n1.configuration
@@ -355,7 +378,9 @@ def test_a_new_leader_takes_no_step_before_it_has_committed_one_entry() -> None:
 
 
 def test_caller_of_a_deposed_leader_gets_an_unknown_outcome() -> None:
-    """MEMBERS-7, MEMBERS-8: the next leader may complete the change or undo it."""
+    """MEMBERS-7, MEMBERS-8: The outcome is unknown because the next leader may either complete the change or
+    undo it.
+    """
     n1 = steady(1)
     n1.changes(remove=[N3])
     n1.hears(N2, append(3, prev=(2, 2)))
@@ -370,8 +395,9 @@ def automatic() -> Server:
 
 
 def test_a_lost_disk_is_replaced_after_five_election_timeouts() -> None:
-    """MEMBERS-12: "a voter or learner was unreachable for five election timeouts, while a server with its node
-    id and another storage id was connected"."""
+    """MEMBERS-12: The leader replaces a member that stays unreachable while its node is connected with a new
+    storage id.
+    """
     n1 = automatic()
     passes(n1, N2, N3)
     n1.connects(COPY)
@@ -382,7 +408,7 @@ def test_a_lost_disk_is_replaced_after_five_election_timeouts() -> None:
 
 
 def test_a_learner_is_replaced_likewise() -> None:
-    """MEMBERS-12: "a voter or learner"; no quorum changes."""
+    """MEMBERS-12: A learner's lost disk is replaced automatically too, which changes no quorum."""
     n1, copy = automatic(), server(4, store=9)
     n1.connects(N4)
     n1.changes(learn=[N4])
@@ -393,7 +419,7 @@ def test_a_learner_is_replaced_likewise() -> None:
 
 
 def test_a_voter_that_is_merely_away_is_not_replaced() -> None:
-    """MEMBERS-12: neither without another store, nor if the old one comes back in between."""
+    """MEMBERS-12: A voter is not replaced if its node has no new disk, or if the old disk returns in time."""
     n1 = automatic()
     n1.disconnects(N3)
     passes(n1, N2, times=40)
@@ -406,7 +432,7 @@ def test_a_voter_that_is_merely_away_is_not_replaced() -> None:
 
 
 def test_a_leader_replaces_no_disk_unless_it_is_told_to() -> None:
-    """MEMBERS-12: "If a leader is configured to replace lost disks"."""
+    """MEMBERS-12."""
     n1 = steady(1)
     n1.connects(COPY)
     passes(n1, N2, COPY, times=40)
@@ -414,7 +440,9 @@ def test_a_leader_replaces_no_disk_unless_it_is_told_to() -> None:
 
 
 def test_a_replacement_that_fails_is_tried_again() -> None:
-    """MEMBERS-12: the copy lost its disk, too, before it was a voter."""
+    """MEMBERS-12: The leader retries if the replacement server also loses its disk before it
+    becomes a voter.
+    """
     n1, second = automatic(), server(3, store=8)
     n1.connects(COPY)
     passes(n1, N2, times=20)
@@ -428,7 +456,7 @@ def test_a_replacement_that_fails_is_tried_again() -> None:
 
 
 def test_a_cluster_of_one_grows_and_shrinks() -> None:
-    """MEMBERS-3, MEMBERS-8: to two servers, and back to one."""
+    """MEMBERS-3, MEMBERS-8: A single-server cluster can grow to two servers and shrink back to one."""
     n1 = fresh(1)
     n1.tick()
     n1.connects(N2)

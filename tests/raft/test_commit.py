@@ -31,8 +31,9 @@ from tests.support import for_each
 
 @pytest.mark.parametrize(("size", "others"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)])
 def test_commit_requires_a_full_majority(size: int, others: int) -> None:
-    """COMMIT-1, §5.3: "once the leader that created the entry has replicated it on a majority of the
-    servers"."""
+    """COMMIT-1, §5.3: An entry commits once the leader that created it has replicated it on a majority of the
+    servers.
+    """
     n1 = leader(1, size=size) if size > 1 else member(1, size=1)
     if size == 1:
         n1.tick()
@@ -45,7 +46,9 @@ def test_commit_requires_a_full_majority(size: int, others: int) -> None:
 
 @for_each("acked", product((0, 1, 2), repeat=4))
 def test_every_vector_of_acknowledgements_commits_what_a_majority_has(acked: tuple[int, ...]) -> None:
-    """COMMIT-1: of five servers, the leader among them, the third best; entries 2 and 3 are of its term."""
+    """COMMIT-1: With five servers, the commit index is the third highest match index, counting the leader's
+    own.
+    """
     n1 = leader(1, size=5)
     firsts = {peer: n1.appends(peer)[0] for peer in (N2, N3, N4, N5)}
     n1.proposes(b"x")
@@ -59,9 +62,9 @@ def test_every_vector_of_acknowledgements_commits_what_a_majority_has(acked: tup
 
 
 def test_followers_learn_of_a_commit_at_once() -> None:
-    """COMMIT-1, §5.3: "The leader keeps track of the highest index it knows to be committed, and it includes
-    that index in future AppendEntries RPCs"; we do not wait for the heartbeat, only for the answer to a
-    probe."""
+    """COMMIT-1, §5.3: The leader sends a new commit index without waiting for a heartbeat, unless a probe is
+    still unanswered.
+    """
     n1 = leader(1)
     acknowledge(n1, N2)
     (probe,) = n1.appends(N3)
@@ -72,7 +75,9 @@ def test_followers_learn_of_a_commit_at_once() -> None:
 
 
 def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
-    """COMMIT-1, §5.4.2, Figure 8: "Raft never commits log entries from previous terms by counting replicas"."""
+    """COMMIT-1, §5.4.2, Figure 8: The paper states: "Raft never commits log entries from previous terms by
+    counting replicas".
+    """
     n1 = leader(1, 1, 1, size=5)
     for peer in (N2, N3, N4, N5):
         n1.hears(peer, yes(n1.appends(peer)[0], upto=3))
@@ -80,15 +85,18 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
 
 
 def test_committing_a_current_term_entry_commits_all_earlier_ones() -> None:
-    """COMMIT-1, LEADER-2, §5.4.2: "all prior entries are committed indirectly because of the Log Matching
-    Property"; the no-op does that without any client."""
+    """COMMIT-1, LEADER-2, §5.4.2: Committing the new leader's no-op also commits all earlier entries, without
+    any client request.
+    """
     n1 = leader(1, 1, 1, size=5)
     acknowledge(n1, N2, N3)
     assert (n1.commit, n1.applied_data[1:]) == (4, [b"2@1", b"3@1", b""])
 
 
 def test_the_commit_index_of_a_leader_never_falls() -> None:
-    """COMMIT-1: acknowledgements come in any order, and a new boot of a follower takes its own back."""
+    """COMMIT-1: The commit index never decreases, even if acknowledgments are reordered or a
+    follower restarts.
+    """
     n1 = steady(1, size=5)
     n1.proposes(b"x")
     requests = {peer: n1.appends(peer)[-1] for peer in (N2, N3)}
@@ -101,7 +109,9 @@ def test_the_commit_index_of_a_leader_never_falls() -> None:
 
 
 def test_a_follower_that_starts_anew_is_counted_anew() -> None:
-    """COMMIT-1, LEADER-7: what an earlier boot acknowledged does not help to commit what comes later."""
+    """COMMIT-1, LEADER-7: Acknowledgments from before a follower's restart do not count toward
+    later commits.
+    """
     n1 = steady(1, size=5)
     n1.connects(N2, boot=b"boot 2")
     n1.proposes(b"x")
@@ -113,7 +123,7 @@ def test_a_follower_that_starts_anew_is_counted_anew() -> None:
 
 
 def test_new_leader_does_not_lower_its_commit_index() -> None:
-    """COMMIT-1, APPEND-5: the commit index is its own, whatever its role."""
+    """COMMIT-1, APPEND-5: A server keeps its commit index when its role changes."""
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(3, 1), commit=3))
     win(n1, campaign(n1, 3), 3)
@@ -124,7 +134,9 @@ def test_new_leader_does_not_lower_its_commit_index() -> None:
 
 
 def test_a_leader_applies_everything_once_and_in_order() -> None:
-    """COMMIT-3, Figure 3, State Machine Safety: each index once, no gap, the first at 1."""
+    """COMMIT-3, Figure 3, State Machine Safety: The leader applies each index exactly once, starting at 1 and
+    without gaps.
+    """
     n1 = steady(1, 1)
     for data in (b"a", b"b", b"c"):
         n1.proposes(data)
@@ -139,13 +151,13 @@ def test_a_leader_applies_everything_once_and_in_order() -> None:
 
 
 def proposals(n1: Server) -> dict[int, object]:
-    """All proposals that came back with the entry they were for."""
+    """Return the proposals that were delivered with committed entries, keyed by log index."""
     handed = [item for item in n1.applied if isinstance(item, Committed)]
     return {index: proposal for item in handed for index, proposal in item.proposals.items()}
 
 
 def test_a_proposal_comes_back_with_its_own_entry() -> None:
-    """COMMIT-4, COMMIT-3, §8: "A client is told of success only when its command is committed and applied"."""
+    """COMMIT-4, COMMIT-3, §8: A client learns of success only when its command is committed and applied."""
     n1 = steady(1)
     n1.proposes(b"a", b"b")
     before = proposals(n1)
@@ -154,7 +166,9 @@ def test_a_proposal_comes_back_with_its_own_entry() -> None:
 
 
 def test_the_proposals_of_a_leader_that_steps_down_have_an_unknown_outcome() -> None:
-    """COMMIT-4: "when the server cannot know, it says so and never says failure"; each is told once."""
+    """COMMIT-4: A leader that steps down reports each pending proposal once, with an unknown outcome rather
+    than a failure.
+    """
     n1 = steady(1)
     n1.proposes(b"a", b"b")
     n1.hears(N2, append(5))
@@ -162,7 +176,9 @@ def test_the_proposals_of_a_leader_that_steps_down_have_an_unknown_outcome() -> 
 
 
 def test_a_leader_without_a_majority_gives_its_proposals_up_for_lost() -> None:
-    """COMMIT-4, LEADER-4: no caller waits for ever for a leader that was cut off."""
+    """COMMIT-4, LEADER-4: An isolated leader reports its proposals as lost, so that callers do not wait
+    forever.
+    """
     n1 = steady(1)
     n1.proposes(b"a")
     n1.wait(3 * ELECTION)
@@ -170,7 +186,9 @@ def test_a_leader_without_a_majority_gives_its_proposals_up_for_lost() -> None:
 
 
 def test_proposal_committed_before_step_down_still_succeeds() -> None:
-    """COMMIT-4: the two followers had it; only its own disk was slow."""
+    """COMMIT-4: A proposal that both followers acknowledged succeeds, even though the leader's own disk was
+    slow.
+    """
     n1 = steady(1)
     n1.slow = True
     n1.proposes(b"a", b"b")
@@ -184,7 +202,7 @@ def test_proposal_committed_before_step_down_still_succeeds() -> None:
 
 
 def test_an_entry_of_another_leader_at_the_same_index_is_not_a_success() -> None:
-    """COMMIT-4: a proposal is answered by its entry, not by its index."""
+    """COMMIT-4: A proposal succeeds only if its own entry commits, not merely an entry at the same index."""
     n1 = steady(1)
     n1.proposes(b"mine")
     n1.hears(N2, append(3, command(3, 3), prev=(2, 2), commit=3))
@@ -192,7 +210,9 @@ def test_an_entry_of_another_leader_at_the_same_index_is_not_a_success() -> None
 
 
 def test_a_later_leadership_answers_only_its_own_proposals() -> None:
-    """COMMIT-4: what was lost stays lost, even if it is committed in the end."""
+    """COMMIT-4: A proposal that was reported as lost gets no second outcome, even if its entry
+    commits later.
+    """
     n1 = steady(1)
     n1.proposes(b"first")
     n1.hears(N2, append(3))
@@ -208,8 +228,9 @@ def test_a_later_leadership_answers_only_its_own_proposals() -> None:
 
 
 def test_a_proposal_that_a_snapshot_swallowed_is_not_left_without_an_answer() -> None:
-    """COMMIT-4: committed by the followers, not yet on the own disk, and then a snapshot takes its place: the
-    server will not see it applied, and says so."""
+    """COMMIT-4: A committed proposal is reported as lost if a snapshot replaces its entry before it is applied
+    locally.
+    """
     n1 = steady(1)
     n1.slow = True
     n1.proposes(b"a")
@@ -231,12 +252,12 @@ def unhurried(announce_ms: int = 5) -> Server:
 
 
 def told(n1: Server, peer: ServerId) -> list[tuple[int, int]]:
-    """The commit index and the number of entries in each request since the last look."""
+    """Take the AppendEntries requests sent to `peer`, and return the commit index and entry count of each."""
     return [(request.leader_commit, len(request.entries)) for request in n1.appends(peer)]
 
 
 def test_the_next_entries_carry_the_commit_index() -> None:
-    """COMMIT-7: "It MAY wait a few milliseconds for entries that carry it"."""
+    """COMMIT-7: The leader may wait a few milliseconds so that new entries can carry the commit index."""
     n1 = unhurried()
     n1.proposes(b"a")
     acknowledge(n1, N2)
@@ -247,7 +268,7 @@ def test_the_next_entries_carry_the_commit_index() -> None:
 
 
 def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
-    """COMMIT-7: "even if it has no new entries to send". Each server is told once."""
+    """COMMIT-7: The leader sends a new commit index to each server once, even if it has no entries to send."""
     n1 = unhurried()
     n1.proposes(b"a")
     acknowledge(n1, N2)
@@ -260,7 +281,9 @@ def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
 
 @pytest.mark.parametrize(("pause", "wait"), [(15, 15), (16, 5)])
 def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> None:
-    """COMMIT-7: a single command reaches the followers early, and a row of them needs no further requests."""
+    """COMMIT-7: A lone command's commit is announced quickly, while a stream of commands needs no extra
+    requests.
+    """
     n1 = unhurried()
     for millis in (pause, wait - 1):
         n1.proposes(b"a")
@@ -272,7 +295,9 @@ def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> N
 
 
 def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
-    """COMMIT-1, REQUEST-9: a snapshot needs a new entry, also if all commands are refused."""
+    """COMMIT-1, REQUEST-9: The leader can append a no-op on request, because a snapshot needs a new entry even
+    if commands are refused.
+    """
     n1 = unhurried()
     n1.step(Proposed("no-op", b"", EntryKind.NOOP))
     acknowledge(n1, N2)
@@ -284,7 +309,7 @@ def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
 
 
 def test_commands_come_after_the_no_op() -> None:
-    """LEADER-2: it is there "before any command"."""
+    """LEADER-2: A new leader appends its no-op before any command."""
     n1 = leader(1)
     n1.proposes(b"x")
     n1.hears(N2, yes(n1.appends(N2)[0]))

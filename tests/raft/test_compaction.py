@@ -35,7 +35,7 @@ from tests.raft.shorthand import (
 
 
 def test_a_compaction_changes_no_index_term_or_vote() -> None:
-    """SNAP-9: "Compaction changes no index, term or vote"."""
+    """SNAP-9."""
     n1 = steady(1, 1)
     before = (n1.raft.status().last_log_index, n1.raft.status().last_log_term, n1.kept.hard_state, n1.commit)
     n1.compacts(snapshot(3, 2))
@@ -44,7 +44,7 @@ def test_a_compaction_changes_no_index_term_or_vote() -> None:
 
 
 def test_the_entries_after_the_snapshot_stay() -> None:
-    """SNAP-9, COMMIT-3: a server compacts what it has applied, and nothing else."""
+    """SNAP-9, COMMIT-3: Compaction discards only entries that have been applied."""
     n1 = steady(1, 1, 1)
     n1.compacts(snapshot(2, 1))
     assert (n1.terms, n1.restarted().terms, n1.restarted().applied) == (
@@ -56,7 +56,7 @@ def test_the_entries_after_the_snapshot_stay() -> None:
 
 @pytest.mark.parametrize("index", [4, 5, 99])
 def test_unapplied_entries_cannot_be_compacted(index: int) -> None:
-    """SNAP-9: "A server compacts only what it has applied"."""
+    """SNAP-9."""
     n1 = steady(1, 1)
     n1.proposes(b"x", b"y")
     n1.compacts(snapshot(index, 2))
@@ -65,21 +65,23 @@ def test_unapplied_entries_cannot_be_compacted(index: int) -> None:
 
 @pytest.mark.parametrize("index", [1, 2])
 def test_older_local_snapshot_is_not_used(index: int) -> None:
-    """SNAP-9: it was serialised while a newer one arrived; the newer one stays."""
+    """SNAP-9: A local snapshot is discarded if a newer one arrived while it was being serialized."""
     n1 = member(1, 1, after=snapshot(3, 1, b"newer"))
     n1.compacts(snapshot(index, 1, b"older"))
     assert n1.kept.snapshot == snapshot(3, 1, b"newer")
 
 
 def test_a_second_snapshot_of_the_same_state_replaces_the_first() -> None:
-    """STORE-28: the data of the first one was damaged."""
+    """STORE-28: A snapshot can be replaced by another at the same index, which repairs a damaged one."""
     n1 = member(1, 1, after=snapshot(3, 1, b"damaged"))
     n1.compacts(snapshot(3, 1, b"intact"))
     assert (n1.kept.snapshot, n1.terms) == (snapshot(3, 1, b"intact"), (1, 1))
 
 
 def test_an_own_snapshot_that_a_leaders_overtook_is_forgotten() -> None:
-    """SNAP-9, SNAP-6: the state machine was saved while the log was replaced under it."""
+    """SNAP-9, SNAP-6: A local snapshot is discarded if the leader's snapshot replaced the log while it was
+    being saved.
+    """
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(3, 1), commit=3))
     n1.slow = True
@@ -90,7 +92,7 @@ def test_an_own_snapshot_that_a_leaders_overtook_is_forgotten() -> None:
 
 
 def test_compaction_is_a_single_write() -> None:
-    """SNAP-9: entries go "only when the snapshot that holds them is durable": in one write, or not at all."""
+    """SNAP-9: The snapshot is stored and its entries are discarded in one atomic write."""
     n1 = steady(1, 1)
     n1.slow = True
     n1.compacts(snapshot(2, 1))
@@ -99,8 +101,7 @@ def test_compaction_is_a_single_write() -> None:
 
 
 def test_entries_written_before_a_compaction_and_after_it_stay_in_order() -> None:
-    """SNAP-9: "entries only when the snapshot that holds them is durable"; the disk keeps the order of the
-    writes."""
+    """SNAP-9: Writes reach the disk in order, so entries are discarded only once their snapshot is durable."""
     n1 = steady(1)
     n1.slow = True
     n1.proposes(b"before")
@@ -114,7 +115,9 @@ def test_entries_written_before_a_compaction_and_after_it_stay_in_order() -> Non
 
 
 def test_a_new_entry_after_a_compaction_continues_the_count() -> None:
-    """SNAP-9, LEADER-2: its index is the last one's successor, never 1 again."""
+    """SNAP-9, LEADER-2: After compaction, the next entry's index follows the last one rather than restarting at
+    1.
+    """
     n1 = steady(1, 1)
     n1.compacts(snapshot(3, 2))
     n1.proposes(b"x")
@@ -123,7 +126,9 @@ def test_a_new_entry_after_a_compaction_continues_the_count() -> None:
 
 
 def test_votes_are_compared_with_the_snapshot_after_a_compaction() -> None:
-    """SNAP-9, VOTE-3: "the snapshot's last index and term count"."""
+    """SNAP-9, VOTE-3: A voter with an empty log compares the candidate's log with its snapshot's last index and
+    term.
+    """
     n1 = member(1, 2)
     n1.hears(N2, append(2, prev=(2, 2), commit=2))
     n1.compacts(snapshot(2, 2))
@@ -137,8 +142,10 @@ def test_votes_are_compared_with_the_snapshot_after_a_compaction() -> None:
 
 
 def compacted(data: bytes = b"0123456789", chunk: int = 4, kept: int = 1000) -> Server:
-    """A leader whose log begins after index 4; n3 has everything, n2 nothing, and says so, twice where it is
-    asked which chunk it wants."""
+    """Return a leader that has compacted its log up to index 4 and has begun to send n2 its snapshot.
+
+    n3 is up to date. If the snapshot has several chunks, n2 has already asked for the first one.
+    """
     n1 = leader(1, 1, 1, options=Options(expected_size=3, chunk_bytes_max=chunk, kept_bytes_max=kept))
     (probe,) = n1.appends(N2)
     acknowledge(n1, N3)
@@ -151,12 +158,12 @@ def compacted(data: bytes = b"0123456789", chunk: int = 4, kept: int = 1000) -> 
 
 
 def chunks(n1: Server, peer: ServerId = N2) -> list[InstallSnapshotRequest]:
-    """The chunks among what it says to `peer`."""
+    """Take the messages sent to `peer`, and return the InstallSnapshot requests among them."""
     return [message for message in n1.says(peer) if isinstance(message, InstallSnapshotRequest)]
 
 
 def transfer(n1: Server) -> list[InstallSnapshotRequest]:
-    """n2 takes the whole snapshot; all chunks it got."""
+    """Acknowledge snapshot chunks as n2 until the transfer ends, and return all of the chunks."""
     got: list[InstallSnapshotRequest] = []
     while new := chunks(n1):
         got += new
@@ -165,14 +172,16 @@ def transfer(n1: Server) -> list[InstallSnapshotRequest]:
 
 
 def test_a_follower_whose_entries_are_gone_gets_the_snapshot() -> None:
-    """SNAP-8, §7: "the leader must occasionally send snapshots to followers that lag behind"."""
+    """SNAP-8, §7: The paper states: "the leader must occasionally send snapshots to followers that
+    lag behind".
+    """
     (first,) = chunks(compacted())
     whole = snapshot(4, 2, b"0123456789")
     assert first == install(2, whole, length=4, seq=first.seq)
 
 
 def test_snapshot_is_sent_one_chunk_at_a_time() -> None:
-    """SNAP-8, Figure 13: data "starting at offset", "done: true if this is the last chunk"."""
+    """SNAP-8, Figure 13: Each chunk carries its offset, and only the last one has `done` set."""
     got = transfer(compacted())
     assert [(c.offset, c.data, c.done) for c in got] == [
         (0, b"0123", False),
@@ -182,15 +191,14 @@ def test_snapshot_is_sent_one_chunk_at_a_time() -> None:
 
 
 def test_every_snapshot_carries_the_list_and_the_cluster_id() -> None:
-    """FORM-6: "Every snapshot carries the origin beside the configuration", in every chunk."""
+    """FORM-6: Every snapshot chunk carries the cluster's founding members and its configuration."""
     whole = snapshot(4, 2)
     sent_along = {(c.members, c.configuration) for c in transfer(compacted())}
     assert sent_along == {(whole.origin, whole.configuration)}
 
 
 def test_after_the_snapshot_come_the_entries_behind_it() -> None:
-    """SNAP-8: it "continues with the entry after last_included_index", and at once: nothing needs to be
-    probed."""
+    """SNAP-8: Once a snapshot is installed, the leader sends the following entries at once, without probing."""
     n1 = compacted(chunk=100)
     (only_chunk,) = chunks(n1)
     n1.proposes(b"x")
@@ -200,7 +208,9 @@ def test_after_the_snapshot_come_the_entries_behind_it() -> None:
 
 
 def test_heartbeats_continue_during_a_transfer() -> None:
-    """SNAP-8: "Heartbeats go on meanwhile", and claim nothing of a log the follower does not have."""
+    """SNAP-8: Heartbeats continue during a snapshot transfer, and do not refer to entries that the follower
+    lacks.
+    """
     n1 = compacted()
     n1.forget()
     n1.tick()
@@ -210,7 +220,7 @@ def test_heartbeats_continue_during_a_transfer() -> None:
 
 
 def test_the_answer_to_a_heartbeat_does_not_disturb_a_transfer() -> None:
-    """SNAP-8, LEADER-5: neither a success nor a refusal of it says anything about the snapshot."""
+    """SNAP-8, LEADER-5: Neither accepting nor rejecting a heartbeat affects a snapshot transfer in progress."""
     n1 = compacted()
     n1.forget()
     for answer in (yes, no):
@@ -222,7 +232,7 @@ def test_the_answer_to_a_heartbeat_does_not_disturb_a_transfer() -> None:
 
 
 def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
-    """SNAP-8: after two election timeouts, not with every heartbeat."""
+    """SNAP-8: The leader resends an unanswered chunk after two election timeouts, not with every heartbeat."""
     n1 = compacted()
     (first,) = chunks(n1)
     times: list[int] = []
@@ -236,7 +246,7 @@ def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
 
 
 def test_a_follower_that_lost_its_chunks_gets_them_again_without_haste() -> None:
-    """SNAP-8, SNAP-2: "another offset than the next one wanted is answered with the one wanted"."""
+    """SNAP-8, SNAP-2: The leader resumes a snapshot transfer from the offset that the follower asks for."""
     n1 = compacted()
     n1.hears(N2, yes(chunks(n1)[0]))
     (second,) = chunks(n1)
@@ -262,7 +272,9 @@ NO_ANSWERS: dict[str, Callable[[int], Message]] = {
 
 @pytest.mark.parametrize("answer", NO_ANSWERS.values(), ids=NO_ANSWERS)
 def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int], Message]) -> None:
-    """TERM-3, LEADER-6, SNAP-8: it answers no request that is open, or it cannot be true."""
+    """TERM-3, LEADER-6, SNAP-8: The leader ignores a snapshot response that matches no pending request or makes
+    an impossible claim.
+    """
     n1 = compacted()
     (first,) = chunks(n1)
     n1.hears(N2, answer(first.seq))
@@ -271,7 +283,7 @@ def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int]
 
 
 def test_an_answer_without_a_transfer_is_ignored() -> None:
-    """TERM-3: it answers no request, so the leader does not go back to earlier entries."""
+    """TERM-3: An unsolicited snapshot response does not make the leader go back to earlier entries."""
     n1 = steady(1, 1)
     n1.hears(N2, installed(2, 2, 5), wants(2, 2, 0))
     n1.proposes(b"x")
@@ -279,7 +291,9 @@ def test_an_answer_without_a_transfer_is_ignored() -> None:
 
 
 def test_an_installed_snapshot_counts_as_acknowledged() -> None:
-    """SNAP-8, COMMIT-1: the follower durably reaches last_included_index, and what follows counts as ever."""
+    """SNAP-8, COMMIT-1: Installing a snapshot acknowledges the log up to its last index, and later entries
+    count as usual.
+    """
     n1 = compacted(chunk=100)
     n1.disconnects(N3)
     transfer(n1)
@@ -292,8 +306,10 @@ def test_an_installed_snapshot_counts_as_acknowledged() -> None:
 def test_a_transfer_survives_a_newer_compaction(
     kept: int, snapshots: set[int], entries: list[tuple[int, int]]
 ) -> None:
-    """SNAP-8: it goes on with the snapshot it began with; chunks of two would be thrown away. The entries after
-    that are kept meanwhile, if they are not too many, or the newer one would have to follow at once."""
+    """SNAP-8: A transfer continues with its original snapshot after the leader takes a newer one.
+
+    The leader retains a bounded number of later entries, so that it need not send the newer snapshot too.
+    """
     n1 = compacted(kept=kept)
     n1.hears(N2, yes(chunks(n1)[0]))
     n1.proposes(b"x")
@@ -311,7 +327,9 @@ def test_a_transfer_survives_a_newer_compaction(
 
 
 def test_a_follower_that_gets_a_snapshot_is_caught_up_however_often_the_leader_compacts() -> None:
-    """SNAP-8, SNAP-9: a transfer that takes longer than it is from one snapshot to the next must end, too."""
+    """SNAP-8, SNAP-9: A follower catches up even if a snapshot transfer takes longer than the interval between
+    snapshots.
+    """
     n1 = compacted()
     for index in range(5, 25):
         new = chunks(n1)
@@ -327,7 +345,7 @@ def test_a_follower_that_gets_a_snapshot_is_caught_up_however_often_the_leader_c
 
 
 def test_a_transfer_begins_again_on_a_new_connection() -> None:
-    """SNAP-8, LEADER-7: what was in flight is forgotten, chunks included."""
+    """SNAP-8, LEADER-7: The leader forgets in-flight snapshot chunks when their connection closes."""
     n1 = compacted()
     n1.hears(N2, yes(chunks(n1)[0]))
     n1.forget()
@@ -338,7 +356,7 @@ def test_a_transfer_begins_again_on_a_new_connection() -> None:
 
 
 def test_a_compacted_leader_finds_a_follower_that_is_not_behind_without_a_snapshot() -> None:
-    """SNAP-8, LEADER-5: the snapshot's last entry can be compared, too."""
+    """SNAP-8, LEADER-5: The leader can match a follower's log against the last entry of its snapshot."""
     n1 = leader(1, 1, after=snapshot(4, 1))
     (probe,) = n1.appends(N2)
     n1.hears(N2, no(probe, hint=(5, None)))
@@ -346,7 +364,7 @@ def test_a_compacted_leader_finds_a_follower_that_is_not_behind_without_a_snapsh
 
 
 def test_a_compacted_leader_without_an_entry_sends_its_snapshot_to_an_empty_follower() -> None:
-    """SNAP-8: nothing needs to be written for it first."""
+    """SNAP-8: The leader can send its snapshot without first appending a new entry."""
     n1 = steady(1)
     n1.compacts(snapshot(2, 2))
     reborn = server(2, store=9)
@@ -357,7 +375,9 @@ def test_a_compacted_leader_without_an_entry_sends_its_snapshot_to_an_empty_foll
 
 
 def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
-    """SNAP-9: the core does not save the state; it only gets an event when that is done."""
+    """SNAP-9: The core does not serialize the state machine. It only receives an event when a snapshot is
+    complete.
+    """
     n1 = steady(1)
     n1.compacts(snapshot(2, 2, bytes(1 << 20)))
     n1.tick()
@@ -365,7 +385,7 @@ def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
 
 
 def test_a_follower_compacts_as_well() -> None:
-    """SNAP-9, §7: "each server takes snapshots independently"."""
+    """SNAP-9, §7: Each server takes snapshots independently of the leader."""
     n1 = member(1, 1)
     n1.hears(N2, append(1, prev=(2, 1), commit=2))
     n1.compacts(snapshot(2, 1))
@@ -381,7 +401,7 @@ def keeping(entries: int, kept_bytes: int = 1 << 20) -> Options:
 
 
 def test_a_follower_that_lacks_a_few_entries_gets_them_and_no_snapshot() -> None:
-    """SNAP-13: the last entries that the snapshot holds are kept, also through a restart."""
+    """SNAP-13: The leader retains the last few entries that its snapshot covers, even across a restart."""
     n1 = steady(1, 1, options=keeping(2))
     n1.disconnects(N2)
     n1.proposes(b"x", b"y")
@@ -415,7 +435,9 @@ def test_a_follower_that_lacks_a_few_entries_gets_them_and_no_snapshot() -> None
     ],
 )
 def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options: Options, kept: int) -> None:
-    """SNAP-13: what takes less than the snapshot is worth keeping in any case."""
+    """SNAP-13: Entries that are smaller in total than the snapshot are retained, because they are cheaper to
+    send.
+    """
     n1 = steady(1, options=options)
     n1.proposes(b"a", b"b", b"c")
     acknowledge(n1, N2, N3)
@@ -424,7 +446,9 @@ def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options
 
 
 def test_entries_in_the_snapshot_are_not_applied_again_after_a_restart() -> None:
-    """SNAP-13, COMMIT-3: the state machine begins with the snapshot, and goes on behind it."""
+    """SNAP-13, COMMIT-3: After a restart, the state machine restores the snapshot and applies only the entries
+    after it.
+    """
     n1 = steady(1, options=keeping(99))
     n1.proposes(b"a", b"b")
     acknowledge(n1, N2, N3)
@@ -435,7 +459,9 @@ def test_entries_in_the_snapshot_are_not_applied_again_after_a_restart() -> None
 
 
 def test_a_transfer_continues_after_a_lost_connection() -> None:
-    """SNAP-12: with the same snapshot, at the offset that the follower wants."""
+    """SNAP-12: After a reconnect, the leader resumes the same snapshot at the offset that the follower asks
+    for.
+    """
     n1 = compacted()
     n1.hears(N2, yes(chunks(n1)[0]))
     n1.disconnects(N2)
@@ -452,13 +478,15 @@ def test_a_transfer_continues_after_a_lost_connection() -> None:
 
 
 def test_a_snapshot_of_one_chunk_is_sent_without_a_question() -> None:
-    """SNAP-12: "a snapshot of several chunks"; there is nothing to be saved by asking."""
+    """SNAP-12: The leader does not ask for a resume offset if the snapshot fits in one chunk."""
     (first,) = chunks(compacted(chunk=100))
     assert (first.data, first.done) == (b"0123456789", True)
 
 
 def test_a_chunk_is_sent_when_the_disk_has_read_it() -> None:
-    """SNAP-8: the leader holds no snapshot in memory. Heartbeats continue, and nothing is loaded twice."""
+    """SNAP-8: The leader reads each chunk from disk once rather than keeping it in memory, and sends heartbeats
+    meanwhile.
+    """
     n1 = compacted()
     n1.reads_slowly = True
     n1.hears(N2, yes(chunks(n1)[0]))
@@ -470,7 +498,9 @@ def test_a_chunk_is_sent_when_the_disk_has_read_it() -> None:
 
 
 def test_a_chunk_that_was_read_too_late_is_not_sent() -> None:
-    """SNAP-12: the follower may be gone, or need another chunk by now."""
+    """SNAP-12: A chunk is dropped if the follower has disconnected or needs a different one by the time it is
+    read.
+    """
     n1 = compacted()
     n1.reads_slowly = True
     n1.hears(N2, yes(chunks(n1)[0]))
@@ -480,7 +510,7 @@ def test_a_chunk_that_was_read_too_late_is_not_sent() -> None:
 
 
 def test_a_snapshot_is_kept_as_long_as_it_is_sent() -> None:
-    """SNAP-12: the write of a newer one names it."""
+    """SNAP-12: The write of a newer snapshot tells the storage to keep the one that is still being sent."""
     n1 = compacted()
     first = snapshot(4, 2, b"0123456789")
     n1.slow = True
@@ -500,7 +530,7 @@ def test_a_snapshot_is_kept_as_long_as_it_is_sent() -> None:
 
 
 def test_a_transfer_begins_again_if_its_snapshot_is_gone() -> None:
-    """SNAP-8: with the latest one."""
+    """SNAP-8: If the snapshot being sent is gone, the transfer restarts with the latest one."""
     n1 = compacted()
     n1.reads_slowly = True
     n1.hears(N2, yes(chunks(n1)[0]))

@@ -1,4 +1,4 @@
-"""The bookkeeping of writes: what must be written, and what is durable."""
+"""How the core tracks which changes still need writing, and which writes are durable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOW = Millis(0)
 
 
 class Book:
-    """A log and the books that are kept of it."""
+    """A `Log` together with the `Durable` object that tracks its writes."""
 
     def __init__(self, *terms: int) -> None:
         self.log = Log(commands(1, *terms))
@@ -38,7 +38,9 @@ class Book:
 
 
 def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
-    """PERSIST-1, PERSIST-3: "Term and vote change together", in one write with the entries of the same step."""
+    """PERSIST-1, PERSIST-3: The term, the vote and the entries that change in one step go into a
+    single write.
+    """
     book = Book(1)
     book.durable.hard_state_changed(HardState(Term(2), N2))
     book.appends(*[2] * 100)
@@ -47,7 +49,7 @@ def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
 
 
 def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
-    """PERSIST-2: one fsync may cover several writes, never a later one alone."""
+    """PERSIST-2: One fsync can complete several writes, but never a later write without the earlier ones."""
     book = Book()
     tokens: list[int] = []
     for _ in range(3):
@@ -58,7 +60,7 @@ def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
 
 
 def test_a_term_counts_only_when_it_is_durable() -> None:
-    """TERM-4: a later write without a hard state does not lower it again."""
+    """TERM-4: A later write that has no term and vote does not lower the durable term."""
     book = Book()
     book.durable.hard_state_changed(HardState(Term(5)))
     first = book.write().token
@@ -72,7 +74,9 @@ def test_a_term_counts_only_when_it_is_durable() -> None:
 
 
 def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
-    """PERSIST-2: a completion that comes late speaks of other entries at the same indexes (an ABA race)."""
+    """PERSIST-2: A late write completion does not make different entries at the same indexes durable (an ABA
+    race).
+    """
     book = Book(1)
     book.appends(1, 1)
     old = book.write().token
@@ -85,7 +89,9 @@ def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
 
 
 def test_even_equal_entries_count_only_by_their_last_write() -> None:
-    """PERSIST-2: A, then B, then A again: after the first two writes the disk holds B."""
+    """PERSIST-2: If entry A is replaced by B and then by A again, the disk holds B until the third write
+    completes.
+    """
     book = Book(1)
     tokens: list[int] = []
     for term in (2, 3, 2):
@@ -99,8 +105,7 @@ def test_even_equal_entries_count_only_by_their_last_write() -> None:
 
 
 def test_append_does_not_scan_all_pending_writes() -> None:
-    """PERSIST-3: a stalled disk leaves a write of each loop iteration behind, and appending must not slow
-    down."""
+    """PERSIST-3: Appending stays fast when a stalled disk has accumulated many pending writes."""
     book = Book()
     for _ in range(3):
         book.appends(1)
@@ -125,7 +130,7 @@ def test_append_does_not_scan_all_pending_writes() -> None:
 
 
 def test_entries_changed_twice_before_a_write_are_written_from_the_lower_index() -> None:
-    """APPEND-3: removal and appending are one change of the disk, however many there were in memory."""
+    """APPEND-3: Any number of in-memory truncations and appends become a single write."""
     book = Book(1, 1, 1)
     book.replaces(2, 2, 2)
     book.appends(2)
@@ -133,7 +138,9 @@ def test_entries_changed_twice_before_a_write_are_written_from_the_lower_index()
 
 
 def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> None:
-    """SNAP-9: what the snapshot holds goes, in the order of the writes; the entries after it stay."""
+    """SNAP-9: Compaction discards the entries that the snapshot covers, in write order, and keeps the later
+    ones.
+    """
     book = Book(1, 1, 1)
     book.log.compact(Index(2))
     book.durable.snapshot_changed(snapshot(2, 1))
@@ -144,7 +151,7 @@ def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> Non
 
 
 def test_entries_after_a_snapshot_accompany_it() -> None:
-    """SNAP-6: the log after the snapshot begins right behind it."""
+    """SNAP-6: The entries written with an installed snapshot start at the index right after it."""
     book = Book(1, 1)
     book.is_replaced_by(snapshot(9, 2))
     book.appends(3)
@@ -154,7 +161,7 @@ def test_entries_after_a_snapshot_accompany_it() -> None:
 
 
 def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
-    """SNAP-4: "installed true is sent only when the snapshot is durable"."""
+    """SNAP-4: A snapshot counts as durable only when its own write has completed."""
     book = Book(1)
     book.appends(1, 1)
     old = book.write().token
@@ -165,7 +172,7 @@ def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
 
 
 def test_idle_means_that_nothing_is_dirty_or_on_its_way() -> None:
-    """PERSIST-2: only then may a reply leave at once."""
+    """PERSIST-2: A reply may be sent immediately only if no change is unwritten and no write is pending."""
     book = Book()
     changes: list[Callable[[], None]] = [
         lambda: book.durable.hard_state_changed(HardState(Term(2))),

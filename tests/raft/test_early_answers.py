@@ -27,7 +27,7 @@ from tests.raft.shorthand import (
 
 
 def test_reply_is_sent_immediately_when_no_write_is_pending() -> None:
-    """PERSIST-2: then all that was written before it is durable."""
+    """PERSIST-2: With no pending write, everything that a reply depends on is already durable."""
     n1 = member(1, 1)
     n1.slow = True
     n1.hears(N2, append(1, prev=(2, 1)))
@@ -35,8 +35,7 @@ def test_reply_is_sent_immediately_when_no_write_is_pending() -> None:
 
 
 def test_leader_sends_entries_while_still_writing_them() -> None:
-    """PERSIST-3, thesis §10.2.1: "AppendEntries requests may be sent before the leader's own write is
-    durable"."""
+    """PERSIST-3, thesis §10.2.1: The leader may send AppendEntries requests before its own write is durable."""
     n1 = leader(1)
     acknowledge(n1, N2, N3)
     n1.forget()
@@ -47,8 +46,9 @@ def test_leader_sends_entries_while_still_writing_them() -> None:
 
 
 def test_no_request_is_sent_before_its_term_is_durable() -> None:
-    """TERM-4, PERSIST-3: "if their term is"; here three of five vote for a candidate whose own disk lags
-    behind."""
+    """TERM-4, PERSIST-3: A candidate that wins the other servers' votes sends no entries until its own term is
+    durable.
+    """
     n1 = member(1, size=5)
     ask = pre_votes(n1)
     n1.hears(N2, yes(ask))
@@ -62,7 +62,9 @@ def test_no_request_is_sent_before_its_term_is_durable() -> None:
 
 
 def test_a_heartbeat_is_answered_at_once_for_the_durable_part() -> None:
-    """APPEND-8: "immediately for the part that is durable, and again when the rest is"."""
+    """APPEND-8: A follower acknowledges the durable part of its log at once, and the rest when it has been
+    synced.
+    """
     n1 = member(1, 1)
     n1.slow = True
     n1.hears(N2, append(1, *commands(3, 1, 1), prev=(2, 1), seq=1))
@@ -74,7 +76,9 @@ def test_a_heartbeat_is_answered_at_once_for_the_durable_part() -> None:
 
 
 def test_a_heartbeat_is_answered_at_once_while_a_snapshot_is_written() -> None:
-    """APPEND-8, SNAP-8: beside a snapshot it claims nothing, and nothing is durable; a large one takes long."""
+    """APPEND-8, SNAP-8: A follower answers heartbeats while it writes a large snapshot, without acknowledging
+    any entries.
+    """
     n1 = member(1, term=2)
     n1.slow = True
     n1.hears(N2, install(2, snapshot(4, 2), seq=1))
@@ -86,7 +90,9 @@ def test_a_heartbeat_is_answered_at_once_while_a_snapshot_is_written() -> None:
 
 
 def test_a_follower_that_writes_a_snapshot_for_long_keeps_its_leader() -> None:
-    """APPEND-8, LEADER-4: "A slow disk must not look like a dead follower", here the only one that is left."""
+    """APPEND-8, LEADER-4: The leader stays in office when its only remaining follower is slow to write a
+    snapshot.
+    """
     n1 = leader(after=snapshot(9, 1))
     n1.disconnects(N3)
     n2 = member(1, term=n1.term, me=N2)
@@ -100,7 +106,7 @@ def test_a_follower_that_writes_a_snapshot_for_long_keeps_its_leader() -> None:
 
 
 def test_an_early_answer_never_claims_what_is_not_durable() -> None:
-    """APPEND-8, APPEND-7: after a conflict was removed, the old entries' durability is worth nothing."""
+    """APPEND-8, APPEND-7: After a conflicting suffix is removed, its indexes no longer count as durable."""
     n1 = member(1, 1, 1, 1)
     n1.slow = True
     n1.hears(N2, append(1, *commands(2, 1, 1), prev=(1, 1)))
@@ -111,7 +117,7 @@ def test_an_early_answer_never_claims_what_is_not_durable() -> None:
 
 
 def test_entries_replaced_before_being_written_are_not_acknowledged() -> None:
-    """APPEND-7: "of at most what is durable": entry 3 of term 1 never is, only another one."""
+    """APPEND-7: A follower never acknowledges an entry that was replaced before it reached the disk."""
     n1 = member(1, 1)
     n1.slow = True
     n1.hears(N2, append(1, *commands(3, 1, 1), prev=(2, 1), seq=1))
@@ -122,7 +128,7 @@ def test_entries_replaced_before_being_written_are_not_acknowledged() -> None:
 
 
 def test_entries_replaced_by_a_snapshot_are_not_acknowledged() -> None:
-    """APPEND-7, SNAP-6: the whole log is gone with what was on its way to the disk."""
+    """APPEND-7, SNAP-6: A follower does not acknowledge pending entries that a snapshot has discarded."""
     n1 = member(1, 1)
     n1.slow = True
     n1.hears(N2, append(1, *commands(3, 1, 1), prev=(2, 1), commit=2, seq=1))
@@ -132,7 +138,9 @@ def test_entries_replaced_by_a_snapshot_are_not_acknowledged() -> None:
 
 
 def test_an_early_answer_does_not_tell_a_term_that_is_not_durable() -> None:
-    """APPEND-8, TERM-4: a disk that stalls just after an election looks slow, too, and not dead."""
+    """APPEND-8, TERM-4: A follower whose disk stalls just after an election still answers, using its last
+    durable term.
+    """
     n1 = member(1)
     n1.slow = True
     n1.hears(N2, append(2, noop(2), prev=(1, 1), seq=1), append(2, prev=(2, 2), seq=2))
@@ -143,7 +151,9 @@ def test_an_early_answer_does_not_tell_a_term_that_is_not_durable() -> None:
 
 
 def test_a_leader_takes_an_early_answer_of_an_older_term_for_a_sign_of_life() -> None:
-    """APPEND-8, LEADER-4, TERM-3: it answers a request of the present term."""
+    """APPEND-8, LEADER-4, TERM-3: A response with an older term shows that the follower is alive if it answers
+    a request of the current term.
+    """
     n1 = leader(1)
     for _ in range(20):
         n1.tick()
@@ -153,7 +163,7 @@ def test_a_leader_takes_an_early_answer_of_an_older_term_for_a_sign_of_life() ->
 
 
 def test_a_slow_disk_stops_no_heartbeat() -> None:
-    """PERSIST-3, APPEND-8: a leader whose disk stalls leads for a while, and its followers still hear it."""
+    """PERSIST-3, APPEND-8: A leader whose disk stalls keeps sending heartbeats for as long as it leads."""
     n1 = leader(1)
     acknowledge(n1, N2, N3)
     n1.slow = True

@@ -25,14 +25,15 @@ from tests.raft.shorthand import (
 
 
 def drawn(n1: Server) -> int:
-    """How long the server will now wait for a leader."""
+    """Return the milliseconds until the server's next deadline."""
     assert n1.raft.deadline is not None
     return n1.raft.deadline - n1.now
 
 
 def test_election_timeouts_are_drawn_anew_from_the_whole_range() -> None:
-    """ELECT-1, LEADER-1, §5.2: "election timeouts are chosen randomly from a fixed interval", here [election, 2
-    × election]."""
+    """ELECT-1, LEADER-1, §5.2: Each election timeout is drawn at random from between one and two times the
+    configured value.
+    """
     n1 = member(1)
     timeouts: set[int] = set()
     for _ in range(500):
@@ -45,16 +46,16 @@ def test_election_timeouts_are_drawn_anew_from_the_whole_range() -> None:
 
 
 def test_two_servers_draw_different_timeouts() -> None:
-    """ELECT-1, §5.2: "This spreads out the servers so that in most cases only a single server will time
-    out"."""
+    """ELECT-1, §5.2: Different timeouts make it likely that only one server campaigns at a time."""
     recovered, options = member(1).kept, member(1).options
     timeouts = {drawn(Server(recovered, options=options, seed=seed)) for seed in range(50)}
     assert len(timeouts) > 40
 
 
 def test_a_candidates_timer_starts_when_its_requests_leave() -> None:
-    """ELECT-5, PERSIST-2, PREVOTE-1: however long its vote takes to the disk, it then has a whole timeout to be
-    elected in."""
+    """ELECT-5, PERSIST-2, PREVOTE-1: A candidate gets a full election timeout after its vote is durable,
+    however long the write takes.
+    """
     n1 = member(1)
     n1.slow = True
     n1.tick()
@@ -70,7 +71,9 @@ def test_a_candidates_timer_starts_when_its_requests_leave() -> None:
 
 
 def test_a_voters_timer_starts_when_its_grant_leaves() -> None:
-    """ELECT-5: the candidate hears of it only then."""
+    """ELECT-5: A voter's timer restarts when its grant is sent, because the candidate cannot act on
+    it earlier.
+    """
     n1 = member(1)
     n1.slow = True
     n1.hears(N2, vote(2, last=(1, 1)))
@@ -81,7 +84,9 @@ def test_a_voters_timer_starts_when_its_grant_leaves() -> None:
 
 
 def test_a_timer_that_a_leader_restarted_is_left_alone_by_the_disk() -> None:
-    """ELECT-5, ELECT-2: a vote that becomes durable late says nothing about a leader known by then."""
+    """ELECT-5, ELECT-2: A vote that becomes durable after a leader is known does not restart the election
+    timer.
+    """
     n1 = member(1)
     n1.slow = True
     n1.hears(N2, vote(2, last=(1, 1)), append(2, prev=(1, 1)))
@@ -108,8 +113,9 @@ RESTARTS: list[tuple[str, Message, bool]] = [
 
 @pytest.mark.parametrize(("message", "restarts"), [case[1:] for case in RESTARTS], ids=[c[0] for c in RESTARTS])
 def test_only_a_leader_or_a_granted_vote_restarts_the_timer(message: Message, restarts: bool) -> None:
-    """ELECT-2: "Only an AppendEntries or InstallSnapshot of the current term's leader (refused ones included)
-    and a granted vote restart the election timer"."""
+    """ELECT-2: Only a granted vote or a request from the current leader, even a rejected one, restarts the
+    election timer.
+    """
     n1 = member(1, 2)
     n1.later(ELECTION - 1)
     before = n1.raft.deadline
@@ -118,7 +124,9 @@ def test_only_a_leader_or_a_granted_vote_restarts_the_timer(message: Message, re
 
 
 def test_a_second_leader_of_the_term_does_not_restart_the_timer() -> None:
-    """ELECT-2, APPEND-10: it is refused, and it is not the leader this server hears."""
+    """ELECT-2, APPEND-10: A request from a second leader of the same term is refused and does not restart the
+    election timer.
+    """
     n1 = member(1)
     n1.hears(N2, append(1, prev=(1, 1)))
     before = n1.raft.deadline
@@ -128,7 +136,7 @@ def test_a_second_leader_of_the_term_does_not_restart_the_timer() -> None:
 
 
 def test_a_timer_that_fires_early_or_again_changes_nothing() -> None:
-    """ELECT-1: what counts is the time, not how often the shell looks at the clock."""
+    """ELECT-1: Only elapsed time triggers an election, not the number of ticks."""
     n1 = member(1)
     n1.step(Ticked())
     early = (n1.role, n1.outbox)
@@ -139,8 +147,9 @@ def test_a_timer_that_fires_early_or_again_changes_nothing() -> None:
 
 
 def test_a_leader_that_fell_silent_is_named_no_longer() -> None:
-    """ELECT-1: who asks this server for the leader must not be sent to one that is gone; it is back when
-    heard."""
+    """ELECT-1: A follower stops reporting a silent leader, so that clients are not sent to it, until it hears
+    from it again.
+    """
     n1 = member(1)
     n1.hears(N2, append(1, prev=(1, 1)))
     named: list[ServerId | None] = [n1.raft.leader]
@@ -151,6 +160,8 @@ def test_a_leader_that_fell_silent_is_named_no_longer() -> None:
 
 
 def test_a_fresh_server_alone_is_not_a_follower_for_ever() -> None:
-    """ELECT-1, FORM-4: it has found all it waited for, and nothing but the timer is missing."""
+    """ELECT-1, FORM-4: A fresh single-server cluster has no peers to discover, so it campaigns when its timer
+    fires.
+    """
     n1 = fresh(size=1)
     assert ELECTION <= drawn(n1) <= 2 * ELECTION

@@ -1,4 +1,4 @@
-"""Entry 1 and snapshots: they give a server the origin and the id of its cluster."""
+"""How the first log entry or a snapshot gives a server its cluster's id and founding members."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.raft.shorthand import (
 
 
 def test_the_first_leader_writes_the_list_and_a_cluster_id_into_the_first_entry() -> None:
-    """FORM-6, LEADER-2: "Entry 1, of kind members, is the no-op of the leader that formation elected"."""
+    """FORM-6, LEADER-2: The first leader appends the member list as entry 1, in place of a no-op."""
     n1 = formed()
     entry = n1.appends(N2)[0].entries[0]
     assert (entry.term, entry.kind) == (1, EntryKind.MEMBERS)
@@ -43,7 +43,7 @@ def test_the_first_leader_writes_the_list_and_a_cluster_id_into_the_first_entry(
 
 
 def test_two_clusters_draw_two_ids() -> None:
-    """FORM-6: "a cluster id it drew", at random: the same names may form again somewhere else."""
+    """FORM-6: Cluster ids are random, because the same node ids may form another cluster elsewhere."""
     recovered, options = fresh(1).kept, fresh(1).options
     ids: set[bytes] = set()
     for seed in range(20):
@@ -55,7 +55,7 @@ def test_two_clusters_draw_two_ids() -> None:
 
 
 def test_the_first_entry_is_committed_by_a_majority() -> None:
-    """FORM-6, COMMIT-1: the first election needs all servers; from then on a majority is enough."""
+    """FORM-6, COMMIT-1: The first election needs every server, but the first commit needs only a majority."""
     n1 = formed()
     before = n1.commit
     acknowledge(n1, N2)
@@ -63,14 +63,18 @@ def test_the_first_entry_is_committed_by_a_majority() -> None:
 
 
 def test_the_first_entry_makes_a_member() -> None:
-    """FORM-2, FORM-8: the server was locked to that list."""
+    """FORM-2, FORM-8: A server that has locked a member list becomes a member when it receives entry 1 with
+    that list.
+    """
     n1 = locked()
     n1.hears(N2, append(1, entry_one(1)))
     assert (n1.says(N2), n1.membership_state, n1.configuration) == ([success(1, 1)], "member", configuration())
 
 
 def test_a_snapshot_makes_a_member_too() -> None:
-    """FORM-2, FORM-6: "Every snapshot carries the origin beside the configuration"."""
+    """FORM-2, FORM-6: A snapshot carries the cluster's founding members, so it can take the place
+    of entry 1.
+    """
     n1 = locked()
     n1.hears(N2, install(1, snapshot(5, 1)))
     assert (n1.membership_state, n1.raft.configuration) == ("member", configuration())
@@ -81,7 +85,7 @@ OTHER_LISTS: list[Members] = [members(4), (N1, N2), (N1, N2, server(3, store=9))
 
 @pytest.mark.parametrize("servers", OTHER_LISTS, ids=["longer", "shorter", "another n3", "another n1"])
 def test_a_locked_server_takes_no_first_entry_and_no_snapshot_of_another_list(servers: Members) -> None:
-    """FORM-8: "anything else is BAD_FORMATION"; the log stays empty. A snapshot binds as much as entry 1."""
+    """FORM-8: A locked server answers an entry 1 or a snapshot for another member list with BAD_FORMATION."""
     n1 = locked()
     n1.hears(N2, append(1, entry_one(1, servers=servers)), install(1, snapshot(5, 1, servers=servers)))
     assert (n1.says(N2), n1.objects()) == ([refusal(1), wants(1, 5, 0)], 2 * [("BAD_FORMATION", "FORM-8")])
@@ -99,8 +103,9 @@ NOT_ITS_OWN: dict[str, Question] = {
 
 @pytest.mark.parametrize("request_", NOT_ITS_OWN.values(), ids=NOT_ITS_OWN)
 def test_a_member_takes_nothing_of_another_cluster(request_: Question) -> None:
-    """FORM-8, FORM-7, MEMBERS-1: "A MEMBER accepts them only with its own origin and cluster id". The same
-    names with another cluster id belong to another cluster."""
+    """FORM-8, FORM-7, MEMBERS-1: A member accepts only its own founding members and cluster id. The same names
+    with a new id are refused.
+    """
     n1 = member(1)
     n1.hears(N2, request_)
     assert (n1.says(N2), n1.objects()) == ([no(request_)], [("BAD_FORMATION", "FORM-8")])
@@ -108,7 +113,9 @@ def test_a_member_takes_nothing_of_another_cluster(request_: Question) -> None:
 
 
 def test_a_locked_server_takes_a_snapshot_whose_members_have_changed() -> None:
-    """FORM-8: "only if the origin equals its list"; n1 was down since the formation, and may be outside."""
+    """FORM-8: A locked server compares only a snapshot's founding members with its list, since the membership
+    may have changed while it was down.
+    """
     n1, now = locked(), configuration(servers=(N2, N3, N4))
     n1.discovers(*members(4), formed=[N4])
     n1.hears(N4, install(1, snapshot(5, 1, now=now)))
@@ -120,14 +127,16 @@ NO_ENTRY_ONE = [noop(1), command(1, 1), members_entry(1, configuration(learners=
 
 @pytest.mark.parametrize("entry", NO_ENTRY_ONE, ids=["no-op", "command", "with learners"])
 def test_the_first_entry_names_voters_and_nothing_else(entry: Entry) -> None:
-    """FORM-8: "an entry 1 that is not of kind members or has other lists than voters" is BAD_PAYLOAD."""
+    """FORM-8: An entry 1 that is not a configuration of voters only is refused with BAD_PAYLOAD."""
     n1 = locked()
     n1.hears(N2, append(1, entry))
     assert (n1.says(N2), n1.objects(), n1.terms) == ([], [("BAD_PAYLOAD", "FORM-8")], ())
 
 
 def test_a_first_entry_that_says_nothing_is_refused() -> None:
-    """FORM-8: data of entry 1 "that is no configuration" is BAD_PAYLOAD, and so is data in a no-op."""
+    """FORM-8: An entry 1 whose data is not a configuration is refused with BAD_PAYLOAD, and so is a no-op with
+    data.
+    """
     n1 = locked()
     n1.hears(N2, append(2, Entry(Term(1), EntryKind.MEMBERS, b"\xc1")))
     n1.hears(N2, append(2, entry_one(1), Entry(Term(1), EntryKind.NOOP, b"x")))

@@ -13,7 +13,7 @@ from tests.raft.shorthand import ELECTION, N2, N3, append, no, snapshot, yes
 
 
 def test_no_seq_is_used_twice() -> None:
-    """LEADER-8: "seq is never used twice in one boot", for any receiver and any kind of request."""
+    """LEADER-8: A process never reuses a sequence number, for any receiver or kind of request."""
     n1 = steady(1)
     n1.proposes(*[b"x"] * 10)
     n1.wait(ELECTION)
@@ -27,14 +27,16 @@ def test_no_seq_is_used_twice() -> None:
 
 
 def test_entries_flow_without_waiting_for_answers() -> None:
-    """LEADER-8, PERSIST-3: once the logs are known to agree, each step sends what is new."""
+    """LEADER-8, PERSIST-3: Once a follower's log is known to match, the leader pipelines new entries to it."""
     n1 = steady(1)
     n1.proposes(b"a", b"b", b"c")
     assert sent(n1) == [(2, 1), (3, 1), (4, 1)]
 
 
 def test_leader_probes_for_divergence_one_request_at_a_time() -> None:
-    """LEADER-5, LEADER-8: until then more would only be refused more often."""
+    """LEADER-5, LEADER-8: Until the logs are known to match, additional requests would only be rejected as
+    well.
+    """
     n1 = leader(1)
     n1.proposes(b"a", b"b")
     before = sent(n1)
@@ -43,7 +45,7 @@ def test_leader_probes_for_divergence_one_request_at_a_time() -> None:
 
 
 def test_a_batch_stays_within_its_limit() -> None:
-    """LEADER-8: "Entries of more than one in a request stay within batch_bytes_max"."""
+    """LEADER-8: A request with more than one entry stays within `batch_bytes_max`."""
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=3 * (100 + ENTRY_OVERHEAD)))
     n1.disconnects(N2)
     n1.proposes(*[bytes(100)] * 8)
@@ -54,7 +56,7 @@ def test_a_batch_stays_within_its_limit() -> None:
 
 
 def test_command_larger_than_a_batch_is_sent_alone() -> None:
-    """LEADER-8, limit batch_bytes_max: "a larger entry is sent on its own"."""
+    """LEADER-8, limit batch_bytes_max."""
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=1000))
     n1.disconnects(N2)
     n1.proposes(b"small", bytes(5000), b"small")
@@ -64,7 +66,9 @@ def test_command_larger_than_a_batch_is_sent_alone() -> None:
 
 
 def test_no_more_bytes_are_on_the_way_than_a_connection_takes() -> None:
-    """LEADER-12: what is acknowledged makes room for as much."""
+    """LEADER-12: The leader limits the bytes in flight to a follower, and each acknowledgment frees its share
+    of the window.
+    """
     entry = 100 + ENTRY_OVERHEAD
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=2 * entry, inflight_bytes_max=5 * entry))
     n1.proposes(*[bytes(100)] * 10)
@@ -75,7 +79,7 @@ def test_no_more_bytes_are_on_the_way_than_a_connection_takes() -> None:
 
 
 def test_heartbeats_are_sent_while_the_window_is_full() -> None:
-    """LEADER-12, LEADER-1: a follower that is slow to answer must not look for another leader."""
+    """LEADER-12, LEADER-1: A slow follower must keep receiving heartbeats, or it would start an election."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(bytes(100), bytes(100))
     before = sent(n1)
@@ -84,7 +88,7 @@ def test_heartbeats_are_sent_while_the_window_is_full() -> None:
 
 
 def test_entry_larger_tha_window_is_sent_alone() -> None:
-    """LEADER-12: "one entry larger than that travels alone"."""
+    """LEADER-12: An entry that is larger than the in-flight window is sent on its own."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(b"small", bytes(500), b"small")
     first = n1.appends(N2)
@@ -99,7 +103,9 @@ def test_entry_larger_tha_window_is_sent_alone() -> None:
 
 
 def test_a_lost_connection_empties_the_window() -> None:
-    """LEADER-12, LEADER-7: what was on the way is forgotten, and sent again."""
+    """LEADER-12, LEADER-7: After a reconnect, the leader forgets the requests that were in flight and sends
+    their entries again.
+    """
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(bytes(100))
     n1.forget()
@@ -109,7 +115,7 @@ def test_a_lost_connection_empties_the_window() -> None:
 
 
 def test_leader_limits_inflight_appends_to_unresponsive_follower() -> None:
-    """LEADER-8: requests beyond flights_max would only queue in the kernel; one answer makes room for one."""
+    """LEADER-8: The leader limits the number of requests in flight, and each response allows one more."""
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=4))
     n1.proposes(*[b"x"] * 10)
     requests = n1.appends(N2)
@@ -118,7 +124,7 @@ def test_leader_limits_inflight_appends_to_unresponsive_follower() -> None:
 
 
 def test_a_full_pipeline_stops_no_heartbeat() -> None:
-    """LEADER-1, LEADER-8: what is due is sent, empty."""
+    """LEADER-1, LEADER-8: When the request window is full, heartbeats are still sent, without entries."""
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=2))
     n1.proposes(*[b"x"] * 5)
     n1.forget()
@@ -127,8 +133,9 @@ def test_a_full_pipeline_stops_no_heartbeat() -> None:
 
 
 def test_a_follower_without_room_is_not_sent_every_commit() -> None:
-    """LEADER-8, COMMIT-1: each would queue in its kernel as the entries would; one tells of all, when there is
-    room again."""
+    """LEADER-8, COMMIT-1: A follower with a full window gets one commit update when the window opens, rather
+    than one for each commit.
+    """
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=4))
     for _ in range(10):
         n1.proposes(b"x")
@@ -141,7 +148,9 @@ def test_a_follower_without_room_is_not_sent_every_commit() -> None:
 
 
 def test_a_follower_that_is_probed_is_not_sent_every_commit() -> None:
-    """LEADER-5, LEADER-8: "one request at a time", however much the others commit meanwhile."""
+    """LEADER-5, LEADER-8: A follower that is being probed gets one request at a time, however often the others
+    commit.
+    """
     n1 = leader(1)
     n1.hears(N2, yes(n1.appends(N2)[0]))
     for _ in range(10):
@@ -151,7 +160,9 @@ def test_a_follower_that_is_probed_is_not_sent_every_commit() -> None:
 
 
 def test_a_follower_that_gets_the_snapshot_is_not_sent_every_commit() -> None:
-    """LEADER-1, SNAP-8: beside the chunks there are heartbeats, which can tell it nothing of a commit."""
+    """LEADER-1, SNAP-8: A follower that is receiving a snapshot gets heartbeats, but no commit updates that it
+    could not use.
+    """
     n1 = leader(1, 1, after=snapshot(9, 1))
     n1.hears(N2, yes(n1.appends(N2)[0]))
     n1.hears(N3, no(n1.appends(N3)[0], hint=(1, None)))
@@ -166,8 +177,9 @@ def test_a_follower_that_gets_the_snapshot_is_not_sent_every_commit() -> None:
 
 @pytest.mark.parametrize("hint", [None, (3, None), (1, None), (1, 1)])
 def test_a_lost_request_is_noticed_by_the_next_heartbeat(hint: tuple[int, int | None] | None) -> None:
-    """LEADER-5, LEADER-6: the follower refuses what does not follow, and gets it again; what it acknowledged
-    it has, whatever it says now."""
+    """LEADER-5, LEADER-6: The follower rejects the heartbeat after a lost request, and the leader resends the
+    unacknowledged entries.
+    """
     n1 = steady(1)
     n1.proposes(b"lost")
     n1.forget()
@@ -178,7 +190,9 @@ def test_a_lost_request_is_noticed_by_the_next_heartbeat(hint: tuple[int, int | 
 
 
 def test_silent_follower_does_not_leak_memory() -> None:
-    """LEADER-1, LEADER-8: heartbeats to it go on, but the leader remembers a bounded number of them."""
+    """LEADER-1, LEADER-8: The leader keeps sending heartbeats to a silent follower, but tracks only a bounded
+    number of them.
+    """
     n1 = steady(1)
     leadership = n1.raft._state.leadership
     assert leadership is not None
@@ -192,7 +206,9 @@ def test_silent_follower_does_not_leak_memory() -> None:
 
 
 def test_a_leader_that_commits_nothing_takes_no_more_than_its_limit() -> None:
-    """LEADER-8: uncommitted_bytes_max; cut off from its majority it must not eat its memory."""
+    """LEADER-8: An isolated leader stops accepting commands at `uncommitted_bytes_max`, so that its memory
+    stays bounded.
+    """
     n1 = steady(1, options=Options(expected_size=3, uncommitted_bytes_max=2 * ENTRY_OVERHEAD + 10))
     for proposal in (b"12345", b"123456", b"1"):
         n1.proposes(proposal)
@@ -203,7 +219,9 @@ def test_a_leader_that_commits_nothing_takes_no_more_than_its_limit() -> None:
 
 
 def test_entries_of_earlier_leaders_do_not_count_against_the_limit() -> None:
-    """LEADER-8: what this leader did not take on it does not subtract either."""
+    """LEADER-8: Entries inherited from earlier leaders neither use up nor free the quota of
+    uncommitted bytes.
+    """
     n1 = leader(1, 1, 1, options=Options(expected_size=3, uncommitted_bytes_max=2 * ENTRY_OVERHEAD + 10))
     for _ in range(2):
         acknowledge(n1, N2, N3)
@@ -212,7 +230,7 @@ def test_entries_of_earlier_leaders_do_not_count_against_the_limit() -> None:
 
 
 def test_a_server_that_does_not_lead_takes_no_proposals() -> None:
-    """COMMIT-4, §8: what is refused was certainly not appended."""
+    """COMMIT-4, §8: A non-leader refuses a proposal, which guarantees that it was not appended."""
     n1 = member(1)
     n1.proposes(b"x")
     assert (n1.refused, n1.lost, n1.terms) == ([b"x"], [], (1,))

@@ -25,11 +25,13 @@ from tests.raft.shorthand import (
 )
 
 COPY = server(3, store=9)
-"""n3 after it lost its disk."""
+"""The server id of n3 after it has lost its disk."""
 
 
 def beat(n: Server, *answering: ServerId) -> set[ServerId]:
-    """The servers that get the next heartbeat. These acknowledge it, or all if none is named."""
+    """Return the recipients of the next heartbeat, after `answering` (by default, all of them)
+    acknowledge it.
+    """
     n.forget()
     n.jump(HEARTBEAT)
     asked = {message.to for message in n.outbox}
@@ -38,7 +40,7 @@ def beat(n: Server, *answering: ServerId) -> set[ServerId]:
 
 
 def without_n3() -> Server:
-    """n1 of three, which has just committed that n3 leaves. n3 has not answered since that began."""
+    """Return the leader n1 just after it has committed the removal of n3, which has not responded meanwhile."""
     n1 = steady(1)
     n1.changes(remove=[N3])
     n1.says(N3)
@@ -50,7 +52,7 @@ def without_n3() -> Server:
 
 
 def test_all_servers_of_the_configuration_get_the_log() -> None:
-    """MEMBERS-6: "every server of its configuration in force": voters, outgoing ones, learners, newcomers."""
+    """MEMBERS-6: The leader replicates to voters, outgoing voters, learners and newcomers."""
     changing = configuration(servers=(N1, N2), outgoing=(N1, N3), learners=(N4,), newcomers=(N5,))
     n1 = elect(with_log(entry_one(1), members_entry(1, changing)))
     acknowledge(n1, N2, N3)
@@ -58,7 +60,7 @@ def test_all_servers_of_the_configuration_get_the_log() -> None:
 
 
 def test_a_server_outside_the_cluster_gets_nothing() -> None:
-    """MEMBERS-6: n4 is connected, and waits to be added."""
+    """MEMBERS-6: A connected server receives no entries until it is added to the cluster."""
     n1 = steady(1)
     n1.discovers(*members(4))
     n1.connects(N4)
@@ -66,7 +68,9 @@ def test_a_server_outside_the_cluster_gets_nothing() -> None:
 
 
 def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
-    """MEMBERS-6: "until that server knows that the removal is committed"; it would campaign otherwise."""
+    """MEMBERS-6: The leader replicates to a removed server until it knows that its removal is committed, so
+    that it stops campaigning.
+    """
     n1 = without_n3()
     *entries, update = n1.appends(N3)
     assert [(len(each.entries), each.leader_commit) for each in entries] == [(1, 2), (1, 3)]
@@ -77,7 +81,9 @@ def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
 
 
 def test_a_removed_server_is_told_that_all_it_got_is_committed() -> None:
-    """MEMBERS-6, MEMBERS-5: with a log beyond its commit index it would campaign for ever."""
+    """MEMBERS-6, MEMBERS-5: A removed server with uncommitted entries would campaign forever, so the leader
+    sends it the commit index.
+    """
     n1 = without_n3()
     n1.proposes(b"x")
     acknowledge(n1, N3, N3)
@@ -88,7 +94,9 @@ def test_a_removed_server_is_told_that_all_it_got_is_committed() -> None:
 
 
 def test_a_removed_server_is_told_that_what_it_got_again_is_committed() -> None:
-    """MEMBERS-6: "all other entries that it has". On a new connection, the leader repeats x and adds y."""
+    """MEMBERS-6: A removed server also learns of the commit of entries that were resent or added after a
+    reconnect.
+    """
     n1 = without_n3()
     removal = n1.appends(N3)
     n1.proposes(b"x")
@@ -109,8 +117,9 @@ def test_a_removed_server_is_told_that_what_it_got_again_is_committed() -> None:
 
 
 def test_a_removed_server_gets_the_entry_again_that_it_has_not_acknowledged() -> None:
-    """MEMBERS-6: "all other entries that it has". n3 has the entry that removed it, and perhaps the leader's
-    no-op, when its connection is lost."""
+    """MEMBERS-6: The leader resends entries that a removed server may have received just before its connection
+    was lost.
+    """
     n2 = with_log(entry_one(1), members_entry(1, configuration(2)), me=N2)
     n2.discovers(*THREE, formed=[N1, N3])
     n2.connects(N3)
@@ -124,8 +133,9 @@ def test_a_removed_server_gets_the_entry_again_that_it_has_not_acknowledged() ->
 
 
 def test_a_removed_server_that_was_down_is_told_when_it_returns() -> None:
-    """MEMBERS-6: also after later changes, and after the entry that removed it is in a snapshot: it announces
-    the cluster that it belongs to."""
+    """MEMBERS-6: A returning server learns of its removal even after later changes and compaction, because it
+    announces its cluster id.
+    """
     n1 = without_n3()
     n1.disconnects(N3)
     beat(n1)
@@ -136,7 +146,7 @@ def test_a_removed_server_that_was_down_is_told_when_it_returns() -> None:
 
 
 def test_a_new_leader_tells_a_removed_server_too() -> None:
-    """MEMBERS-6: "A leader", not only the one that has removed it."""
+    """MEMBERS-6: Any leader informs a removed server, not only the leader that removed it."""
     n2 = with_log(entry_one(1), members_entry(1, configuration(2)), me=N2)
     n2.discovers(*THREE, formed=[N1, N3])
     n2.connects(N3)
@@ -145,7 +155,7 @@ def test_a_new_leader_tells_a_removed_server_too() -> None:
 
 
 def test_a_removed_learner_is_told_too() -> None:
-    """MEMBERS-6: it had everything before, but not the entry that removes it."""
+    """MEMBERS-6: A removed learner receives the entry that removes it."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     for _ in range(3):
         beat(n1)
@@ -156,7 +166,9 @@ def test_a_removed_learner_is_told_too() -> None:
 
 @pytest.mark.parametrize("beats", [0, 3], ids=["at once", "later"])
 def test_a_removed_server_that_restarts_is_told_again(beats: int) -> None:
-    """MEMBERS-6: a server forgets its commit index when it restarts, and would campaign."""
+    """MEMBERS-6: A restarted server has forgotten its commit index, and would campaign unless it is
+    told again.
+    """
     n1 = without_n3()
     beat(n1)
     acknowledge(n1, N3)
@@ -168,7 +180,7 @@ def test_a_removed_server_that_restarts_is_told_again(beats: int) -> None:
 
 
 def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
-    """MEMBERS-6: what it knew about its first removal is out of date."""
+    """MEMBERS-6: A server's acknowledgment of its first removal does not count for its second."""
     n1 = without_n3()
     for _ in range(3):
         beat(n1)
@@ -187,7 +199,7 @@ def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
 
 
 def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
-    """MEMBERS-6: "a connected server whose node id the configuration has with another storage id"."""
+    """MEMBERS-6: The leader replicates to a server that has a member's node id but a different storage id."""
     n1 = steady(1)
     n1.connects(COPY)
     (probe,) = n1.appends(COPY)
@@ -197,7 +209,9 @@ def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
 
 
 def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
-    """MEMBERS-6, FORM-13: the cluster may never exist."""
+    """MEMBERS-6, FORM-13: A member's new disk gets no entries until entry 1 is committed, because the cluster
+    may never form.
+    """
     n1 = leader(1)
     n1.connects(COPY)
     before = n1.appends(COPY)
@@ -206,7 +220,9 @@ def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
 
 
 def test_a_copy_that_is_gone_gets_nothing() -> None:
-    """MEMBERS-6, LEADER-7: the old disk is back, and the list names it."""
+    """MEMBERS-6, LEADER-7: The leader stops replicating to a node's new disk when the node returns with its
+    original one.
+    """
     n1 = steady(1)
     n1.connects(COPY)
     beat(n1)
@@ -215,7 +231,7 @@ def test_a_copy_that_is_gone_gets_nothing() -> None:
 
 
 def test_a_follower_sends_its_log_to_no_server() -> None:
-    """MEMBERS-6: only a leader does."""
+    """MEMBERS-6: Only a leader replicates its log."""
     n5 = learner()
     n5.connects(N4)
     n5.wait(HEARTBEAT)
@@ -223,7 +239,9 @@ def test_a_follower_sends_its_log_to_no_server() -> None:
 
 
 def test_a_removed_server_gets_no_more_entries_once_it_has_the_one_that_removed_it() -> None:
-    """MEMBERS-6: under load, there is always an entry on its way that it does not know to be committed."""
+    """MEMBERS-6: The leader stops sending new entries to a removed server, or under load it would always have
+    uncommitted ones.
+    """
     n1 = without_n3()
     for request in n1.appends(N3):
         n1.hears(N3, yes(request))
@@ -240,7 +258,9 @@ def test_a_removed_server_gets_no_more_entries_once_it_has_the_one_that_removed_
 
 
 def test_only_voters_get_the_log_before_anything_is_known_to_be_committed() -> None:
-    """FORM-13, MEMBERS-6: a newcomer without a log would refuse it."""
+    """FORM-13, MEMBERS-6: A new server without a log would refuse entries from a leader whose commit index is
+    0.
+    """
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     before = {message.to for message in n1.outbox}
     acknowledge(n1, N2, N3)

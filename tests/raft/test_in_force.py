@@ -31,14 +31,16 @@ JOINT = configuration(4, outgoing=THREE)
 
 
 def follower() -> Server:
-    """n1 of three, with a change to four voters in its log: entry 2 is committed, entry 3 is not."""
+    """Return a follower in a change from three to four voters, with only the joint configuration committed."""
     n1 = member(1)
     n1.hears(N2, append(1, members_entry(1, JOINT), members_entry(1, FOUR), prev=(1, 1), commit=2))
     return n1
 
 
 def test_configuration_takes_effect_before_it_is_durable() -> None:
-    """MEMBERS-2, §6: "a server always uses the latest configuration in its log"; the log in memory counts."""
+    """MEMBERS-2, §6: A server uses the latest configuration in its in-memory log, even before the entry is
+    durable.
+    """
     n1 = member(1)
     n1.slow = True
     n1.hears(N2, append(1, members_entry(1, JOINT), prev=(1, 1)))
@@ -49,7 +51,7 @@ def test_configuration_takes_effect_before_it_is_durable() -> None:
     "entry", [command(3, 2), members_entry(2, configuration(5))], ids=["command", "members"]
 )
 def test_previous_configuration_is_restored_if_the_entry_is_removed(entry: Entry) -> None:
-    """MEMBERS-2: "If the entry is removed, the one before it is in force again"."""
+    """MEMBERS-2."""
     n1 = follower()
     n1.hears(N3, append(2, entry, prev=(2, 1)))
     expected = JOINT if entry.kind is EntryKind.COMMAND else configuration(5)
@@ -57,7 +59,7 @@ def test_previous_configuration_is_restored_if_the_entry_is_removed(entry: Entry
 
 
 def test_several_uncommitted_ones_can_be_removed_together() -> None:
-    """MEMBERS-2: an old leader's newcomers, and what a later one made of them."""
+    """MEMBERS-2: Truncating the log rolls back every uncommitted configuration in the removed suffix."""
     n1 = member(1)
     changes = [members_entry(1, configuration(newcomers=(each,))) for each in (N4, N5)]
     n1.hears(N2, append(1, *changes, prev=(1, 1)))
@@ -66,21 +68,23 @@ def test_several_uncommitted_ones_can_be_removed_together() -> None:
 
 
 def test_entries_that_arrive_again_change_nothing() -> None:
-    """MEMBERS-2, APPEND-3: the second time, the log has them."""
+    """MEMBERS-2, APPEND-3: Receiving the same configuration entries twice does not change the configuration."""
     n1 = follower()
     n1.hears(N2, append(1, members_entry(1, JOINT), prev=(1, 1), commit=2))
     assert n1.configuration == FOUR
 
 
 def test_a_snapshot_carries_the_configuration_of_its_last_entry() -> None:
-    """MEMBERS-2: "the configuration that was in force at its last index", not the newest one."""
+    """MEMBERS-2: A snapshot holds the configuration in force at its last index, not the newest one."""
     n1 = follower()
     at = [n1.raft.configuration_at(Index(index)) for index in (1, 2, 3)]
     assert at == [configuration(), JOINT, FOUR]
 
 
 def test_the_configuration_of_a_snapshot_stays_known_when_its_entries_are_gone() -> None:
-    """MEMBERS-2: the entry that brought it is discarded; the one after it may still be removed."""
+    """MEMBERS-2: A server can fall back to its snapshot's configuration if a later configuration entry is
+    removed.
+    """
     n1 = follower()
     n1.compacts(snapshot(2, 1, now=JOINT))
     assert (n1.raft.log.base_index, n1.raft.configuration_at(Index(2))) == (2, JOINT)
@@ -89,15 +93,18 @@ def test_the_configuration_of_a_snapshot_stays_known_when_its_entries_are_gone()
 
 
 def test_a_snapshot_that_is_installed_brings_its_configuration() -> None:
-    """MEMBERS-2, SNAP-6: "that of the snapshot if there is no such entry after it"; the old ones are gone."""
+    """MEMBERS-2, SNAP-6: Installing a snapshot replaces the configurations of the discarded log with the
+    snapshot's own.
+    """
     n1 = follower()
     n1.hears(N2, install(1, snapshot(7, 1, now=configuration(5))))
     assert (n1.configuration, n1.restarted().configuration) == (configuration(5), configuration(5))
 
 
 def test_kept_entries_before_the_snapshot_say_nothing_about_the_present() -> None:
-    """MEMBERS-2, SNAP-13: after a restart, the log may begin before the snapshot ends. The snapshot's own
-    configuration counts, and the entries after it."""
+    """MEMBERS-2, SNAP-13: After a restart, retained entries that the snapshot covers do not override the
+    snapshot's configuration.
+    """
     kept = Options(expected_size=3, kept_entries=10)
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N5,))), options=kept))
     acknowledge(n1, N2)
@@ -108,7 +115,7 @@ def test_kept_entries_before_the_snapshot_say_nothing_about_the_present() -> Non
 
 
 def test_a_log_that_begins_before_its_snapshot_ends_is_read_from_there_on() -> None:
-    """MEMBERS-2: in all positions of the snapshot's end."""
+    """MEMBERS-2: The recovered configuration is correct wherever the snapshot ends within the retained log."""
     changes = [configuration(size) for size in (3, 4, 5)]
     entries = tuple(members_entry(1, each) for each in changes)
     for end in (1, 2, 3):
@@ -120,7 +127,7 @@ def test_a_log_that_begins_before_its_snapshot_ends_is_read_from_there_on() -> N
 
 
 def test_the_origin_never_changes() -> None:
-    """FORM-6: "The list of entry 1 is the origin of the cluster and never changes", whatever follows."""
+    """FORM-6: A cluster's origin is the member list in entry 1, regardless of later membership changes."""
     n1 = follower()
     n1.hears(N2, append(1, prev=(3, 1), commit=3))
     n1.compacts(snapshot(3, 1, now=FOUR))
@@ -128,7 +135,9 @@ def test_the_origin_never_changes() -> None:
 
 
 def test_a_leader_sends_the_snapshots_own_configuration() -> None:
-    """MEMBERS-2, FORM-6: the newest one is in force at the leader, but it comes after the snapshot."""
+    """MEMBERS-2, FORM-6: An InstallSnapshot request carries the snapshot's configuration, even if the leader
+    has a newer one.
+    """
     n1 = leader(1)
     (probe,) = n1.appends(N3)
     acknowledge(n1, N2)

@@ -49,7 +49,7 @@ def test_request_from_the_leader_cancels_fast_failover() -> None:
 
 
 def test_report_about_another_server_is_ignored() -> None:
-    """ELECT-1: the leader may have changed during the redial."""
+    """ELECT-1: A follower ignores the report, because its leader may have changed while it was redialing."""
     n1 = follower_of_n2()
     n1.step(LeaderDown(N3))
     assert_still_follows(n1)

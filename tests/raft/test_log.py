@@ -19,14 +19,16 @@ TERMS = [terms for n in range(5) for terms in product((1, 2, 3), repeat=n) if li
 
 
 def make(terms: tuple[int, ...], base: int = 0) -> Log:
-    """A log after a snapshot that ends at `base` in term 1."""
+    """Return a log whose entries have these terms, following a snapshot that ends at index `base` in term 1."""
     return Log(commands(base + 1, *terms), base_index=Index(base), base_term=Term(1 if base else 0))
 
 
 @pytest.mark.parametrize("base", [0, 5])
 @for_each("terms", TERMS)
 def test_every_index_has_its_term_and_no_other(terms: tuple[int, ...], base: int) -> None:
-    """APPEND-2, ELECT-3, VOTE-3: what the log says of any index, before, at, within and after it."""
+    """APPEND-2, ELECT-3, VOTE-3: The log returns the right term, or none, for indexes before, at and after its
+    base and beyond its end.
+    """
     model = {base: 1 if base else 0} | {base + 1 + place: term for place, term in enumerate(terms)}
     log = make(terms, base)
     assert [log.term_at(Index(i)) for i in range(base + 7)] == [model.get(i) for i in range(base + 7)]
@@ -35,8 +37,9 @@ def test_every_index_has_its_term_and_no_other(terms: tuple[int, ...], base: int
 
 @for_each("terms", TERMS)
 def test_up_to_date_compares_the_last_term_and_then_the_length(terms: tuple[int, ...]) -> None:
-    """VOTE-3, §5.4.1: "the log with the later term is more up-to-date"; equal terms: "whichever log is
-    longer"."""
+    """VOTE-3, §5.4.1: The log with the later last term is more up to date. If the terms are equal, the longer
+    log is.
+    """
     mine = (terms[-1] if terms else 0, len(terms))
     theirs = [(index, term) for index in range(7) for term in range(5)]
     expected = [term > mine[0] or (term == mine[0] and index >= mine[1]) for index, term in theirs]
@@ -45,7 +48,9 @@ def test_up_to_date_compares_the_last_term_and_then_the_length(terms: tuple[int,
 
 @for_each("have", TERMS)
 def test_the_first_difference_is_a_missing_entry_or_another_term(have: tuple[int, ...]) -> None:
-    """APPEND-3, APPEND-4: what comes before the first difference is kept; from there on it is new."""
+    """APPEND-3, APPEND-4: Incoming entries are new from the first index at which the log has no entry or a
+    different term.
+    """
     for new, first in product(TERMS, range(1, len(have) + 2)):
         kept = 0
         while kept < len(new) and first + kept <= len(have) and have[first + kept - 1] == new[kept]:
@@ -55,7 +60,7 @@ def test_the_first_difference_is_a_missing_entry_or_another_term(have: tuple[int
 
 @for_each("terms", TERMS)
 def test_the_run_of_a_term_is_found_from_both_ends(terms: tuple[int, ...]) -> None:
-    """LEADER-5: the hints name "first index of conflict_term", and the leader seeks its own last one of it."""
+    """LEADER-5: The log finds both the first and the last index of a term, which conflict hints need."""
     log = make(terms, base=5)
     for place, term in enumerate(terms):
         assert log.first_index_of_term_at(Index(6 + place)) == 6 + terms.index(term)
@@ -65,7 +70,7 @@ def test_the_run_of_a_term_is_found_from_both_ends(terms: tuple[int, ...]) -> No
 
 @pytest.mark.parametrize("index", [5, 6, 7, 8])
 def test_compaction_changes_no_index_and_no_term(index: int) -> None:
-    """SNAP-9: "Compaction changes no index, term or vote"."""
+    """SNAP-9."""
     log = make((1, 2, 3), base=5)
     before = [log.term_at(Index(i)) for i in range(index, 10)]
     log.compact(Index(index))
@@ -74,7 +79,7 @@ def test_compaction_changes_no_index_and_no_term(index: int) -> None:
 
 @pytest.mark.parametrize("index", [4, 9])
 def test_a_log_cannot_be_compacted_to_where_it_has_nothing(index: int) -> None:
-    """SNAP-9: a server compacts only what it has; anything else is our own mistake."""
+    """SNAP-9: Compacting to an index that the log does not contain is a programming error."""
     with pytest.raises(AssertionError, match=f"cannot compact to {index}, outside 5..8"):
         make((1, 2, 3), base=5).compact(Index(index))
 
@@ -84,15 +89,16 @@ def sized(*sizes: int) -> Log:
 
 
 def test_batch_holds_exactly_the_entries_that_fit() -> None:
-    """LEADER-8: "Entries of more than one in a request stay within batch_bytes_max", their overhead
-    included."""
+    """LEADER-8: A batch of several entries stays within `batch_bytes_max`, including the overhead of each
+    entry.
+    """
     room = 100 + 200 + 2 * ENTRY_OVERHEAD
     log = sized(100, 200, 1)
     assert [len(log.batch(Index(1), bytes_max)) for bytes_max in (room - 1, room, room + 48)] == [1, 2, 2]
 
 
 def test_a_batch_from_the_end_is_empty() -> None:
-    """LEADER-1: with nothing new to send, a heartbeat holds no entries."""
+    """LEADER-1: A batch that starts after the last entry is empty, which makes the request a heartbeat."""
     assert make((1, 1)).batch(Index(3), 1000) == ()
 
 
@@ -100,7 +106,9 @@ def test_a_batch_from_the_end_is_empty() -> None:
 def test_a_log_with_little_memory_answers_like_one_that_has_everything(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LEADER-5, SNAP-13: terms are exact. Sizes are not, but what they keep never takes more than it may."""
+    """LEADER-5, SNAP-13: A log with evicted entries reports exact terms, and estimates sizes so that it never
+    retains too much.
+    """
     monkeypatch.setattr("casty.raft.log.SIZE_STEP", 200)
     random = Random(seed)
     whole, small = Log(), Log(memory_bytes_max=300)
@@ -126,7 +134,7 @@ def test_a_log_with_little_memory_answers_like_one_that_has_everything(
 
 
 def require_equal(whole: Log, small: Log) -> None:
-    """Compares all answers of two logs with the same entries."""
+    """Assert that a log with evicted entries answers queries like the same log held entirely in memory."""
     again = Log(small.in_memory, base_index=small.base_index, base_term=small.base_term, older=small.older)
     assert small.in_memory == whole.between(Index(small.memory_base + 1), whole.last_index)
     indexes = [Index(index) for index in range(whole.base_index, whole.last_index + 1)]
@@ -142,7 +150,7 @@ def require_equal(whole: Log, small: Log) -> None:
 
 
 class Watched(list[Entry]):
-    """A list that counts how many of its entries were looked at one by one."""
+    """A list of entries that counts how often it is indexed and how many items are iterated over."""
 
     looked_at = 0
 
@@ -161,7 +169,7 @@ class Watched(list[Entry]):
 
 
 def test_a_batch_costs_no_more_in_a_long_log() -> None:
-    """LEADER-8: the cost of a request does not grow with the length of the log: only the batch is read."""
+    """LEADER-8: Building a request reads only the entries in the batch, however long the log is."""
     log = make((1,) * 1000)
     entries = log._entries = Watched(commands(1, *[1] * 1000))
     batch = log.batch(Index(998), 1 << 20)

@@ -12,11 +12,11 @@ from tests.raft.servers import acknowledge, leader, steady
 from tests.raft.shorthand import N2, N3, no, server, snapshot, yes
 
 SHORT = (1, None)
-"""The hint of a log that ends at 0."""
+"""The conflict hint that a follower with an empty log sends."""
 
 
 def returned(n1: Server, boot: bytes = b"boot 2") -> AppendEntriesRequest:
-    """n2 comes back under another boot: the first request to it."""
+    """Reconnect n2 with a new boot id, and return the first request that the leader sends to it."""
     n1.disconnects(N2)
     n1.says(N2)
     n1.connects(N2, boot=boot)
@@ -25,13 +25,15 @@ def returned(n1: Server, boot: bytes = b"boot 2") -> AppendEntriesRequest:
 
 
 def extent(request: AppendEntriesRequest) -> tuple[int, int]:
-    """Where the request begins, and how much it holds."""
+    """Return the request's `prev_log_index` and its number of entries."""
     return request.prev_log_index, len(request.entries)
 
 
 @pytest.mark.parametrize("hint", [(1, None), (3, None), (2, 1)], ids=["empty", "shorter", "another entry"])
 def test_a_refusal_of_what_was_acknowledged_before_is_a_loss(hint: tuple[int, int | None]) -> None:
-    """LEADER-10: whatever the log that came back looks like; said once, with how far it had come."""
+    """LEADER-10: The leader reports data loss once, with the acknowledged index, whatever the follower's log
+    now contains.
+    """
     n1 = steady(1, 1)
     probe = returned(n1)
     n1.hears(N2, no(probe, hint=hint))
@@ -43,21 +45,27 @@ def test_a_refusal_of_what_was_acknowledged_before_is_a_loss(hint: tuple[int, in
 
 
 def test_the_first_request_to_a_new_boot_asks_for_what_was_acknowledged() -> None:
-    """LEADER-7, LEADER-10: not for entries that were on their way: they may be lost, which proves nothing."""
+    """LEADER-7, LEADER-10: The leader probes a restarted follower at its acknowledged index, since
+    unacknowledged entries may be lost.
+    """
     n1 = steady(1, 1)
     n1.proposes(b"x", b"y")
     assert extent(returned(n1)) == (3, 2)
 
 
 def test_acknowledgments_are_remembered_across_several_restarts() -> None:
-    """LEADER-10: the boot that came between has acknowledged nothing."""
+    """LEADER-10: The leader remembers an acknowledgment even if the follower restarts again without
+    acknowledging anything.
+    """
     n1 = steady(1, 1)
     returned(n1)
     assert extent(returned(n1, b"boot 3")) == (3, 0)
 
 
 def test_a_server_that_lost_data_does_not_count() -> None:
-    """LEADER-10, COMMIT-1: neither what it acknowledges later nor that it is alive."""
+    """LEADER-10, COMMIT-1: A server that lost data counts neither toward commits nor toward the leader's quorum
+    check.
+    """
     n1 = steady(1, 1)
     n1.disconnects(N3)
     probe = returned(n1)
@@ -71,7 +79,7 @@ def test_a_server_that_lost_data_does_not_count() -> None:
 
 
 def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
-    """LEADER-10: with the right directory it comes back under another boot, and counts."""
+    """LEADER-10: A server that lost data counts again once it restarts with the correct data directory."""
     n1 = steady(1, 1)
     probe = returned(n1)
     n1.hears(N2, no(probe, hint=SHORT))
@@ -89,7 +97,9 @@ def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
 
 
 def test_a_late_refusal_is_not_a_loss() -> None:
-    """LEADER-10, LEADER-6: it was refused before the entries came, and arrives after their acknowledgement."""
+    """LEADER-10, LEADER-6: A rejection that was sent before an acknowledgment, but arrives after it, is not
+    evidence of data loss.
+    """
     n1 = steady(1)
     n1.proposes(b"x")
     (first,) = n1.appends(N2)
@@ -102,14 +112,16 @@ def test_a_late_refusal_is_not_a_loss() -> None:
 
 @pytest.mark.parametrize("hint", [None, (4, None)], ids=["none", "beyond what was asked"])
 def test_a_refusal_without_a_useful_hint_is_not_a_loss(hint: tuple[int, int | None] | None) -> None:
-    """LEADER-10: it may be for another reason: a second leader, or what the follower knows to be committed."""
+    """LEADER-10: A rejection can have other causes than data loss, such as a second leader or a conflict with a
+    committed entry.
+    """
     n1 = steady(1, 1)
     n1.hears(N2, no(returned(n1), hint=hint))
     assert n1.lost_data == []
 
 
 def test_another_disk_has_lost_nothing() -> None:
-    """LEADER-10, FORM-1: it is another server, which never acknowledged anything."""
+    """LEADER-10, FORM-1: A node with a new disk is a new server, which has never acknowledged anything."""
     n1 = steady(1, 1)
     reborn = server(2, store=9)
     n1.connects(reborn)
@@ -120,7 +132,9 @@ def test_another_disk_has_lost_nothing() -> None:
 
 
 def test_a_learner_in_between_hides_no_loss() -> None:
-    """LEADER-10: the listed server comes back after a server with another disk had its name."""
+    """LEADER-10: Data loss is detected even if a server with the same node id and another disk connected in
+    between.
+    """
     n1 = steady(1, 1)
     reborn = server(2, store=9)
     n1.disconnects(N2)
@@ -134,7 +148,9 @@ def test_a_learner_in_between_hides_no_loss() -> None:
 
 
 def test_a_snapshot_that_was_installed_is_acknowledged() -> None:
-    """LEADER-10, SNAP-8: a server that has lost it is told apart as one that lost entries."""
+    """LEADER-10, SNAP-8: Losing an installed snapshot is detected in the same way as losing acknowledged
+    entries.
+    """
     n1 = leader(1, after=snapshot(5, 1))
     (probe,) = n1.appends(N2)
     n1.hears(N2, no(probe, hint=SHORT))
@@ -148,7 +164,7 @@ def test_a_snapshot_that_was_installed_is_acknowledged() -> None:
 
 
 def test_the_next_term_knows_nothing_of_it() -> None:
-    """LEADER-10: what was acknowledged to another leader, this one has not seen."""
+    """LEADER-10: A leader can detect only the loss of entries that were acknowledged in its own term."""
     n1 = leader(1, 1)
     n1.step(Connected(N2, b"boot 2"))
     (probe,) = n1.appends(N2)[-1:]

@@ -14,11 +14,11 @@ from tests.raft.shorthand import ELECTION, N1, N2, N3, N4, N5, members, server
 from tests.raft.test_scenarios import formed_cluster, shown, squeezed
 
 COPY = server(3, store=9)
-"""n3 after it lost its disk."""
+"""The server id of n3 after it has lost its disk."""
 
 
 def cluster_with(*new: ServerId, size: int = 3) -> Cluster:
-    """A formed cluster that n1 leads, and new servers that are connected to it."""
+    """Return a cluster led by n1, with the servers in `new` connected but not yet added."""
     cluster = formed_cluster(size)
     for each in new:
         cluster.join(fresh(3, me=each, discovered=False))
@@ -27,7 +27,9 @@ def cluster_with(*new: ServerId, size: int = 3) -> Cluster:
 
 
 def settled(cluster: Cluster, *who: ServerId) -> str:
-    """The configuration that is committed at all these servers."""
+    """Assert that these servers have committed their logs and agree on the configuration, and return it as
+    text.
+    """
     found = {lists(cluster[each].configuration) for each in who}
     assert len(found) == 1, f"they differ: {found}"
     assert all(cluster[each].commit == cluster[each].raft.log.last_index for each in who)
@@ -35,7 +37,7 @@ def settled(cluster: Cluster, *who: ServerId) -> str:
 
 
 def leader_of(cluster: Cluster, *who: ServerId) -> ServerId:
-    """The only one of these servers that leads."""
+    """Return the leader among these servers, of which there must be exactly one."""
     (leader,) = (each for each in who if cluster[each].role is Role.LEADER)
     return leader
 
@@ -44,7 +46,9 @@ def leader_of(cluster: Cluster, *who: ServerId) -> ServerId:
 
 
 def steps(cluster: Cluster) -> list[str]:
-    """What happened, without answers, disks, requests without entries, and what followers learn of commits."""
+    """Return the transcript lines for operator requests, replicated entries, elections and the leader's
+    commits.
+    """
     shown = ("asked", "[1:", "[2:", "[3:", "[4:", "TIMEOUT_NOW", "VOTE_REQUEST", "leads")
     lines: list[str] = []
     leader = "n1"
@@ -89,7 +93,7 @@ def hands_over(cluster: Cluster, to: ServerId) -> Cluster:
 
 
 def test_a_cluster_grows_to_five_and_shrinks_to_one() -> None:
-    """MEMBERS-8: one by one, with a command in between; nothing is lost."""
+    """MEMBERS-8: No command is lost while servers are added and removed one at a time."""
     cluster = cluster_with(N4, N5)
     for change in ("add", "add", "remove", "remove", "remove", "remove"):
         voters = cluster[N1].configuration.voters
@@ -102,7 +106,9 @@ def test_a_cluster_grows_to_five_and_shrinks_to_one() -> None:
 
 
 def test_a_replaced_disk_counts() -> None:
-    """FORM-1, MEMBERS-8: before, two of three servers were left, and both were needed."""
+    """FORM-1, MEMBERS-8: After a lost disk is replaced, the cluster can tolerate the failure of another server
+    again.
+    """
     cluster = adds(cluster_with(COPY), COPY)
     cluster.cut_off(N2)
     cluster.proposes(N1, b"x")
@@ -110,7 +116,9 @@ def test_a_replaced_disk_counts() -> None:
 
 
 def test_two_servers_are_replaced_at_once() -> None:
-    """MEMBERS-8: {n1 n2 n3} and {n1 n4 n5} have disjoint majorities, which the joint list prevents."""
+    """MEMBERS-8: The joint configuration makes the change safe although {n1 n2 n3} and {n1 n4 n5} have disjoint
+    majorities.
+    """
     cluster = cluster_with(N4, N5)
     cluster.changes(N1, add=(N4, N5), remove=(N2, N3))
     cluster.wait(ELECTION)
@@ -120,7 +128,7 @@ def test_two_servers_are_replaced_at_once() -> None:
 
 
 def test_removed_servers_stay_quiet() -> None:
-    """MEMBERS-6, MEMBERS-11: they know that they were removed, so the others need not defend themselves."""
+    """MEMBERS-6, MEMBERS-11: Servers that know they were removed do not campaign."""
     cluster = cluster_with()
     cluster.changes(N1, remove=(N1,))
     cluster.wait(10 * ELECTION)
@@ -131,7 +139,7 @@ def test_removed_servers_stay_quiet() -> None:
 
 
 def test_a_leader_is_replaced_without_an_election_timeout() -> None:
-    """TRANSFER-1, TRANSFER-2: no time passes at all."""
+    """TRANSFER-1, TRANSFER-2: A leadership transfer completes without any time passing."""
     cluster = cluster_with()
     before = cluster[N3].now
     cluster.hands_over(N1, N3)
@@ -150,7 +158,9 @@ def test_a_leader_is_replaced_without_an_election_timeout() -> None:
 def test_the_next_leader_ends_what_a_failed_one_began(
     step: str, expected: set[str], successor: ServerId
 ) -> None:
-    """MEMBERS-8, MEMBERS-9: it undoes the first step, and completes the later ones, if it has them at all."""
+    """MEMBERS-8, MEMBERS-9: A new leader undoes a change that was still catching up, and completes one whose
+    joint configuration it has.
+    """
     cluster = cluster_with(N4)
     cluster.changes(N1, add=(N4,), until=lambda: any(step in line for line in cluster.transcript))
     cluster.cut_off(N1)
@@ -166,7 +176,7 @@ def test_the_next_leader_ends_what_a_failed_one_began(
 
 
 def test_a_newcomer_that_disappears_does_not_harm_the_cluster() -> None:
-    """MEMBERS-9: the old voters decide until it has the log."""
+    """MEMBERS-9: The old voters alone form the quorum until a new server has caught up."""
     cluster = cluster_with(N4)
     cluster.cut_off(N4)
     cluster[N1].connects(N4)  # the leader does not know it yet
@@ -179,7 +189,9 @@ def test_a_newcomer_that_disappears_does_not_harm_the_cluster() -> None:
 
 
 def test_a_follower_that_was_down_during_two_changes_finds_the_cluster() -> None:
-    """FORM-7, MEMBERS-4: n3 knows only n1 and n2, which are gone; it hears and elects n4 and n5."""
+    """FORM-7, MEMBERS-4: n3 knows only n1 and n2, which are gone, yet it follows and votes for the new members
+    n4 and n5.
+    """
     cluster = cluster_with(N4, N5)
     cluster.cut_off(N3)
     cluster.changes(N1, add=(N4, N5))
@@ -197,7 +209,9 @@ def test_a_follower_that_was_down_during_two_changes_finds_the_cluster() -> None
 
 
 def test_a_server_that_was_removed_while_it_was_down_learns_it() -> None:
-    """MEMBERS-6, MEMBERS-11: after another change and a snapshot, no entry shows that it was a member."""
+    """MEMBERS-6, MEMBERS-11: A server learns of its removal even when no remaining log entry shows that it was
+    ever a member.
+    """
     cluster = cluster_with(N4, size=5)
     cluster.cut_off(N5)
     cluster.changes(N1, remove=(N5,))
@@ -216,7 +230,9 @@ def test_a_server_that_was_removed_while_it_was_down_learns_it() -> None:
 
 
 def test_a_locked_server_joins_a_cluster_whose_members_have_all_changed() -> None:
-    """FORM-7, FORM-8: it voted in the formation and has been down since; n4 leads now."""
+    """FORM-7, FORM-8: A server that has been down since it voted to form the cluster accepts a leader that
+    joined later.
+    """
     cluster = Cluster(member(1), member(1, me=N2), fresh(3, me=N4, discovered=False))
     cluster.times_out(N1)
     cluster.changes(N1, add=(N4,))
@@ -231,7 +247,9 @@ def test_a_locked_server_joins_a_cluster_whose_members_have_all_changed() -> Non
 
 
 def test_a_snapshot_between_two_steps_brings_the_joint_list() -> None:
-    """MEMBERS-2, MEMBERS-8: n2 has the joint list only from there, and completes the change."""
+    """MEMBERS-2, MEMBERS-8: A server that learns the joint configuration only from a snapshot can complete the
+    change.
+    """
     cluster = cluster_with(N4)
     cluster.cut_off(N2)
     cluster.changes(N1, add=(N4,), until=lambda: cluster[N1].commit == 3)

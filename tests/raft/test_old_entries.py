@@ -17,7 +17,10 @@ SMALL = Options(expected_size=3, log_memory_bytes=1)
 
 
 def far_behind(count: int = 6) -> Server:
-    """A leader without old entries in memory. n2 lacks those from 3 on, and has just connected again."""
+    """Return a leader that has evicted its old entries from memory, just after the lagging n2 has reconnected.
+
+    n2 lacks the entries from index 3 on.
+    """
     n1 = steady(1, options=SMALL)
     n1.disconnects(N2)
     for number in range(count):
@@ -29,13 +32,15 @@ def far_behind(count: int = 6) -> Server:
 
 
 def loaded(n: Server, *loads: LoadEntries) -> None:
-    """The store answers requests for entries."""
+    """Complete these requests to load entries, using the contents of the server's disk."""
     for first, _ in loads:
         n.step(EntriesLoaded(first, n.kept.entries[first - 1 :]))
 
 
 def summarised(recovered: Recovered, log_bytes_max: int = 1) -> Recovered:
-    """The same state, as a store returns it that leaves most entries on the disk."""
+    """Return `recovered` as storage would load it if only `log_bytes_max` bytes of entries may stay
+    in memory.
+    """
     replayed = ReplayedState(Metadata(last_index=recovered.base.index), log_bytes_max)
     replayed.apply(Change(None, None, Index(recovered.base.index + 1), recovered.entries))
     sums = recovered.snapshot, replayed.log.in_memory, recovered.kept_from
@@ -43,7 +48,9 @@ def summarised(recovered: Recovered, log_bytes_max: int = 1) -> Recovered:
 
 
 def test_entries_are_evicted_once_durable_and_applied() -> None:
-    """COMMIT-3: neither earlier, nor without need."""
+    """COMMIT-3: An entry leaves memory only when it is durable and applied, and only if the memory limit
+    requires it.
+    """
     n1 = steady(1, options=SMALL)
     n1.slow = True
     n1.proposes(b"a", b"b")
@@ -56,7 +63,9 @@ def test_entries_are_evicted_once_durable_and_applied() -> None:
 
 
 def test_a_follower_that_is_far_behind_gets_entries_from_the_disk() -> None:
-    """LEADER-5: first a request without entries, because it may need others."""
+    """LEADER-5: The leader probes with an empty request before it reads from disk, since the follower may need
+    other entries.
+    """
     n1 = far_behind()
     (probe,) = n1.appends(N2)
     assert (probe.prev_log_index, probe.entries, n1.loads) == (2, (), [])
@@ -70,7 +79,9 @@ def test_a_follower_that_is_far_behind_gets_entries_from_the_disk() -> None:
 
 
 def test_a_leader_continues_while_the_disk_reads() -> None:
-    """LEADER-1: and asks for nothing twice."""
+    """LEADER-1: The leader keeps sending heartbeats during a disk read, and does not request the same read
+    twice.
+    """
     n1 = far_behind()
     acknowledge(n1, N2)
     n1.forget()
@@ -82,7 +93,9 @@ def test_a_leader_continues_while_the_disk_reads() -> None:
 
 
 def test_entries_read_from_disk_are_sent_in_batches() -> None:
-    """LEADER-8: the store may return more than one request can hold."""
+    """LEADER-8: The leader splits loaded entries into batches, because storage may return more than fits in one
+    request.
+    """
     n1 = far_behind()
     acknowledge(n1, N2)
     n1.raft._state.options = Options(expected_size=3, log_memory_bytes=1, batch_bytes_max=100)
@@ -92,7 +105,7 @@ def test_entries_read_from_disk_are_sent_in_batches() -> None:
 
 
 def test_entries_read_from_disk_are_sent_first() -> None:
-    """LEADER-5: it may reach beyond the first entry in memory, and then nothing is sent twice."""
+    """LEADER-5: Loaded entries may overlap those in memory, but no entry is sent twice."""
     n1 = far_behind()
     acknowledge(n1, N2)
     n1.raft._state.options = Options(
@@ -114,7 +127,7 @@ def test_entries_read_from_disk_are_sent_first() -> None:
 
 
 def test_entries_that_the_log_no_longer_has_are_not_sent() -> None:
-    """LEADER-5: another leader has replaced them while the disk read them."""
+    """LEADER-5: Loaded entries are dropped if another leader replaced them during the read."""
     disk = with_log_of(1, 1, 1, 1, 1)
     n1 = Server(summarised(disk), me=N1, options=SMALL)
     n1.connects(N2, N3)
@@ -128,7 +141,7 @@ def test_entries_that_the_log_no_longer_has_are_not_sent() -> None:
 
 
 def leads_with_n2_behind(n: Server) -> None:
-    """It is elected. n2 has only the first two entries, and says so."""
+    """Elect `n`, and have n2 report that it has only the first two entries."""
     elect(n)
     (request,) = n.appends(N2)
     n.hears(N2, no(request, hint=(3, None)))
@@ -137,7 +150,7 @@ def leads_with_n2_behind(n: Server) -> None:
 
 
 def test_a_follower_gets_a_snapshot_if_its_entries_were_discarded_meanwhile() -> None:
-    """SNAP-8: what the disk still returns is not sent, and not asked for again."""
+    """SNAP-8: Entries that were compacted during a disk read are neither sent nor requested again."""
     n1 = far_behind()
     acknowledge(n1, N2)
     n1.forget()
@@ -148,13 +161,15 @@ def test_a_follower_gets_a_snapshot_if_its_entries_were_discarded_meanwhile() ->
 
 
 def with_log_of(*terms: int) -> Recovered:
-    """The disk of n1 with a log of these terms."""
+    """Return the disk contents of n1 with a log whose entries have these terms."""
     return Recovered(N1.store_id, entries=log(*terms))
 
 
 @pytest.mark.parametrize("commit", [1, 3, 5, 6])
 def test_after_a_restart_the_application_reads_old_entries_from_the_store(commit: int) -> None:
-    """COMMIT-3: in order, none twice and none left out, wherever the memory begins."""
+    """COMMIT-3: Entries are applied in order and exactly once, wherever the in-memory part of the
+    log begins.
+    """
     disk = summarised(with_log_of(1, 1, 1, 1, 1, 1), 120)
     begin = disk.last_index - len(disk.entries)
     n1 = Server(disk, me=N1, options=SMALL)
@@ -177,7 +192,7 @@ def test_the_members_are_known_although_entry_1_is_on_the_disk() -> None:
 
 
 def test_a_new_leader_commits_a_log_that_it_has_not_in_memory() -> None:
-    """COMMIT-2: it counts who has them, and needs their terms only."""
+    """COMMIT-2: Committing needs only match indexes and terms, not the entries themselves."""
     n1 = elect(Server(summarised(with_log_of(1, 1, 1, 1)), me=N1, options=SMALL))
     n1.connects(N2, N3)
     n1.proposes(b"own")

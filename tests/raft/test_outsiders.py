@@ -60,8 +60,7 @@ RESPONSES: list[Message] = [
 @pytest.mark.parametrize("message", REQUESTS + RESPONSES, ids=lambda m: type(m).__name__)
 @pytest.mark.parametrize("membership_state", STANDINGS)
 def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, outsider: ServerId) -> None:
-    """FORM-7: "drops Raft requests and responses from pairs that are not on it before it reads their
-    term"."""
+    """FORM-7: A server drops Raft messages from non-members before it looks at their term."""
     n1 = STANDINGS[membership_state]()
     n1.forget()
     before = (n1.raft.status(), n1.raft.deadline, n1.kept)
@@ -71,7 +70,9 @@ def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, 
 
 @pytest.mark.parametrize("message", REQUESTS, ids=lambda m: type(m).__name__)
 def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
-    """FORM-7, PREVOTE-2, NOT_A_MEMBER: it tells the outsider's operator why nothing happens."""
+    """FORM-7, PREVOTE-2, NOT_A_MEMBER: The error tells the non-member's operator why the server is being
+    ignored.
+    """
     n1 = member(1)
     n1.hears(N4, message)
     assert n1.objects() == [("NOT_A_MEMBER", "FORM-7")]
@@ -79,7 +80,7 @@ def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
 
 
 def test_an_outsiders_leadership_is_not_followed() -> None:
-    """FORM-7, ELECT-2: this server still campaigns."""
+    """FORM-7, ELECT-2: Requests from a non-member that claims to lead do not stop a server from campaigning."""
     n1 = member(1)
     for _ in range(10):
         n1.hears(N4, append(1, prev=(1, 1)))
@@ -92,7 +93,7 @@ FROM_CLIENTS: list[Message] = [append(9, prev=(7, 9)), append(9, *log(1)), insta
 
 @pytest.mark.parametrize("message", FROM_CLIENTS, ids=["heartbeat", "entry 1", "snapshot"])
 def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(message: Message) -> None:
-    """FORM-12: a client that says it leads, in the last term there is, must end no server before it began."""
+    """FORM-12: A client cannot disable a fresh server by claiming to lead in the highest possible term."""
     n1 = fresh(me=REBORN)
     n1.hears(N4, message)
     assert (n1.says(N4), n1.objects(), n1.kept.hard_state) == (
@@ -105,7 +106,7 @@ def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(messag
 
 @pytest.mark.parametrize("response", RESPONSES, ids=lambda m: type(m).__name__)
 def test_a_fresh_server_reads_no_term_in_an_outsiders_response(response: Message) -> None:
-    """FORM-12: it has not asked for this answer."""
+    """FORM-12: A fresh server ignores an unsolicited response, including its term."""
     n1 = fresh()
     n1.hears(N4, response)
     assert n1.kept.hard_state == HardState(Term(0))
@@ -121,7 +122,7 @@ OTHER_ELECTIONS: list[Message] = [
 
 @pytest.mark.parametrize("question", OTHER_ELECTIONS, ids=lambda m: type(m).__name__)
 def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question: Message) -> None:
-    """FORM-12: "drops it before it reads its term": of an election of another list, it does not even say no."""
+    """FORM-12: A fresh server neither answers a vote request for another member list nor adopts its term."""
     n1 = fresh()
     n1.hears(N2, question)
     assert (n1.outbox, n1.kept.hard_state) == ([], HardState(Term(0)))
@@ -132,8 +133,9 @@ def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question:
 
 @pytest.mark.parametrize("make", [lambda: member(1), locked], ids=["member", "locked"])
 def test_a_leader_that_a_change_brought_is_heard(make: Callable[[], Server]) -> None:
-    """FORM-7, MEMBERS-10, ELECT-2: this server was down meanwhile, and n4 has announced the cluster's id on its
-    connection."""
+    """FORM-7, MEMBERS-10, ELECT-2: A server follows a leader that joined while it was down, if that leader has
+    announced the same cluster id.
+    """
     n1 = make()
     n1.discovers(*members(4), formed=[N4])
     n1.hears(N4, append(5, prev=(7, 5)))
@@ -141,7 +143,7 @@ def test_a_leader_that_a_change_brought_is_heard(make: Callable[[], Server]) -> 
 
 
 def test_a_member_does_not_hear_the_leader_of_another_cluster() -> None:
-    """FORM-7: "that has announced the MEMBER's cluster id"; any other id is no reason to listen."""
+    """FORM-7: A member ignores an unknown leader that has announced a different cluster id."""
     n1 = member(1)
     n1.step(Discovered(frozenset(members(4)), {N4: ClusterId(b"d" * 16)}))
     n1.hears(N4, append(5, prev=(1, 1)))
@@ -152,7 +154,9 @@ def test_a_member_does_not_hear_the_leader_of_another_cluster() -> None:
 
 
 def joining(*, formed: Iterable[ServerId] = (N2,)) -> Server:
-    """A fresh n4 that is connected to a cluster of three, of which `formed` have announced the cluster id."""
+    """Return a fresh n4 that has discovered n1 to n3, of which those in `formed` have announced the
+    cluster id.
+    """
     n4 = fresh(me=N4, discovered=False)
     n4.discovers(*members(4), formed=formed)
     n4.notices.clear()
@@ -160,21 +164,23 @@ def joining(*, formed: Iterable[ServerId] = (N2,)) -> Server:
 
 
 def test_a_fresh_server_joins_by_the_log_of_a_cluster_that_has_formed() -> None:
-    """FORM-13: "The configuration need not name the server yet"."""
+    """FORM-13: A fresh server accepts a cluster's log even before the configuration lists it."""
     n4 = joining()
     n4.hears(N2, append(3, *log(1, 1, 2), commit=2))
     assert (n4.says(N2), n4.membership_state, n4.commit) == ([success(3, 3)], "member", 2)
 
 
 def test_a_fresh_server_joins_by_a_snapshot() -> None:
-    """FORM-13, SNAP-6: the leader's log may begin long after entry 1."""
+    """FORM-13, SNAP-6: A fresh server can join from a snapshot, because the leader may have
+    compacted entry 1.
+    """
     n4, now = joining(), configuration(newcomers=(N4,))
     n4.hears(N2, install(3, snapshot(7, 2, now=now)))
     assert (n4.membership_state, n4.raft.log.last_index, n4.configuration) == ("member", 7, now)
 
 
 def test_a_fresh_server_takes_no_log_before_something_is_committed() -> None:
-    """FORM-13: entries only "of a request with leader_commit of at least 1"."""
+    """FORM-13: A fresh server accepts entries only from a request whose commit index is at least 1."""
     n4 = joining()
     n4.hears(N2, append(3, *log(1, 1)))
     assert (n4.says(N2), n4.objects()) == ([refusal(3)], [("BAD_FORMATION", "FORM-8")])
@@ -183,14 +189,18 @@ def test_a_fresh_server_takes_no_log_before_something_is_committed() -> None:
 
 @pytest.mark.parametrize("formed", [(), (N3,)], ids=["no server", "another server"])
 def test_a_fresh_server_takes_a_log_only_from_a_server_of_that_cluster(formed: tuple[ServerId, ...]) -> None:
-    """FORM-13: "if the sender has announced the cluster id that they contain"."""
+    """FORM-13: A fresh server accepts entries only if their sender has announced the cluster id that they
+    contain.
+    """
     n4 = joining(formed=formed)
     n4.hears(N2, append(3, *log(1, 1), commit=1), install(3, snapshot(7, 2)))
     assert (n4.objects(), n4.membership_state) == (2 * [("BAD_FORMATION", "FORM-8")], "fresh")
 
 
 def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
-    """FORM-13: "the origin does not contain the server's own pair": it would vote a second time."""
+    """FORM-13: A founding member with an empty log must have lost data, so it refuses to join rather than risk
+    voting twice.
+    """
     n1 = fresh()
     n1.discovers(*THREE, formed=[N2])
     n1.hears(N2, append(1, entry_one(1), commit=1), install(1, snapshot(5, 1)))
@@ -199,7 +209,7 @@ def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
 
 
 def test_a_fresh_server_that_meets_a_formed_cluster_forms_none() -> None:
-    """FORM-4: "none of them has announced a cluster id"; FORM-11: it says that it waits, and how to add it."""
+    """FORM-4, FORM-11: A fresh server that discovers an existing cluster waits, and logs how to add it."""
     n1 = fresh()
     n1.tick()
     n1.discovers(*THREE, formed=[N2])
@@ -210,7 +220,9 @@ def test_a_fresh_server_that_meets_a_formed_cluster_forms_none() -> None:
 
 
 def test_a_server_with_an_old_term_and_no_list_keeps_its_term() -> None:
-    """FORM-2, TERM-1: FRESH says nothing of terms; a leader whose log it refused has told it one."""
+    """FORM-2, TERM-1: A FRESH server can have a term, which it may have learned from a leader whose log it
+    refused.
+    """
     n1 = fresh()
     n1.hears(N2, append(7, entry_one(7)))
     assert (n1.membership_state, n1.kept.hard_state) == ("fresh", HardState(Term(7)))
@@ -220,7 +232,7 @@ def test_a_server_with_an_old_term_and_no_list_keeps_its_term() -> None:
 
 
 def test_too_many_servers_are_named() -> None:
-    """FORM-11: "more discovered servers than expected (naming the ids)"."""
+    """FORM-11: A server that discovers more nodes than expected logs their ids."""
     n1 = fresh(3)
     n1.discovers(*THREE, N4)
     assert n1.notices == [CannotForm(3, (*THREE, N4))]
@@ -228,8 +240,9 @@ def test_too_many_servers_are_named() -> None:
 
 
 def test_a_locked_list_whose_member_came_back_with_another_disk_says_what_to_do() -> None:
-    """FORM-11: "a LOCKED list whose member has come back with another store (naming it and the remedy)": where
-    another member knows the cluster, something may have been committed, and the line says so."""
+    """FORM-11: The log line names the member with the new disk and the remedy, and warns if data may have been
+    committed.
+    """
     n1 = locked(3)
     n1.discovers(N1, N2, server(3, store=9))
     assert n1.notices == [MemberReplaced(N3, (server(3, store=9),))]
@@ -237,21 +250,23 @@ def test_a_locked_list_whose_member_came_back_with_another_disk_says_what_to_do(
 
 
 def test_a_locked_member_that_is_merely_away_is_not_called_lost() -> None:
-    """FORM-11: it may come back with the same store."""
+    """FORM-11: A disconnected member is not reported as lost, because it may return with the same disk."""
     n1 = locked(3)
     n1.discovers(N1, N2)
     assert n1.notices == []
 
 
 def test_a_member_says_nothing_about_discovery() -> None:
-    """FORM-11: a formed cluster has its list, whichever servers connect."""
+    """FORM-11: Once a cluster has formed, its members do not warn about the servers that they discover."""
     n1 = member(1)
     n1.discovers(*THREE, N4)
     assert n1.notices == []
 
 
 def test_a_node_that_came_back_with_another_store_is_not_too_many() -> None:
-    """FORM-4, FORM-11: its old server is forgotten after three seconds, so there is nothing to do."""
+    """FORM-4, FORM-11: No warning is needed, because the node's previous storage id is forgotten after three
+    seconds.
+    """
     n1 = fresh(3)
     n1.discovers(*THREE, server(2, store=9))
     assert n1.notices == []

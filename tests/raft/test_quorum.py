@@ -13,26 +13,28 @@ from tests.raft.shorthand import N1, N2, N3, N4, N5, configuration, members
 
 @pytest.mark.parametrize("size", range(1, 10))
 def test_any_two_majorities_share_a_server(size: int) -> None:
-    """COMMIT-1, VOTE-6, §5.2: one candidate at most "can win the election" because two majorities overlap."""
+    """COMMIT-1, VOTE-6, §5.2: At most one candidate can win an election, because any two majorities overlap."""
     groups = list(combinations(range(size), majority(size)))
     assert all(set(one) & set(other) for one in groups for other in groups)
 
 
 @pytest.mark.parametrize("size", range(2, 10))
 def test_a_majority_is_the_fewest_for_which_that_holds(size: int) -> None:
-    """COMMIT-1: two groups with one server less may have no server in common."""
+    """COMMIT-1: Two groups that are each one server short of a majority can be disjoint."""
     groups = list(combinations(range(size), majority(size) - 1))
     assert any(not set(one) & set(other) for one in groups for other in groups)
 
 
 def reached_by_counting(values: tuple[int, ...]) -> int:
-    """The largest of the numbers that more than half of the servers have reached, counted one by one."""
+    """Return the largest number that more than half of `values` reach, computed by brute force."""
     return max(n for n in range(max(values) + 1) if 2 * sum(value >= n for value in values) > len(values))
 
 
 @pytest.mark.parametrize("size", range(1, 7))
 def test_the_index_that_a_majority_has_is_found_in_every_small_case(size: int) -> None:
-    """COMMIT-1, Figure 2, Leaders: "a majority of matchIndex[i] ≥ N"."""
+    """COMMIT-1, Figure 2, Leaders: The quorum index is the highest N for which a majority of the match indexes
+    is at least N.
+    """
     cases = list(product(range(4), repeat=size))
     quorum, voters = quorum_of(configuration(size)), members(size)
     found = [quorum.committed(dict(zip(voters, map(Index, case), strict=True))) for case in cases]
@@ -41,7 +43,7 @@ def test_the_index_that_a_majority_has_is_found_in_every_small_case(size: int) -
 
 @pytest.mark.parametrize("size", range(1, 7))
 def test_a_quorum_is_reached_by_exactly_as_many_voters_as_it_needs(size: int) -> None:
-    """VOTE-6, FORM-3: a majority of the list, or all of it in a formation."""
+    """VOTE-6, FORM-3: A quorum is a majority of the voters, or all of them during cluster formation."""
     voters = members(size)
     for count in range(size + 1):
         granted = set(voters[:count])
@@ -50,8 +52,7 @@ def test_a_quorum_is_reached_by_exactly_as_many_voters_as_it_needs(size: int) ->
 
 
 def test_only_voters_count() -> None:
-    """MEMBERS-3: "Other servers do not count": neither the vote nor the acknowledgement of a learner or of a
-    newcomer is worth anything."""
+    """MEMBERS-3: The votes and acknowledgments of learners and newcomers do not count toward a quorum."""
     quorum = quorum_of(configuration(3, learners=(N4,), newcomers=(N5,)))
     assert not quorum.reached({N1, N4, N5})
     assert quorum.committed({N1: Index(5), N4: Index(5), N5: Index(5)}) == 0
@@ -65,8 +66,9 @@ def test_only_voters_count() -> None:
 def test_a_joint_quorum_is_a_majority_of_both_lists(
     voters: tuple[ServerId, ...], outgoing: tuple[ServerId, ...]
 ) -> None:
-    """MEMBERS-3, §6: "Agreement (for elections and entry commitment) requires separate majorities from both the
-    old and new configurations"; in every case, compared with counting."""
+    """MEMBERS-3, §6: Elections and commits under a joint configuration need separate majorities of the old and
+    new voters.
+    """
     quorum = quorum_of(configuration(servers=voters, outgoing=outgoing))
     for granted in (set(some) for size in range(6) for some in combinations(members(5), size)):
         both = all(2 * len(granted & set(group)) > len(group) for group in (voters, outgoing))
@@ -75,5 +77,5 @@ def test_a_joint_quorum_is_a_majority_of_both_lists(
 
 
 def test_formation_requires_every_server() -> None:
-    """FORM-3: "They win only if every server on the list grants"."""
+    """FORM-3."""
     assert not all_of(members(3)).reached({N1, N2, N4, N5})

@@ -30,7 +30,7 @@ from tests.raft.shorthand import (
 
 
 def answer(n1: Server, request: AppendEntriesRequest) -> object:
-    """The one answer that n2 gets."""
+    """Deliver a request from n2, and return the server's only response."""
     n1.hears(N2, request)
     (message,) = n1.says(N2)
     return message
@@ -40,7 +40,9 @@ def answer(n1: Server, request: AppendEntriesRequest) -> object:
 
 
 def test_the_first_heartbeat_finds_an_empty_log_equal() -> None:
-    """APPEND-2: "Index 0 ... count[s] as had"; and the sender becomes the known leader."""
+    """APPEND-2: Every log matches at index 0, so the heartbeat succeeds and its sender becomes the known
+    leader.
+    """
     n1 = locked()
     assert (answer(n1, append(1)), n1.raft.leader) == (success(1, 0), N2)
 
@@ -53,22 +55,26 @@ def test_the_first_heartbeat_finds_an_empty_log_equal() -> None:
 def test_entries_that_follow_an_unknown_one_are_refused(
     prev: tuple[int, int], hint: tuple[int, int | None]
 ) -> None:
-    """APPEND-2, APPEND-5, Figure 2, AppendEntries 2: "Reply false if log doesn't contain an entry at
-    prevLogIndex whose term matches prevLogTerm"; the hints of LEADER-5 say where to try next."""
+    """APPEND-2, APPEND-5, Figure 2, AppendEntries 2: A follower rejects a request whose previous entry it
+    lacks, with the conflict hint of LEADER-5.
+    """
     n1 = member(1, 2, 2, term=3)
     said = answer(n1, append(3, command(prev[0] + 1, 3), prev=prev, commit=9))
     assert (said, n1.terms, n1.commit) == (refusal(3, hint=hint), (1, 2, 2), 0)
 
 
 def test_the_hint_names_where_the_conflicting_term_begins() -> None:
-    """LEADER-5, §5.3: "the term of the conflicting entry and the first index it stores for that term"."""
+    """LEADER-5, §5.3: The hint gives the term of the conflicting entry and the follower's first index in that
+    term.
+    """
     n1 = member(1, 2, 2, 2, 3, term=5)
     assert answer(n1, append(5, prev=(4, 4))) == refusal(5, hint=(2, 2))
 
 
 def test_index_0_has_term_0_and_no_other() -> None:
-    """APPEND-2, APPEND-9: before the log there is nothing that could have a term; "has no effect at all", the
-    term included."""
+    """APPEND-2, APPEND-9: A request that gives index 0 a non-zero term is malformed, and does not even update
+    the receiver's term.
+    """
     n1 = member(1)
     n1.hears(N2, append(2, prev=(0, 1)))
     assert (n1.says(N2), n1.objects(), n1.term) == ([], [("BAD_PAYLOAD", "APPEND-9")], 1)
@@ -76,13 +82,13 @@ def test_index_0_has_term_0_and_no_other() -> None:
 
 @pytest.mark.parametrize("prev", [(5, 2), (4, 9), (1, 1), (0, 0)])
 def test_entries_covered_by_the_snapshot_count_as_present(prev: tuple[int, int]) -> None:
-    """APPEND-2, §7: "what the receiver has only in its snapshot, count[s] as had"; it is committed."""
+    """APPEND-2, §7: Entries covered by the follower's snapshot are committed, so they always match."""
     n1 = member(2, after=snapshot(5, 2))
     assert answer(n1, append(2, prev=prev)) == success(2, prev[0])
 
 
 def test_the_snapshots_last_entry_is_compared_by_its_term() -> None:
-    """APPEND-2, APPEND-6: "the snapshot's own last entry is compared by its term", and it is committed."""
+    """APPEND-2, APPEND-6: The last entry of a snapshot is committed, and its term must match the request."""
     n1 = member(2, after=snapshot(5, 2))
     assert answer(n1, append(3, prev=(5, 1))) == refusal(3)
     assert n1.objects() == [("COMMITTED_CONFLICT", "APPEND-6")]
@@ -103,8 +109,9 @@ def test_the_snapshots_last_entry_is_compared_by_its_term() -> None:
     ids=["heartbeat", "one entry", "two entries", "from the beginning", "nothing at all"],
 )
 def test_an_old_or_short_request_removes_nothing(request_: AppendEntriesRequest) -> None:
-    """APPEND-3: "Without a conflict nothing is removed, however short or old the request"; it may have been
-    late, and its sender may count on what was acknowledged since."""
+    """APPEND-3: A follower truncates its log only on a conflict, because a delayed request must not undo
+    acknowledgments.
+    """
     n1 = member(1, 1, 1, 1, 1)
     said = answer(n1, request_)
     end = request_.prev_log_index + len(request_.entries)
@@ -112,14 +119,16 @@ def test_an_old_or_short_request_removes_nothing(request_: AppendEntriesRequest)
 
 
 def test_entries_within_the_snapshot_are_skipped() -> None:
-    """APPEND-4: "those that the receiver has only in its snapshot are skipped"; the rest goes to its place."""
+    """APPEND-4: A follower skips the entries that its snapshot covers, and appends the rest at their own
+    indexes.
+    """
     n1 = member(after=snapshot(5, 1))
     said = answer(n1, append(2, *commands(4, 1, 1, 2, 2), prev=(3, 1)))
     assert (said, n1.terms, n1.raft.log.last_index) == (success(2, 7), (2, 2), 7)
 
 
 def test_a_request_that_ends_within_the_snapshot_is_agreed_to_up_to_its_end() -> None:
-    """APPEND-4, APPEND-7: nothing is appended, and no more is acknowledged than was asked about."""
+    """APPEND-4, APPEND-7: The follower appends nothing, and acknowledges no more than the request covers."""
     n1 = member(1, after=snapshot(5, 1))
     assert (answer(n1, append(1, *commands(2, 1, 1), prev=(1, 1))), n1.terms) == (success(1, 3), (1,))
 
@@ -129,7 +138,7 @@ def all_logs() -> list[tuple[int, ...]]:
 
 
 def figure_2(have: tuple[int, ...], prev: int, theirs: tuple[int, ...]) -> tuple[int, ...]:
-    """The terms of the receiver's log after entries prev + 1 to the end of `theirs`, step by step."""
+    """Return the terms of the log `have` after it receives `theirs[prev:]`, following Figure 2 of the paper."""
     if prev > 0 and have[prev - 1 : prev] != theirs[prev - 1 : prev]:  # step 2
         return have
     terms = list(have)
@@ -143,8 +152,9 @@ def figure_2(have: tuple[int, ...], prev: int, theirs: tuple[int, ...]) -> tuple
 
 @pytest.mark.parametrize("have", all_logs())
 def test_every_small_request_leaves_the_log_that_figure_2_describes(have: tuple[int, ...]) -> None:
-    """APPEND-2, APPEND-3, APPEND-4, PERSIST-1, FORM-8: all requests of a leader of term 3, against Figure 2
-    written down naively."""
+    """APPEND-2, APPEND-3, APPEND-4, PERSIST-1, FORM-8: The follower agrees with a naive implementation of
+    Figure 2 on every small request from a term 3 leader.
+    """
     for theirs in all_logs():
         for prev in range(len(theirs) + 1):
             n1 = member(*have)
@@ -159,7 +169,9 @@ def test_every_small_request_leaves_the_log_that_figure_2_describes(have: tuple[
 
 
 def test_the_commit_index_follows_the_leaders_up_to_the_last_new_entry() -> None:
-    """APPEND-5, Figure 2, AppendEntries 5: "commitIndex = min(leaderCommit, index of last new entry)"."""
+    """APPEND-5, Figure 2, AppendEntries 5: The follower's commit index is the lower of the leader's commit
+    index and the request's last index.
+    """
     n1 = member(1)
     commits: list[int] = []
     for request in (
@@ -173,15 +185,16 @@ def test_the_commit_index_follows_the_leaders_up_to_the_last_new_entry() -> None
 
 
 def test_a_stale_tail_is_not_committed_by_a_heartbeat_that_does_not_cover_it() -> None:
-    """APPEND-5: "min(leader_commit, prev_log_index + len(entries))", not the log's own end; entries 3 to 5 may
-    be another leader's."""
+    """APPEND-5: A follower commits only up to the end of the request, because its later entries may be from
+    another leader.
+    """
     n1 = member(1, 1, 1, 1, 1)
     n1.hears(N2, append(2, prev=(2, 1), commit=5))
     assert (n1.commit, len(n1.applied_data)) == (2, 2)
 
 
 def test_the_commit_index_never_falls() -> None:
-    """APPEND-5: "It never falls", and nothing is applied twice."""
+    """APPEND-5: A lower commit index in a request is ignored, and no entry is applied twice."""
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(3, 1), commit=3), append(1, prev=(3, 1), commit=1), append(1, prev=(1, 1)))
     assert (n1.commit, n1.applied_data[1:]) == (3, [b"2@1", b"3@1"])
@@ -191,7 +204,7 @@ def test_the_commit_index_never_falls() -> None:
 
 
 def committed() -> Server:
-    """A follower that knows entries 1 and 2 to be committed, of three."""
+    """Return a follower with three entries, of which it knows the first two to be committed."""
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(2, 1), commit=2))
     n1.forget()
@@ -199,8 +212,9 @@ def committed() -> Server:
 
 
 def test_a_new_entry_in_place_of_a_committed_one_is_refused() -> None:
-    """APPEND-6, §5.4.3: "COMMITTED_CONFLICT: refused, the log untouched"; the sender broke Leader
-    Completeness."""
+    """APPEND-6, §5.4.3: The follower answers COMMITTED_CONFLICT and keeps its log, because the sender violated
+    Leader Completeness.
+    """
     n1 = committed()
     said = answer(n1, append(2, *commands(2, 2, 2), prev=(1, 1)))
     assert (said, n1.objects()) == (refusal(2), [("COMMITTED_CONFLICT", "APPEND-6")])
@@ -209,15 +223,16 @@ def test_a_new_entry_in_place_of_a_committed_one_is_refused() -> None:
 
 
 def test_another_term_for_a_committed_entry_is_refused() -> None:
-    """APPEND-6: "A request that contradicts an entry at or below the receiver's commit index"; no hint
-    helps."""
+    """APPEND-6: A request that contradicts a committed entry is an error, which no conflict hint
+    could resolve.
+    """
     n1 = committed()
     said = answer(n1, append(3, command(3, 3), prev=(2, 2)))
     assert (said, n1.objects(), n1.terms) == (refusal(3), [("COMMITTED_CONFLICT", "APPEND-6")], (1, 1, 1))
 
 
 def test_the_entry_after_the_committed_ones_may_be_replaced() -> None:
-    """APPEND-6, APPEND-3: at the commit index is the border, not beyond it."""
+    """APPEND-6, APPEND-3: Only entries up to and including the commit index are protected from replacement."""
     n1 = committed()
     assert (answer(n1, append(2, command(3, 2), prev=(2, 1))), n1.terms) == (success(2, 3), (1, 1, 2))
 
@@ -233,8 +248,9 @@ def test_the_entry_after_the_committed_ones_may_be_replaced() -> None:
     ids=["terms fall", "below prev_log_term", "above the request's term", "below, in a lower term"],
 )
 def test_entries_whose_terms_no_log_can_have_are_malformed(request_: AppendEntriesRequest) -> None:
-    """APPEND-9: "Entries whose terms fall, start below prev_log_term or exceed the request's term are
-    BAD_PAYLOAD; the log is unchanged", and so is everything else."""
+    """APPEND-9: Entry terms that decrease, start below `prev_log_term` or exceed the request's term are
+    BAD_PAYLOAD, and the request has no effect.
+    """
     n1 = member(1, 2, term=2)
     before = (n1.raft.status(), n1.raft.deadline)
     n1.hears(N2, request_)
@@ -243,8 +259,9 @@ def test_entries_whose_terms_no_log_can_have_are_malformed(request_: AppendEntri
 
 
 def test_a_second_leader_of_a_term_is_refused() -> None:
-    """APPEND-10, Figure 3: "at most one leader can be elected in a given term", so one of the two is no
-    leader."""
+    """APPEND-10, Figure 3: At most one leader can be elected in a term, so a second server that claims to lead
+    it is refused.
+    """
     n1 = member(1, 1)
     n1.hears(N2, append(1, prev=(2, 1)))
     n1.hears(N3, append(1, command(2, 1), prev=(1, 1)), install(1, snapshot(9, 1)))
@@ -254,7 +271,7 @@ def test_a_second_leader_of_a_term_is_refused() -> None:
 
 
 def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
-    """APPEND-10: it knows who won this term."""
+    """APPEND-10: A leader knows that it won its term, so it does not step down for another claimant."""
     n1 = leader(1)
     n1.forget()
     n1.hears(N3, append(2, prev=(1, 1)))
@@ -266,7 +283,7 @@ def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
 
 
 def test_a_term_has_one_leader_even_when_it_fell_silent() -> None:
-    """APPEND-10: "a second leader of the receiver's term"; the election timeout ends no term."""
+    """APPEND-10: A follower refuses a second leader of its term even after an election timeout."""
     n1 = member(1)
     n1.hears(N2, append(1, prev=(1, 1)))
     n1.tick()
@@ -276,7 +293,9 @@ def test_a_term_has_one_leader_even_when_it_fell_silent() -> None:
 
 @pytest.mark.parametrize("is_locked", [False, True])
 def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None:
-    """MEMBERS-14: that one may have led another cluster, which is gone."""
+    """MEMBERS-14: A server without a log forgets a silent leader, which may have led another cluster that is
+    now gone.
+    """
     n1 = locked() if is_locked else fresh()
     n1.hears(N2, append(1, prev=(5, 1)))
     n1.later(ELECTION - 1)
@@ -288,8 +307,7 @@ def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None
 
 
 def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
-    """APPEND-10, LEADER-4: a leader without a majority steps down "in the same term", and no other server can
-    have won that one."""
+    """APPEND-10, LEADER-4: A leader that has stepped down still refuses any other leader of the same term."""
     n1 = leader(1)
     n1.wait(3 * ELECTION)
     n1.hears(N3, append(2, prev=(1, 1)))
@@ -297,7 +315,9 @@ def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
 
 
 def test_a_listed_server_of_another_cluster_is_not_followed() -> None:
-    """MEMBERS-15: equal indexes and terms say nothing about the logs of two clusters."""
+    """MEMBERS-15: Matching indexes and terms do not imply matching entries if the logs belong to different
+    clusters.
+    """
     n1 = member(1)
     n1.step(Discovered(frozenset({N2, N3}), {N2: ClusterId(b"another cluster.")}))
     n1.hears(N2, append(2, command(2, 2), prev=(1, 1)))
@@ -305,7 +325,7 @@ def test_a_listed_server_of_another_cluster_is_not_followed() -> None:
 
 
 def test_a_new_term_may_have_a_new_leader() -> None:
-    """APPEND-10, TERM-1: in the next term, another leader is nothing strange."""
+    """APPEND-10, TERM-1."""
     n1 = member(1)
     n1.hears(N2, append(1, prev=(1, 1)))
     n1.hears(N3, append(2, prev=(1, 1)))
@@ -316,14 +336,15 @@ def test_a_new_term_may_have_a_new_leader() -> None:
 
 
 def test_a_success_claims_no_more_tha_request_covers() -> None:
-    """APPEND-7, Figure 2: "It is never the receiver's own last index"; entries 3 to 5 come from another
-    leader."""
+    """APPEND-7, Figure 2: A follower acknowledges only up to the end of the request, since its later entries
+    may be from another leader.
+    """
     n1 = member(1, 1, 1, 1, 1)
     assert answer(n1, append(2, prev=(2, 1))) == success(2, 2)
 
 
 def test_a_reply_goes_back_the_way_its_request_came() -> None:
-    """PEER-6, APPEND-7: an acknowledgement dies with its connection."""
+    """PEER-6, APPEND-7: A reply uses the connection of its request, so it is lost if that connection closes."""
     n1 = member(1)
     n1.hears(N2, append(1, prev=(1, 1)), via="the connection")
     n1.hears(N3, append(1, prev=(1, 1)), via="another")
@@ -331,14 +352,17 @@ def test_a_reply_goes_back_the_way_its_request_came() -> None:
 
 
 def test_a_fresh_server_answers_a_heartbeat_and_learns_the_term() -> None:
-    """TERM-1, FORM-12: how a server that is to be added finds the end of its log: the leader then sends entry
-    1."""
+    """TERM-1, FORM-12: A fresh server answers heartbeats, so that the leader discovers that it must send entry
+    1.
+    """
     n1 = fresh()
     assert (answer(n1, append(4, prev=(7, 4))), n1.term) == (refusal(4, hint=(1, None)), 4)
 
 
 def test_committed_entries_are_handed_over_once_and_in_order() -> None:
-    """COMMIT-3, Figure 2, All Servers: "increment lastApplied, apply log[lastApplied] to state machine"."""
+    """COMMIT-3, Figure 2, All Servers: A follower passes each committed entry to the state machine exactly
+    once, in log order.
+    """
     n1 = member(1)
     n1.hears(N2, append(1, *commands(2, 1, 1), prev=(1, 1), commit=2))
     n1.hears(N2, append(1, command(4, 1), prev=(3, 1), commit=4))
@@ -348,13 +372,15 @@ def test_committed_entries_are_handed_over_once_and_in_order() -> None:
 
 
 def test_a_candidate_takes_the_entries_of_the_leader_that_beat_it() -> None:
-    """VOTE-7, APPEND-4: it is a follower from the first word on."""
+    """VOTE-7, APPEND-4: A candidate becomes a follower and accepts the entries in the winner's very first
+    request.
+    """
     n1, _ = candidate(1)
     assert (answer(n1, append(2, noop(2), prev=(1, 1))), n1.terms) == (success(2, 2), (1, 2))
 
 
 def test_a_follower_answers_vote_requests_and_entries_in_their_order() -> None:
-    """PERSIST-2: "responses on one connection leave in the order of their requests"."""
+    """PERSIST-2: Responses on one connection are sent in the order of their requests."""
     n1 = member(1)
     n1.hears(N2, append(1, prev=(9, 1), seq=1), vote(1, last=(0, 0), seq=2), append(1, prev=(1, 1), seq=3))
     assert [getattr(message, "seq", 0) for message in n1.says(N2)] == [1, 2, 3]

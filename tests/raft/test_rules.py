@@ -27,11 +27,11 @@ OUTSIDE_THE_CORE = {
     "READ-5": "the actor $log: tests/network/test_version_mismatch.py; its read index: the case Q-27",
     "TRANSFER-3": "the shell's shutdown: tests/cluster",
 }
-"""Rules that the core has no part in, and where they are proved."""
+"""The rules that are implemented outside the Raft core, each with the location of its tests."""
 
 
 def cited() -> dict[str, set[str]]:
-    """The rules that each test of this folder cites."""
+    """Return the rule ids that each test in this directory cites, keyed by test name."""
     found: dict[str, set[str]] = {}
     for path in HERE.glob("test_*.py"):
         for node in ast.walk(syntax_tree(path)):
@@ -48,7 +48,7 @@ def cited() -> dict[str, set[str]]:
 
 
 def rules() -> dict[str, str]:
-    """All rules of the specification and their pages."""
+    """Return the specification page of every rule, keyed by rule id."""
     protocol = tomllib.loads((SPEC / "protocol.toml").read_text(encoding="utf-8"))
     return {rule["id"]: rule["page"] for rule in protocol["rules"]}
 

@@ -20,7 +20,7 @@ def fresh_cluster(size: int = 3) -> Cluster:
 
 
 def formed_cluster(size: int = 3) -> Cluster:
-    """A cluster of `size`, formed by n1, that has nothing more to say."""
+    """Return an idle cluster of `size` servers that n1 has formed and leads."""
     cluster = fresh_cluster(size)
     cluster.times_out(N1)
     cluster.heartbeat(N1)
@@ -32,7 +32,7 @@ def formed_cluster(size: int = 3) -> Cluster:
 
 
 def shown(title: str) -> list[str]:
-    """The lines of the specification's sequence of that title."""
+    """Return the lines of the sequence diagram with this title in the specification, without comments."""
     _, _, rest = RAFT_PAGE.read_text(encoding="utf-8").partition(f"```sequence {title}\n")
     block, fence, _ = rest.partition("```")
     assert fence, f"no sequence {title} in {RAFT_PAGE.name}"
@@ -40,12 +40,14 @@ def shown(title: str) -> list[str]:
 
 
 def squeezed(lines: list[str]) -> list[str]:
-    """The lines without the spaces that only align them."""
+    """Return the lines with each run of whitespace collapsed to a single space."""
     return [" ".join(line.split()) for line in lines]
 
 
 def test_formation_goes_as_the_specification_shows() -> None:
-    """FORM-3, FORM-5, FORM-6, PREVOTE-1, VOTE-4: pre-vote round, vote round, entry 1, commit."""
+    """FORM-3, FORM-5, FORM-6, PREVOTE-1, VOTE-4: Formation consists of a pre-vote round, a vote round, and the
+    replication and commit of entry 1.
+    """
     cluster = fresh_cluster()
     cluster.times_out(N1)
     expected = squeezed(shown("formation"))
@@ -53,7 +55,9 @@ def test_formation_goes_as_the_specification_shows() -> None:
 
 
 def test_a_command_goes_as_the_specification_shows() -> None:
-    """PERSIST-2, PERSIST-3, APPEND-7, COMMIT-1: the leader's disk and the network work at the same time."""
+    """PERSIST-2, PERSIST-3, APPEND-7, COMMIT-1: The leader writes a command to its disk and replicates it
+    concurrently.
+    """
     cluster = formed_cluster()
     cluster.proposes(N1, b"x")
     assert squeezed(cluster.transcript) == squeezed(shown("command"))
@@ -64,7 +68,7 @@ def test_a_command_goes_as_the_specification_shows() -> None:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 def test_outsiders_become_a_cluster(size: int) -> None:
-    """FORM-3, FORM-6: one leader, one entry 1, committed everywhere."""
+    """FORM-3, FORM-6: Fresh servers elect one leader and all commit the same first entry."""
     cluster = formed_cluster(size)
     assert (cluster.leaders, cluster.terms, cluster.commits) == ([N1], {(1,)}, [1] * size)
     assert {n.membership_state for n in cluster.servers.values()} == {"member"}
@@ -72,7 +76,9 @@ def test_outsiders_become_a_cluster(size: int) -> None:
 
 
 def test_formation_binds_nobody_while_a_server_is_missing() -> None:
-    """FORM-3: two of three could be two of two clusters."""
+    """FORM-3: Two of three servers do not lock a member list, because a mere majority could form
+    two clusters.
+    """
     cluster = fresh_cluster()
     cluster.cut_off(N3)
     for who in (N1, N2, N1):
@@ -81,7 +87,9 @@ def test_formation_binds_nobody_while_a_server_is_missing() -> None:
 
 
 def test_a_locked_server_that_restarts_can_still_be_won() -> None:
-    """FORM-2, FORM-5: the list is on its disk; the election starts again and needs it, too."""
+    """FORM-2, FORM-5: A server keeps its locked member list across a restart, and votes in the repeated
+    election.
+    """
     cluster = Cluster(locked(me=N1, voted_for=N1), locked(me=N2, voted_for=N1), fresh(3, me=N3))
     cluster.restart(N2)
     cluster.times_out(N1)
@@ -89,8 +97,9 @@ def test_a_locked_server_that_restarts_can_still_be_won() -> None:
 
 
 def test_the_first_entry_that_reached_one_follower_only_wins() -> None:
-    """FORM-3, FORM-5, LEADER-5: n2 is a member, n1 forgot its own entry 1, n3 never saw it; the list is one,
-    so is entry 1."""
+    """FORM-3, FORM-5, LEADER-5: If only n2 has entry 1 after the first leader crashes, the cluster still ends
+    up with that single entry 1.
+    """
     cluster = Cluster(locked(me=N1, voted_for=N1), member(1, me=N2), locked(me=N3, voted_for=N1))
     cluster.times_out(N1)
     refused = cluster.leaders
@@ -100,7 +109,7 @@ def test_the_first_entry_that_reached_one_follower_only_wins() -> None:
 
 
 def test_a_cluster_whose_servers_all_restart_continues() -> None:
-    """FORM-2, PERSIST-1: nothing forms a second time."""
+    """FORM-2, PERSIST-1: A restarted cluster continues with its log instead of forming again."""
     cluster = formed_cluster()
     before = cluster[N1].raft.configuration
     for who in members(3):
@@ -125,8 +134,9 @@ FIGURE_7 = {
 
 
 def test_all_logs_of_figure_7_become_the_leaders() -> None:
-    """LEADER-5, APPEND-3, §5.3, Figure 7: "a follower may be missing entries (a–b), may have extra uncommitted
-    entries (c–d), or both (e–f)"; a, b, e and f vote for the leader of term 8, c and d must not."""
+    """LEADER-5, APPEND-3, §5.3, Figure 7: The leader of term 8 repairs followers with missing or extra entries.
+    Only a, b, e and f may vote for it.
+    """
     others = [
         member(*terms, size=7, term=7, me=who)
         for who, terms in zip(members(7)[1:], FIGURE_7.values(), strict=True)
@@ -141,7 +151,7 @@ def test_all_logs_of_figure_7_become_the_leaders() -> None:
 
 @pytest.mark.parametrize("terms", FIGURE_7.values(), ids=FIGURE_7)
 def test_each_log_of_figure_7_takes_a_few_requests(terms: tuple[int, ...]) -> None:
-    """LEADER-5, §5.3: one refusal for each term in which the logs differ, not one for each entry."""
+    """LEADER-5, §5.3: Repairing a log takes one rejection for each conflicting term, not one for each entry."""
     cluster = Cluster(
         member(*LEADER_OF_FIGURE_7, term=7), member(*terms, term=7, me=N2), member(1, 1, 1, term=7, me=N3)
     )
@@ -155,7 +165,10 @@ def test_each_log_of_figure_7_takes_a_few_requests(terms: tuple[int, ...]) -> No
 
 
 def figure_8() -> Cluster:
-    """Figure 8 at (c): S1 leads term 4 and has just brought entry 2, of term 2, to a majority; S5 is away."""
+    """Return a cluster in state (c) of the paper's Figure 8.
+
+    S1 leads term 4 and has just replicated entry 2, from term 2, to a majority. S5 is disconnected.
+    """
     one_by_one = Options(expected_size=5, batch_bytes_max=1)
     cluster = Cluster(
         member(1, 2, size=5, term=3, options=one_by_one),
@@ -170,8 +183,9 @@ def figure_8() -> Cluster:
 
 
 def test_figure_8_an_entry_of_an_earlier_term_on_a_majority_can_still_be_lost() -> None:
-    """COMMIT-1, §5.4.2, Figure 8 (c), (d): entry 2 "could still be overwritten" by S5, so it was not
-    committed."""
+    """COMMIT-1, §5.4.2, Figure 8 (c), (d): S5 can still overwrite entry 2 although a majority has it, so the
+    entry must not count as committed.
+    """
     cluster = figure_8()
     assert [cluster[who].terms for who in (N1, N2, N3)] == [(1, 2, 4), (1, 2, 4), (1, 2)]
     assert cluster.commits == [0] * 5
@@ -183,8 +197,9 @@ def test_figure_8_an_entry_of_an_earlier_term_on_a_majority_can_still_be_lost() 
 
 
 def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
-    """COMMIT-1, LEADER-2, §5.4.2, Figure 8 (e): "S5 cannot win an election. At this point all preceding
-    entries in the log are committed as well"."""
+    """COMMIT-1, LEADER-2, §5.4.2, Figure 8 (e): Once an entry of the leader's term is on a majority, S5 cannot
+    win and all earlier entries are committed.
+    """
     cluster = figure_8()
     cluster.settle()
     assert cluster.commits[:4] == [3] * 4
@@ -202,8 +217,9 @@ def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
 
 
 def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_heal() -> None:
-    """COMMIT-1, COMMIT-4, APPEND-3, TERM-2, §5.3: the entries that it accepted meanwhile were never reported as
-    committed."""
+    """COMMIT-1, COMMIT-4, APPEND-3, TERM-2, §5.3: Entries that a leader accepts while in a minority are never
+    reported as committed, and are later overwritten.
+    """
     cluster = formed_cluster(5)
     cluster.cut_off(N1)
     for data in (b"doomed 1", b"doomed 2"):
@@ -218,7 +234,7 @@ def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_h
 
 
 def test_a_returning_follower_does_not_disrupt_the_cluster() -> None:
-    """PREVOTE-1, thesis §9.6: same leader, same term, and it has caught up."""
+    """PREVOTE-1, thesis §9.6: A returning follower catches up without causing a change of leader or term."""
     cluster = formed_cluster()
     cluster.cut_off(N3)
     for _ in range(20):
@@ -231,7 +247,7 @@ def test_a_returning_follower_does_not_disrupt_the_cluster() -> None:
 
 
 def test_a_majority_that_is_away_stops_everything_and_then_nothing_is_lost() -> None:
-    """COMMIT-1, LEADER-4: two of five can neither commit nor elect; three can."""
+    """COMMIT-1, LEADER-4: Two of five servers can neither commit nor elect a leader, but three can."""
     cluster = formed_cluster(5)
     cluster.cut_off(N3, N4, N5)
     cluster.proposes(N1, b"x")
@@ -246,8 +262,9 @@ def test_a_majority_that_is_away_stops_everything_and_then_nothing_is_lost() -> 
 
 
 def test_a_crashed_leaders_acknowledged_commands_are_in_the_next_leaders_log() -> None:
-    """COMMIT-1, VOTE-3, Figure 3, Leader Completeness: "present in the logs of the leaders for all
-    higher-numbered terms"; n3, which lacks them, cannot win."""
+    """COMMIT-1, VOTE-3, Figure 3, Leader Completeness: A server that lacks committed entries cannot win an
+    election, so every later leader has them.
+    """
     cluster = formed_cluster()
     cluster.cut_off(N3)
     cluster.proposes(N1, b"x")
@@ -261,7 +278,9 @@ def test_a_crashed_leaders_acknowledged_commands_are_in_the_next_leaders_log() -
 
 
 def test_a_follower_far_behind_is_brought_up_by_a_snapshot() -> None:
-    """SNAP-8, SNAP-6, §7: and then by the entries behind it, while others go on."""
+    """SNAP-8, SNAP-6, §7: A lagging follower receives a snapshot and then the later entries, while the cluster
+    keeps committing.
+    """
     cluster = formed_cluster()
     cluster.cut_off(N3)
     for number in range(5):
@@ -278,7 +297,9 @@ def test_a_follower_far_behind_is_brought_up_by_a_snapshot() -> None:
 
 
 def test_all_servers_apply_the_same_commands_in_the_same_order() -> None:
-    """COMMIT-3, Figure 3, State Machine Safety: over two leaders and a crash."""
+    """COMMIT-3, Figure 3, State Machine Safety: All servers apply the same sequence of commands across a crash
+    and a change of leader.
+    """
     cluster = formed_cluster()
     cluster.proposes(N1, b"a")
     cluster.restart(N2)

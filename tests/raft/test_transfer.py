@@ -27,7 +27,7 @@ from tests.raft.shorthand import (
 
 
 def orders(n: Server, peer: ServerId) -> list[TimeoutNow]:
-    """The TIMEOUT_NOW among what it says to `peer`."""
+    """Take the messages sent to `peer`, and return the TimeoutNow messages among them."""
     return [message for message in n.says(peer) if isinstance(message, TimeoutNow)]
 
 
@@ -35,7 +35,7 @@ def orders(n: Server, peer: ServerId) -> list[TimeoutNow]:
 
 
 def test_a_server_that_has_the_whole_log_is_asked_at_once() -> None:
-    """TRANSFER-1: "and sends it TIMEOUT_NOW", once, with the leader's term."""
+    """TRANSFER-1: The leader sends an up-to-date target exactly one TIMEOUT_NOW, which carries its term."""
     n1 = steady(1)
     n1.hands_over(N3)
     first = orders(n1, N3)
@@ -44,7 +44,7 @@ def test_a_server_that_has_the_whole_log_is_asked_at_once() -> None:
 
 
 def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
-    """TRANSFER-1: "waits until a voter has its whole log"; otherwise it could not be elected."""
+    """TRANSFER-1: The target needs the leader's whole log, or it could not win the election."""
     n1 = steady(1)
     n1.proposes(b"x")
     (request,) = n1.appends(N3)
@@ -55,7 +55,9 @@ def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
 
 
 def test_the_leader_waits_until_its_log_is_committed() -> None:
-    """TRANSFER-1: otherwise it could not tell its callers whether their commands are."""
+    """TRANSFER-1: The leader commits its log before a transfer, so that it can report the outcome of every
+    command.
+    """
     n1 = steady(1, size=5)
     n1.proposes(b"x")
     n1.hands_over(N3)
@@ -66,7 +68,9 @@ def test_the_leader_waits_until_its_log_is_committed() -> None:
 
 
 def test_meanwhile_the_leader_takes_no_commands() -> None:
-    """TRANSFER-1: "accepts no more commands"; they were certainly not appended."""
+    """TRANSFER-1: The leader refuses commands during a transfer, which guarantees that they were
+    not appended.
+    """
     n1 = steady(1)
     n1.hands_over()
     n1.proposes(b"x")
@@ -74,7 +78,9 @@ def test_meanwhile_the_leader_takes_no_commands() -> None:
 
 
 def test_the_voter_with_the_longest_log_is_chosen() -> None:
-    """TRANSFER-1: it needs the least time; a learner is no choice."""
+    """TRANSFER-1: Without a named target, the leader picks the voter that needs the least catching up, and
+    never a learner.
+    """
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     for _ in range(3):
         acknowledge(n1, N3, N4)
@@ -83,8 +89,11 @@ def test_the_voter_with_the_longest_log_is_chosen() -> None:
 
 
 def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
-    """TRANSFER-1: "It leads on if it does not learn of a higher term within an election timeout". The other
-    server may still get the request, and take over. LEADER-13: the refusals end with the transfer."""
+    """TRANSFER-1: The leader resumes if it sees no higher term within an election timeout, although the target
+    may still win.
+
+    It then accepts commands again (LEADER-13).
+    """
     n1 = steady(1)
     n1.hands_over(N3)
     for _ in range(4):
@@ -95,7 +104,7 @@ def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
 
 
 def test_the_caller_learns_that_another_server_leads() -> None:
-    """TRANSFER-1: the successor's vote request brings a higher term."""
+    """TRANSFER-1: The transfer completes when the target's vote request brings a higher term."""
     n1 = steady(1)
     n1.hands_over(N3)
     n1.hears(N3, vote(3, last=(2, 2)))
@@ -103,7 +112,9 @@ def test_the_caller_learns_that_another_server_leads() -> None:
 
 
 def test_a_leader_that_is_cut_off_does_not_claim_that_it_has_handed_over() -> None:
-    """TRANSFER-1, LEADER-4: it steps down because no majority answers, and does not know what follows."""
+    """TRANSFER-1, LEADER-4: A leader that steps down for lack of a majority cannot know whether the transfer
+    succeeded.
+    """
     n1 = steady(1)
     n1.later(2 * ELECTION)
     n1.hands_over(N3)
@@ -127,14 +138,14 @@ def refusing(how: str) -> Server:
 
 @pytest.mark.parametrize("how", ["no leader", "disconnected", "under way", "a learner"])
 def test_a_transfer_that_cannot_succeed_is_refused_at_once(how: str) -> None:
-    """TRANSFER-1: only to a voter that can be reached, and one at a time."""
+    """TRANSFER-1: A transfer needs a reachable voter as its target, and only one transfer can run at a time."""
     n1 = refusing(how)
     n1.hands_over(N3)
     assert (n1.results, orders(n1, N3)) == (["busy"], [])
 
 
 def test_leadership_transfer_to_self_succeeds() -> None:
-    """TRANSFER-1: the caller gets what it asked for."""
+    """TRANSFER-1: A transfer to the current leader is already complete."""
     n1 = steady(1)
     n1.hands_over(N1)
     n1.proposes(b"x")
@@ -142,7 +153,9 @@ def test_leadership_transfer_to_self_succeeds() -> None:
 
 
 def test_no_membership_change_step_runs_during_a_transfer() -> None:
-    """TRANSFER-1, MEMBERS-7: a new entry would make the log of the other server too short to win."""
+    """TRANSFER-1, MEMBERS-7: A new entry during a transfer would leave the target's log too short to win the
+    election.
+    """
     n1 = steady(1)
     n1.changes(remove=[N2])
     acknowledge(n1, N3)
@@ -159,7 +172,7 @@ def test_no_membership_change_step_runs_during_a_transfer() -> None:
 
 
 def test_the_other_server_starts_an_election_at_once() -> None:
-    """TRANSFER-2: "without a pre-vote"; the others hear the old leader and would grant none."""
+    """TRANSFER-2: The target skips the pre-vote, which servers that still hear the old leader would deny."""
     n2 = member(1, me=N2)
     n2.hears(N1, append(1, prev=(1, 1)), TimeoutNow(Term(1)))
     said = n2.says(N3)
@@ -171,7 +184,7 @@ def test_the_other_server_starts_an_election_at_once() -> None:
     ("sender", "term"), [(N3, 1), (N1, 0), (N1, 2)], ids=["no leader", "an old term", "a later term"]
 )
 def test_any_other_timeout_now_is_ignored(sender: ServerId, term: int) -> None:
-    """TRANSFER-2: "It ignores any other TIMEOUT_NOW", its term included."""
+    """TRANSFER-2: A TIMEOUT_NOW that is not from the current leader and term is ignored, including its term."""
     n2 = member(1, me=N2)
     n2.hears(N1, append(1, prev=(1, 1)))
     n2.hears(sender, TimeoutNow(Term(term)))
@@ -179,14 +192,14 @@ def test_any_other_timeout_now_is_ignored(sender: ServerId, term: int) -> None:
 
 
 def test_a_server_that_may_not_campaign_ignores_it() -> None:
-    """TRANSFER-2: "if MEMBERS-5 lets it campaign"."""
+    """TRANSFER-2: A server ignores TIMEOUT_NOW unless MEMBERS-5 allows it to campaign."""
     n5 = learner()
     n5.hears(N1, append(1, prev=(2, 1), commit=2), TimeoutNow(Term(1)))
     assert (n5.role, n5.says(N2)) == (Role.FOLLOWER, [])
 
 
 def test_the_other_voters_grant_although_they_hear_a_leader() -> None:
-    """TRANSFER-2, VOTE-2: only pre-votes are denied while a leader is heard (PREVOTE-2)."""
+    """TRANSFER-2, VOTE-2: Hearing from a leader makes a server deny pre-votes (PREVOTE-2), but not votes."""
     n2 = member(1, me=N2)
     n2.hears(N1, append(1, prev=(1, 1)))
     n2.hears(N3, vote(2, last=(1, 1)))
@@ -197,7 +210,9 @@ def test_the_other_voters_grant_although_they_hear_a_leader() -> None:
 
 
 def test_a_leader_that_was_removed_transfers_leadership() -> None:
-    """MEMBERS-10: "When the configuration is committed", and not before: the others may not have it yet."""
+    """MEMBERS-10: A removed leader transfers leadership only once its removal is committed, so that the others
+    have the entry.
+    """
     n1 = steady(1)
     n1.changes(remove=[N1])
     acknowledge(n1, N2, N3)  # they are there
@@ -213,7 +228,9 @@ def test_a_leader_that_was_removed_transfers_leadership() -> None:
 
 
 def test_a_leader_that_was_removed_steps_down_if_no_server_takes_over() -> None:
-    """MEMBERS-10: "or becomes a follower", in the same term; it sends nothing more, and does not campaign."""
+    """MEMBERS-10: The removed leader becomes a follower in the same term, sends nothing more and does not
+    campaign.
+    """
     n1 = steady(1)
     n1.changes(remove=[N1])
     while n1.role is Role.LEADER:
@@ -226,7 +243,9 @@ def test_a_leader_that_was_removed_steps_down_if_no_server_takes_over() -> None:
 
 
 def test_a_learner_that_had_to_lead_transfers_leadership() -> None:
-    """MEMBERS-10, MEMBERS-5: it held the newest log, which is now committed."""
+    """MEMBERS-10, MEMBERS-5: A learner that was elected because it had the newest log transfers leadership once
+    that log is committed.
+    """
     n5 = elect(learner())
     acknowledge(n5, N2, N3)
     assert (n5.commit, len(orders(n5, N2)) + len(orders(n5, N3))) == (3, 1)

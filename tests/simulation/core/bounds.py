@@ -14,11 +14,14 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 ENTRY_MAX = 600
-"""More than any entry of these runs takes."""
+"""An upper bound on the size of a simulated log entry, in bytes."""
 
 
 def require_bounds(process: Process) -> None:
-    """Looks into the core: memory is nothing that it shows outside."""
+    """Check a server's uncommitted entries, in-flight requests and snapshot transfers against their limits.
+
+    This reads the Raft core's private state, because the public interface does not expose memory use.
+    """
     state = process.raft._state
     options, log = state.options, state.log
     if state.leadership is None:
@@ -38,6 +41,7 @@ def require_bounds(process: Process) -> None:
 
 
 def _require_few_on_the_way(progress: Progress, options: Options, log: Log) -> None:
+    """Check that the data in flight to one follower stays within the leader's limits."""
     inflight, transfer, size = progress.inflight, progress.transfer, 0
     for request in inflight.values():
         first = Index(max(request.prev, log.base_index) + 1)

@@ -1,8 +1,8 @@
-"""Request membership changes and leadership transfers, and check their reported outcomes.
+"""Random membership changes and leadership transfers, with checks of their reported outcomes.
 
-DONE is true only if what was asked for has been committed since then. REFUSED and BUSY are true only if the
-request has put nothing into the log. A leader changes the members only for a request that it has not answered
-yet.
+A server may report DONE only if the requested configuration was committed after the request, and REFUSED or
+BUSY only if the request added nothing to the log. A leader may change the membership only for a pending
+request.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ VOTERS_MAX = 7
 FOREVER = Millis(1 << 40)
 
 type Lists = tuple[frozenset[NodeId], frozenset[NodeId]]
-"""The node ids of voters and learners."""
+"""The node ids of the voters, and the node ids of the learners."""
 
 
 def _lists(configuration: Configuration) -> Lists:
@@ -35,24 +35,24 @@ def _lists(configuration: Configuration) -> Lists:
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One call, and what the server said."""
+    """A request for a membership change or leadership transfer, and its result once the server reports one."""
 
     number: int
     process: Process
     event: ChangeRequested | TransferRequested
     first: int
-    """The first entry that it can have caused."""
+    """The lowest log index at which this request can have added an entry."""
     committed: int
-    """How many configurations of the cluster were committed before."""
+    """The number of configurations that the cluster had committed when the request was made."""
     before: Lists | None
-    """None if the server had no log."""
+    """The server's voters and learners when the request was made, or None if it had no log."""
     invitations: int
-    """How many servers the process had asked to lead."""
+    """The number of TimeoutNow messages that the process had sent when the request was made."""
     asked_at: int
     result: Result | None = None
 
     def __str__(self) -> str:
-        """As the transcript shows it."""
+        """Describe the request for the trace."""
         if isinstance(self.event, TransferRequested):
             return f"request {self.number}: transfer to {self.event.to or 'any voter'}"
         asked = (("add", self.event.add), ("learn", self.event.learn), ("remove", self.event.remove))
@@ -61,7 +61,7 @@ class Request:
         )
 
     def target(self, before: Lists) -> Lists:
-        """What the members are to be, if they are `before` now."""
+        """Return the voters and learners that result from applying this request to `before`."""
         assert isinstance(self.event, ChangeRequested)
         add, learn, remove = self.event.add, self.event.learn, self.event.remove
         voters, learners = before
@@ -69,7 +69,7 @@ class Request:
 
 
 class Changes:
-    """Asks for changes at random moments, and compares outcomes with the logs."""
+    """A simulated operator who requests changes at random times and checks each outcome against the logs."""
 
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
@@ -95,7 +95,9 @@ class Changes:
         self.start()
 
     def ask(self, process: Process, event: ChangeRequested | TransferRequested) -> Request:
-        """Passes a request to a server. `event.key` is replaced."""
+        """Submit a change or transfer to a server, and return the `Request` that replaces `event.key` to track
+        it.
+        """
         model, configuration = process.model, process.chain.configuration
         committed = len(model.configured) if model is not None else 0
         before = _lists(configuration) if configuration is not None else None
@@ -112,13 +114,16 @@ class Changes:
     # ------------------------------------------------------------------------------------- what is asked for
 
     def replace_one(self, leader: Process, configuration: Configuration, old: list[NodeId]) -> None:
-        """Asks the leader to put a server outside in the place of an old one."""
+        """Ask the leader to replace a random node from `old` with a non-member. Do nothing if `old`
+        is empty.
+        """
         if old:
             add, remove = self._outsider(configuration).node_id, self.rng.choice(old)
             lists = frozenset({add}), frozenset[NodeId](), frozenset({remove})
             self.ask(leader, ChangeRequested(None, *lists, Millis(10 * self.world.plan.options.election_ms)))
 
     def _draw(self, process: Process, configuration: Configuration) -> ChangeRequested | TransferRequested:
+        """Return a random leadership transfer or membership change for this configuration."""
         rng, election = self.rng, self.world.plan.options.election_ms
         voters, learners = (sorted(ids) for ids in _lists(configuration))
         if rng.random() < 0.2:
@@ -146,7 +151,10 @@ class Changes:
         return ChangeRequested(None, *lists, timeout)
 
     def _outsider(self, configuration: Configuration) -> Host:
-        """A node that does not belong to the cluster. If there is none, a new one starts."""
+        """Pick a host to add to the cluster: usually a running non-member, otherwise a newly started host.
+
+        Once the number of hosts reaches its limit, any existing host may be returned.
+        """
         listed = {server.node_id for server in configuration.servers}
         outside = [host for host in self.world.hosts if host.node_id not in listed and host.up is not None]
         if outside and self.rng.random() < 0.9:
@@ -158,11 +166,15 @@ class Changes:
         return extra
 
     def repair(self, leader: Process) -> ChangeRequested | None:
-        """Replaces or removes the voters that are gone. One more server comes or goes, perhaps the leader.
+        """Build a change that replaces or removes lost voters, and also adds or removes one more server.
 
-        None if the leader does not know yet that they are gone. A server without a log may hold on to another
-        process with the leader's node id (HELLO-7), and cannot be added. The newcomers may take as long as they
-        need to get the log.
+        The removed server may be the leader. A node is added again only if the leader is connected to it,
+        because a server without a log may stay connected to another process with the leader's node id
+        (HELLO-7). The change has no effective timeout, so new servers can take as long as they need to catch
+        up.
+
+        Returns:
+            The change, or None if the leader has not yet noticed that the lost servers are gone.
         """
         configuration = leader.chain.configuration
         assert configuration is not None
@@ -181,7 +193,7 @@ class Changes:
         return ChangeRequested(None, frozenset(add), frozenset(), frozenset(remove - add), FOREVER)
 
     def _newcomer(self, leader: Process, configuration: Configuration) -> Host:
-        """A node outside that the leader reaches, and that belongs to no other cluster."""
+        """Return a non-member that is connected to the leader and belongs to no cluster, or start a new one."""
         listed = {server.node_id for server in configuration.servers}
         for server in sorted(leader.raft._state.connected):
             host = next((host for host in self.world.hosts if host.holds == server), None)
@@ -193,7 +205,9 @@ class Changes:
         return extra
 
     def _replaced(self, configuration: Configuration) -> list[NodeId]:
-        """Nodes that came back with another store than the listed one."""
+        """Return the node ids of voters that now run with a different storage id than the
+        configuration lists.
+        """
         stores = {server.node_id: server for server in configuration.voters}
         up = [process.server for process in self.world.up()]
         return [server.node_id for server in up if stores.get(server.node_id, server) != server]
@@ -201,7 +215,7 @@ class Changes:
     # ------------------------------------------------------------------------------------ what servers say
 
     def ended(self, process: Process, outcome: Outcome) -> None:
-        """A server reports an outcome."""
+        """Record the outcome that a server reports for a request, and check that it is true."""
         request = outcome.key
         if not isinstance(request, Request) or request.result is not None or request.process is not process:
             raise Violation("one outcome", f"{process.server}: {outcome}")
@@ -216,7 +230,7 @@ class Changes:
             self._require_no_effect(request)
 
     def _require_transferred(self, request: Request) -> None:
-        """DONE means that another server leads or will. REFUSED means that no other one was asked to."""
+        """Check that a DONE transfer ended the leadership, and that a REFUSED one sent no TimeoutNow."""
         process, to = request.process, getattr(request.event, "to", None)
         if request.result is Result.DONE:
             is_false = process.raft.role is Role.LEADER and to != process.server.node_id
@@ -226,7 +240,7 @@ class Changes:
             raise Violation("honest outcomes", f"{request} is {request.result} at {process.server}")
 
     def _require_done(self, request: Request) -> None:
-        """A configuration that was committed since then is what was asked for."""
+        """Check that the requested configuration was committed after the request was made."""
         model = request.process.model
         assert model is not None
         assert request.before is not None
@@ -238,7 +252,7 @@ class Changes:
         raise Violation("honest outcomes", f"{request} is done without an entry, and the members are {now}")
 
     def _require_no_effect(self, request: Request) -> None:
-        """The log has no configuration that only this request can have caused."""
+        """Check that the log has no configuration that only this rejected request can explain."""
         before = request.before
         if before is None:
             return
@@ -252,7 +266,11 @@ class Changes:
                 raise Violation("honest outcomes", f"{request} is {request.result}, but entry {at} has it")
 
     def require_cause(self, process: Process, before: Configuration, after: Configuration) -> None:
-        """The leader has an open request for this change, or it replaces lost disks."""
+        """Check that a pending request or an automatic disk replacement explains a leader's new configuration.
+
+        For a requested joint configuration, also check that every added voter and a majority of the new voters
+        have answered the leader since the request.
+        """
         now, then = _lists(before), _lists(after)
         if now == then and after.voters == before.voters and set(after.newcomers) <= set(before.newcomers):
             return
@@ -272,14 +290,14 @@ class Changes:
                 raise Violation("new voters are alive", f"{text}, and hears only {sorted(alive)}")
 
     def require_outcomes(self) -> None:
-        """In the end every request has an outcome, unless its server has ended."""
+        """Check that every request has an outcome, unless its server crashed or its disk failed."""
         for process, requests in self._open.items():
             if requests and process.alive and not process.mute:
                 raise Violation("one outcome", f"{process.server} has not answered {requests[0]}")
 
 
 def _appended(process: Process, index: int) -> bool:
-    """Whether this process appended the entry, as the leader of its term."""
+    """Return whether this process created the entry at `index`, as the leader of the entry's term."""
     term = process.chain.term_at(index)
     assert process.model is not None
     return term is not None and process.model.leaders[term] == (process.server, process.boot)

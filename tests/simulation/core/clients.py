@@ -1,4 +1,4 @@
-"""The workload: unique commands to any server, and an exact record of the answers to each."""
+"""Simulated clients, which propose unique commands and check the outcome of each."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Command:
-    """A command and its proposal at once. `outcome` is what the server said: committed, refused or lost."""
+    """A proposed command, with the `outcome` that the server reported: "committed", "refused" or "lost"."""
 
     number: int
     data: bytes
@@ -26,25 +26,26 @@ class Command:
     index: int | None = None
     asked_at: int = 0
     after: dict[Members, int] = field(default_factory=dict["Members", int])
-    """The last entry of each cluster that a client had been told of when this was proposed."""
+    """For each cluster, the highest index reported to a client as committed when this command was proposed."""
 
 
 class Clients:
-    """Proposes, and holds servers to their word: one true outcome for each proposal (spec COMMIT-4)."""
+    """The workload generator, which checks that each proposal gets exactly one true outcome (COMMIT-4)."""
 
     def __init__(self, rng: Random, tally: Tally) -> None:
         self.rng = rng
         self.tally = tally
         self.commands: list[Command] = []
         self._seen: set[bytes] = set()
-        """The data of all commands that ever stood in a log."""
+        """The data of every command that has appeared in any log."""
         self._refused: set[bytes] = set()
         self._told: dict[Members, int] = {}
-        """By cluster: the last entry whose client knows that it is committed."""
+        """For each cluster, the highest index that has been reported to a client as committed."""
         self._index_of: dict[bytes, int] = {}
-        """Of those that are committed, the index."""
+        """The log index of each committed command, keyed by its data."""
 
     def propose(self, process: Process, bytes_max: int) -> Command:
+        """Propose a new unique command to `process`, padded with up to `bytes_max` bytes."""
         number = len(self.commands)
         padding = self.rng.randint(0, bytes_max) if bytes_max else 0
         command = Command(number, f"c{number}.".encode() + b"x" * padding, process)
@@ -56,7 +57,7 @@ class Clients:
         return command
 
     def choose(self, processes: list[Process]) -> Process:
-        """Often a server that believes it leads, otherwise any server."""
+        """Pick the server for the next command, preferring one that believes it is the leader."""
         leaders = [process for process in processes if process.status.role is Role.LEADER]
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.7 else processes)
 
@@ -72,7 +73,7 @@ class Clients:
         self._resolve(process, proposal, "lost")
 
     def handed(self, process: Process, effect: Committed) -> None:
-        """The proposals that come with committed entries belong to those very entries."""
+        """Mark the proposals in `effect` as committed, and check that each matches the entry at its index."""
         for index, proposal in effect.proposals.items():
             command = self._resolve(process, proposal, "committed")
             command.index = int(index)
@@ -83,7 +84,9 @@ class Clients:
                 raise Violation("proposals name their entries", f"{text}{effect.first_index}")
 
     def _require_order(self, process: Process, command: Command, index: int) -> None:
-        """What is proposed after an answer comes after what was answered: real-time order (COMMIT-4)."""
+        """Check that a command follows every command that was acknowledged before it was proposed
+        (COMMIT-4).
+        """
         assert process.model is not None
         origin = process.model.origin
         if index <= command.after.get(origin, 0):
@@ -92,7 +95,7 @@ class Clients:
         self._told[origin] = max(self._told.get(origin, 0), index)
 
     def require_answers(self, process: Process, since: int) -> None:
-        """Who asked this server before `since` knows by now that the outcome is uncertain, or better."""
+        """Check that each command proposed to `process` up to time `since` has an outcome or is committed."""
         for command in self.commands:
             is_open = command.outcome is None and command.data not in self._index_of
             if command.process is process and command.asked_at <= since and is_open:
@@ -116,7 +119,7 @@ class Clients:
         self._seen.add(data)
 
     def settled(self, index: int, entry: Entry) -> None:
-        """An entry is committed; a command is so only once, for its client proposed it only once."""
+        """Record a newly committed entry, and check that no command is committed at two indexes."""
         if entry.kind is not EntryKind.COMMAND:
             return
         first = self._index_of.setdefault(entry.data, index)
@@ -125,11 +128,11 @@ class Clients:
         self.tally.add("commands committed")
 
     def unanswered(self) -> Command | None:
-        """The first command without an outcome whose server is still running."""
+        """Return the first command that has no outcome although its server is still running, if any."""
         return next((each for each in self.commands if each.outcome is None and each.process.alive), None)
 
     def require_outcomes(self) -> None:
-        """Every command gets an answer in the end, unless its server crashed first."""
+        """Check that every command has an outcome, unless its server crashed first."""
         if (command := self.unanswered()) is not None:
             raise Violation(
                 "one outcome", f"command {command.number} to {command.process.server} has no outcome"

@@ -13,59 +13,63 @@ from tests.simulation.core.violation import Violation
 
 
 def has_quorum(configuration: Configuration, servers: AbstractSet[ServerId]) -> bool:
-    """Whether these are a majority of the voters and, during a change, of the outgoing ones (MEMBERS-3)."""
+    """Return whether `servers` include a majority of the voters and of any outgoing voters (MEMBERS-3)."""
     lists = (configuration.voters, configuration.outgoing)
     return all(2 * len(servers & set(voters)) > len(voters) for voters in lists if voters)
 
 
 def describe(configuration: Configuration) -> str:
-    """The lists of a configuration that are not empty."""
+    """Format the non-empty member lists of a configuration for a failure message."""
     lists = zip(configuration._fields[1:], configuration[1:], strict=True)
     return ", ".join(f"{name} {' '.join(map(str, servers))}" for name, servers in lists if servers)
 
 
 class CommittedEntry(NamedTuple):
-    """A committed entry: it can never change."""
+    """A committed log entry, with the hash of the log up to and including it."""
 
     entry: Entry
     link: Link
     commit_term: int
-    """Of the leader that announced it first."""
+    """The term of the leader that first committed the entry."""
 
 
 @dataclass(slots=True)
 class ClusterModel:
-    """The history of the cluster that these servers formed, across all membership changes.
+    """The history of one cluster across all of its membership changes.
 
-    There can be several in one run: a node that lost its disk is another server, and may found another cluster.
-    Their origins must not share a server, though.
+    A run can contain several clusters, because a node that loses its disk becomes a new server and may form a
+    new cluster. No two clusters that have committed an entry may share a founding server.
     """
 
     origin: Members
     remembered: dict[ServerId, Remembered]
-    """Of all servers of the run, by pair."""
+    """The durable state of every server in the run."""
     forgotten: dict[ServerId, Remembered]
-    """What those held whose disk an older copy has replaced. They are kept out; what they acknowledged counts
-    on, for of the others any majority has one that holds it."""
+    """The contents of disks that were overwritten with a stale copy.
+
+    Their earlier acknowledgments still count: the stale server is refused, and any majority of the remaining
+    servers includes one that has the entry.
+    """
     entries: dict[tuple[int, int], tuple[Link, Entry]] = field(
         default_factory=dict[tuple[int, int], "tuple[Link, Entry]"]
     )
-    """By index and term."""
+    """Every entry seen in any log, with its hash, keyed by index and term."""
     settled: list[CommittedEntry] = field(default_factory=list[CommittedEntry])
-    """By index, from 1."""
+    """The committed log. Entry 1 is at position 0."""
     configured: list[Configured] = field(default_factory=list[Configured])
     """The committed configurations, oldest first."""
     leaders: dict[int, tuple[ServerId, int]] = field(default_factory=dict[int, "tuple[ServerId, int]"])
-    """By term: the server, and which of its boots."""
+    """The server that led each term, and its boot number."""
     chains: dict[int, LogHashChain] = field(default_factory=dict[int, LogHashChain])
-    """By term: the leader's log; as it was when it ceased to lead, if it did."""
+    """The log of each term's leader, frozen when it stopped leading."""
     states: dict[int, tuple[int, int]] = field(default_factory=dict[int, tuple[int, int]])
-    """By index: the number and the digest of the commands up to there."""
+    """The state machine's command count and digest after each log index."""
 
     def enter(self, before: Link, index: int, entry: Entry) -> Link:
-        """An entry appears in a log, after the one of link `before`.
+        """Record an entry that follows the log prefix with hash `before`, and return the new hash.
 
-        Log matching (Figure 3): equal index and term mean equal entries, there and everywhere before.
+        This checks the Log Matching Property (paper, Figure 3): two logs that have an entry with the same index
+        and term are identical up to that entry.
         """
         there = link(before, entry)
         known = self.entries.setdefault((index, entry.term), (there, entry))
@@ -74,7 +78,7 @@ class ClusterModel:
         return there
 
     def settle(self, index: int, there: Link, term: int, leader_term: int) -> None:
-        """The leader of `leader_term` is the first to announce this commit."""
+        """Append an entry to the committed log, noting that the leader of `leader_term` committed it first."""
         assert index == len(self.settled) + 1
         entry = self.entries[index, term][1]
         self.settled.append(CommittedEntry(entry, there, leader_term))
@@ -82,11 +86,11 @@ class ClusterModel:
             self.configured.append(Configured(index, decode_configuration(entry.data)))
 
     def configuration_at(self, index: int) -> Configuration:
-        """The configuration after this committed entry."""
+        """Return the configuration in force after the committed entry at `index`."""
         return next(each.configuration for each in reversed(self.configured) if each.at <= index)
 
     def has(self, server: ServerId, index: int, there: Link) -> bool:
-        """Whether the server has, or had, that entry on its disk."""
+        """Return whether the server's disk holds the entry, or held it before compaction or a stale restore."""
         memories = (self.remembered.get(server), self.forgotten.get(server))
         return any(
             memory is not None and (memory.chain.link_at(index) == there or memory.chain.base >= index)
@@ -94,7 +98,7 @@ class ClusterModel:
         )
 
     def require_durable(self, configuration: Configuration, index: int, there: Link) -> None:
-        """A quorum of that configuration has the entry on its disks (spec COMMIT-1, MEMBERS-3)."""
+        """Check that a quorum of `configuration` has the entry on disk (COMMIT-1, MEMBERS-3)."""
         holders = {server for server in configuration.servers if self.has(server, index, there)}
         if not has_quorum(configuration, holders):
             names = ", ".join(sorted(map(str, holders)))
@@ -102,14 +106,14 @@ class ClusterModel:
             raise Violation("committed on a majority", text)
 
     def last_settled_before(self, term: int) -> tuple[int, Link]:
-        """The last index that was committed by a leader of an earlier term, with its link."""
+        """Return the index and hash of the last entry committed by a leader before `term`, or (0, 0)."""
         for index in range(len(self.settled), 0, -1):
             if self.settled[index - 1].commit_term < term:
                 return index, self.settled[index - 1].link
         return 0, 0
 
     def leader_link(self, term: int, index: int) -> Link | None:
-        """The link at `index` in the log of the leader of `term`; None where it had no such entry."""
+        """Return the hash at `index` in the log of the leader of `term`, or None if it had no such entry."""
         chain = self.chains.get(term)
         if chain is None:
             return None
@@ -118,7 +122,7 @@ class ClusterModel:
         return chain.link_at(index)
 
     def holds(self, chain: LogHashChain) -> bool:
-        """Whether this log is one of this cluster's: its first entry that is known here is in it."""
+        """Return whether a log belongs to this cluster, judging by its oldest retained entry."""
         index = chain.base + 1 if chain.links else chain.base
         there, term = chain.link_at(index), chain.term_at(index)
         return term is not None and self.entries.get((index, term), (None,))[0] == there

@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 CAME_IN = "an old copy came in"
+"""The verdict of a run in which a process unknowingly admitted a server restored from a stale copy."""
 LIED = "a disk had lied"
-"""Verdicts of runs in which a process let such a disk in and could not know better."""
+"""The verdict of a run in which a process unknowingly admitted a server whose disk lost synced writes."""
 
 STRICT = frozenset(
     {
@@ -56,33 +57,39 @@ STRICT = frozenset(
         "the deadline moves on",
     }
 )
-"""What must hold even then. After the first two, each is about one server and its own disk."""
+"""The invariants that must hold even after a stale disk was admitted.
+
+All but the first two concern only a single server and its own disk.
+"""
 
 
 @dataclass(slots=True)
 class OldCopy:
-    """A disk as it was at some moment, and what the observer knew of it then."""
+    """A point-in-time copy of a disk, with the checker's model of its contents."""
 
     store: MemoryStorage
     memory: Remembered
     revision: int
     verdict: str
-    """Of a run in which it is let in."""
+    """The verdict that the run gets if a server is admitted with this copy."""
 
 
 class Copies:
-    """Knows which servers run on old copies, who was told what, and who let one in."""
+    """A record of which servers run on stale disks, and which processes know enough to refuse them."""
 
     def __init__(self, tally: Tally) -> None:
         self.tally = tally
         self.restored: dict[ServerId, OldCopy] = {}
         self.taken: set[ServerId] = set()
         self.let_in: str | None = None
-        """The verdict, once a process has let one in."""
+        """The run's verdict once a process has admitted a stale disk, and None until then."""
         self._told: dict[tuple[Process, ServerId], int] = {}
-        """By a server whose disk was the right one, to a process."""
+        """The highest storage revision that each process has heard from each server while its disk
+        was intact.
+        """
 
     def take(self, host: Host, server: ServerId, memory: Remembered, verdict: str) -> OldCopy:
+        """Copy the synced contents of a host's disk, so that a fault can restore them later."""
         self.taken.add(server)
         shared = host.disk.random  # else the copy would draw the ids again that the store has drawn since
         store = deepcopy(host.disk.store, {id(shared): shared})
@@ -92,13 +99,15 @@ class Copies:
         return OldCopy(store, copied, store.revision, verdict)
 
     def told(self, process: Process, server: ServerId, revision: int) -> None:
-        """A server says how far its disk has come."""
+        """Record that `process` has heard `server` advertise this storage revision."""
         if server not in self.restored:
             before = self._told.get((process, server), 0)
             self._told[process, server] = max(before, revision)
 
     def came_in(self, process: Process, newcomer: Process) -> None:
-        """A process accepts the hello of another."""
+        """Record that `process` accepted a handshake, and check that it could not have known the disk was
+        stale.
+        """
         copy = self.restored.get(newcomer.server)
         if copy is None:
             return
@@ -109,17 +118,19 @@ class Copies:
         self.tally.add("old copies let in")
 
     def leads(self, process: Process) -> None:
-        """A process leads. If it runs on an old copy that names no other voter, no server can refuse it."""
+        """Record that a stale server has in effect been admitted if it leads as the only voter."""
         copy, configuration = self.restored.get(process.server), process.chain.configuration
         if copy is not None and configuration is not None and has_quorum(configuration, {process.server}):
             self.let_in = self.let_in or copy.verdict
 
     def refused(self, newcomer: Process) -> None:
+        """Check that a server whose handshake was refused as stale really runs on a stale disk."""
         if newcomer.server not in self.restored:
             raise Violation("only old copies are accused", f"{newcomer.server} is refused")
         self.tally.add("old copies refused")
 
     def found(self, lost: list[LostData]) -> None:
+        """Check that each server that a leader reports for data loss really runs on a stale disk."""
         for each in lost:
             if each.server not in self.restored:
                 raise Violation("only old copies are accused", f"{each}")

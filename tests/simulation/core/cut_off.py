@@ -17,25 +17,25 @@ if TYPE_CHECKING:
 
 
 class Silence(NamedTuple):
-    """What a leader hears no more."""
+    """A period during which a leader cannot hear from a majority."""
 
     since: int
     term: int
     heard: frozenset[str]
-    """The others, by node id, that still reach it: too few for a majority."""
+    """The node ids of the other members that can still reach the leader."""
     configuration: Configuration
-    """The one in force then."""
+    """The leader's configuration when the period began."""
 
 
 class CutOff:
-    """Knows the leaders that lack the answers of a majority, and since when."""
+    """A checker that tracks leaders cut off from a majority, and requires them to step down in time."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self._silent: dict[Process, Silence] = {}
 
     def look(self) -> None:
-        """The network was cut or healed."""
+        """Update the set of isolated leaders after a partition has started or healed."""
         for process in self.world.up():
             configuration = process.chain.configuration
             if process.led and configuration is not None:
@@ -61,7 +61,7 @@ class CutOff:
         self.world.schedule.after(timeout, self._check, process, silence)
 
     def _heard(self, process: Process, configuration: Configuration) -> frozenset[str]:
-        """The other members from which a message could arrive, if they are there at all."""
+        """Return the node ids of the other members that no partition keeps from reaching `process`."""
         ids = {server.node_id for server in configuration.servers} - {process.server.node_id}
         reaches = self.world.network.reaches
         return frozenset(

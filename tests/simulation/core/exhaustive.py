@@ -21,7 +21,7 @@ from tests.simulation.core.violation import Violation
 
 
 class Bounds(NamedTuple):
-    """How many nodes, and how much may happen in one history."""
+    """The cluster size, and the maximum number of each kind of event in one history."""
 
     size: int
     timeouts: int
@@ -32,33 +32,37 @@ class Bounds(NamedTuple):
 
 
 class SearchState(NamedTuple):
-    """The global state. `leaders` and `founded` record the past, to check later states against it."""
+    """The state of the whole system. `leaders` and `founded` record history for the safety checks."""
 
     servers: tuple[int, ...]
-    """By machine, the number of its state."""
+    """The `StateTable` number of each machine's state."""
     mail: frozenset[int]
-    """Everything sent to those who are there, by number."""
+    """The `StateTable` numbers of all messages sent to processes that are still running."""
     left: Bounds
     leaders: frozenset[tuple[Members, int, Place]] = frozenset()
     founded: frozenset[tuple[Members, ClusterId]] = frozenset()
-    """The clusters whose entry 1 a leader has seen committed."""
+    """The clusters whose first entry a leader has committed."""
 
 
 type Move = tuple[str, SearchState]
 
 
 class Search:
-    """Breadth first, so that the first history that breaks a rule is a shortest one."""
+    """A breadth-first search of cluster formation, which finds a shortest history that violates safety."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.bounds = bounds
         self.table = StateTable(Options(expected_size=bounds.size))
         self.states = 0
         self.founded = 0
-        """States in which a cluster exists: a search that never got there has shown nothing."""
+        """The number of visited states in which a cluster has formed. If it is zero, the search
+        proved nothing.
+        """
 
     def run(self) -> None:
-        """Visits everything. Raises Violation, with the history in its text."""
+        """Visit every state within the bounds, and raise `Violation` with the history of the first
+        unsafe one.
+        """
         first = self._first()
         came_from: dict[SearchState, tuple[SearchState, str] | None] = {first: None}
         frontier = [first]
@@ -122,7 +126,7 @@ class Search:
         yield from self._meetings(state, machine)
 
     def _meetings(self, state: SearchState, machine: int) -> Iterator[Move]:
-        """A server gets the hello of a running peer, which replaces the one with the same node id."""
+        """Yield a move for each new peer that can connect to `machine`, replacing any with the same node id."""
         single = self._at(state, machine)
         for other in range(len(state.servers)):
             stranger = self._at(state, other)
@@ -141,7 +145,7 @@ class Search:
         return self._with(spent, machine, self.table.down(number, self.table.single[number].disk), sent)
 
     def _start(self, state: SearchState, machine: int, disk: Recovered) -> SearchState:
-        """A server restarts and knows all running peers."""
+        """Return the state after `machine` restarts from `disk` and connects to all running peers."""
         single = self._at(state, machine)
         place = Place(machine, single.place.boot + 1)
         me = ServerId(single.me.node_id, disk.store_id)
@@ -149,7 +153,7 @@ class Search:
         return self._with(state, machine, number, frozenset())
 
     def _double(self, state: SearchState) -> Move:
-        """A second process with the first node's id, on a machine and a disk of its own."""
+        """Return the move that starts a duplicate of the first node id on a new machine with an empty disk."""
         machine = len(state.servers)
         twin = _server(0, machine, 0)
         number = self.table.boot(
@@ -191,7 +195,7 @@ class Search:
             raise Violation(problem, "\n".join(_history(came_from, state)))
 
     def _problem(self, state: SearchState) -> str | None:
-        """What is wrong here, if anything."""
+        """Return the name of a safety property that `state` violates, or None."""
         terms = [(members, term) for members, term, _ in state.leaders]
         if len(set(terms)) < len(terms):
             return "two leaders in a term"
@@ -214,12 +218,12 @@ class Search:
         return None
 
     def _is_bound(self, state: SearchState, members: Members) -> bool:
-        """Every server on a leader's list has durably locked that list (spec FORM-3, FORM-5)."""
+        """Return whether every server in `members` has durably locked that member list (FORM-3, FORM-5)."""
         single = [self._at(state, machine) for machine in range(len(state.servers))]
         return all(one.disk.hard_state.lock == members for one in single if one.me in members)
 
     def _is_kept(self, state: SearchState, members: Members, cluster_id: ClusterId) -> bool:
-        """A majority of the list has it durably, where the lost disks count as if they were still there."""
+        """Return whether a majority of `members` has the cluster's first entry on disk, counting lost disks."""
         without = 0
         for machine in range(len(state.servers)):
             single = self._at(state, machine)
@@ -243,7 +247,7 @@ def _and(met: KnownPeers, newcomer: SingleServer) -> KnownPeers:
 
 
 def _history(came_from: dict[SearchState, tuple[SearchState, str] | None], state: SearchState) -> list[str]:
-    """The moves that led there, first to last."""
+    """Return descriptions of the moves that led to `state`, oldest first."""
     moves: list[str] = []
     step = came_from[state]
     while step is not None:

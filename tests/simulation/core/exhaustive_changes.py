@@ -34,33 +34,33 @@ from tests.simulation.core.violation import Violation
 
 NAMES = "abcdefg"
 LETTERS_MAX = 200
-"""More in one move are a loop."""
+"""The most messages that one move may deliver. More indicate an infinite exchange."""
 
 
 class Bounds(NamedTuple):
-    """A cluster of `voters` servers, the first of which leads, and others that wait `outside`."""
+    """The search limits: a cluster of `voters` servers led by the first, and `outside` non-members."""
 
     voters: int
     outside: int
     moves: int
-    """How many there are in one history."""
+    """The number of moves in one history."""
     add: str = ""
-    """The nodes that the leaders are asked to make voters."""
+    """The one-letter node ids that leaders are asked to add as voters."""
     remove: str = ""
 
 
 class SearchState(NamedTuple):
-    """The global state between two moves. The last two fields record the past, for later checks."""
+    """The state of the whole system between moves. `leaders` and `committed` record history for the checks."""
 
     servers: tuple[int, ...]
-    """By machine, the number of its state."""
+    """The `StateTable` number of each machine's state."""
     leaders: frozenset[tuple[int, int]]
-    """Terms and machines."""
+    """A (term, machine) pair for every leader so far."""
     committed: tuple[Entry, ...]
 
 
 class Search:
-    """Breadth first, so that the first history that breaks a rule has the fewest moves."""
+    """A breadth-first search of membership changes, which finds a shortest history that violates safety."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.bounds = bounds
@@ -79,10 +79,14 @@ class Search:
         self._groups = [group for size in machines for group in combinations(machines, size + 1)]
         self.states = 0
         self.changed = 0
-        """States in which the change is committed: a search that never got there has shown nothing."""
+        """The number of visited states in which the change is committed. If it is zero, the search proved
+        nothing.
+        """
 
     def run(self) -> None:
-        """Visits everything. Raises Violation, with the history in its text."""
+        """Visit every state within the bounds, and raise `Violation` with the history of the first
+        unsafe one.
+        """
         seen = {self._first()}
         frontier: list[tuple[SearchState, tuple[str, ...]]] = [(state, ()) for state in seen]
         for number in range(1, self.bounds.moves + 1):
@@ -101,7 +105,7 @@ class Search:
     # ---------------------------------------------------------------------------------------- what may happen
 
     def _first(self) -> SearchState:
-        """The first voter leads, and all voters know it."""
+        """Return the initial state, in which the first voter has been elected and all voters know it."""
         numbers: list[int] = []
         places = {server: Place(machine, 0) for machine, server in enumerate(self._servers)}
         for server, place in places.items():
@@ -127,7 +131,9 @@ class Search:
     def _exchange(
         self, state: SearchState, event: Event, machine: int, group: tuple[int, ...], number: int
     ) -> Iterator[SearchState]:
-        """What there is after the event, and after each message that follows from it."""
+        """Isolate `group` and pass `event` to `machine`, yielding the state then and after each resulting
+        message.
+        """
         now = number * 2 * self._table.options.election_ms
         mail = deque[int]()
         for one in group:
@@ -151,7 +157,7 @@ class Search:
         raise Violation("an exchange ends", f"{LETTERS_MAX} messages after {event}")
 
     def _step(self, state: SearchState, machine: int, event: Event, now: int, mail: deque[int]) -> SearchState:
-        """The state after the event. What the server sends is added to the mail."""
+        """Return the state after `machine` handles `event`, and append the messages that it sends to `mail`."""
         after, sent = self._table.step(state.servers[machine], event, synced=True, now=now)
         mail.extend(sorted(sent))
         servers = (*state.servers[:machine], after, *state.servers[machine + 1 :])
@@ -173,7 +179,7 @@ class Search:
             raise Violation(problem, "\n".join(history))
 
     def _problem(self, state: SearchState) -> str | None:
-        """What is wrong here, if anything (paper, Figure 3)."""
+        """Return the name of a safety property (paper, Figure 3) that `state` violates, or None."""
         if len({term for term, _ in state.leaders}) < len(state.leaders):
             return "two leaders in a term"
         for machine in range(len(state.servers)):
@@ -186,7 +192,7 @@ class Search:
         return None
 
     def _is_changed(self, state: SearchState) -> bool:
-        """Whether the new voters are committed, and the old ones no longer count."""
+        """Return whether the final, non-joint configuration of the requested change is committed."""
         last = next(entry for entry in reversed(state.committed) if entry.kind is EntryKind.MEMBERS)
         configuration = decode_configuration(last.data)
         target = ({server.node_id for server in self._origin} - self._change.remove) | self._change.add

@@ -1,4 +1,4 @@
-"""A `Random` that needs fewer calls for each number, because a run draws thousands."""
+"""A `Random` subclass with less call overhead, because each run draws thousands of numbers."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ if TYPE_CHECKING:
 
 
 class FastRandom(Random):
-    """Returns the same numbers as `Random` for the same seed."""
+    """A faster `Random` that returns the same numbers for the same seed."""
 
     @override
     def randint(self, a: int, b: int) -> int:
-        """A whole number from `a` to `b`, both included."""
+        """Return a random integer from `a` to `b` inclusive."""
         size = b - a + 1
         if size < 1:
             raise ValueError(f"no number from {a} to {b}")
@@ -27,5 +27,5 @@ class FastRandom(Random):
 
     @override
     def choice[T](self, seq: SupportsLenAndGetItem[T]) -> T:
-        """One item of the sequence."""
+        """Return a random item of the sequence."""
         return seq[self.randint(0, len(seq) - 1)]

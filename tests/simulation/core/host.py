@@ -18,22 +18,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """Monotonic, but neither at the world's rate nor with its zero."""
+    """A host's monotonic clock, which has its own offset and drifts relative to simulation time."""
 
     rate: int
-    """Its milliseconds in a thousand of the world's."""
+    """The number of milliseconds that this clock advances per 1000 ms of simulation time."""
     offset: int
 
     def read(self, now: int) -> int:
         return self.offset + now * self.rate // 1000
 
     def when(self, local: int) -> int:
-        """The first moment of the world at which this clock shows `local`."""
+        """Return the earliest simulation time at which this clock reads at least `local`."""
         return -(-(local - self.offset) * 1000 // self.rate)
 
 
 class Disk:
-    """A `MemoryStorage` whose syncs take time: what arrives during one is made durable by the next."""
+    """A `MemoryStorage` whose syncs take time. Writes submitted during a sync wait for the next one."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -47,15 +47,16 @@ class Disk:
 
     @property
     def syncing(self) -> int:
-        """How many writes have been handed to the store and are not known to be durable."""
+        """The number of writes in the sync that is in progress."""
         return len(self._syncing)
 
     def opened(self) -> None:
-        """A new process uses it; what the last one waited for is of no interest."""
+        """Discard the previous process's pending writes, and invalidate its sync in progress."""
         self._waiting, self._syncing = [], []
         self._opened += 1
 
     def latency(self) -> int:
+        """Draw the duration of the next sync in milliseconds, including any stall."""
         plan, rng, now = self.world.plan, self.world.rng, self.world.schedule.now
         took = rng.randint(*plan.fsync)
         if plan.stalls and self.world.stalls_allowed and rng.random() < plan.stalls:
@@ -93,7 +94,7 @@ class Disk:
 
 
 class Host:
-    """Where processes of one node id come and go."""
+    """A simulated machine with a fixed node id, whose disk outlives the processes that run on it."""
 
     def __init__(self, world: World, name: str, node_id: str) -> None:
         self.world = world
@@ -102,14 +103,14 @@ class Host:
         self.disk = Disk(world, name)
         self.process: Process | None = None
         self.holds: ServerId | None = None
-        """The server whose data is on the disk."""
+        """The server whose data is on the disk, or None if the disk is empty."""
         self.boots = 0
         self.stopped = False
-        """It is not to be started again."""
+        """Whether the host is shut down permanently."""
         self.stays = False
-        """It runs with the node id of a member, beside that, also after the heal."""
+        """Whether the host duplicates a member's node id and keeps running after the faults end."""
         self.seed: Host | None = None
-        """The only seed of its processes; None if their seeds are the first hosts."""
+        """The only seed host that this host's processes dial, or None to use the initial hosts."""
         self.clock = Clock(1000, 0)
 
     @property
@@ -137,7 +138,7 @@ class Host:
         world.network.joined(process)
 
     def crash(self, *, power: bool) -> None:
-        """Kill the process; with the power goes what the disk had not synced, or some of it."""
+        """Kill the running process. With `power`, the disk also loses some or all of its unsynced writes."""
         process = self.up
         if process is None:
             return
@@ -162,7 +163,7 @@ class Host:
             self.lose()
 
     def lose(self) -> None:
-        """A new disk, empty, and so another server."""
+        """Replace the disk with an empty one, so that the next process starts as a new server."""
         self.disk.store.lose()
         self.holds = None
         self.world.tally.add("lost disks")

@@ -1,4 +1,4 @@
-"""Checks the invariants after every step of every server (paper, Figure 3, and our own rules)."""
+"""Safety checks that run after every step of every server: Figure 3 of the paper, and Casty's own rules."""
 
 from __future__ import annotations
 
@@ -36,26 +36,26 @@ CAMPAIGNING = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 
 
 class InvariantChecker:
-    """Knows everything of all servers and all their runs, and compares each new fact with what it knows."""
+    """An observer that models every server's log and disk, and checks each step against the history so far."""
 
     def __init__(self, clients: Clients, tally: Tally) -> None:
         self.clients = clients
         self.tally = tally
         self.models: dict[Members, ClusterModel] = {}
-        """By origin."""
+        """The model of each cluster, keyed by its founding members."""
         self.clusters: dict[ClusterId, Members] = {}
-        """The origin of each cluster that has committed anything."""
+        """The founding members of each cluster that has committed an entry, keyed by cluster id."""
         self.remembered: dict[ServerId, Remembered] = {}
         self.forgotten: dict[ServerId, Remembered] = {}
         self.renamed: set[ServerId] = set()
-        """Those whose disks became other servers at a start, although they were not lost (spec FORM-14)."""
+        """The servers whose intact disk received a new storage id at a restart (FORM-14)."""
         self.promises = Promises()
         self.situations: set[Situation] = set()
 
     # ---------------------------------------------------------------------------------------------- the disk
 
     def booted(self, process: Process, recovered: Recovered) -> None:
-        """A store gives back what was durable when it went down, and the server takes it for its state."""
+        """Check that a starting process recovered exactly the state that was durable, and begin to track it."""
         hard = recovered.hard_state
         if hard.lock is None and hard.voted_for is None:  # a FRESH directory keeps its term (spec FORM-14)
             self.remembered.setdefault(process.server, Remembered(hard))
@@ -85,7 +85,7 @@ class InvariantChecker:
     # ------------------------------------------------------------------------------------------- every `ready`
 
     def ready(self, process: Process, ready: Ready) -> None:
-        """What a server did since the last time, before any of it takes effect on others."""
+        """Check one `Ready` batch of a server's output, before its writes and messages take effect."""
         status = process.raft.status()
         before, led, configuration = process.status, process.led, process.chain.configuration
         if process.led and (status.role is not Role.LEADER or status.term != process.led):
@@ -114,7 +114,7 @@ class InvariantChecker:
             self._handed(process, memory, effect)
 
     def left(self, process: Process) -> None:
-        """A leader lost its leadership. Keeps a copy of its log, to check later acknowledgements."""
+        """Record that a process no longer leads, and freeze its log for checking late acknowledgments."""
         if process.led and process.model is not None and process.model.chains.get(process.led) is process.chain:
             process.model.chains[process.led] = process.chain.copy()
         process.led = 0
@@ -130,7 +130,7 @@ class InvariantChecker:
             raise Violation("commit within the log", f"{status}")
 
     def _require_right_to_campaign(self, process: Process, status: Status) -> None:
-        """Only voters campaign, and those whose logs may hold more than is committed (spec MEMBERS-5)."""
+        """Check that a campaigning server is a voter or has uncommitted entries (MEMBERS-5)."""
         configuration = process.chain.configuration
         if status.role not in CAMPAIGNING or configuration is None or configuration.has_vote(process.server):
             return
@@ -139,7 +139,7 @@ class InvariantChecker:
             raise Violation("only voters campaign", text)
 
     def _wrote(self, process: Process, write: Write, status: Status) -> None:
-        """Takes over how the log changed, and holds a leader to its own log (Figure 3: leader append-only)."""
+        """Apply a write to the model of the server's log, and check Leader Append-Only (paper, Figure 3)."""
         chain = process.chain
         if write.entries or write.snapshot is not None:
             model = process.model = self._model_of(process)
@@ -155,6 +155,7 @@ class InvariantChecker:
         self.remembered[process.server].on_the_way.append(delta)
 
     def _delta(self, process: Process, write: Write) -> Delta:
+        """Check a write's snapshot and entries against the cluster's history, and convert it to a `Delta`."""
         snapshot, covered, base, before = None, None, None, 0
         chain, model = process.chain, process.model
         if write.snapshot is not None:
@@ -190,7 +191,7 @@ class InvariantChecker:
         return Delta(write.token, write.hard_state, snapshot, covered, *changed, base, configured)
 
     def _require_kept(self, process: Process, write: Write, index: int, there: int) -> None:
-        """A snapshot replaces a log that is not its own, and leaves one that is (spec SNAP-5, SNAP-6)."""
+        """Check that a snapshot discards a conflicting log and keeps a matching one (SNAP-5, SNAP-6)."""
         chain = process.chain
         if write.first_index is None and chain.link_at(index) not in (None, there):
             raise Violation("log matching", f"snapshot of {index} over another history")
@@ -207,12 +208,12 @@ class InvariantChecker:
         return there
 
     def _has_same_log(self, process: Process) -> bool:
-        """Whether the core has the base and the configuration that `_compare_log` has seen."""
+        """Return whether the core's log base and configuration are unchanged since the last `_compare_log`."""
         raft = process.raft
         return raft.configuration is process.configuration and raft.log.base_index == process.chain.base
 
     def _compare_log(self, process: Process, status: Status) -> None:
-        """The log in memory is what the writes made it."""
+        """Check that the core's in-memory log and configuration agree with the writes that it has issued."""
         chain = process.chain
         have = (status.snapshot_index, status.snapshot_term, status.last_log_index, status.last_log_term)
         begins = process.raft.log.base_index
@@ -227,6 +228,7 @@ class InvariantChecker:
     # ------------------------------------------------------------------------------------ leaders and commits
 
     def _elected(self, process: Process, status: Status) -> None:
+        """Record a new leader, and check Election Safety and Leader Completeness (paper, Figure 3)."""
         model, term, me = process.model, int(status.term), process.server
         if model is None:
             raise Violation("leaders have a cluster", f"{me} leads term {term}")
@@ -245,7 +247,7 @@ class InvariantChecker:
         self.tally.elected(model.origin, me)
 
     def _require_votes(self, process: Process, model: ClusterModel, term: int) -> None:
-        """Each counted vote was requested, granted, and counted once (spec VOTE-6, FORM-3)."""
+        """Check that a new leader's own vote is durable and that it received enough votes (VOTE-6, FORM-3)."""
         granted = {process.server} | process.granted.get(term, set())
         hard = self.remembered[process.server].hard_state
         if hard.term < term or (hard.term == term and hard.voted_for != process.server):
@@ -261,7 +263,11 @@ class InvariantChecker:
     def _committed(
         self, process: Process, status: Status, led: int, configuration: Configuration | None
     ) -> None:
-        """`configuration` was in force when it committed, because the next one waits for that."""
+        """Check an increase of a server's commit index against the cluster's committed log.
+
+        `configuration` is the one in force before this step. It is the one that decided the commit, because a
+        leader appends the next configuration only afterward.
+        """
         model, chain = process.model, process.chain
         assert model is not None
         commit, known = int(status.commit_index), len(model.settled)
@@ -275,9 +281,10 @@ class InvariantChecker:
     def _announced(
         self, process: Process, model: ClusterModel, commit: int, led: int, configuration: Configuration | None
     ) -> None:
-        """Checks a new commit: by a leader, in its term, on a majority of disks (spec COMMIT-1).
+        """Check and record entries that this server is the first to commit (COMMIT-1).
 
-        Several events may lie between two looks at a server: it led in term `led` before them, or leads now.
+        The last entry must be from the leader's own term and durable on a quorum. Several events can occur
+        between two checks, so the server may lead now or have led before them, in term `led_term`.
         """
         chain, known = process.chain, len(model.settled)
         term = chain.term_at(commit)
@@ -302,7 +309,9 @@ class InvariantChecker:
                 self.tally.add("configurations committed")
 
     def _require_one_cluster(self, model: ClusterModel, first: Configuration) -> None:
-        """Two clusters that ever committed anything share neither servers nor ids (spec FORM-2, FORM-3)."""
+        """Check that a new cluster shares no founding server and no id with another cluster
+        (FORM-2, FORM-3).
+        """
         if first != Configuration(first.cluster_id, model.origin):
             raise Violation("one cluster", f"{describe(first)} begins the cluster of {model.origin}")
         for other in self.models.values():
@@ -325,7 +334,9 @@ class InvariantChecker:
     # ---------------------------------------------------------------------------------------- state machines
 
     def _handed(self, process: Process, memory: Remembered, effect: Committed | Stored | Restored) -> None:
-        """Only what is committed, durable here and next in order reaches a state machine (spec COMMIT-3)."""
+        """Check that the state machine receives only committed, locally durable entries, in order
+        (COMMIT-3).
+        """
         assert not isinstance(effect, Stored), "the process has read it"
         model = process.model
         assert model is not None
@@ -348,7 +359,7 @@ class InvariantChecker:
         self.clients.handed(process, effect)
 
     def applied(self, process: Process) -> None:
-        """Equal indexes, equal states, however they were reached."""
+        """Check that all state machines have the same state at the same log index."""
         model, machine = process.model, process.machine
         if model is None:
             return

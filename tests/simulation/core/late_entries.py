@@ -1,8 +1,8 @@
-"""The fault "late entries": a deposed leader's last entries and its successor's snapshot arrive in one loop
-iteration.
+"""The "late entries" fault: a deposed leader's entries and its successor's snapshot arrive together.
 
-The follower never had these entries on its disk, so it must not acknowledge them (spec APPEND-7). It needs a
-cluster in which the other servers are a majority, and a snapshot that fits one request.
+The follower handles both in one loop iteration, so the entries never reach its disk and it must not acknowledge
+them (APPEND-7). The fault requires that the remaining servers form a majority, and that the snapshot fits in
+one request.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 COMMANDS = 3
 """The number of entries that the old leader proposes but fails to replicate in time."""
 TIMEOUT_MS = 4500
-"""The old leader's connection would not live longer than this without an answer (spec PEER-9)."""
+"""How long the fault waits for a successor. An unanswered connection would time out soon after (PEER-9)."""
 
 
 class LateEntries:
-    """Holds the old leader's frames back until a successor sends the follower a snapshot."""
+    """A fault that delays the old leader's messages until its successor sends the follower a snapshot."""
 
     def __init__(self, world: World, leader: Process, follower: Process, others: list[Host]) -> None:
         self.world = world
@@ -44,7 +44,7 @@ class LateEntries:
         self._look()
 
     def snapshot_leaves(self, source: Process, to: ServerId, request: InstallSnapshotRequest) -> None:
-        """The moment that all waits for: the follower finds both in its inbox."""
+        """Pause the follower and release the delayed entries when the successor sends it a whole snapshot."""
         follower, network = self.follower, self.world.network
         if source is not self.successor or to != follower.server or follower.paused or not follower.alive:
             return
@@ -56,7 +56,9 @@ class LateEntries:
             self.world.schedule.after(3 * self.world.plan.latency[1], follower.resume)
 
     def _look(self) -> None:
-        """Waits for a successor whose log begins after all that the follower has."""
+        """Poll until a new leader has compacted its log past the follower's last entry, proposing
+        to hasten it.
+        """
         schedule, followed = self.world.schedule, self.follower.alive and self.leader.alive
         if not self.world.nemesis.active:
             self.is_over = True
@@ -75,7 +77,7 @@ class LateEntries:
         schedule.after(self.world.plan.options.election_ms // 3, self._look)
 
     def _introduce(self, successor: Process) -> None:
-        """The follower and the successor get a new connection."""
+        """Heal the partition between the follower and the new leader, and make them reconnect."""
         self.successor = successor
         self.world.network.drop(successor, self.follower)
         self.world.network.heal(successor.host, self.follower.host)

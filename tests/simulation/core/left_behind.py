@@ -1,7 +1,8 @@
-"""A server is down until all others that it knows are replaced.
+"""A fault that keeps one server down until every other server that it knows has been replaced.
 
-If it has only locked a list, it must hear leaders that are not on the list (spec FORM-7). If it has a log, it
-must vote for a server that the log does not name (MEMBERS-4), because the leader is lost for good.
+If the server has only locked a member list, it must then accept a leader that is not on the list (FORM-7). If
+it has a log, the leader is stopped permanently, so it must vote for a server that its log does not name
+(MEMBERS-4).
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ if TYPE_CHECKING:
 
 
 def is_locked(process: Process) -> bool:
-    """Whether its disk has a list that it has voted for, and no log."""
+    """Return whether the server has durably locked a member list for cluster formation, but has no log yet."""
     return bool(process.raft._state.disk.hard.lock) and not process.chain.last
 
 
 class LeftBehind:
-    """Begins with a server that is LOCKED or has a log. Ends when that is back, or with the faults."""
+    """A fault that crashes a server, replaces all the members that it knows, and then restarts it."""
 
     def __init__(self, world: World, process: Process) -> None:
         self.world = world
@@ -39,7 +40,7 @@ class LeftBehind:
         self._go_on()
 
     def _go_on(self) -> None:
-        """Replaces the next server that it knows, or starts the one that was left behind."""
+        """Replace one more member that the crashed server knows, or restart the server if none remain."""
         if not self.world.nemesis.active or self.host.up is not None:
             return
         leaders = [process for process in self.world.up() if process.status.role is Role.LEADER]

@@ -22,12 +22,16 @@ from tests.simulation.core.violation import Violation
 from tests.simulation.core.world import World
 
 TIMEOUTS_MAX = 40
-"""Election timeouts (the longest, 2 × election) that a healed cluster may go without a leader, or progress."""
+"""How many maximum election timeouts (2 × `election_ms`) a healed cluster may go without progress."""
 LAST_COMMANDS = 10
 
 
 def require_liveness(world: World) -> str:
-    """Runs the healed world until it works, or until it is clear why it cannot. Returns the verdict."""
+    """Check that the cluster elects a leader, commits, changes members and serves reads once faults end.
+
+    Returns:
+        "live", or the reason why no election is possible: "majority lost" or "formation wedged".
+    """
     timeout = TIMEOUTS_MAX * 2 * world.plan.options.election_ms
     healed_at = world.schedule.now
     _require_names(world)
@@ -54,12 +58,16 @@ def require_liveness(world: World) -> str:
 
 
 def _until(world: World, timeout: int, what: str, reached: Callable[[], bool]) -> None:
+    """Run the simulation until `reached()` is true, and raise a `Violation` named `what` if it stalls first."""
     if not _wait(world, timeout, reached):
         raise Violation(f"liveness: {what}", "; ".join(_in_short(process) for process in world.up()))
 
 
 def _wait(world: World, timeout: int, reached: Callable[[], bool]) -> bool:
-    """Waits for it as long as there is progress: a slow disk may have to work off what the clients left it."""
+    """Run the simulation until `reached()` is true, or return False after `timeout` ms without progress.
+
+    Progress resets the timeout, because a slow disk may need a long time to work through its backlog.
+    """
     last, since = _progress(world), world.schedule.now
     while not reached():
         world.schedule.run(world.schedule.now + world.plan.options.heartbeat_ms)
@@ -73,9 +81,9 @@ def _wait(world: World, timeout: int, reached: Callable[[], bool]) -> bool:
 
 
 def _stop_a_twin(world: World) -> bool:
-    """Stops a process that has a member's node id, if the rules let it keep that member from a server.
+    """Stop one process whose duplicate node id blocks a member's connection, and return whether there was one.
 
-    This is the operator's task (spec HELLO-12). Returns whether there was such a process.
+    The specification leaves this to the operator (HELLO-12).
     """
     up = world.up()
     for member, twin in permutations(up, 2):
@@ -89,7 +97,10 @@ def _stop_a_twin(world: World) -> bool:
 
 
 def _keeps(process: Process, twin: Process, member: Process) -> bool:
-    """Whether it is connected with the twin, and cannot know that it needs the member or cannot be reached."""
+    """Return whether `process` is connected to `twin` and is allowed to keep it in place of `member`.
+
+    That is the case if it cannot reach `member`, or if its log gives it no reason to prefer `member`.
+    """
     if twin.server not in process.raft._state.connected:
         return False
     configuration = process.chain.configuration
@@ -106,12 +117,12 @@ def _in_short(process: Process) -> str:
 
 
 def _progress(world: World) -> object:
-    """What changes while a cluster works: logs grow on disks, and are applied."""
+    """Return each server's applied and durable index, which advance whenever the cluster makes progress."""
     return [(process.machine.applied, process.raft.status().durable_index) for process in world.up()]
 
 
 def _serve(world: World, commands: list[Command]) -> bool:
-    """Sends one command at a time to the leader. Returns whether enough are committed."""
+    """Propose a command to the leader unless one is pending, and return whether enough have committed."""
     if not commands or commands[-1].outcome is not None:
         leaders = _leaders(world)
         if leaders:
@@ -120,8 +131,9 @@ def _serve(world: World, commands: list[Command]) -> bool:
 
 
 def _replace_a_disk(world: World) -> None:
-    """In some runs a follower loses its disk now. The leader must not believe that the new one holds
-    what the old one had (spec LEADER-7).
+    """In half of the runs, restart a follower with an empty disk.
+
+    The leader must not assume that the new disk has the entries of the old one (LEADER-7).
     """
     if world.rng.random() < 0.5:
         return
@@ -142,9 +154,10 @@ def _replace_a_disk(world: World) -> None:
 
 
 def _change_members(world: World, changes: dict[Members, Request]) -> bool:
-    """One change in each cluster: lost servers go, and another one goes or comes.
+    """Drive one membership change in each cluster, and return whether all of them are done.
 
-    One cluster follows the other, because two might want the same fresh server.
+    Each change drops the lost servers, and adds or removes one more. Clusters take turns, because two of them
+    might try to add the same fresh server.
     """
     for origin in electable(world):
         change, leader = changes.get(origin), _leader_of(world, origin)
@@ -166,7 +179,7 @@ def _leaders(world: World) -> list[Process]:
 
 
 def _leader_of(world: World, origin: Members) -> Process | None:
-    """The voter that leads this cluster, if no change is open and it has committed an entry of its term."""
+    """Return the cluster's leader if it is a voter, has committed in its term and has no change in progress."""
     for process in _leaders(world):
         model, configured = process.model, process.chain.configured
         if model is not None and model.origin == origin:
@@ -179,7 +192,7 @@ def _leader_of(world: World, origin: Members) -> Process | None:
 
 
 def _all_lead(world: World) -> bool:
-    """Every cluster that can have a leader has one, and there is at least one such cluster."""
+    """Return whether at least one cluster can elect a leader, and every such cluster has one."""
     origins = electable(world)
     return bool(origins) and all(_leader_of(world, origin) is not None for origin in origins)
 
@@ -198,12 +211,12 @@ def _all_caught_up(world: World) -> bool:
 
 
 def _all_passed(world: World) -> bool:
-    """No barrier is still open at a server that hears a leader."""
+    """Return whether every server that receives a leader's log has passed all of its read barriers."""
     return not any(process.readers for origin in electable(world) for process in _followers(world, origin))
 
 
 def _all_read(world: World, reads: dict[Process, Read]) -> bool:
-    """Users read on each server that gets the log. The index comes from the server that it believes leads."""
+    """Request a read index for each follower from its leader, and return whether all can serve their read."""
     up = {process.server: process for process in world.up()}
     followers = [process for origin in electable(world) for process in _followers(world, origin)]
     for process in followers:
@@ -214,10 +227,11 @@ def _all_read(world: World, reads: dict[Process, Read]) -> bool:
 
 
 def _followers(world: World, origin: Members) -> list[Process]:
-    """Those that get the log: all with a listed node id that are not bound to another cluster (MEMBERS-6).
+    """Return the processes that must receive the cluster's log, including the leader (MEMBERS-6).
 
-    A process with a member's node id is left out while that member is here, too (spec HELLO-12). So is a fresh
-    one if two servers of a cluster have the leader's node id: it may be connected with the wrong one.
+    These have a node id in the configuration and belong to no other cluster. A duplicate of a running member is
+    excluded (HELLO-12). Fresh servers are excluded if two servers with cluster state share the leader's node
+    id, because they may be connected to the wrong one.
     """
     leader = _leader_of(world, origin)
     if leader is None or leader.chain.configuration is None:
@@ -237,10 +251,10 @@ def _followers(world: World, origin: Members) -> list[Process]:
 
 
 def _all_informed(world: World) -> bool:
-    """Each removed server knows that it was removed (spec MEMBERS-6).
+    """Return whether every removed server knows that it was removed (MEMBERS-6).
 
-    This may take longer than all before: no change waits for the servers that it removes, and the leader may
-    not be connected with them yet.
+    This can lag behind the other checks: a change does not wait for the servers that it removes, and the leader
+    may not be connected to them yet.
     """
     for origin in electable(world):
         leader = _leader_of(world, origin)
@@ -253,16 +267,20 @@ def _all_informed(world: World) -> bool:
 
 
 def _is_informed(removed: Process) -> bool:
-    """Whether its whole log is committed, and does not name it. Otherwise it may campaign (spec MEMBERS-5)."""
+    """Return whether a removed server has committed its whole log, including its removal.
+
+    Until then, it is allowed to campaign (MEMBERS-5).
+    """
     chain = removed.chain
     is_named = chain.configuration is None or removed.server in chain.configuration.servers
     return not is_named and removed.commit == chain.last
 
 
 def _holders(world: World, leader: Process) -> list[Process]:
-    """The servers with a log of this leader's cluster, if no node id in use twice keeps the leader from them.
+    """Return the servers that have a log of the leader's cluster and that the leader must be able to reach.
 
-    If the leader's node id is, each server is connected with the process that it prefers (spec HELLO-12).
+    Servers with a duplicated node id are excluded. If the leader's own id is duplicated, so are the servers
+    that do not prefer the leader to its duplicates (HELLO-12).
     """
     up = world.up()
     twins = [p for p in up if p.server.node_id == leader.server.node_id and p is not leader]
@@ -277,7 +295,7 @@ def _holders(world: World, leader: Process) -> list[Process]:
 
 
 def _prefers(process: Process, one: Process, other: Process) -> bool:
-    """Whether it needs one server more than another with the same node id, by its log (spec HELLO-12)."""
+    """Return whether `process` must prefer `one` to `other`, which has the same node id (HELLO-12)."""
     configuration, locked = process.chain.configuration, process.world.bound_to(process.server) or ()
 
     def need(each: Process) -> tuple[bool, bool, bool]:
@@ -289,10 +307,10 @@ def _prefers(process: Process, one: Process, other: Process) -> bool:
 
 
 def _require_quiet_leader(world: World) -> None:
-    """A cluster without faults keeps its leader, and no server campaigns (spec LEADER-1, ELECT-2).
+    """Check that a fault-free cluster keeps its leader and that no server campaigns (LEADER-1, ELECT-2).
 
-    Fresh servers that all members refuse may form a cluster of their own meanwhile (spec FORM-4). A removed
-    leader of an earlier term may not have heard of its successor yet; it must step down in this time.
+    Fresh servers that every member refuses may form their own cluster meanwhile (FORM-4). A removed leader of
+    an earlier term may not know of its successor yet, but must step down during the check.
     """
     leaders = [leader for origin in electable(world) if (leader := _leader_of(world, origin)) is not None]
     holders = [holder for leader in leaders for holder in _holders(world, leader)]
@@ -306,17 +324,17 @@ def _require_quiet_leader(world: World) -> None:
 
 
 def _is_latest(leader: Process) -> bool:
-    """Whether its cluster has had no leader of a later term."""
+    """Return whether no leader of a later term has been elected in this leader's cluster."""
     return leader.model is None or leader.raft.status().term == max(leader.model.leaders)
 
 
 def _terms(leaders: Iterable[Process], origins: set[Members]) -> dict[str, int]:
-    """Those that lead these clusters, with their terms."""
+    """Return the term of each leader that belongs to one of the clusters in `origins`, keyed by server name."""
     return {str(p.server): p.raft.status().term for p in leaders if p.raft.origin in origins}
 
 
 def _pre_votes(processes: list[Process]) -> int:
-    """How many requests for a pre-vote they have sent."""
+    """Return the total number of pre-vote requests that these processes have sent."""
     requests = (request for process in processes for request in process.asked.values())
     return sum(isinstance(request, PreVoteRequest) for request in requests)
 
@@ -325,7 +343,9 @@ def _pre_votes(processes: list[Process]) -> int:
 
 
 def electable(world: World) -> list[Members]:
-    """The clusters that the running servers can elect a leader of, by origin (spec FORM-3 to FORM-5)."""
+    """Return the founding members of each cluster whose running servers can elect a leader (FORM-3
+    to FORM-5).
+    """
     here = {process.server for process in world.up()}
     bound = {server: world.bound_to(server) for server in here}
     origins = {origin for origin in bound.values() if origin is not None}
@@ -336,7 +356,11 @@ def electable(world: World) -> list[Members]:
 
 
 def _is_electable(world: World, origin: Members, bound: dict[ServerId, Members | None]) -> bool:
-    """Whether the logs of a quorum are no newer than that of one server; the quorum is by that server's log."""
+    """Return whether some running server of this cluster could win an election, judging by the disks.
+
+    A server can win if its log is at least as up to date as those of a quorum of its own configuration. If no
+    server has a log yet, every founding member must be available.
+    """
     ours = [server for server in bound if bound[server] == origin]
     chains = {server: world.checker.remembered[server].chain for server in ours}
     ends = {server: (chain.last_term, chain.last) for server, chain in chains.items()}
@@ -353,7 +377,7 @@ def _is_electable(world: World, origin: Members, bound: dict[ServerId, Members |
 
 
 def _explain(world: World, healed_at: int) -> str:
-    """There is no leader. That is a failure, unless the rules allow no election."""
+    """Return the verdict for a run without a leader, or raise `Violation` if an election was possible."""
     origins = electable(world)
     if origins:
         states = "; ".join(_in_short(process) for process in world.up())
@@ -366,7 +390,7 @@ def _explain(world: World, healed_at: int) -> str:
 
 
 def _require_names(world: World) -> None:
-    """No list is locked to a server whose disk took another store id for a restart only (spec FORM-15)."""
+    """Check that no locked member list names a server whose storage id changed in a mere restart (FORM-15)."""
     for server, memory in world.checker.remembered.items():
         gone = world.checker.renamed.intersection(memory.hard_state.lock or ())
         if gone:
@@ -374,7 +398,7 @@ def _require_names(world: World) -> None:
 
 
 def _require_notice(world: World, healed_at: int) -> None:
-    """The two cases of FORM-11 are named in an ERROR line, by a server that can see them."""
+    """Check that each server that can see why cluster formation is stuck has logged the reason (FORM-11)."""
     up = world.up()
     ids = {process.server.node_id: process.server for process in up}
     for process in up:

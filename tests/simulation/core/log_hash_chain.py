@@ -1,6 +1,7 @@
-"""Logs as chains of hashes, and what each server's disk durably holds.
+"""Models of a server's log and of its durable state, with each log stored as a hash chain.
 
-A link stands for an entry and everything before it: equal links at an index mean equal logs up to there.
+A *link* is the hash of an entry and all entries before it, so two logs with the same link at an index are
+identical up to that index.
 """
 
 from __future__ import annotations
@@ -15,36 +16,42 @@ type Link = int
 
 
 def link(before: Link, entry: Entry) -> Link:
-    """The hash of an entry and all before it. It differs between processes, so it is never printed."""
+    """Return the hash of a log that consists of the prefix with hash `before`, followed by `entry`.
+
+    Python's hashes differ between processes, so a link must never appear in a trace.
+    """
     return hash((before, entry))
 
 
 class Configured(NamedTuple):
-    """A configuration, and the entry that brought it, or the end of the snapshot that has it."""
+    """A configuration, with the index of the entry that introduced it or of the snapshot that contains it."""
 
     at: int
     configuration: Configuration
 
 
 class Delta(NamedTuple):
-    """What one write changes, in links; the fields have the order and the meaning of `Write`'s."""
+    """A `Write` with its entries replaced by their terms and hashes. The fields mirror those of `Write`."""
 
     token: int
     hard_state: HardState | None
     snapshot: tuple[int, int, Link] | None
     covered: Configuration | None
-    """That of the snapshot."""
+    """The configuration in the snapshot, if the write has one."""
     first_index: int | None
     terms: list[int]
     links: list[Link]
     base: tuple[int, int, Link] | None
     configured: list[Configured]
-    """The configurations in the entries."""
+    """The configurations that the written entries introduce."""
 
 
 @dataclass(slots=True)
 class LogHashChain:
-    """A log: the last entry that is gone, then one term and one link for each; and where its snapshot ends."""
+    """A model of a Raft log that stores only the term and the cumulative hash of each entry.
+
+    `base` is the index of the last discarded entry, and `covered` is the last index included in the snapshot.
+    """
 
     base: int = 0
     base_term: int = 0
@@ -54,13 +61,13 @@ class LogHashChain:
     terms: list[int] = field(default_factory=list[int])
     links: list[Link] = field(default_factory=list[Link])
     configured: list[Configured] = field(default_factory=list[Configured])
-    """What the log and the snapshot say about the members, oldest first. The last one is in force."""
+    """The configurations in the snapshot and the log, oldest first. The last one is in force."""
     last: int = 0
-    """The index of the last entry. It is read at each step, so `change` keeps it up to date."""
+    """The index of the last entry. It is read at every step, so `change` caches it here."""
 
     @property
     def configuration(self) -> Configuration | None:
-        """The configuration in force, worked out without the core (spec MEMBERS-2)."""
+        """The configuration in force, computed independently of the Raft core (MEMBERS-2)."""
         return self.configured[-1].configuration if self.configured else None
 
     @property
@@ -68,7 +75,9 @@ class LogHashChain:
         return self.terms[-1] if self.terms else self.base_term
 
     def link_at(self, index: int) -> Link | None:
-        """None where there is no entry, or no longer."""
+        """Return the hash of the log up to `index`, or None if the index is before the base or
+        after the end.
+        """
         if self.base < index <= self.last:
             return self.links[index - self.base - 1]
         return self.base_link if index == self.base else None
@@ -123,22 +132,25 @@ class LogHashChain:
 
 @dataclass(slots=True)
 class Remembered:
-    """What one server's disk holds, durably. It outlives the disk: what was promised on its strength stands."""
+    """The checker's model of one server's durable state.
+
+    It is kept after the disk is lost, because the votes and acknowledgments that relied on it still count.
+    """
 
     hard_state: HardState = field(default_factory=HardState)
     chain: LogHashChain = field(default_factory=LogHashChain)
     ever: set[Link] = field(default_factory=set[int])
-    """Every link that was durable at some moment; a late acknowledgement may rest on a log since replaced."""
+    """The hash of every entry that was ever durable. A delayed acknowledgment may refer to a replaced entry."""
     on_the_way: list[Delta] = field(default_factory=list[Delta])
-    """Written, but not known to be durable, oldest first."""
+    """The writes that have been issued but not yet synced, oldest first."""
 
     @property
     def configured(self) -> list[Configured]:
-        """The configuration in force by what is durable, and those that are on the way."""
+        """The latest durable configuration, followed by those in pending writes."""
         return self.chain.configured[-1:] + [each for delta in self.on_the_way for each in delta.configured]
 
     def sync(self, token: int) -> None:
-        """Everything up to `token` is durable. Each write was so by itself for a moment, in order."""
+        """Apply the pending writes up to and including `token` to the durable state, in order."""
         while self.on_the_way and self.on_the_way[0].token <= token:
             delta = self.on_the_way.pop(0)
             if delta.hard_state is not None:

@@ -8,7 +8,7 @@ from casty.raft.types import Entry, EntryKind
 
 
 class StateMachine:
-    """Equal states have equal digests at an equal index, whether they came by entries or by a snapshot."""
+    """A state machine that counts its commands and keeps a running checksum of them, for comparing replicas."""
 
     __slots__ = ("applied", "commands", "digest")
 
@@ -24,7 +24,11 @@ class StateMachine:
             self.digest = crc32(entry.data, self.digest)
 
     def serialise(self, padding: int) -> bytes:
-        """The state as bytes; the padding makes snapshots of several chunks, and depends on the index alone."""
+        """Return the state as snapshot data, with up to `padding` extra bytes so that it can span several
+        chunks.
+
+        The amount of padding depends only on the applied index, so equal states give equal snapshots.
+        """
         head = f"{self.applied} {self.commands} {self.digest} ".encode()
         return head + b"." * (self.applied * 37 % padding if padding else 0)
 

@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 
 class Nemesis:
-    """Draws faults at random moments while it is `active`."""
+    """The fault injector, which starts random faults at random times while it is `active`.
+
+    Each fault method returns whether the fault could be applied. Some faults only set a trigger, and take
+    effect when a server later calls one of the `on_*` hooks.
+    """
 
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
@@ -36,9 +40,9 @@ class Nemesis:
         self._leaves_behind = world.plan.leaves_behind
         self._copies_early = OLD_COPY in world.plan.faults and world.plan.seed % 3 == 0
         self._torn: dict[Process, OldCopy] = {}
-        """Those that lose the next write that is synced, once it is, with what their disks held before it."""
+        """The processes that will lose their next synced write, each with a copy of its disk from before it."""
         self._unheard: Process | None = None
-        """The leader of which nothing arrives until another server campaigns."""
+        """The leader whose messages are delayed until another server campaigns."""
         self._kinds: dict[str, Callable[[], bool]] = {
             "crash": lambda: self._crash(self._any()),
             "crash leader": lambda: self._crash(self._leader()),
@@ -80,7 +84,7 @@ class Nemesis:
             self.world.schedule.after(self.world.plan.resets_every, self._reset_now_and_then, self._campaign)
 
     def strike(self, kind: str) -> bool:
-        """One fault of that kind; says whether there was something it could befall."""
+        """Inject one fault of the given kind, and return whether it could be applied."""
         if self.world.trace is not None:
             self.world.trace.world(f"--- {kind}")
         if not self._kinds[kind]():
@@ -89,7 +93,9 @@ class Nemesis:
         return True
 
     def depose(self) -> None:
-        """Cuts the leader off long enough for an election, or restarts it if it is alone."""
+        """Force an election by isolating the leader for a while, or by restarting it if it is the
+        only server.
+        """
         leader = self._leader()
         others = [host for host in self.world.hosts if host is not leader and host.up is not None]
         if leader is None:
@@ -118,7 +124,7 @@ class Nemesis:
         return self.rng.randint(1, 2 * self.world.plan.fault_length)
 
     def _later(self, act: Callable[[], None]) -> None:
-        """Ends a fault, unless the heal has done so before."""
+        """Schedule `act` to end a fault after a random duration, unless fault injection has stopped by then."""
 
         def end() -> None:
             if self.active:
@@ -127,7 +133,7 @@ class Nemesis:
         self.world.schedule.after(self._length(), end)
 
     def spring(self, process: Process) -> None:
-        """It just wrote a lock, its term's first entry or a configuration: the moment a trap waits for."""
+        """Trigger any faults waiting for a server to write a member list lock, a no-op or a configuration."""
         if self._splits_change and self.active:
             self._split_voters(process)
         if self._leaves_behind and self.active and process.led:
@@ -149,6 +155,7 @@ class Nemesis:
             LeftBehind(self.world, self.rng.choice(others))
 
     def _fall_upon(self, process: Process) -> None:
+        """Cut the power to `process` or sometimes another server, possibly destroying its disk."""
         others = [other for other in self.world.hosts if other is not process.host and other.up is not None]
         victim = self.rng.choice(others) if others and self.rng.random() < 0.3 else process.host
         if not self.active or victim.up is None:
@@ -171,7 +178,7 @@ class Nemesis:
         return self.rng.choice(leading) if leading else None
 
     def _may_lose_a_store(self, host: Host) -> bool:
-        """Within the plan's limit; or as often as the members can be replaced."""
+        """Return whether the plan allows another lost disk, or the cluster can survive and replace this one."""
         world = self.world
         if world.tally["lost disks"] < world.plan.lost_disks_max:
             return True
@@ -208,12 +215,16 @@ class Nemesis:
         return True
 
     def _ambush(self) -> bool:
+        """Arrange a power loss just after the next write of a member list lock, a no-op or a configuration."""
         self._trapped = True
         return True
 
     def _late_ack(self) -> bool:
-        """Nothing of the leader arrives until another server campaigns. Then its last entry reaches some voters
-        just before the candidate does. If their disks are slow, acknowledgement and vote leave together."""
+        """Delay the leader's messages until another server campaigns.
+
+        The leader's last entry then reaches some voters just before the vote request. If their disks are slow,
+        they send the acknowledgment and the vote together.
+        """
         leader = self._leader()
         process = leader.up if leader is not None else None
         if process is None or process.paused or self.world.plan.memory_only or self._unheard is not None:
@@ -228,7 +239,7 @@ class Nemesis:
         return True
 
     def campaigns(self, candidate: Process) -> None:
-        """It just wrote a vote for itself: the moment that a late acknowledgement waits for."""
+        """Continue a pending "late ack" fault now that `candidate` has written a vote for itself."""
         leader = self._unheard
         if leader is None or leader is candidate or not self.active:
             return
@@ -244,15 +255,18 @@ class Nemesis:
         self.world.schedule.after(0, self._hear, leader, self.world.hosts)
 
     def _hear(self, leader: Process, hosts: list[Host]) -> None:
-        """What the leader has sent arrives, where no cut is in the way."""
+        """Deliver the leader's delayed messages, except across partitions."""
         if self._unheard is leader:
             self._unheard = None
             for host in hosts:
                 self.world.network.relieve(leader.host, host)
 
     def _full_inbox(self) -> bool:
-        """A follower sleeps while its leader, which reaches only it, is replaced. It wakes to entries of both
-        in one loop iteration, and acknowledges none that it never wrote (APPEND-7)."""
+        """Pause a follower, and cut the leader off from all other servers so that it is replaced.
+
+        The follower then handles entries from both leaders in one loop iteration, and must not acknowledge any
+        that it never wrote (APPEND-7).
+        """
         leader = self._leader()
         others = [host for host in self._shuffled() if host is not leader and host.up is not None]
         sleeper = others[0].up if others else None
@@ -280,7 +294,7 @@ class Nemesis:
         return True
 
     def snapshot_leaves(self, source: Process, to: ServerId, request: InstallSnapshotRequest) -> None:
-        """A leader sends a part of a snapshot."""
+        """Trigger any faults waiting for a leader to send a snapshot chunk."""
         if not self.active:
             return
         if self._late_entries is not None:
@@ -292,13 +306,16 @@ class Nemesis:
             self.world.schedule.after(5 * self.world.plan.options.election_ms // 2, receiver.resume)
 
     def _repeat_chunk(self) -> bool:
-        """The next receiver of a part of a snapshot sleeps so long that it finds that part twice (SNAP-2)."""
+        """Pause the next receiver of a snapshot chunk until the leader has sent that chunk again (SNAP-2)."""
         self._repeats_chunk = True
         return True
 
     def _cut_off_and_stall(self) -> bool:
-        """The disk of a leader stalls while the others commit. Then it is cut off, and gets the snapshot of a
-        successor before its disk is back: its clients get one answer each (COMMIT-4)."""
+        """Stall the leader's disk while the followers commit, and then isolate the leader.
+
+        It can then receive its successor's snapshot before its disk recovers, and must still give each client
+        exactly one answer (COMMIT-4).
+        """
         leader, election = self._leader(), self.world.plan.options.election_ms
         if leader is None or self.world.plan.memory_only:
             return False
@@ -310,8 +327,11 @@ class Nemesis:
         return True
 
     def _replace_while_paused(self) -> bool:
-        """A leader sleeps, and is cut off while the others elect another one. It wakes with old answers in its
-        inbox, and users who want to read (READ-2)."""
+        """Pause and isolate the leader while the other servers elect a new one.
+
+        It resumes with stale responses and new read requests in its inbox, and must not serve a stale read
+        (READ-2).
+        """
         leader, plan = self._leader(), self.world.plan
         if leader is None or leader.up is None or leader.up.paused:
             return False
@@ -322,7 +342,7 @@ class Nemesis:
         return True
 
     def _split_change(self) -> bool:
-        """When the voters change next, the new ones do not reach the old ones (MEMBERS-3)."""
+        """Request a change of voters, and arrange to partition the new voters from the old ones (MEMBERS-3)."""
         leader = self._leader()
         process = leader.up if leader is not None else None
         if process is None or process.chain.configuration is None:
@@ -333,7 +353,9 @@ class Nemesis:
         return True
 
     def _split_voters(self, leader: Process) -> None:
-        """Leaves the leader a majority of the new voters, and the others one of the old voters."""
+        """Partition a joint configuration so that each side has a majority of only one voter list,
+        if possible.
+        """
         configuration = leader.chain.configuration
         if not leader.led or configuration is None or not configuration.outgoing:
             return
@@ -372,7 +394,7 @@ class Nemesis:
         return True
 
     def _double(self) -> bool:
-        """A second process with a node id in use, and a store of its own."""
+        """Temporarily start a second process with the node id of a running one, on its own disk."""
         host = self._any()
         if host is None or self.world.doubles(host):
             return False
@@ -382,8 +404,10 @@ class Nemesis:
         return True
 
     def _empty_twin(self) -> bool:
-        """A second process has a member's node id and an empty disk. It stays, even after the heal, and the
-        member gets in again all the same (spec HELLO-12)."""
+        """Start a duplicate of a member's node id on an empty disk, and keep it running after the faults end.
+
+        The real member must still be able to reconnect (HELLO-12).
+        """
         host, world = self._any(), self.world
         if host is None or world.doubles(host) or not world.is_member(host):
             return False
@@ -395,7 +419,7 @@ class Nemesis:
         return True
 
     def _extra(self) -> bool:
-        """A node too many, with an id of its own."""
+        """Start a surplus node with a new node id."""
         if len(self.world.hosts) > 2 * self.world.plan.options.expected_size + 1:
             return False
         extra = self.world.add_extra()
@@ -405,7 +429,7 @@ class Nemesis:
         return True
 
     def _old_copy(self) -> bool:
-        """A disk is copied; later the copy takes its place."""
+        """Copy a server's disk now, and restore that stale copy later."""
         process = self._forgetful()
         if process is None:
             return False
@@ -414,16 +438,19 @@ class Nemesis:
         return True
 
     def locks(self, process: Process) -> None:
-        """It begins to write its lock. A copy of its disk from now is FRESH, but on the origin (FORM-13)."""
+        """In some runs, copy a server's disk just before it locks a member list, and restore the copy later.
+
+        The restored server is FRESH although it is one of the cluster's founding members (FORM-13).
+        """
         has_granted = self.world.checker.remembered[process.server].hard_state.lock == ()  # spec FORM-15
         if self._copies_early and has_granted and self.active and not self.world.copies.taken:
             copy = self._copy(process, CAME_IN)
             self._later(lambda: self._put_back(process.host, process.server, copy))
 
     def _lying_disk(self) -> bool:
-        """A disk says that writes are durable while they are in its cache. Then the power is cut.
+        """Simulate a disk that reports cached writes as durable and then loses them in a power failure.
 
-        The records of a log are chained: a first part of these writes is left, or nothing.
+        Log records are chained, so what survives is always a prefix of the writes.
         """
         process = self._forgetful()
         if process is None or self.world.plan.memory_only:
@@ -433,9 +460,8 @@ class Nemesis:
         return True
 
     def _torn_sector(self) -> bool:
-        """The power is cut while a sector is written again that was synced before, and all of it is lost.
-
-        Without that sector the log ends one write earlier.
+        """Simulate a power failure that destroys an already synced sector, so that the log loses its last
+        write.
         """
         process = self._forgetful()
         if process is None or self.world.plan.memory_only:
@@ -444,14 +470,16 @@ class Nemesis:
         return True
 
     def synced(self, process: Process) -> None:
-        """A write is durable, as far as the process knows, and what waited for it has left."""
+        """Trigger a pending "torn sector" fault now that `process` has synced a write and acted on it."""
         copy = self._torn.pop(process, None)
         if copy is not None and self.active:
             wait = self.rng.randint(0, 2 * self.world.plan.latency[1])
             self.world.schedule.after(wait, self._put_back, process.host, process.server, copy)
 
     def _forgetful(self) -> Process | None:
-        """Any process, while only a minority of the cluster has forgotten something."""
+        """Pick a random process to lose synced data, or return None if that could affect more than
+        a minority.
+        """
         host, copies = self._any(), self.world.copies
         process = host.up if host is not None else None
         if process is None or process.mute or process.server in copies.taken:
@@ -463,7 +491,9 @@ class Nemesis:
         return self.world.copies.take(process.host, process.server, memory, verdict)
 
     def _put_back(self, host: Host, server: ServerId, copy: OldCopy) -> None:
-        """Unless nothing was written since: that is no stale copy, and neither is it one of another disk."""
+        """Crash the server and restore `copy` over its disk, unless the disk has been replaced or
+        is unchanged.
+        """
         process = host.process
         if process is None or process.server != server or host.stopped:
             return
@@ -478,7 +508,7 @@ class Nemesis:
     # ------------------------------------------------------------------------------------------- the network
 
     def _cut(self, pairs: list[tuple[Host, Host]]) -> bool:
-        """Cuts source from target, for a while."""
+        """Block traffic for each (source, target) pair for a random duration."""
         network = self.world.network
         for source, target in pairs:
             network.cut(source, target)
@@ -499,7 +529,7 @@ class Nemesis:
         return self._cut(_between(hosts[:at], hosts[at:]))
 
     def _isolate_leader(self) -> bool:
-        """Half of the time for so long that the leader must notice it, and give up (spec LEADER-4)."""
+        """Isolate the leader, in half of the cases for long enough that it must step down (LEADER-4)."""
         leader = self._leader()
         if leader is None:
             return False
@@ -519,13 +549,13 @@ class Nemesis:
         return self._cut([(host, other) if outward else (other, host) for other in others])
 
     def _bridge(self) -> bool:
-        """Two halves, and one node that reaches both."""
+        """Partition the hosts into two halves, with one host in the middle that reaches both."""
         hosts = self._shuffled()
         middle = len(hosts) // 2
         return len(hosts) > 2 and self._cut(_between(hosts[:middle], hosts[middle + 1 :]))
 
     def _ring(self) -> bool:
-        """Each server sees a different majority."""
+        """Arrange the hosts in a ring and cut distant pairs apart, so that each sees a different majority."""
         hosts = self._shuffled()
         count = len(hosts)
         reach = count // 4 + (count % 4 > 1)
@@ -558,5 +588,5 @@ class Nemesis:
 
 
 def _between(these: list[Host], those: list[Host]) -> list[tuple[Host, Host]]:
-    """All ways from one group to the other, in both directions."""
+    """Return every (source, target) pair between two groups of hosts, in both directions."""
     return [pair for one in these for other in those for pair in ((one, other), (other, one))]

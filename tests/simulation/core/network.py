@@ -1,9 +1,9 @@
 """Simulated connections: dialing, handshakes, delays, partitions, stalls and resets.
 
-A connection has two ends, and each may think it open when the other knows better. Requests travel from the
-dialer, replies on the same connection back (spec PEER-6). A process that cannot dial another one sends its
-requests on a connection that the other has dialed (spec PEER-13). Within a connection frames keep their order
-and none is lost, unless the plan goes beyond TCP.
+Each end of a connection closes separately, so connections can be half-open. The dialer sends requests, and
+replies return on the same connection (PEER-6). A process that cannot dial a peer sends its requests on a
+connection that the peer dialed (PEER-13). As in TCP, messages arrive once and in order, unless the plan enables
+loss, duplication or reordering.
 """
 
 from __future__ import annotations
@@ -26,19 +26,20 @@ if TYPE_CHECKING:
     from tests.simulation.core.world import World
 
 REMEMBERED_MS = 3001
-"""After this a server without a connection no longer counts as discovered (spec FORM-4)."""
+"""How long a disconnected server still counts as discovered (FORM-4)."""
 CONNECT_MS, RETRY_MS = 5000, 400
 """How long an attempt to connect lasts, and how often it finds out whether the other side answers now."""
 REDIAL_MS = 50
 ONE_WAY_MS = 1000
-"""After this a process that was not reached is one that cannot be dialled (spec PEER-13)."""
+"""How long a process waits for an outbound connection before it uses an inbound one instead (PEER-13)."""
 SAY_MS = 1000
 DEAD_MS = (1000, 5000)
-"""When a silent connection is given up (spec PEER-9)."""
+"""The range of times after which a silent connection is closed (PEER-9)."""
 
 
 @dataclass(slots=True, eq=False)
 class Connection:
+    """A simulated TCP connection between two processes."""
     number: int
     dialler: Process
     acceptor: Process
@@ -47,16 +48,18 @@ class Connection:
     acceptor_open: bool = True
     there_by: int = 0
     back_by: int = 0
-    """When the last frame in that direction arrives: the next cannot be there earlier."""
+    """The arrival time of the latest message to the dialer. Later messages must not overtake it."""
     sent: dict[tuple[bool, int], int] = field(default_factory=dict[tuple[bool, int], int])
-    """When each request left: True for those to the acceptor, and the seq."""
+    """The send time of each request, keyed by whether it went to the acceptor and by its sequence number."""
     held: list[tuple[bool, Message]] = field(default_factory=list["tuple[bool, Message]"])
-    """Frames that wait for a partition to heal; True for those to the acceptor."""
+    """The messages delayed by a partition, each with whether it goes to the acceptor."""
     unannounced: list[Process] = field(default_factory=list["Process"])
-    """The ends whose hello had no cluster id, until a request of theirs as leader has arrived (PEER-20)."""
+    """The ends whose handshake had no cluster id, and from which no leader request has arrived yet
+    (PEER-20).
+    """
 
     def request_left(self, receiver: Process, seq: int) -> int:
-        """When the request with that seq left for the receiver; 0 if it is not known."""
+        """Return the time at which request `seq` was sent to `receiver`, or 0 if it is unknown."""
         return self.sent.get((receiver is self.acceptor, seq), 0)
 
     def is_open_at(self, process: Process) -> bool:
@@ -67,10 +70,11 @@ class Connection:
 
 
 class Network:
+    """The connections between all simulated processes, and the partitions that affect them."""
     def __init__(self, world: World) -> None:
         self.world = world
         self.calm = False
-        """Nothing is lost, doubled or reordered any more."""
+        """Whether faults have ended, so that messages are no longer lost, duplicated or reordered."""
         self.slowed_until = 0
         self.open: list[Connection] = []
         self._made = 0
@@ -82,7 +86,7 @@ class Network:
     # ------------------------------------------------------------------------------------- who can reach whom
 
     def cut(self, source: Host, target: Host) -> None:
-        """Nothing from `source` reaches `target`, until `heal` has been called as often."""
+        """Block traffic from `source` to `target`. Cuts nest, so each needs its own call to `heal`."""
         self._cut[source, target] = self._cut.get((source, target), 0) + 1
         for connection in self.open:
             if {connection.dialler.host, connection.acceptor.host} == {source, target}:
@@ -108,11 +112,13 @@ class Network:
             self.relieve(source, target)
 
     def congest(self, source: Host, target: Host) -> None:
-        """Frames from `source` to `target` wait until `relieve` is called, and no connection ends for it."""
+        """Delay messages from `source` to `target` until `relieve` is called, without closing any
+        connection.
+        """
         self._congested[source, target] = None
 
     def relieve(self, source: Host, target: Host) -> None:
-        """All that waited arrives at once."""
+        """End the congestion from `source` to `target`, and deliver the delayed messages at once."""
         self._congested.pop((source, target), None)
         for connection in self.open:
             self._release(connection)
@@ -126,7 +132,7 @@ class Network:
     # --------------------------------------------------------------------------------------------- dialling
 
     def joined(self, process: Process) -> None:
-        """A process starts. It knows its seeds and the members; of others it hears from these."""
+        """Attach a newly started process to the network, and dial its seeds and the members that it knows."""
         seed, first = process.host.seed, self.world.hosts[: self.world.plan.options.expected_size]
         seeds = first if seed is None else [seed]
         configuration = process.raft.configuration
@@ -138,7 +144,7 @@ class Network:
         self._dial_due(process)
 
     def _dial_due(self, process: Process) -> None:
-        """Makes the attempts that are due, and sets the time for the next."""
+        """Start the connection attempts that are due, and schedule the next check."""
         book = self._contacts[process].book
         if not process.alive:
             return
@@ -164,7 +170,9 @@ class Network:
             self._dial_due(process)
 
     def _dial(self, process: Process, dial: Dial, since: int) -> None:
-        """One attempt: it waits for a host that does not answer, and fails at once where no process listens."""
+        """Make one connection attempt, which waits for an unreachable host but fails at once if nothing
+        listens.
+        """
         if not process.alive:
             return
         host = self.world.host_named(dial.address.host)
@@ -196,7 +204,7 @@ class Network:
             process.happen(LeaderDown(peer.process.server))
 
     def can_dial(self, source: Host, target: Host) -> bool:
-        """Whether a connection can be made in that direction. At least one of two hosts can dial the other."""
+        """Return whether firewalls let `source` dial `target`. At least one direction is always allowed."""
         plan = self.world.plan
         if not plan.firewalls or {source, target} - set(self.world.hosts[: plan.options.expected_size]):
             return True
@@ -213,7 +221,7 @@ class Network:
         self._dial_at(process, self.world.schedule.now + REDIAL_MS)
 
     def _go_reverse(self, process: Process, node_id: NodeId) -> None:
-        """If there is no connection that this process dialled, it uses one that it accepted (spec PEER-13)."""
+        """Route requests to a peer over an inbound connection if there is no outbound one (PEER-13)."""
         peer = self._contacts[process].peers.get(node_id)
         if process.alive and peer is not None and peer.best_route() is None:
             peer.reverse = peer.accepted()
@@ -222,7 +230,7 @@ class Network:
                 self._update_route(process, peer)
 
     def _update_route(self, process: Process, peer: Peer) -> None:
-        """Tells the core where its requests to that node go now, if that has changed (spec LEADER-7)."""
+        """Notify the Raft core if the connection that carries its requests to `peer` has changed (LEADER-7)."""
         route = peer.best_route()
         if route is peer.route:
             return
@@ -231,7 +239,10 @@ class Network:
         process.happen(Disconnected(other.server) if route is None else Connected(other.server, other.boot_id))
 
     def _admits(self, process: Process, newcomer: Process) -> bool:
-        """Whether the hello is accepted (spec HELLO-4, HELLO-6, HELLO-7, HELLO-12)."""
+        """Return whether `process` accepts the handshake of `newcomer` (HELLO-4, HELLO-6, HELLO-7, HELLO-12).
+
+        If the newcomer displaces a process with the same node id, this closes the connections to that process.
+        """
         if newcomer.server.node_id == process.server.node_id:
             return False
         mine, theirs = process.raft.configuration, newcomer.raft.configuration
@@ -259,7 +270,9 @@ class Network:
         return not self._is_stale(process, newcomer)
 
     def _is_stale(self, process: Process, newcomer: Process) -> bool:
-        """Whether the newcomer's disk is a stale copy, for all that this process was told (spec HELLO-11)."""
+        """Return whether the storage revisions that `process` has seen show the newcomer's disk is stale
+        (HELLO-11).
+        """
         said = newcomer.server, newcomer.boot_id, newcomer.revision, newcomer.boots
         if process.revisions.rejection(*said) is None:
             return False
@@ -267,14 +280,17 @@ class Network:
         return True
 
     def keep_out(self, process: Process, lost: LostData) -> None:
-        """It was found without what it had acknowledged (spec LEADER-10)."""
+        """Close the connections to a server that has lost entries that it had acknowledged (LEADER-10)."""
         peer = self._contacts[process].peer_at(lost.server)
         if peer is not None:
             for connection in list(peer.connections):
                 self._close(connection, process)
 
     def _say(self, process: Process) -> None:
-        """Once a second: how far its disk has come (spec PEER-11). It also notes where the members are."""
+        """Advertise the process's storage revision to its peers, and repeat every second (PEER-11).
+
+        This also updates the members in its address book, and closes its connections to other clusters.
+        """
         revision, configuration = process.revision, process.raft.configuration
         if not process.alive:
             return
@@ -290,7 +306,7 @@ class Network:
         self._after(SAY_MS, self._say, process)
 
     def _close_other_clusters(self, process: Process) -> None:
-        """Ends the connections with servers that have joined another cluster (spec MEMBERS-15)."""
+        """Close the connections to servers that have joined a different cluster (MEMBERS-15)."""
         for peer in list(self._contacts[process].peers.values()):
             if peer.cluster_id is not None and peer.cluster_id != process.cluster_id:
                 for connection in list(peer.connections):
@@ -333,20 +349,22 @@ class Network:
             self.world.copies.told(process, other.server, other.revision)
 
     def _gossip(self, source: Process, process: Process) -> None:
-        """A new connection begins with a list of peers (spec PEER-1)."""
+        """Give `process` the peer addresses that `source` sends at the start of a connection (PEER-1)."""
         ends = [(each.dialler, each.acceptor) for each in self.open]
         connected = {end.server.node_id for pair in ends if source in pair for end in pair}
         for node_id, address in self._contacts[source].book.recommended(connected):
             self._contacts[process].book.learn(node_id, address, self._seconds())
 
     def discover(self, process: Process) -> None:
-        """Tells the core whom the hellos announced (spec FORM-4)."""
+        """Report the discovered servers and their announced cluster ids to the Raft core (FORM-4)."""
         if process.alive:
             others = self._contacts[process].book.discovered(self._seconds())
             process.happen(Discovered(others | {process.server}, self._contacts[process].clusters()))
 
     def learned_cluster(self, process: Process) -> None:
-        """A process has entries or a snapshot of a cluster since now. It announces the cluster id (FORM-7)."""
+        """Announce the cluster id of a process that has just received its first entries or snapshot
+        (FORM-7).
+        """
         for connection in self.open:
             if process in (connection.dialler, connection.acceptor):
                 self._after(self._delay(), self._announced, connection, process)
@@ -374,13 +392,15 @@ class Network:
             self._after(self._delay(), self._give_up_now, connection, process)
 
     def drop(self, one: Process, other: Process) -> None:
-        """Ends the connections between two processes at once, with all that is on its way there."""
+        """Close all connections between two processes immediately, discarding the messages in flight."""
         for connection in [c for c in self.open if {c.dialler, c.acceptor} == {one, other}]:
             for process in (one, other):
                 self._give_up_now(connection, process)
 
     def left(self, process: Process, *, silently: bool) -> None:
-        """A process has ended. Its kernel closes the connections, except after a power loss."""
+        """Close the connections of a process that has died. With `silently`, peers notice only by
+        timing out.
+        """
         for connection in [c for c in self.open if process in (c.dialler, c.acceptor)]:
             other = connection.other(process)
             self._close(connection, process)
@@ -397,7 +417,9 @@ class Network:
             self._close(connection, process)
 
     def _close(self, connection: Connection, process: Process) -> None:
-        """One end closes. The other learns of it when that can reach it, or finds out by itself."""
+        """Close one end of a connection. The other end closes after a network delay, or a timeout if
+        unreachable.
+        """
         if not connection.is_open_at(process):
             return
         other = connection.other(process)
@@ -415,7 +437,7 @@ class Network:
             self._forget(process, connection)
 
     def _forget(self, process: Process, connection: Connection) -> None:
-        """A living process has one connection less, and dials again if it had dialled that."""
+        """Remove a closed connection from a running process's routes, and redial if it was outbound."""
         contacts, other = self._contacts[process], connection.other(process)
         node_id, now = other.server.node_id, self._seconds()
         if process is connection.dialler:
@@ -438,7 +460,7 @@ class Network:
     # ------------------------------------------------------------------------------------------- travelling
 
     def request(self, process: Process, to: ServerId, message: Message) -> None:
-        """On the connection that leads to that very server; nowhere if there is none."""
+        """Send a request on the current route to server `to`, or drop it if there is none."""
         peer = self._contacts[process].peer_at(to)
         connection = peer.route if peer is not None else None
         if connection is not None:
@@ -490,7 +512,7 @@ class Network:
         target.receive(source.server, message, connection)
 
     def _release(self, connection: Connection) -> None:
-        """A partition healed: what TCP had kept arrives, in its order."""
+        """Retry the delivery of a connection's delayed messages, in their original order."""
         held, connection.held = connection.held, []
         for there, message in held:
             self._arrive(connection, there, message)

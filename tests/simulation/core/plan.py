@@ -33,17 +33,20 @@ FAULTS = (
     "double",
     "extra",
 )
-"""Kinds of faults; `nemesis.py` says what each one does."""
+"""The basic kinds of faults, which `nemesis.py` implements."""
 
 MORE_FAULTS = ("late entries", "empty twin", "repeated chunk", "cut off and stalled")
-"""These join the faults of some runs."""
+"""Additional kinds of faults, which are added to the mix in some runs."""
 
 READ_FAULTS = ("replaced while paused", "split change")
-"""The only faults of some runs with reads: a leader does not know its successor."""
+"""Faults that leave a leader unaware of its successor. Some runs with reads use only these."""
 
 OLD_COPY = "old copy"
 FORGETFUL = (OLD_COPY, "lying disk", "torn sector")
-"""Only some runs have one of these faults. After it little may be left that must hold: see `copies.py`."""
+"""Faults that make a disk lose synced data. They are rare, because few invariants survive them.
+
+See `stale_disks.py` for what is still checked.
+"""
 
 STORMS = {
     "formation": ("ambush", "ambush", "ambush", "crash", "lose disk", "double", "reset", "one way", "pause"),
@@ -61,7 +64,7 @@ STORMS = {
         "crash",
     ),
 }
-"""Mixes for what random ones hardly meet: the lock window, and votes while acknowledgements wait for a disk."""
+"""Fault mixes for cases that random mixes rarely reach: crashes during formation, and votes on slow disks."""
 
 TRAPS = (
     "late ack",
@@ -74,35 +77,37 @@ TRAPS = (
     "cut off and stalled",
     "lose disk",
 )
-"""The faults of runs that leave them time."""
+"""Faults that need several steps to play out, for runs that space their faults widely."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Times are milliseconds, rates are chances per frame."""
+    """The parameters of one simulation run. Times are in milliseconds, and rates are probabilities
+    per message.
+    """
 
     seed: int
     options: Options
     duration: int
-    """How long faults go on, at least."""
+    """The minimum length of the fault injection phase."""
     memory_only: bool
-    """No server has a disk: a crash is the loss of a store."""
+    """Whether servers run without disks, so that every crash loses their storage."""
     latency: tuple[int, int]
     loss: float
-    """Frames lost within a connection, which TCP never does."""
+    """The probability that a message is lost while its connection stays open, which TCP never allows."""
     duplication: float
     reordering: float
     holds: bool
-    """Frames that meet a partition arrive when it heals, unless the connection has died; else they are lost."""
+    """Whether messages blocked by a partition are delivered when it heals, rather than dropped."""
     resets_every: int
-    """Mean time between resets of a random connection; 0 for none."""
+    """The mean time between resets of a random connection, or 0 for none."""
     fsync: tuple[int, int]
     stalls: float
-    """Chance that an fsync takes a second or more."""
+    """The probability that an fsync stalls for between half an election timeout and three timeouts."""
     keeps_staged: float
-    """Chance that a crash keeps some of what was written but not synced."""
+    """The probability that some unsynced writes may survive a power loss."""
     skew: int
-    """Clocks run at (1000 ± skew) / 1000."""
+    """The maximum clock drift, in milliseconds per second."""
     faults: tuple[str, ...]
     fault_every: int
     fault_length: int
@@ -111,42 +116,45 @@ class Plan:
     burst_max: int
     command_bytes_max: int
     snapshot_every: int
-    """Entries applied between snapshots; 0 for none."""
+    """The number of entries applied between snapshots, or 0 for no snapshots."""
     snapshot_padding: int
     apply_lag: int
     drain_lag: int
-    """Events are stepped at once, but `ready` is taken up to this much later."""
+    """The maximum delay between passing an event to the core and collecting its output with `ready`."""
     mixed_limits: bool
-    """Hosts have sizes and limits of their own."""
+    """Whether each host draws its own batch sizes and other limits."""
     minority_lost: bool
-    """At the heal, as many servers as a cluster can do without are gone for good."""
+    """Whether the largest tolerable minority of servers is stopped permanently when the faults end."""
     extra_first: bool
-    """A host too many is there from the beginning."""
+    """Whether one more host than the expected cluster size runs from the start."""
     late_starts: int
-    """Hosts start within this time of each other."""
+    """The maximum delay before each host first starts."""
     says_revisions: bool
-    """Servers say how far their disks have come (spec HELLO-10)."""
+    """Whether servers advertise their storage revision (HELLO-10)."""
     firewalls: bool = False
-    """Of two hosts, often only one can dial the other (spec PEER-13)."""
+    """Whether some pairs of hosts can dial each other in only one direction (PEER-13)."""
     change_every: int = 0
-    """Mean time between requests to change the members or the leader; 0 for none."""
+    """The mean time between requests for a membership change or leadership transfer, or 0 for none."""
     read_every: int = 0
-    """Mean time between reads; 0 for none."""
+    """The mean time between linearizable reads, or 0 for none."""
     load_lag: int = 0
-    """Reading old entries or a part of a snapshot from the disk takes up to this."""
+    """The maximum time that reading old entries or a snapshot chunk from disk takes."""
     leaves_behind: bool = False
-    """A server is down while all others that formed the cluster are replaced (spec FORM-7)."""
+    """Whether one server stays down while all the other members that it knows are replaced (FORM-7)."""
 
 
 ELECTION_MIN = 300
-"""The shortest election timeout of these runs."""
+"""The shortest election timeout that a plan uses, in milliseconds."""
 
 VARIATION = 10**9
-"""Seeds that differ by multiples of this have the same plan, and other random numbers in everything else."""
+"""Seeds that differ by a multiple of this number share a plan, but differ in all other random choices."""
 
 
 def draw_plan(seed: int) -> Plan:
-    """The plan of a seed. The order of the draws is part of the format: append, do not insert."""
+    """Generate the plan for a seed.
+
+    Tests rely on specific seeds, so add new random draws after the existing ones, never between them.
+    """
     plan = _draw(seed % VARIATION)
     plan = _with_more(plan, Random(f"more {seed % VARIATION}"))
     plan = _with_changes(plan, Random(f"changes {seed % VARIATION}"))
@@ -156,7 +164,7 @@ def draw_plan(seed: int) -> Plan:
 
 
 def _with_one_left_behind(plan: Plan, rng: Random) -> Plan:
-    """Some runs have time to replace all other servers, and few other faults."""
+    """Occasionally enable `leaves_behind`, in a long run with few other faults."""
     if not plan.change_every or plan.memory_only or rng.random() < 0.93:
         return plan
     election = plan.options.election_ms
@@ -165,7 +173,7 @@ def _with_one_left_behind(plan: Plan, rng: Random) -> Plan:
 
 
 def _with_little_memory(plan: Plan, rng: Random) -> Plan:
-    """In a third of the runs, only a few entries stay in memory."""
+    """In about a third of the plans, keep only a few log entries in memory."""
     if rng.random() < 0.65:
         return plan
     options = replace(plan.options, log_memory_bytes=rng.choice((1, 200, 1000, 5000)))
@@ -173,8 +181,9 @@ def _with_little_memory(plan: Plan, rng: Random) -> Plan:
 
 
 def _with_reads(plan: Plan, rng: Random) -> Plan:
-    """Half of the runs have reads, but none of those with rare faults: the requests for reads may hide that
-    heartbeats are missing. Some have only the faults that are made for reads.
+    """Add linearizable reads to half of the plans, sometimes with only the faults in `READ_FAULTS`.
+
+    Plans with multi-step or data loss faults get no reads, because read traffic could mask missing heartbeats.
     """
     if plan.faults == TRAPS or set(FORGETFUL) & set(plan.faults) or rng.random() < 0.5:
         return plan
@@ -188,7 +197,7 @@ def _with_reads(plan: Plan, rng: Random) -> Plan:
 
 
 def _with_changes(plan: Plan, rng: Random) -> Plan:
-    """In most runs the members change. Leaders of some replace lost disks by themselves."""
+    """Add membership changes to most plans, and automatic replacement of lost disks to some of those."""
     if rng.random() < 0.4:
         return plan
     options = replace(plan.options, replace_lost_disks=rng.random() < (0.7 if plan.memory_only else 0.3))
@@ -196,7 +205,9 @@ def _with_changes(plan: Plan, rng: Random) -> Plan:
 
 
 def _with_more(plan: Plan, rng: Random) -> Plan:
-    """Adds what came later, so that it did not change the plans of all seeds."""
+    """Add firewalls and the less common faults, using a separate generator so that the base plan is
+    unchanged.
+    """
     plan = replace(plan, firewalls=rng.random() < 0.15)
     if rng.random() < 0.2:
         return _traps(plan, rng)
@@ -209,7 +220,7 @@ def _with_more(plan: Plan, rng: Random) -> Plan:
 
 
 def _traps(plan: Plan, rng: Random) -> Plan:
-    """Little goes wrong but what needs several conditions at once: each such fault gets the time it takes."""
+    """Turn a plan into a long, quiet run in which each of the `MULTI_STEP_FAULTS` has time to play out."""
     options = replace(
         plan.options,
         expected_size=rng.choice((3, 5, 5, 5)),
@@ -305,7 +316,7 @@ def _draw(seed: int) -> Plan:
 
 
 def host_options(plan: Plan, name: str) -> Options:
-    """What the user of that host has chosen. Times are the cluster's; limits may be the host's own."""
+    """Return a host's Raft options. Timeouts are the same on every host, but size limits may differ."""
     if not plan.mixed_limits:
         return plan.options
     rng = Random(f"limits {plan.seed} {name}")

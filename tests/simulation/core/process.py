@@ -64,17 +64,20 @@ if TYPE_CHECKING:
     from tests.simulation.core.world import World
 
 DAMAGED = 5
-"""One in this many snapshots fails its checksum."""
+"""One in this many snapshots is treated as corrupt."""
 
 READIES_MAX = 100
-"""More in a row, without an event in between, is a loop: a leader fills 64 flights with one request each."""
+"""The most `Ready` batches that the core may produce in a row before it counts as looping.
+
+A leader can legitimately produce 64, one for each request in its in-flight window.
+"""
 
 
 class Process:
-    """Steps the core, does what `ready` says, and keeps what the observer wants to know of this run.
+    """One boot of a simulated server: it feeds events to the Raft core and performs the resulting I/O.
 
-    Needs: its host's disk and clock, the world's network and schedule. Provides: `happen`, `pause`, `resume`,
-    `die`. After `die`, nothing that was on its way to it has any effect.
+    The process uses its host's disk and clock, and the world's network and schedule. It also stores the
+    checkers' bookkeeping for this boot. After `die`, it ignores all events.
     """
 
     def __init__(self, world: World, host: Host, recovered: Recovered, boot: int) -> None:
@@ -87,7 +90,7 @@ class Process:
         self.revisions = StaleDataDetector(recovered.peers)
         self.alive = True
         self.mute = False
-        """Its disk failed: Raft is over here, the process goes on (spec PERSIST-4)."""
+        """Whether a disk error has stopped Raft while the process keeps running (PERSIST-4)."""
         self.paused = False
         self._inbox: list[Event] = []
         self._wake_at: int | None = None
@@ -95,33 +98,33 @@ class Process:
         self.machine = StateMachine()
         self._machine_busy: list[Committed | Restored] = []
         self._states: dict[Snapshot, bytes] = {}
-        """The data of the snapshots that are to be restored."""
+        """The data of each snapshot that is queued for the state machine to restore."""
         self._saving = False
         # What the observer keeps here.
         self.asked: dict[tuple[ServerId, int], Request] = {}
         self.asked_at: dict[tuple[ServerId, int], int] = {}
         self.heard: dict[ServerId, int] = {}
-        """When the latest AppendEntries left that the server has answered."""
+        """For each follower, the send time of the latest AppendEntries request that it has answered."""
         self.granted: dict[int, set[ServerId]] = {}
         self.pre_granted: dict[int, set[ServerId]] = {}
-        """By the seq of the round."""
+        """The servers that granted a pre-vote, keyed by the sequence number of the round."""
         self.unseen = 0
-        """Events that the core has stepped since the observer last looked."""
+        """The number of events that the core has handled since its output was last checked."""
         self.resumed_at = 0
         self.said_term = 0
-        """The highest term that a message of this run has carried."""
+        """The highest term in any message that this process has sent."""
         self.inherited = 0
-        """Where its log ended when it began to lead."""
+        """The index of the last entry from an earlier term when this process became leader."""
         self.discovered: list[frozenset[ServerId]] = [frozenset({self.server})]
         self.fresh_when_asked: dict[tuple[ServerId, Request], set[frozenset[ServerId]]] = {}
-        """Whom it had discovered when that request came (which may be more than once), if it was FRESH then."""
+        """For each vote request received while FRESH, the sets of discovered servers at each delivery."""
         self.invitations = 0
-        """How many servers it has asked to take over the leadership."""
+        """The number of TimeoutNow messages that this process has sent to transfer its leadership."""
         self.readers: list[Reader] = []
         self.model: ClusterModel | None = None
         self.chain = LogHashChain()
         self.configuration: Configuration | None = None
-        """The core's, when it was last compared with the log."""
+        """The core's configuration when it was last compared with the model of the log."""
         self.status: Status
         self.led = 0
         self.commit = 0
@@ -131,17 +134,17 @@ class Process:
 
     @property
     def revision(self) -> int | None:
-        """How far its disk has come; None where it has none, or does not say (spec HELLO-10)."""
+        """The storage revision to advertise, or None if the plan does not advertise revisions (HELLO-10)."""
         return self.host.disk.store.revision if self.boots else None
 
     @property
     def cluster_id(self) -> ClusterId | None:
-        """What it announces to others; None before it has entries or a snapshot."""
+        """The cluster id to announce, or None until the server has entries or a snapshot."""
         configuration = self.raft.configuration
         return configuration.cluster_id if configuration is not None else None
 
     def start(self) -> None:
-        """The observer knows it by now; what the core wants at once, it gets."""
+        """Perform the core's initial output. The invariant checker must already know of this process."""
         self._settle()
 
     def clock(self) -> Millis:
@@ -150,6 +153,7 @@ class Process:
     # -------------------------------------------------------------------------------------------- events in
 
     def happen(self, event: Event) -> None:
+        """Pass an event to the core and perform its output, or queue the event if the process is paused."""
         if not self.alive or self.mute:
             return
         if self.paused:
@@ -186,7 +190,7 @@ class Process:
             raise Violation("fast failover", f"{self.server} waits for a whole election timeout")
 
     def _note(self, event: Event) -> None:
-        """What the observer wants to know of an event before the core does."""
+        """Record what the checkers need to know about an event, before the core handles it."""
         if isinstance(event, Received):
             self._note_message(event.sender, event.message)
         elif isinstance(event, Discovered):
@@ -214,8 +218,7 @@ class Process:
         self.paused = True
 
     def resume(self) -> None:
-        """All that came meanwhile is handled in one loop iteration, as a process does that finds its sockets
-        full."""
+        """Unpause the process, and handle all queued events in one loop iteration, as a real process would."""
         if not self.paused:
             return
         self.paused = False
@@ -233,7 +236,7 @@ class Process:
         self.raft_over()
 
     def raft_over(self) -> None:
-        """Stops this core permanently."""
+        """Tell the invariant checker that this process's Raft core has stopped permanently."""
         self.world.checker.left(self)
 
     # ------------------------------------------------------------------------------------------ effects out
@@ -247,6 +250,7 @@ class Process:
             self.world.schedule.after(50, self._drain)
 
     def _settle(self) -> None:
+        """Perform the core's output until it has no more, and then set the timer for its next deadline."""
         for _ in range(READIES_MAX):
             ready = self.raft.ready()
             if ready is None:
@@ -258,6 +262,7 @@ class Process:
         self._set_alarm()
 
     def _do(self, ready: Ready) -> None:
+        """Check one `Ready` batch, and perform its write, messages and state machine updates."""
         world, is_new = self.world, self.model is None
         if ready.apply:
             ready.apply = list(map(self._read_back, ready.apply))
@@ -279,7 +284,9 @@ class Process:
             self._answer(ready)
 
     def _answer(self, ready: Ready) -> None:
-        """Everything else: what the server says to its users, and what it wants to know."""
+        """Handle the less common parts of a `Ready`: client outcomes, disk reads, notices and data loss
+        reports.
+        """
         world = self.world
         for proposal in (*ready.refused, *ready.overloaded):
             world.clients.refused(self, proposal)
@@ -303,7 +310,7 @@ class Process:
             world.network.keep_out(self, lost)
 
     def _read_back(self, effect: Committed | Stored | Restored) -> Committed | Stored | Restored:
-        """The state machine reads at once what it must read from the disk."""
+        """Convert a `Stored` range to a `Committed` effect by reading it from disk. Return others unchanged."""
         if not isinstance(effect, Stored):
             return effect
         first, last = effect
@@ -312,7 +319,10 @@ class Process:
         return Committed(first, entries[: last - first + 1], {})
 
     def _load(self, load: LoadEntries) -> None:
-        """The disk reads now, or when the answer is due: the log may change in between."""
+        """Read entries for the core after a random delay.
+
+        The read happens at either the start or the end of the delay, because the log may change in between.
+        """
         store, plan, rng = self.host.disk.store, self.world.plan, self.world.rng
         self.world.tally.add("entries loaded")
         early = store.read_entries(*load) if rng.random() < 0.5 else None
@@ -325,7 +335,7 @@ class Process:
         self.world.schedule.after(rng.randint(0, lag), answer)
 
     def _betray(self, write: Write) -> None:
-        """Some faults wait for a certain moment."""
+        """Notify the fault injector of writes that its pending faults may be waiting for."""
         hard, nemesis = write.hard_state, self.world.nemesis
         locks = hard is not None and bool(hard.lock) and self.chain.last == 0
         if locks:
@@ -352,17 +362,19 @@ class Process:
         self.happen(Received(sender, message, via))
 
     def question(self, via: object, seq: int) -> Request | None:
-        """What was asked, on the connection that the answer goes back on."""
+        """Return the request with sequence number `seq` that the peer on connection `via` sent to
+        this server.
+        """
         assert isinstance(via, Connection), f"an answer without a connection: {via}"
         return via.other(self).asked.get((self.server, seq))
 
     def _load_chunk(self, load: LoadChunk) -> None:
-        """The disk reads while it writes. It may take longer than the leader waits for an answer."""
+        """Schedule the read of a snapshot chunk, which may take longer than the leader's retry timeout."""
         lag = 0 if self.world.network.calm else self.world.plan.load_lag
         self.world.schedule.after(self.world.rng.randint(0, lag), self._loaded, load)
 
     def _loaded(self, load: LoadChunk) -> None:
-        """What a leader wanted to send may be gone when it no longer leads."""
+        """Pass a snapshot chunk to the core, or None if the snapshot is damaged or no longer being sent."""
         if self.alive and not self.mute:
             leadership = self.raft._state.leadership
             progress = leadership.progress.get(load.to) if leadership is not None else None
@@ -373,8 +385,11 @@ class Process:
             self.happen(ChunkLoaded(load, data))
 
     def _replace_damaged(self, snapshot: Snapshot) -> bool:
-        """Some snapshots are damaged, which a leader notices when it sends them. A new one of its present state
-        replaces such a snapshot, often with the same index, and always with other bytes (spec STORE-28)."""
+        """Treat some snapshots as corrupt when the leader reads them, and return whether this one was replaced.
+
+        The replacement is a snapshot of the current state. It often has the same index, and always has
+        different bytes (STORE-28).
+        """
         present = self._present_state()
         is_damaged = snapshot.checksum % DAMAGED == 0 and snapshot == self.raft.snapshot
         if not is_damaged or present is None or present.last_included_index < snapshot.last_included_index:
@@ -396,7 +411,7 @@ class Process:
     # ------------------------------------------------------------------------------------------------- time
 
     def _set_alarm(self) -> None:
-        """One timer. A deadline that moved away leaves the old alarm standing; it finds nothing to do."""
+        """Schedule a timer for the core's deadline, unless an earlier timer is already pending."""
         deadline = self.raft.deadline
         if deadline is None:
             return
@@ -425,7 +440,9 @@ class Process:
     # ---------------------------------------------------------------------------------------- state machine
 
     def _queue(self, effect: Committed | Restored) -> None:
-        """Applying may take its time; the order stays."""
+        """Queue entries or a snapshot for the state machine, which applies them in order after a
+        random delay.
+        """
         if isinstance(effect, Restored):
             self._states[effect.snapshot] = self._read(effect.snapshot, 0, effect.snapshot.size)
         self._machine_busy.append(effect)
@@ -464,8 +481,7 @@ class Process:
         self.world.schedule.after(self.host.disk.latency(), self._saved, snapshot, data)
 
     def _present_state(self) -> Snapshot | None:
-        """What a snapshot would cover now; None if the log has moved past what the state machine has applied,
-        because a restore is on its way."""
+        """Return snapshot metadata for the applied state, or None if a pending restore has superseded it."""
         index, origin = Index(self.machine.applied), self.raft.origin
         term = self.raft.log.term_at(index)
         if term is None or origin is None:

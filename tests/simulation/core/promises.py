@@ -28,20 +28,21 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 type Question = VoteRequest | PreVoteRequest | AppendEntriesRequest | InstallSnapshotRequest
-"""The requests that have a response."""
+"""The Raft requests that expect a response."""
 
 HARMLESS = ("NOT_A_MEMBER",)
-"""Refusals that correct servers may cause: a stranger cannot know that it is one."""
+"""The error codes that correct servers can provoke. A non-member cannot know that it is not a member."""
 
 
 class Promises:
-    """The ledger of all votes and acknowledgements that ever left, of all servers."""
+    """A checker for every outgoing message, which also records all the votes cast in the run."""
 
     def __init__(self) -> None:
         self.votes: dict[tuple[ServerId, int], ServerId] = {}
-        """By voter and term."""
+        """The candidate that received each vote, keyed by voter and term."""
 
     def leave(self, process: Process, memory: Remembered, outgoing: Outgoing) -> None:
+        """Check that a server's durable state justifies a message that it is about to send."""
         message = outgoing.message
         match message:
             case Refusal():
@@ -62,7 +63,9 @@ class Promises:
         self._require_durable_term(memory, message)
 
     def require_terms_rise(self, process: Process, messages: Iterable[Outgoing]) -> None:
-        """A term that was durable stays so: what leaves later carries no lower one (TERM-1, PERSIST-1)."""
+        """Check that no message has a lower term than one in an earlier batch of this process (TERM-1,
+        PERSIST-1).
+        """
         before = highest = process.said_term
         for outgoing in messages:
             message = outgoing.message
@@ -75,7 +78,7 @@ class Promises:
         process.said_term = highest
 
     def require_unanimity(self, process: Process, hard: HardState) -> None:
-        """A FRESH server binds itself to a list of its own accord only where all want that (FORM-3)."""
+        """Check that a FRESH candidate locks a member list only after a unanimous pre-vote (FORM-3)."""
         if process.status.membership_state != "fresh" or hard.voted_for != process.server:
             return
         others = set(hard.lock or ()) - {process.server}
@@ -112,7 +115,7 @@ class Promises:
                 self._require_discovered(process, request)
 
     def _require_discovered(self, process: Process, request: PreVoteRequest) -> None:
-        """A FRESH server campaigns for nothing but what it has discovered (spec FORM-4)."""
+        """Check that a FRESH server campaigns only for a member list that it has discovered (FORM-4)."""
         is_fresh = request.formation and process.status.membership_state == "fresh"
         if is_fresh and frozenset(request.members) not in process.discovered:
             raise Violation("fresh servers know their list", f"{process.server} asks {request}")
@@ -154,7 +157,9 @@ class Promises:
         self._vote(voter, request.term, to)
 
     def _require_fit(self, process: Process, to: ServerId, request: VoteRequest | PreVoteRequest) -> None:
-        """Both belong to the cluster that the list formed, or is to form (spec FORM-4, FORM-5, MEMBERS-4)."""
+        """Check that the voter and the candidate belong to the cluster in the request (FORM-4, FORM-5,
+        MEMBERS-4).
+        """
         voter = process.server
         if request.formation and not {voter, to} <= set(request.members):
             raise Violation("only listed servers grant", f"{voter} grants {to}'s {request}")
@@ -171,7 +176,9 @@ class Promises:
         index: int,
         request: AppendEntriesRequest | InstallSnapshotRequest,
     ) -> None:
-        """The log up to `index` was durable, and is the one the leader of that term had."""
+        """Check that an acknowledged log prefix has been durable and matches the log of the
+        request's leader.
+        """
         model = process.model
         if index == 0:
             return
@@ -188,10 +195,10 @@ class Promises:
 
 
 def _require_whole_log(process: Process, to: ServerId, message: TimeoutNow) -> None:
-    """A leader asks only a server that has its whole log on disk to take over, and only when all of that is
-    committed: otherwise the outcomes of its last commands would be uncertain (spec TRANSFER-1).
+    """Check that a leadership transfer starts only when the log is committed and durable on the target.
 
-    The leader cannot know that an old copy has replaced that disk since, so the replaced disk counts, too.
+    Otherwise, the outcome of the leader's last commands would be unknown (TRANSFER-1). If a stale copy has
+    replaced the target's disk, the original disk counts too, because the leader cannot know about that.
     """
     checker, last, commit = process.world.checker, process.chain.last, process.status.commit_index
     if commit < last:
@@ -207,14 +214,20 @@ def _require_whole_log(process: Process, to: ServerId, message: TimeoutNow) -> N
 
 
 def _is_locked_out(process: Process, memory: Remembered, code: str) -> bool:
-    """Whether it is locked to a list that never led to a cluster: where one id ran twice, the other store was
-    elected with its name, and what the leader sends to that name is not for it (spec FORM-8)."""
+    """Return whether a BAD_FORMATION error is justified because the server locked a list that never formed.
+
+    This happens when a node id runs twice: the cluster forms with the other process, and the leader's messages
+    for that node id reach this one (FORM-8).
+    """
     lock = memory.hard_state.lock
     return code == "BAD_FORMATION" and lock is not None and process.server in lock and process.model is None
 
 
 def _leads_another_cluster(process: Process, claimant: ServerId, code: str) -> bool:
-    """Whether two clusters want to add the same fresh server, and have a leader of the same term."""
+    """Return whether a TWO_LEADERS error is justified because two clusters have leaders in the same term.
+
+    Both leaders can contact one fresh server if both clusters try to add it.
+    """
     term, leader = process.status.term, process.raft._state.leader  # the status omits a silent leader
     leaders = [
         model.leaders[term][0] for model in process.world.checker.models.values() if term in model.leaders

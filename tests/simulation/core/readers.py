@@ -23,21 +23,22 @@ if TYPE_CHECKING:
     from tests.simulation.core.world import World
 
 WAITING_MAX = 3
-"""At each server; who waits longest then leaves."""
+"""The most barriers that may be pending on one server. Beyond that, the oldest is cancelled."""
 
 
 @dataclass(slots=True, eq=False)
 class Reader:
-    """A caller that waits at a barrier, and the barrier's key."""
+    """A client waiting at a read barrier. The object also serves as the barrier's key."""
 
     asked_at: int
     settled: dict[Members, int]
-    """How many entries of each cluster were committed then, as far as any server knew."""
+    """The number of entries committed in each cluster when the barrier was set."""
     told: int | None = None
-    """The term of the first leader whose request left after the question and was read."""
+    """The term of the first leader request that was sent after the barrier was set and has been received."""
 
 
 class Readers:
+    """A workload that sets read barriers on random servers and checks the index at which each is passed."""
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
         self.rng = rng
@@ -62,7 +63,7 @@ class Readers:
         self.start()
 
     def hears(self, process: Process, event: Event) -> None:
-        """Before the server reads a request: if that left after a question, the server is told so."""
+        """Tell the core when an incoming AppendEntries request was sent after a pending barrier was set."""
         match event:
             case Received(sender, AppendEntriesRequest(term=term, seq=seq), Connection() as via):
                 sent_at = via.request_left(process, seq)
@@ -76,7 +77,10 @@ class Readers:
                 process.raft.step(BarrierSet(reader, via), process.clock())
 
     def passed(self, process: Process, passed: Iterable[Passed]) -> None:
-        """Nothing that was committed before the question may lie above, unless by a successor of who told."""
+        """Check that each passed barrier covers all entries that were committed before it was set.
+
+        Entries committed by a later leader than the one that confirmed the barrier are exempt.
+        """
         for reader, index in passed:
             if not isinstance(reader, Reader) or reader not in process.readers:
                 raise Violation("barriers are passed once", f"{process.server} passes one that was never set")
@@ -103,7 +107,7 @@ class Readers:
 
 
 def _require_place(process: Process, committed: Configuration) -> None:
-    """The cluster counts on this server, and not on the store that its node has lost (spec MEMBERS-12)."""
+    """Check that the committed configuration no longer lists a lost disk of this server's node (MEMBERS-12)."""
     same = {server for server in committed.servers if server.node_id == process.server.node_id}
     if same - {process.server}:
         text = f"{process.server} passes a barrier, and the members are {describe(committed)}"

@@ -1,7 +1,7 @@
-"""Users who read with ReadIndex, and miss nothing that was committed before (spec READ-1 to READ-3).
+"""Clients that read with ReadIndex, and check that no read misses an earlier commit (READ-1 to READ-3).
 
-They ask every server that believes it leads, even one that is paused, cut off or replaced, and also others. The
-index is checked: any server that has applied the log up to there has all that was committed.
+They ask every server that believes it is the leader, even if it is paused, isolated or deposed, and one random
+server as well.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Read:
-    """A request for a read index, and the answer."""
+    """A request for a read index, and its answer."""
 
     number: int
     process: Process
-    """The server that was asked."""
+    """The process that received the request."""
     committed: int
-    """The last entry of its cluster that was committed before, as far as any server knew."""
+    """The highest index committed anywhere in the cluster when the request was made."""
     is_open: bool = True
     index: Index | None = None
 
     @property
     def has_failed(self) -> bool:
-        """The server said that it does not lead."""
+        """Whether the server answered that it is not the leader."""
         return not self.is_open and self.index is None
 
     def is_served_by(self, process: Process) -> bool:
-        """Whether the user may read there now."""
+        """Return whether `process` has applied the log up to the read index, and so may serve the read."""
         return self.index is not None and process.machine.applied >= self.index
 
     def __str__(self) -> str:
-        """As the transcript shows it."""
+        """Describe the read for the trace."""
         return f"read {self.number}"
 
 
 class Reads:
-    """Reads at random moments, and compares each index with what was committed."""
+    """A workload that requests read indexes at random times and checks each against the committed log."""
 
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
@@ -70,7 +70,7 @@ class Reads:
         self.start()
 
     def ask(self, process: Process) -> Read:
-        """Asks a server for a read index."""
+        """Request a read index from `process`, and return the `Read` that tracks the answer."""
         committed = len(process.model.settled) if process.model is not None else 0
         read = Read(len(self.reads), process, committed)
         self.reads.append(read)
@@ -80,7 +80,7 @@ class Reads:
         return read
 
     def answered(self, process: Process, answers: Iterable[ReadIndex]) -> None:
-        """The index is that of a committed entry, and not lower than any that was committed before the read."""
+        """Record answers, and check that each index is committed and covers all commits before its request."""
         for answer in answers:
             read = answer.key
             if not isinstance(read, Read) or not read.is_open or read.process is not process:
@@ -97,7 +97,7 @@ class Reads:
                 raise Violation("reads see only what is committed", text)
 
     def require_answers(self) -> None:
-        """In the end every read has an answer, unless its server has ended."""
+        """Check that every read has an answer, unless its server crashed or its disk failed."""
         for read in self.reads:
             if read.is_open and read.process.alive and not read.process.mute:
                 raise Violation("one answer to a read", f"{read.process.server} has not answered {read}")

@@ -19,9 +19,10 @@ EXTENSIONS_MAX = 6
 
 @dataclass(slots=True)
 class Outcome:
+    """The result of simulating one seed. `failure` is None unless an invariant was violated."""
     seed: int
     verdict: str
-    """live, formation wedged, majority lost, one of those in `copies.py`, or the invariant that broke."""
+    """How the run ended, such as "live", "formation wedged", "majority lost" or the violated invariant."""
     failure: str | None
     virtual_ms: int
     counts: Counter[str]
@@ -31,7 +32,7 @@ class Outcome:
 
 
 def run_seed(seed: int, *, traced: bool = False) -> Outcome:
-    """Runs one seed. A failure of the cluster is returned in the outcome, not raised."""
+    """Simulate one seed. An invariant violation is reported in the returned outcome rather than raised."""
     world = World(draw_plan(seed), traced=traced)
     failure = None
     try:
@@ -64,7 +65,7 @@ def run_seed(seed: int, *, traced: bool = False) -> Outcome:
 
 
 def _last_line(error: Exception) -> str:
-    """Where it was raised, from the library's or the tests' folder on."""
+    """Return the file and line at which `error` was raised, keeping the last three parts of the path."""
     place = error.__traceback__
     while place is not None and place.tb_next is not None:
         place = place.tb_next
@@ -74,6 +75,7 @@ def _last_line(error: Exception) -> str:
 
 
 def _is_below_floor(world: World) -> bool:
+    """Return whether the run has had too few commits, faults or leader changes to be a meaningful test."""
     tally = world.tally
     return (
         tally["commands committed"] < COMMANDS_MIN
@@ -83,6 +85,7 @@ def _is_below_floor(world: World) -> bool:
 
 
 def _live_through(world: World) -> str:
+    """Inject faults for the planned duration, heal them, and return the verdict of the liveness checks."""
     world.begin()
     world.schedule.run(world.plan.duration)
     for _ in range(EXTENSIONS_MAX):
@@ -94,7 +97,7 @@ def _live_through(world: World) -> str:
 
 
 def _insist(world: World) -> None:
-    """A run of which too little came gets a respite to form a cluster and to commit, then faults again."""
+    """Extend a run that has done too little: pause the faults so that it can commit, and then resume them."""
     election = world.plan.options.election_ms
     world.pause_faults()
     world.schedule.run(world.schedule.now + 20 * election)

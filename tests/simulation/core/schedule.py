@@ -7,7 +7,7 @@ from heapq import heappop, heappush
 
 
 class Schedule:
-    """Jumps from one event to the next; nothing happens in between, and nothing ever waits."""
+    """A discrete-event scheduler whose clock jumps straight from one event to the next."""
 
     __slots__ = ("_due", "_times", "now")
 
@@ -18,7 +18,9 @@ class Schedule:
         self._due: dict[int, list[tuple[Callable[..., None], tuple[object, ...]]]] = {}
 
     def after(self, delay: int, act: Callable[..., None], *arguments: object) -> None:
-        """Calls `act` when `delay` ms have passed. There is no cancelling: what is stale must notice itself."""
+        """Call `act(*arguments)` after `delay` ms. Calls cannot be cancelled, so `act` must detect if it is
+        stale.
+        """
         time = self.now + delay
         events = self._due.get(time)
         if events is None:
@@ -28,7 +30,7 @@ class Schedule:
             events.append((act, arguments))
 
     def run(self, until: int, enough: Callable[[], bool] | None = None) -> bool:
-        """Lets things happen up to `until`, or until there has been `enough`; says whether there was."""
+        """Run events up to time `until`, stopping early if `enough()` becomes true. Return whether it did."""
         while self._times and self._times[0] <= until:
             self.now = heappop(self._times)
             for act, arguments in self._due.pop(self.now):

@@ -1,4 +1,4 @@
-"""A single server as an immutable value. Its reaction is computed once for each state and event."""
+"""Immutable server states for the exhaustive searches, with each transition computed once and cached."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.simulation.core.trace import describe
 
 
 class Place(NamedTuple):
-    """One run of a process on one machine. Its number never comes again."""
+    """The identity of one process: its machine and its boot number on that machine."""
 
     machine: int
     boot: int
@@ -39,12 +39,12 @@ class Mail(NamedTuple):
 
 
 type KnownPeers = tuple[tuple[ServerId, Place], ...]
-"""Whom a server has met, sorted; at most one under each node id."""
+"""The peers that a server is connected to, sorted, with at most one for each node id."""
 
 
 @dataclass(frozen=True, slots=True)
 class SingleServer:
-    """A server: where it runs, what it has met, what its disk holds, and its core; None while it is down."""
+    """The complete state of one server. `core` is its pickled Raft core, or None while it is down."""
 
     place: Place
     me: ServerId
@@ -53,14 +53,14 @@ class SingleServer:
     now: int = 0
     core: bytes | None = None
     leads: int = 0
-    """The term it leads."""
+    """The term in which the server is leader, or 0 if it is not the leader."""
     configuration: Configuration | None = None
     commit: int = 0
-    """Its commit index."""
+    """The server's commit index."""
 
 
 class FixedRandom(Random):
-    """Always returns the same number. Only the order of events matters, and the search tries each."""
+    """A `Random` with constant output. The search tries every order of events, so timeouts need not vary."""
 
     def __init__(self, name: bytes) -> None:
         super().__init__(0)
@@ -80,12 +80,12 @@ class FixedRandom(Random):
 
 
 class StateTable:
-    """All states of servers ever seen, by number, and where each event leads from there."""
+    """A table that numbers every server state and message seen so far, and caches the transitions."""
 
     def __init__(
         self, options: Options, announced: Mapping[ServerId, ClusterId] = MappingProxyType({})
     ) -> None:
-        """`announced` says which servers belong to a cluster from the beginning (spec FORM-7)."""
+        """Create an empty table. `announced` gives the cluster id of servers that start as members (FORM-7)."""
         self.options = options
         self._announced = announced
         self.single: list[SingleServer] = []
@@ -96,6 +96,7 @@ class StateTable:
         self._steps: dict[object, tuple[int, frozenset[int]]] = {}
 
     def boot(self, place: Place, disk: Recovered, me: ServerId, met: KnownPeers) -> int:
+        """Start a server from `disk`, connected to the peers in `met`, and return the number of its state."""
         name = f"cid{place}".encode()
         raft = Raft(me, self.options, disk, FixedRandom(name), Millis(0))
         single = SingleServer(place, me, disk, met)
@@ -104,7 +105,7 @@ class StateTable:
         return after
 
     def down(self, number: int, disk: Recovered) -> int:
-        """The same machine without a process, and with that disk."""
+        """Return the number of the state in which this server has crashed, leaving `disk` behind."""
         single = self.single[number]
         me = ServerId(single.me.node_id, disk.store_id)
         return self._number(SingleServer(single.place, me, disk, ()))
@@ -119,9 +120,10 @@ class StateTable:
         return self._steps[key][0]
 
     def step(self, number: int, event: Event, *, synced: bool, now: int = 0) -> tuple[int, frozenset[int]]:
-        """Returns the server's next state and its messages. Without the sync, its writes are not durable.
+        """Pass `event` to the server in state `number`, and return the numbers of its new state and messages.
 
-        Its clock shows at least `now`.
+        The server's clock is first advanced to at least `now`. Unless `synced` is true, its writes do not reach
+        the disk.
         """
         key = (number, event, synced, now)
         if key not in self._steps:
@@ -134,7 +136,7 @@ class StateTable:
         return self._steps[key]
 
     def _settle(self, single: SingleServer, raft: Raft, *, synced: bool) -> tuple[int, frozenset[int]]:
-        """Does what `ready` says, to the end; or up to the first write, if that is not to be synced."""
+        """Perform all of the core's output, or stop at the first write if `synced` is false."""
         where, sent, disk = dict(single.met), set[int](), single.disk
         while (ready := raft.ready()) is not None:
             for outgoing in ready.messages:
@@ -158,14 +160,14 @@ class StateTable:
         return self._number(after, frozen(raft)), frozenset(sent)
 
     def _greet(self, raft: Raft, single: SingleServer) -> None:
-        """Its connections are those to whom it has met."""
+        """Tell the core that it has discovered and connected to each of the server's known peers."""
         clusters = {server: self._announced[server] for server, _ in single.met if server in self._announced}
         raft.step(Discovered(frozenset({single.me, *dict(single.met)}), clusters), Millis(single.now))
         for server, place in single.met:
             raft.step(Connected(server, bytes(place)), Millis(single.now))
 
     def told(self, letter: int) -> str:
-        """What is said of the mail of this number in a history."""
+        """Describe the message with this number, for the history in a failure report."""
         if letter not in self._told:
             mail = self.mail[letter]
             self._told[letter] = f"{mail.origin} -> {mail.to}  {describe(mail.message)}"
@@ -178,7 +180,11 @@ class StateTable:
         return self._mail_number_of[mail]
 
     def _number(self, single: SingleServer, core: object = None) -> int:
-        """Equal servers have equal numbers, whatever objects they share inside. `core` is its core, frozen."""
+        """Return the number of a server state, assigning one if it is new.
+
+        States are compared using `core`, the result of `frozen`, because equal cores can have different
+        pickles.
+        """
         number = self._number_of.setdefault(
             (single.place, single.met, single.now, single.disk, core), len(self.single)
         )
@@ -195,7 +201,7 @@ def _awake(single: SingleServer) -> Raft:
 
 
 def _remember(disk: Recovered, write: Write) -> Recovered:
-    """A disk after one more write. The search takes no snapshots."""
+    """Return the contents of `disk` after `write`, which must not contain a snapshot."""
     assert write.snapshot is None
     hard: HardState = write.hard_state or disk.hard_state
     entries = disk.entries
@@ -205,7 +211,7 @@ def _remember(disk: Recovered, write: Write) -> Recovered:
 
 
 def frozen(value: Any) -> object:
-    """The value as something hashable that says all there is to it. Any: it takes apart what it is given."""
+    """Convert a value of any type, recursively, to a hashable form that compares by content."""
     kind = type(value)
     if kind not in _FREEZING:
         _FREEZING[kind] = _freezing(kind)
@@ -213,11 +219,11 @@ def frozen(value: Any) -> object:
 
 
 _FREEZING: dict[type, Callable[[Any], object]] = {}
-"""By class, for there are millions of values."""
+"""The conversion function for each type, cached because a search freezes millions of values."""
 
 
 def _freezing(kind: type) -> Callable[[Any], object]:
-    """How a value of this class is frozen."""
+    """Return the function that converts values of type `kind` to a hashable form."""
     if kind in _PLAIN or issubclass(kind, Enum):
         return _itself
     if issubclass(kind, tuple | list | deque):

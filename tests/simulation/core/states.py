@@ -1,4 +1,4 @@
-"""Classifies the situation of one server, so that `--guided` can look for new ones."""
+"""A coarse classification of server states, which `--guided` uses as its coverage signal."""
 
 from __future__ import annotations
 
@@ -12,25 +12,27 @@ if TYPE_CHECKING:
 
 
 class Situation(NamedTuple):
-    """A server as it is between two loop iterations, beside the last leader of its cluster."""
+    """A summary of a server's state between loop iterations, relative to its cluster's latest leader."""
 
     role: Role
     behind: int
-    """How many terms its own is behind the latest leader's: 0, 1, 2 for more, and -1 where it is ahead."""
+    """How many terms the server is behind the latest leader, capped at 2, or -1 if it is ahead."""
     log: str
-    """Beside that leader's: same, short, long, other, or none where there is no leader yet."""
+    """How its log compares with the leader's: "same", "short", "long", "other", or "none" without a leader."""
     waits: bool
-    """Whether messages wait for its disk."""
+    """Whether the server is holding messages back until a write is durable."""
     snapshot: str
-    """none, arriving, to restore, or sending."""
+    """The server's snapshot activity: "none", "arriving", "to restore" or "sending"."""
 
 
 POSSIBLE = 4 * 4 * 5 * 2 * 4
-"""Combinations, of which the rules leave out many: a leader has no snapshot arriving, for instance."""
+"""The number of combinations of `Situation` fields. Many cannot occur, such as a leader receiving a
+snapshot.
+"""
 
 
 def situation(process: Process, status: Status) -> Situation:
-    """Looks into the core for what its status does not tell."""
+    """Classify a server's current state, reading the core's private state where `status` is not enough."""
     state, model = process.raft._state, process.model
     if state.incoming is not None:
         snapshot = "arriving"

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def require_step(process: Process, write: Write, led: int, status: Status) -> None:
-    """Checks what the leader of term `led` has just written. The process's hash chain contains it already."""
+    """Check each configuration entry that the leader of `led_term` has just written.
+
+    The process's model of its log must already include the write.
+    """
     first = write.first_index or 0
     for index, entry in enumerate(write.entries, first):
         if entry.kind is EntryKind.MEMBERS and entry.term == led and index > 1:
@@ -31,14 +34,14 @@ def require_step(process: Process, write: Write, led: int, status: Status) -> No
 
 
 def _require_time(process: Process, before: Configured, index: int, led: int, status: Status) -> None:
-    """The step before is committed, and so is an entry of the leader's term (spec MEMBERS-7)."""
+    """Check that the previous configuration and an entry of the leader's term are committed (MEMBERS-7)."""
     if before.at > status.commit_index or process.chain.term_at(status.commit_index) != led:
         text = f"{process.server} appends {index} after {before.at}, and {status.commit_index} is committed"
         raise Violation("one change at a time", text)
 
 
 def _require_order(process: Process, before: Configured, after: Configuration) -> None:
-    """Voters change by a joint configuration, and only to servers that have the log (spec MEMBERS-8)."""
+    """Check that voters change only through a joint configuration, and that new ones caught up (MEMBERS-8)."""
     now = before.configuration
     text = f"{process.server} appends [{describe(after)}] after [{describe(now)}]"
     if now.cluster_id != after.cluster_id:
@@ -55,7 +58,7 @@ def _require_order(process: Process, before: Configured, after: Configuration) -
 
 
 def _require_logs(process: Process, before: Configured, after: Configuration, text: str) -> None:
-    """Each new voter has the log up to the last configuration on its disk (spec MEMBERS-9)."""
+    """Check that each new voter has the log on disk up to the previous configuration entry (MEMBERS-9)."""
     model, added = process.model, set(after.voters) - set(before.configuration.voters) - {process.server}
     assert model is not None
     if not added:  # the entry before may be committed just now

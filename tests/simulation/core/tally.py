@@ -1,4 +1,4 @@
-"""Counts what happened in a run: faults, elections, commits."""
+"""Statistics of a simulation run, such as the numbers of faults, elections and commits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from casty.raft.types import Members, ServerId
 
 
 class Tally:
-    """Counts by name, so that a summary of many runs is their sum."""
+    """Named event counters, which can be summed over many runs."""
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}  # faster than a Counter
@@ -26,7 +26,7 @@ class Tally:
         self.add(f"fault: {kind}")
 
     def elected(self, origin: Members, leader: ServerId) -> None:
-        """A change of leader is an election after the cluster's first."""
+        """Count an election, and also a leader change unless it is the cluster's first election."""
         self.add("elections")
         if origin in self._last_leader:
             self.add("leader changes")

@@ -1,4 +1,4 @@
-"""The check of outcomes: which log entries it attributes to a request for a membership change."""
+"""Tests of how the simulator attributes log entries to requests for membership changes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulation.core.world import World
 
 
 def calm_plan(seed: int) -> Plan:
-    """Three servers without faults."""
+    """Return a plan for three servers with no faults."""
     plan = draw_plan(seed)
     options = replace(plan.options, expected_size=3, election_ms=1000, heartbeat_ms=300)
     plan = replace(plan, options=options, memory_only=False, latency=(1, 3), fsync=(1, 3), faults=())
@@ -21,7 +21,7 @@ def calm_plan(seed: int) -> Plan:
 
 
 def leader_of(world: World) -> Process:
-    """Waits until a server leads that has committed something."""
+    """Run the simulation until a leader has committed an entry, and return that leader."""
 
     def leaders() -> list[Process]:
         return [p for p in world.up() if p.raft.role is Role.LEADER and p.raft.commit_index]
@@ -31,7 +31,9 @@ def leader_of(world: World) -> Process:
 
 
 def test_a_repeated_request_is_not_blamed_for_the_first() -> None:
-    """MEMBERS-7: it is BUSY, and the log gets the configuration that both ask for because of the first one."""
+    """MEMBERS-7: A duplicate request is BUSY, and the checker attributes the new entry to the
+    original request.
+    """
     results = set[Result | None]()
     for seed in range(5):
         world = World(replace(calm_plan(seed), drain_lag=50))

@@ -1,8 +1,8 @@
-"""Changes of the members, with every partition and every cut that small bounds allow.
+"""Exhaustive searches of membership changes under every partition, within small bounds.
 
-`CASTY_TEST_SEEDS=6`, as in CI, searches one move more in the smallest cluster. Other bounds:
-``python -m tests.simulation.core.exhaustive_changes 3 1 3 d b`` is for three voters, one server outside, and
-three moves, in which the leaders are asked to add d and to remove b.
+With `CASTY_TEST_SEEDS=6`, as in CI, the smallest cluster is searched one move deeper. To try other bounds, run
+``python -m tests.simulation.core.exhaustive_changes 3 1 3 d b``. This example has three voters, one non-member
+and three moves, and asks the leaders to add d and remove b.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MORE = int(SEEDS_FACTOR > 1)
     ids=str,
 )
 def test_no_partition_during_a_change_loses_an_entry(bounds: Bounds) -> None:
-    """MEMBERS-3, MEMBERS-8: one leader in a term, and each later leader has what was committed."""
+    """MEMBERS-3, MEMBERS-8: Each term has at most one leader, and later leaders have every committed entry."""
     search = Search(bounds)
     search.run()
     assert search.states > 100

@@ -1,6 +1,7 @@
-"""Formation, in every order that small bounds allow. `CASTY_TEST_SEEDS=6`, as in CI, searches one event deeper.
+"""Exhaustive searches of cluster formation under every order of events, within small bounds.
 
-``python -m tests.simulation.core.exhaustive 3 1 1 1`` searches any other bounds.
+With `CASTY_TEST_SEEDS=6`, as in CI, the searches go deeper. To try other bounds, pass the fields of `Bounds` as
+arguments: ``python -m tests.simulation.core.exhaustive 3 1 1 1``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Simulated clusters, each with its own faults. A failing seed names the command that replays it."""
+"""Tests that run the Raft simulator on fixed seeds. A failure prints the command that replays its seed."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.simulation.core.run import run_seed
 from tests.support import ROOT, SEEDS_FACTOR
 
 SEEDS = range(5, 45)
-"""More than one of these meets each kind of fault."""
+"""A range of seeds in which each kind of fault occurs in more than one run."""
 SEEDS_PER_CHUNK = 10
 CHUNKS = 5 * SEEDS_FACTOR if SEEDS_FACTOR > 1 else 1
-"""What follows after `SEEDS`; with `CASTY_TEST_SEEDS=6`, as in CI, 300 seeds."""
+"""The number of chunks of seeds to run after `SEEDS`. `CASTY_TEST_SEEDS=6`, as in CI, gives 300 seeds."""
 
 
 def run_or_fail(chosen: range) -> Counter[str]:
-    """What the seeds went through, all together. Fails with the command that replays the first that broke."""
+    """Simulate the seeds and return their summed statistics, or fail the test at the first violation."""
     counts: Counter[str] = Counter()
     for seed in chosen:
         outcome = run_seed(seed)
@@ -53,7 +53,7 @@ def test_every_seed_keeps_every_rule(chunk: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # ten times what it takes: a loaded machine is no failure
 def test_seeds_cover_every_kind_of_fault() -> None:
-    """A simulation that stopped producing something would stop finding what depends on it."""
+    """The simulator still produces every fault and event, so that it can find the bugs that depend on them."""
     counts = run_or_fail(SEEDS)
     missing = [kind for kind in (*FAULTS, *MORE_FAULTS, *READ_FAULTS) if not counts[f"fault: {kind}"]]
     assert not missing
@@ -71,7 +71,9 @@ def test_seeds_cover_every_kind_of_fault() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_stale_copies_of_disks_are_detected() -> None:
-    """HELLO-11, LEADER-10: by what was said of them, and by a leader that was told nothing."""
+    """HELLO-11, LEADER-10: Stale disks are detected by their advertised revision, or by their
+    missing entries.
+    """
     chosen = (436, 506)
     assert all(set(FORGETFUL) & set(draw_plan(seed).faults) for seed in chosen)
     counts: Counter[str] = Counter()
@@ -82,14 +84,14 @@ def test_stale_copies_of_disks_are_detected() -> None:
 
 
 def test_an_old_copy_that_came_in_has_its_own_verdict() -> None:
-    """A minority forgets what it had synced. Then only the rules that each server keeps alone must hold."""
+    """A run in which a stale disk was admitted gets a special verdict instead of failing."""
     assert run_seed(1011).verdict == CAME_IN
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 6, 23])
 def test_same_seed_gives_the_same_history(seed: int) -> None:
-    """Twice in this process, and in another whose hashes differ: the transcripts are equal to the byte."""
+    """A seed gives the same trace twice in this process, and in a process with a different hash seed."""
     here = run_seed(seed, traced=True).trace
     assert len(here) > 100, "an empty transcript would be part of any output"
     assert run_seed(seed, traced=True).trace == here
@@ -101,31 +103,35 @@ def test_same_seed_gives_the_same_history(seed: int) -> None:
 
 @pytest.mark.extended
 def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
-    """MEMBERS-5, MEMBERS-6: also what the leader sent while it searched for the last common entry.
+    """MEMBERS-5, MEMBERS-6: A removed server learns that the entries it received in probes are committed.
 
-    Otherwise the server asks for votes again and again.
+    Otherwise, it would campaign forever.
     """
     run_or_fail(range(2549, 2550))
 
 
 def test_a_leader_may_hand_over_to_a_server_whose_disk_has_just_become_an_old_copy() -> None:
-    """TRANSFER-1: the server had acknowledged the whole log, and the leader has not heard of it since."""
+    """TRANSFER-1: The transfer is valid, because the target acknowledged the whole log before it lost data."""
     run_or_fail(range(107447, 107448))
 
 
 def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None:
-    """MEMBERS-14: the first cluster is gone, and both were in term 1."""
+    """MEMBERS-14: A fresh server can join a second cluster after the first is gone, though both
+    were in term 1.
+    """
     run_or_fail(range(110063, 110064))
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", [212734, 294884])
 def test_a_server_with_an_old_configuration_prefers_a_member_to_its_empty_twin(seed: int) -> None:
-    """HELLO-12: its configuration names neither of them. It needs no operator for that."""
+    """HELLO-12: A server picks the real member without an operator, even if its configuration lists neither."""
     assert not run_or_fail(range(seed, seed + 1))["twins stopped by the operator"]
 
 
 @pytest.mark.parametrize("seed", [272179, 366835])
 def test_two_clusters_that_add_each_others_leader_keep_their_logs_apart(seed: int) -> None:
-    """MEMBERS-15: the two were connected before they had cluster ids, so HELLO-4 did not refuse them."""
+    """MEMBERS-15: Two clusters stay separate even if they connected before HELLO-4 had cluster ids
+    to compare.
+    """
     assert run_or_fail(range(seed, seed + 1))["connections with other clusters"]

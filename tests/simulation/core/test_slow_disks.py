@@ -1,4 +1,4 @@
-"""Elections where a write takes as long as an election timeout."""
+"""Tests of elections on disks whose writes take about as long as an election timeout."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ SEEDS = range(40)
 
 
 def seconds_to_the_first_commit(seed: int, fsync: int) -> float:
-    """How long three servers without faults take to form a cluster, where each sync takes `fsync` ms."""
+    """Return the virtual seconds that three servers need to form a cluster if each sync takes `fsync` ms."""
     plan = calm_plan(seed)
     election = plan.options.election_ms
     options = replace(plan.options, heartbeat_ms=election // 3, stalled_ms_max=10 * election)
@@ -28,6 +28,6 @@ def seconds_to_the_first_commit(seed: int, fsync: int) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize(("fsync", "median_max", "most"), [(1, 3, 10), (900, 15, 60), (1100, 30, 120)])
 def test_a_cluster_forms_on_slow_disks(fsync: int, median_max: float, most: float) -> None:
-    """ELECT-5: a candidate that gave up while its vote was written would be followed by another, and so on."""
+    """ELECT-5: Elections finish on slow disks, because a candidate does not time out while writing its vote."""
     times = sorted(seconds_to_the_first_commit(seed, fsync) for seed in SEEDS)
     assert (median(times) <= median_max, times[-1] <= most) == (True, True), times

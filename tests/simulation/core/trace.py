@@ -1,4 +1,4 @@
-"""The transcript of a run, in columns: time, node, role, term, event. Two runs of a seed have the same one."""
+"""The event trace of a run, with columns for time, node, role, term and event. It depends only on the seed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Trace:
-    """Lines, in the order of events."""
+    """A human-readable log of a simulation run, with one line for each event."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule = schedule
@@ -68,7 +68,7 @@ class Trace:
 
 
 def describe(message: Message | Refusal) -> str:
-    """A message on one line, with the paper's names shortened to what a column can hold."""
+    """Format a Raft message as one short line of the trace."""
     match message:
         case VoteRequest(term, seq, index, last, formation, members):
             kind = f"formation of {len(members)}" if formation else "majority"

@@ -1,10 +1,10 @@
-"""What a checker raises: the invariant that broke, and the facts that show it."""
+"""The exception that the simulator's checkers raise."""
 
 from __future__ import annotations
 
 
 class Violation(AssertionError):
-    """A cluster did what its rules forbid. `invariant` is a short name, `text` the evidence."""
+    """A violated invariant. `invariant` is its short name, and `text` gives the evidence."""
 
     def __init__(self, invariant: str, text: str) -> None:
         self.invariant = invariant

@@ -29,12 +29,12 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 COMMANDS_ENOUGH = 300
-"""Clients slow down after this many commands, because more of the same finds nothing new."""
+"""The number of committed commands after which clients slow down, because more rarely find new bugs."""
 NAMES = [*ascii_lowercase, *(first + second for first in ascii_lowercase for second in ascii_lowercase)]
 
 
 class World:
-    """What all parts of a run share. Parts find each other here, and nowhere else."""
+    """The shared state of one simulation run, through which its components reach each other."""
 
     def __init__(self, plan: Plan, *, traced: bool = False) -> None:
         self.plan = plan
@@ -67,7 +67,7 @@ class World:
         return host
 
     def add_twin(self, host: Host) -> Host:
-        """Another machine that claims to be the same node; each twin of a node has a disk of its own."""
+        """Add a host that has the same node id as `host`, but its own empty disk."""
         number = sum(other.node_id == host.node_id for other in self.hosts)
         return self.add_host(f"{host.node_id}{number}", host.node_id)
 
@@ -79,17 +79,17 @@ class World:
         return self.add_host(name, name)
 
     def up(self) -> list[Process]:
-        """The processes that run a server: not dead, not without Raft."""
+        """Return the processes that are alive and whose disk has not failed, including paused ones."""
         return [
             host.process for host in self.hosts if host.process and host.process.alive and not host.process.mute
         ]
 
     def doubles(self, host: Host) -> bool:
-        """Whether the node id of this host is in use twice."""
+        """Return whether more than one host in service has this host's node id."""
         return sum(other.node_id == host.node_id and not other.stopped for other in self.hosts) > 1
 
     def dismiss(self, twin: Host) -> None:
-        """Of two hosts of one node id, one goes for good; not the one that a cluster counts on."""
+        """Permanently stop one of the hosts that share a node id, preferring one that no cluster needs."""
         same = [host for host in self.hosts if host.node_id == twin.node_id and not host.stopped]
         if len(same) < 2:
             return
@@ -103,7 +103,7 @@ class World:
             host.start()
 
     def is_member(self, host: Host) -> bool:
-        """Whether the server of this host belongs to a cluster, by its last committed configuration."""
+        """Return whether the host's server is in the latest committed configuration of any cluster."""
         server = self.server_of(host)
         models = [model for model in self.checker.models.values() if model.configured]
         return any(server in model.configured[-1].configuration.servers for model in models)
@@ -112,7 +112,9 @@ class World:
         return host.process.server if host.process is not None else None
 
     def bound_to(self, server: ServerId) -> Members | None:
-        """The origin of the cluster that this server is bound to by its disk; None while it is FRESH."""
+        """Return the founding members of the cluster that the server's disk belongs to, or None if
+        it is FRESH.
+        """
         memory = self.checker.remembered.get(server)
         if memory is None:
             return None
@@ -123,7 +125,9 @@ class World:
         return next((m for m, model in self.checker.models.items() if model.holds(memory.chain)), None)
 
     def counted_on(self) -> set[ServerId]:
-        """All servers that a cluster may need: those that a configuration or a locked list names."""
+        """Return every server that is named in the durable configuration or locked member list of
+        any server.
+        """
         needed: set[ServerId] = set()
         for memory in self.checker.remembered.values():
             if memory.chain.configuration is not None:
@@ -133,7 +137,7 @@ class World:
         return needed
 
     def can_do_without(self, lost: ServerId | None) -> bool:
-        """Whether each cluster keeps a quorum of each configuration that may be in force without that disk."""
+        """Return whether every configuration that is or may come into force keeps a quorum without `lost`."""
         present = {host.holds for host in self.hosts if host.holds is not None and not host.stopped} - {lost}
         for model in self.checker.models.values():
             latest = model.configured[-1:]
@@ -145,7 +149,10 @@ class World:
         return all(has_quorum(configuration, present) for configuration in self._intended())
 
     def _intended(self) -> list[Configuration]:
-        """What leaders change the members to. One that has all answers does not wait any more (MEMBERS-9)."""
+        """Return the target configurations of the membership changes in progress.
+
+        A leader that has already heard from the new voters proceeds without checking them again (MEMBERS-9).
+        """
         leaderships = [process.raft._state.leadership for process in self.up()]
         changes = [each.change for each in leaderships if each is not None and each.change is not None]
         return [Configuration(ClusterId(b""), change.voters) for change in changes]
@@ -153,7 +160,7 @@ class World:
     # ------------------------------------------------------------------------------------------------ disks
 
     def disk_failed(self, process: Process) -> None:
-        """Raft is over here (spec PERSIST-4). The process may go on, for its actors, or end with status 74."""
+        """Stop Raft after a disk error, and either keep the process running or crash it (PERSIST-4)."""
         if self.trace is not None:
             self.trace.note(process, "its disk fails")
         self.tally.add("disk errors")
@@ -164,7 +171,7 @@ class World:
             process.host.crash(power=self.rng.random() < 0.5)
 
     def replace_controller(self, host: Host) -> None:
-        """Repairs the disk and starts the process again."""
+        """Clear a pending disk error, and restart the host's process if it is down or its disk has failed."""
         host.disk.fails_next = False
         if host.up is None or host.up.mute:
             host.crash(power=False)
@@ -173,6 +180,7 @@ class World:
     # --------------------------------------------------------------------------------------------- the phases
 
     def begin(self) -> None:
+        """Schedule the start of all hosts, workloads and faults."""
         if self.plan.extra_first:
             self.add_extra()
         for host in self.hosts:
@@ -197,12 +205,12 @@ class World:
         self.schedule.after(self.rng.randint(1, 2 * self.plan.command_every) * (8 if enough else 1), self._work)
 
     def pause_faults(self) -> None:
-        """Heals all faults until the next ones come."""
+        """Stop injecting faults and repair the current ones, until the fault injector is started again."""
         self.nemesis.active = False
         self._repair()
 
     def heal(self) -> None:
-        """All faults end for good, and no client is left."""
+        """Stop all faults and workloads permanently, in preparation for the liveness checks."""
         self._busy = self.nemesis.active = self.stalls_allowed = self.readers.active = False
         self.reads.active = self.changes.active = False
         self.network.calm = True
@@ -212,7 +220,7 @@ class World:
         self._repair()
 
     def _repair(self) -> None:
-        """Restarts the servers that have their disks, and stops duplicates and unneeded servers."""
+        """Heal the network and disks, restart crashed servers, and stop duplicate and surplus hosts."""
         if self.trace is not None:
             self.trace.world("--- heal")
         self.network.heal_all()
@@ -229,7 +237,7 @@ class World:
             host.start()
 
     def _lose_minority(self) -> None:
-        """What the others must do without: to them, a server that stays cut off is as good as gone."""
+        """Permanently stop a minority of the servers, which the rest of the cluster must tolerate."""
         size = self.plan.options.expected_size
         hosts = [host for host in self.hosts[:size] if not self.plan.change_every or self.is_member(host)]
         for host in self.rng.sample(hosts, max(0, len(hosts) - 1) // 2):
@@ -240,14 +248,14 @@ class World:
             self.tally.fault("lost for good")
 
     def _remove_copies(self) -> None:
-        """The remedy that needs nothing: who runs on an old copy comes back as a new server."""
+        """Wipe every stale disk, as an operator would, so that its node returns as a new server."""
         for host in self.hosts:
             if self.server_of(host) in self.copies.restored:
                 host.crash(power=False)
                 host.lose()
 
     def send_away(self, extra: Host) -> None:
-        """A host too many goes for good, unless a cluster counts on it."""
+        """Permanently stop a surplus host, unless a cluster needs it or it is meant to stay."""
         if not extra.stays and self.server_of(extra) not in self.counted_on():
             extra.crash(power=False)
             extra.stopped = True
