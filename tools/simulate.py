@@ -31,7 +31,7 @@ from multiprocessing import Pool
 from pathlib import Path
 from typing import NamedTuple, override
 
-# At the end, so that `PYTHONPATH` can select another library, as the mutants do.
+# Append rather than prepend, so that `PYTHONPATH` can select a mutated copy of the library.
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 
 from casty.cli.console import program
@@ -93,13 +93,13 @@ def _parse() -> argparse.Namespace:
     add("--guided", action="store_true", help="core: vary seeds that reach new situations")
     add("--without", type=_parts, default=(), metavar="A,B", help="apps: leave out these parts of each seed")
     add("--only-with", type=_parts, default=(), metavar="A,B", help="apps: only the seeds with these parts")
-    add("--mutants", action="store_true", help="check that the simulator finds the mutants")
-    add("--only", metavar="PATTERN", help="with --mutants: only those whose name matches")
+    add("--mutants", action="store_true", help="check that the simulator kills its mutants")
+    add("--only", metavar="PATTERN", help="with --mutants: run only the mutants whose name matches")
     options = parser.parse_intermixed_args()
     if options.guided and options.simulator != "core":
-        parser.error("--guided: only the simulator of the core records situations")
+        parser.error("--guided: only the core simulator supports this option")
     if (options.without or options.only_with) and options.simulator != "apps":
-        parser.error("--without and --only-with: only the seeds of applications have parts")
+        parser.error("--without and --only-with: only the apps simulator supports these options")
     options.simulator = Simulator(options.simulator, options.without)
     return options
 
@@ -166,7 +166,7 @@ def _run(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
     )
 
 
-def _try(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
+def _run_catching(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
     """Run one seed, and report an exception in the simulator as its failure so that other seeds can
     continue.
     """
@@ -194,30 +194,31 @@ def _run_until_failure(simulator: Simulator, seeds: Iterable[int]) -> int:
 
 
 def _run_many(options: argparse.Namespace) -> int:
-    began, total = time.monotonic(), Summary()
-    seeds = Guided(options.seeds) if options.guided else Plain(_chosen(options))
+    began = time.monotonic()
+    total = Summary()
+    seeds = GuidedSeeds(options.seeds) if options.guided else SequentialSeeds(_chosen(options))
     for outcome in _in_parallel(options, seeds):
         seeds.learn(outcome)
         total.add(outcome)
         if outcome.failure is not None:
-            _explain(options.simulator, outcome)
+            _report_failure(options.simulator, outcome)
             if not options.keep_going:
                 break
     total.print(time.monotonic() - began)
     return 1 if total.failed else 0
 
 
-def _in_parallel(options: argparse.Namespace, seeds: Plain) -> Iterator[Outcome]:
+def _in_parallel(options: argparse.Namespace, seeds: SequentialSeeds) -> Iterator[Outcome]:
     """Run seeds in a process pool, and yield their outcomes in submission order."""
     until = time.monotonic() + 60 * (options.minutes or float("inf"))
-    # A process that simulates nodes ends after 50 seeds, to release its memory.
+    # Replace a worker that simulates whole nodes after 50 seeds, to release its memory.
     batch, seeds_per_process = (20, None) if options.simulator.name == "core" else (10, 50)
     with Pool(options.jobs, maxtasksperchild=seeds_per_process) as pool:
         while time.monotonic() < until and (taken := seeds.take(batch * options.jobs)):
-            yield from pool.imap(partial(_try, options.simulator), taken)
+            yield from pool.imap(partial(_run_catching, options.simulator), taken)
 
 
-class Plain:
+class SequentialSeeds:
     """A source of seeds that yields them in the given order."""
 
     def __init__(self, seeds: Iterable[int]) -> None:
@@ -231,7 +232,7 @@ class Plain:
         """Ignore the outcome, because the order of seeds is fixed."""
 
 
-class Guided(Plain):
+class GuidedSeeds(SequentialSeeds):
     """A source of seeds that fills up to half of each batch with variations of seeds that reached
     new states.
     """
@@ -258,11 +259,12 @@ class Guided(Plain):
                 self._promising.append(base + VARIATION * self._varied)
 
 
-def _explain(simulator: Simulator, failed: Outcome) -> None:
+def _report_failure(simulator: Simulator, failed: Outcome) -> None:
     """Report a failed seed, and run it again with tracing enabled to print its last events."""
     print(f"seed {failed.seed}: {_result(failed)}")
     _print_events(
-        simulator, [line[:200] for line in _try(simulator, failed.seed, traced=True).trace[-LAST_LINES:]]
+        simulator,
+        [line[:200] for line in _run_catching(simulator, failed.seed, traced=True).trace[-LAST_LINES:]],
     )
     print(f"replay it with: {simulator.command(failed.seed)}\n", flush=True)
 

@@ -13,9 +13,9 @@ from casty.wire.messages import Hello, MessageCodec
 from conformance.trace.record import Record, Sent
 from conformance.wire.frame import FrameReader
 from tests.simulation.core.network import Connection
-from tests.simulation.core.plan import FORGETFUL, draw_plan
+from tests.simulation.core.plan import DATA_LOSS_FAULTS, draw_plan
 from tests.simulation.core.process import Process
-from tests.simulation.core.run import _live_through  # pyright: ignore[reportPrivateUsage] -- a run whose messages we want
+from tests.simulation.core.run import run_world
 from tests.simulation.core.violation import Violation as SimViolation
 from tests.simulation.core.world import World
 
@@ -91,12 +91,12 @@ def simulate(seed: int, sent: Callable[[Record], None], arrived: Callable[[Recor
     the rules.
     """
     drawn = draw_plan(seed)
-    plan = replace(drawn, faults=tuple(kind for kind in drawn.faults if kind not in FORGETFUL))
+    plan = replace(drawn, faults=tuple(kind for kind in drawn.faults if kind not in DATA_LOSS_FAULTS))
     world = World(plan)
     Recorder(world, sent, late=False)
     if not plan.reordering:
         Recorder(world, arrived, late=True)
     try:
-        return _live_through(world)
+        return run_world(world)
     except SimViolation as violation:
         return f"{violation.invariant}: {violation.text}"

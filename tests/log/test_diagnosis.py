@@ -113,8 +113,8 @@ def test_peer_controlled_text_does_not_defeat_notice_deduplication() -> None:
     """ERROR-3: one that claims to lead term after term would fill the log."""
     n1 = member(1)
     for term in (2, 3):
-        n1.hears(N2, append(term, prev=(1, 1)))
-        n1.hears(N3, append(term, prev=(1, 1)))
+        n1.receives(N2, append(term, prev=(1, 1)))
+        n1.receives(N3, append(term, prev=(1, 1)))
     refused = [line for line in map(log_line, n1.notices) if "TWO_LEADERS" in line.text]
     assert len(refused) == 2
     assert len({n.about for n in refused}) == 1

@@ -43,7 +43,7 @@ from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 from tests.mutants.edits import LIBRARY
 from tests.mutants.sample import rotation_of, spread
-from tests.mutants.table import SUITE, Mutant, broken
+from tests.mutants.table import SUITE, Mutant, broken_rules
 from tests.mutants.table import load as load_mutants
 
 _FOUND = (State.FAIL, State.NONSTRICT)
@@ -92,7 +92,7 @@ class Result:
 
     @property
     def _broken(self) -> tuple[str, ...]:
-        return broken(self.mutant, load())
+        return broken_rules(self.mutant, load())
 
     def _blames_another_rule(self, outcome: Outcome) -> bool:
         """Return whether a failure blames none of the rules that the mutant breaks.
@@ -118,11 +118,11 @@ def _blamed(outcome: Outcome) -> list[str]:
 def main() -> int:
     """Run the command line and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="*", help="those whose name fits this pattern")
+    parser.add_argument("--only", default="*", help="run only the mutants whose name matches this glob")
     parser.add_argument("--benign", action="store_true")
     parser.add_argument("--sample", type=int, metavar="N", help="run N mutants, spread over the table")
     parser.add_argument(
-        "--rotation", type=int, metavar="N", help="which sample; by default, that of the commit"
+        "--rotation", type=int, metavar="N", help="select the sample (default: derived from the commit)"
     )
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument(
@@ -157,7 +157,7 @@ def main() -> int:
     states = [outcome.state for result in results for outcome in result.outcomes]
     print(f"{len(states)} cases:", ", ".join(f"{states.count(it)} {it}" for it in State if it in states))
     survivors = [result for result in results if result.wrong]
-    print(f"{len(results) - len(survivors)} of {len(results)} as they should be")
+    print(f"{len(results) - len(survivors)} of {len(results)} behaved as expected")
     return 1 if survivors or not results else 0
 
 
@@ -200,15 +200,15 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
         else:
             with closing(fork_server):
                 outcomes = tuple(
-                    _checked(mutant, _run_patiently(cases[id], settings, fork_server)) for id in ids
+                    _checked(mutant, _run_with_retries(cases[id], settings, fork_server)) for id in ids
                 )
         result = Result(mutant, outcomes, time.monotonic() - began)
         if any(outcome.artifacts for outcome in result.wrong):
-            cleanup.pop_all()  # the library stays, too: repro.sh needs it
+            cleanup.pop_all()  # keep the mutated library too, because repro.sh needs it
     return result
 
 
-def _run_patiently(case: Case, settings: Settings, fork_server: ForkServer) -> Outcome:
+def _run_with_retries(case: Case, settings: Settings, fork_server: ForkServer) -> Outcome:
     """Run a case, and retry with longer timeouts if it has no verdict because the suite itself stalled."""
     for factor in (1, 2, 4):
         outcome = run_case(case, replace(settings, scale=factor * settings.scale), fork_server=fork_server)
@@ -223,7 +223,7 @@ def _checked(mutant: Mutant, outcome: Outcome) -> Outcome:
     error = mutant.stale_error("\n".join(log.read_text(encoding="utf-8", errors="replace") for log in logs))
     if error is None:
         return outcome
-    return replace(outcome, state=State.HARNESS_ERROR, reason=f"the mutant no longer fits: {error}")
+    return replace(outcome, state=State.HARNESS_ERROR, reason=f"the mutant is stale: {error}")
 
 
 def _is_found_quickly(mutant: Mutant) -> bool:

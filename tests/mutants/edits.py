@@ -30,7 +30,7 @@ class Edit(NamedTuple):
     code: str
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """The location of a syntax tree node: a field of its parent and, if that field is a list, a
     position in it.
     """
@@ -62,15 +62,15 @@ class Scope(NamedTuple):
     module: str
     name: str
     """The qualified name, such as `Class.method`."""
-    place: Place
+    place: Location
 
 
 class Match(NamedTuple):
     """The location of the code that an edit matches, with its enclosing definition and statement."""
 
     scope: Scope
-    place: Place
-    statement: Place
+    place: Location
+    statement: Location
 
 
 class Library:
@@ -87,9 +87,10 @@ class Library:
     def change_at(self, match: Match, edit: Edit) -> Path:
         """Apply an edit at a known match, and return the module's path within the package."""
         scope, place, statement = match
-        count, nodes = len(_parse(edit.find)), _parse(edit.code)
+        count = len(_parse(edit.find))
+        nodes = _parse(edit.code)
         if edit.verb == "replace":
-            place.put(_in_form_of(place.nodes()[0], nodes), count=count)
+            place.put(_convert_like(place.nodes()[0], nodes), count=count)
         else:
             last = count if place == statement else 1
             statement.put(nodes, skip=last if edit.verb == "after" else 0)
@@ -114,7 +115,7 @@ class Library:
         )
         found = _matches(edit, scopes)
         if len(found) != 1:
-            where = edit.at if scopes else f"{edit.at}, which is nowhere,"
+            where = edit.at if scopes else f"{edit.at}, which does not exist,"
             raise DriftError(f"{edit.mutant}: {where} has {edit.find!r} {len(found)} times, not once")
         return found[0]
 
@@ -132,7 +133,8 @@ class Library:
         """Return the top-level definitions of a module, and the members of its classes."""
         found: list[Scope] = []
         for place in _body(self._tree(module)):
-            outer, (node,) = _name(place), place.nodes()
+            outer = _name(place)
+            (node,) = place.nodes()
             found.append(Scope(module, outer, place))
             if isinstance(node, ast.ClassDef):
                 found += [Scope(module, f"{outer}.{_name(inner)}", inner) for inner in _body(node)]
@@ -149,11 +151,11 @@ def _path(module: str) -> Path:
     return Path(*module.split(".")).with_suffix(".py")
 
 
-def _body(parent: ast.Module | ast.ClassDef) -> list[Place]:
-    return [Place(parent, "body", index) for index in range(len(parent.body))]
+def _body(parent: ast.Module | ast.ClassDef) -> list[Location]:
+    return [Location(parent, "body", index) for index in range(len(parent.body))]
 
 
-def _name(place: Place) -> str:
+def _name(place: Location) -> str:
     """Return the name that the statement at `place` defines, or an empty string."""
     match place.nodes()[0]:
         case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
@@ -166,18 +168,18 @@ def _name(place: Place) -> str:
 
 def _matches(edit: Edit, scopes: Sequence[Scope]) -> list[Match]:
     nodes = _parse(edit.find)
-    pattern = _shapes(nodes)
+    pattern = _comparison_keys(nodes)
     first = nodes[0].value if isinstance(nodes[0], ast.Expr) else nodes[0]
-    kinds = (type(first), ast.Expr, ast.keyword)  # only these can be equal; to compare shapes takes long
+    kinds = (type(first), ast.Expr, ast.keyword)  # filter by type first, because comparing is slow
     return [
         Match(scope, place, statement)
         for scope in scopes
         for place, statement in _walk(scope.place, scope.place)
-        if isinstance(place.nodes()[0], kinds) and _shapes(place.nodes(len(pattern))) == pattern
+        if isinstance(place.nodes()[0], kinds) and _comparison_keys(place.nodes(len(pattern))) == pattern
     ]
 
 
-def _walk(place: Place, statement: Place) -> Iterator[tuple[Place, Place]]:
+def _walk(place: Location, statement: Location) -> Iterator[tuple[Location, Location]]:
     """Yield the location of this node and of each descendant, paired with that of its enclosing statement.
 
     An expression statement and its expression count as one location.
@@ -191,7 +193,7 @@ def _walk(place: Place, statement: Place) -> Iterator[tuple[Place, Place]]:
     for field, value in ast.iter_fields(node):
         for index, child in enumerate(value) if isinstance(value, list) else [(None, value)]:
             if isinstance(child, ast.AST):
-                yield from _walk(Place(node, field, index), statement)
+                yield from _walk(Location(node, field, index), statement)
 
 
 def _parse(source: str) -> Sequence[ast.AST]:
@@ -204,7 +206,7 @@ def _parse(source: str) -> Sequence[ast.AST]:
     return ast.parse(source).body
 
 
-def _in_form_of(old: ast.AST, nodes: Sequence[ast.AST]) -> list[ast.AST]:
+def _convert_like(old: ast.AST, nodes: Sequence[ast.AST]) -> list[ast.AST]:
     """Convert parsed statements to the same kind of node as `old`: statement, expression or keyword
     argument.
     """
@@ -216,7 +218,7 @@ def _in_form_of(old: ast.AST, nodes: Sequence[ast.AST]) -> list[ast.AST]:
     return list(nodes)
 
 
-def _shapes(nodes: Sequence[ast.AST]) -> list[str]:
+def _comparison_keys(nodes: Sequence[ast.AST]) -> list[str]:
     """Return a comparison key for each node that ignores formatting and syntactic position.
 
     For example, the keyword argument `a=1` and the statement `a = 1` have the same key.

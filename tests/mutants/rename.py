@@ -2,7 +2,7 @@
 
     python -m tests.mutants.rename Poll=VoteRound        a class, a function, an attribute, a variable
     python -m tests.mutants.rename raft.following=raft.follower
-    python -m tests.mutants.rename                       only notes where moved code is now
+    python -m tests.mutants.rename                       only update the addresses of moved code
 
 OLD is replaced wherever it occurs as a whole word in an entry's code or address. Names of entries,
 cases and rules are unchanged. All pairs are replaced simultaneously, so two names can be swapped. If
@@ -37,7 +37,8 @@ def main() -> int:
         print(__doc__)
         return 0 if sys.argv[1:] in (["--help"], ["-h"]) else 2
     names = {old: new for old, _, new in pairs}
-    problems, library = list[str](), Library()
+    problems = list[str]()
+    library = Library()
     for table in (SUITE, SIMULATOR, APPS, REFACTORINGS):
         text = table.read_text(encoding="utf-8")
         table.write_text(renamed(text, names), encoding="utf-8")
@@ -57,7 +58,8 @@ def renamed(text: str, names: Mapping[str, str]) -> str:
 
 def update_addresses(table: Path, library: Library) -> list[str]:
     """Rewrite a table's `at` fields to follow moved code, and return an error message for each stale edit."""
-    problems, addresses = list[str](), list[str]()
+    problems = list[str]()
+    addresses = list[str]()
     for edit in (edit for mutant in load(table) for edit in mutant.edits):
         try:
             found = [library.locate(edit)]

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from tests.mutants.edits import LIBRARY
-from tests.mutants.table import APPS, REFACTORINGS, SIMULATOR, Mutant, load, note_seeds
+from tests.mutants.table import APPS, REFACTORINGS, SIMULATOR, Mutant, load, record_seeds
 
 TOOLS = {SIMULATOR: "core", APPS: "apps", REFACTORINGS: "refactorings"}
 """The name of the simulator that must kill the mutants in each table."""
@@ -36,13 +36,13 @@ def run_mutants(jobs: int = 2, only: str | None = None, table: Path = SIMULATOR)
     """
     chosen = [mutant for mutant in load(table) if only is None or re.search(only, mutant.name)]
     for mutant in chosen:
-        mutant.changed()  # an entry that does not fit the code fails now, not in an hour
+        mutant.changed()  # fail on a stale entry now, rather than an hour into the run
     survivors = 0
     with ThreadPoolExecutor(jobs) as pool:
         for result in pool.map(partial(try_mutant, tool=TOOLS[table]), chosen):
             survivors += result.seed is None
             if result.seed is not None:
-                note_seeds(table, result.mutant.name, result.seed + 1)
+                record_seeds(table, result.mutant.name, result.seed + 1)
             found = "SURVIVES" if result.seed is None else f"seed {result.seed}"
             rules = ", ".join(result.mutant.rules)
             print(f"{result.mutant.name:<52} {rules:<10} {found:<10} {result.invariant}", flush=True)
@@ -67,5 +67,5 @@ def try_mutant(mutant: Mutant, seeds: range = range(SEEDS_MAX), tool: str = TOOL
         raise AssertionError(f"{mutant.name}: {run.stderr[-2000:]}")
     seed, _, invariant = run.stdout.strip().partition(" ")
     if error := mutant.stale_error(invariant):
-        return Result(mutant, None, f"the mutant no longer fits: {error}")
+        return Result(mutant, None, f"the mutant is stale: {error}")
     return Result(mutant, int(seed) if run.returncode else None, invariant)

@@ -96,10 +96,10 @@ def load(path: Path) -> list[Mutant]:
     ]
 
 
-def note_seeds(path: Path, name: str, seeds: int) -> None:
+def record_seeds(path: Path, name: str, seeds: int) -> None:
     """Update a simulator's table with the number of seeds that it took to kill the named mutant."""
     before, head, after = path.read_text(encoding="utf-8").partition(f'["{name}"]\n')
-    entry, blank, rest = after.partition("\n\n")  # a second change follows after an empty line
+    entry, blank, rest = after.partition("\n\n")  # any further edits follow a blank line
     kept = [line for line in entry.splitlines() if not line.startswith("seeds = ")]
     text = "\n".join([*kept, f"seeds = {seeds}"])
     path.write_text(f"{before}{head}{text}{blank or '\n'}{rest}", encoding="utf-8")
@@ -117,7 +117,7 @@ def _edit(name: str, row: dict[str, Any]) -> Edit:
             raise ValueError(f"{name}: needs remove, or find and one of replace, before and after, not {given}")
 
 
-def broken(mutant: Mutant, cases: Mapping[str, Case]) -> tuple[str, ...]:
+def broken_rules(mutant: Mutant, cases: Mapping[str, Case]) -> tuple[str, ...]:
     """Return the rules that a mutant breaks: those it lists, or else the first rule of each case
     that kills it.
     """

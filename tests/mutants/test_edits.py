@@ -8,7 +8,7 @@ from typing import Literal
 
 import pytest
 
-from tests.mutants.edits import DriftError, Edit, Library, Place
+from tests.mutants.edits import DriftError, Edit, Library, Location
 from tests.mutants.rename import renamed, update_addresses
 from tests.mutants.table import APPS, REFACTORINGS, SIMULATOR, SUITE, Mutant, load
 from tests.support import for_each
@@ -25,7 +25,7 @@ class Log:
 """
 
 
-def code_at(place: Place) -> str:
+def code_at(place: Location) -> str:
     """Return the source of the definition at `place` and of the next one, since an edit may insert code
     between.
     """
@@ -103,7 +103,11 @@ def test_code_is_found_where_it_has_moved(tmp_path: Path, modules: dict[str, str
         ({"log": CODE}, "self.base", "bug: log:Log.end has 'self.base' 2 times, not once"),
         ({"log": CODE, "other": CODE + "x = 1"}, "x = 1", "bug: log:Log.end has 'x = 1' 0 times, not once"),
         ({"a": CODE, "b": CODE}, "return 0", "bug: log:Log.end has 'return 0' 2 times, not once"),
-        ({"a": "x = 1"}, "return 0", "bug: log:Log.end, which is nowhere, has 'return 0' 0 times, not once"),
+        (
+            {"a": "x = 1"},
+            "return 0",
+            "bug: log:Log.end, which does not exist, has 'return 0' 0 times, not once",
+        ),
     ],
 )
 def test_an_edit_without_exactly_one_match_names_its_entry(

@@ -72,6 +72,4 @@ def test_a_mutant_that_no_longer_fits_is_not_found(
     edit = Edit("stale", "cli.node:serve", "await offer(system)", "before", "renamed_since()")
     result = run(Mutant("stale", (edit,), killed_by=("E-01",), raises=raises), 4.0)
     assert result.killers == killers
-    assert any("no longer fits: NameError: name 'renamed_since'" in line for line in result.remarks) != bool(
-        raises
-    )
+    assert any("is stale: NameError: name 'renamed_since'" in line for line in result.remarks) != bool(raises)

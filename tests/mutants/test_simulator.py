@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.mutants.simulator import SEEDS_MAX, TOOLS, try_mutant
-from tests.mutants.table import SIMULATOR, Mutant, load, note_seeds
+from tests.mutants.table import SIMULATOR, Mutant, load, record_seeds
 from tests.support import SEEDS_FACTOR
 
 QUICK = (
@@ -45,8 +45,8 @@ def test_the_number_of_seeds_replaces_the_old_one(tmp_path: Path) -> None:
     table.write_text(SIMULATOR.read_text(encoding="utf-8"), encoding="utf-8")
     before = load(table)
     for mutant in (before[0], before[-1]):
-        note_seeds(table, mutant.name, 123)
-        note_seeds(table, mutant.name, 77)
+        record_seeds(table, mutant.name, 123)
+        record_seeds(table, mutant.name, 77)
     after = load(table)
     assert [mutant.edits for mutant in after] == [mutant.edits for mutant in before]
     changed = [mutant.name for mutant in after if mutant.seeds == 77]

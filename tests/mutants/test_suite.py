@@ -7,7 +7,7 @@ from typing import Final
 from conformance._rules import RULES
 from conformance.case import Layer, Level, load
 from conformance.suite import traceability
-from tests.mutants.table import SUITE, broken
+from tests.mutants.table import SUITE, broken_rules
 from tests.mutants.table import load as load_mutants
 
 MUTANTS: Final = load_mutants(SUITE)
@@ -23,7 +23,7 @@ def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
         if rule.level == "MUST" and not rule.place.startswith("spec/store.md")
     }
     musts -= traceability.excuses().keys()
-    assert musts and musts <= {rule for mutant in HARMFUL for rule in broken(mutant, cases)}
+    assert musts and musts <= {rule for mutant in HARMFUL for rule in broken_rules(mutant, cases)}
 
 
 def test_every_case_is_seen_to_fail() -> None:

@@ -34,6 +34,7 @@ def _never() -> bool:
 
 class Cluster:
     """A group of connected `Server` objects, indexed by server id."""
+
     def __init__(self, *servers: Server) -> None:
         self.servers = {server.raft.me: server for server in servers}
         self.transcript: list[str] = []
@@ -43,19 +44,19 @@ class Cluster:
         for server in servers:
             server.slow = True
             server.connects(*(peer for peer in self.servers if peer != server.raft.me))
-            server.forget()
+            server.clear_outbox()
             self._seen[server.raft.me] = self._progress_of(server)
 
     def __getitem__(self, who: ServerId) -> Server:
         return self.servers[who]
 
-    # ---------------------------------------------------------------------------------------- what happens
+    # ---------------------------------------------------------------------------------------- test actions
 
     def times_out(self, who: ServerId, *, until: Callable[[], bool] = _never) -> None:
         """Advance all clocks past the election timeout, let `who` campaign first, and run until idle."""
         for server in self.servers.values():
             server.later(2 * ELECTION)
-        self._note(f"{who.node_id} times out")
+        self._record(f"{who.node_id} times out")
         self[who].step(Ticked())
         self.settle(until=until)
 
@@ -67,7 +68,7 @@ class Cluster:
         self.settle()
 
     def proposes(self, who: ServerId, data: bytes) -> None:
-        self._note(f"{who.node_id} takes command {data.decode()}")
+        self._record(f"{who.node_id} takes command {data.decode()}")
         self[who].proposes(data)
         self.settle()
 
@@ -85,13 +86,13 @@ class Cluster:
         """
         named = (("add", add), ("learn", learn), ("remove", remove))
         wanted = " ".join(f"{verb} {' '.join(map(name, servers))}" for verb, servers in named if servers)
-        self._note(f"{name(who)} is asked to {wanted}")
+        self._record(f"{name(who)} is asked to {wanted}")
         self[who].changes(add=add, learn=learn, remove=remove)
         self.settle(until=until)
 
-    def hands_over(self, who: ServerId, to: ServerId) -> None:
-        self._note(f"{name(who)} is asked to hand over to {name(to)}")
-        self[who].hands_over(to)
+    def transfers_leadership(self, who: ServerId, to: ServerId) -> None:
+        self._record(f"{name(who)} is asked to hand over to {name(to)}")
+        self[who].transfers_leadership(to)
         self.settle()
 
     def wait(self, ms: int) -> None:
@@ -121,10 +122,12 @@ class Cluster:
         me = server.raft.me
         for gone in [who for who in self.servers if who.node_id == me.node_id]:
             del self.servers[gone]
-        server.slow, server.now = True, max(other.now for other in self.servers.values())
-        server.forget()
+        server.slow = True
+        server.now = max(other.now for other in self.servers.values())
+        server.clear_outbox()
         self._announced.pop(me, None)
-        self.servers[me], self._seen[me] = server, self._progress_of(server)
+        self.servers[me] = server
+        self._seen[me] = self._progress_of(server)
         for other, peers in self._pairs({me}):
             other.connects(*(peer for peer in peers if peer not in self._cut), boot=me.store_id + b"again")
         self.settle()
@@ -146,7 +149,7 @@ class Cluster:
                 self._fsync(server)
             self._announce()
 
-    # --------------------------------------------------------------------------------------- what it looks like
+    # ----------------------------------------------------------------------------------- state for assertions
 
     @property
     def leaders(self) -> list[ServerId]:
@@ -181,37 +184,39 @@ class Cluster:
 
     def _deliver(self, sender: Server, until: Callable[[], bool]) -> bool:
         me = sender.raft.me
-        outbox, sender.outbox = sender.outbox, []
+        outbox = sender.outbox
+        sender.outbox = []
         arriving = [m for m in outbox if m.to in self.servers and not {me, m.to} & self._cut]
         for names, message in _grouped(arriving):
-            self._note(f"{name(me)} → {names}  {message}")
-        for letter in arriving:
-            if not isinstance(letter.message, Refusal):
-                self[letter.to].hears(me, letter.message)
-                self._note_progress(self[letter.to])
+            self._record(f"{name(me)} → {names}  {message}")
+        for outgoing in arriving:
+            if not isinstance(outgoing.message, Refusal):
+                self[outgoing.to].receives(me, outgoing.message)
+                self._record_progress(self[outgoing.to])
                 if until():
                     return True
         return False
 
     def _fsync(self, server: Server) -> None:
         for write in server.writes:
-            self._note(f"{name(server.raft.me)} ⊢ {_kept(write)}")
+            self._record(f"{name(server.raft.me)} ⊢ {_describe_write(write)}")
         server.fsync()
-        self._note_progress(server)
+        self._record_progress(server)
 
-    def _note(self, line: str) -> None:
+    def _record(self, line: str) -> None:
         self.transcript.append(line)
 
     def _progress_of(self, server: Server) -> tuple[bool, int]:
         return server.role is Role.LEADER, server.commit
 
-    def _note_progress(self, server: Server) -> None:
+    def _record_progress(self, server: Server) -> None:
         who = name(server.raft.me)
-        (led, committed), now = self._seen[server.raft.me], self._progress_of(server)
+        (led, committed) = self._seen[server.raft.me]
+        now = self._progress_of(server)
         if now[0] and not led:
-            self._note(f"{who} leads term {server.term}")
+            self._record(f"{who} leads term {server.term}")
         if now[1] > committed:
-            self._note(f"{who} commits {now[1]}")
+            self._record(f"{who} commits {now[1]}")
         self._seen[server.raft.me] = now
 
 
@@ -220,15 +225,15 @@ def name(who: ServerId) -> str:
     return who.node_id if who.store_id[0] == int(who.node_id[1:]) else f"{who.node_id}′"
 
 
-def _grouped(letters: list[Outgoing]) -> list[tuple[str, str]]:
+def _grouped(messages: list[Outgoing]) -> list[tuple[str, str]]:
     """Format messages as (receivers, text) pairs, merging consecutive identical messages."""
     lines: list[tuple[str, str]] = []
-    for letter in letters:
-        text = _text(letter.message)
+    for outgoing in messages:
+        text = _text(outgoing.message)
         if lines and lines[-1][1] == text:
-            lines[-1] = (f"{lines[-1][0]} {name(letter.to)}", text)
+            lines[-1] = (f"{lines[-1][0]} {name(outgoing.to)}", text)
         else:
-            lines.append((name(letter.to), text))
+            lines.append((name(outgoing.to), text))
     return lines
 
 
@@ -273,7 +278,7 @@ def lists(configuration: Configuration) -> str:
     return " ".join(f"{name}={_names(servers)}" for name, servers in named if servers)
 
 
-def _kept(write: Write) -> str:
+def _describe_write(write: Write) -> str:
     """Describe the contents of a write for the transcript."""
     said: list[str] = []
     if write.hard_state is not None:

@@ -82,7 +82,7 @@ class Server:
 
     # ------------------------------------------------------------------------------------------ events in
 
-    def hears(self, sender: ServerId, *messages: Message, via: object = None) -> None:
+    def receives(self, sender: ServerId, *messages: Message, via: object = None) -> None:
         for message in messages:
             self.step(Received(sender, message, via))
 
@@ -116,7 +116,7 @@ class Server:
         added, learning, removed = (frozenset(each.node_id for each in some) for some in (add, learn, remove))
         self.step(ChangeRequested("change", added, learning, removed, Millis(timeout)))
 
-    def hands_over(self, to: ServerId | None = None) -> None:
+    def transfers_leadership(self, to: ServerId | None = None) -> None:
         """Request a leadership transfer to `to`, or by default to any voter."""
         self.step(TransferRequested("transfer", to.node_id if to is not None else None))
 
@@ -125,7 +125,7 @@ class Server:
 
     def tick(self) -> None:
         """Advance the clock to the server's next deadline, and fire its timer."""
-        assert self.raft.deadline is not None, "nothing is to happen by time alone"
+        assert self.raft.deadline is not None, "the server has no deadline to advance to"
         self.now = max(self.now, self.raft.deadline)
         self.step(Ticked())
 
@@ -201,13 +201,13 @@ class Server:
 
     # --------------------------------------------------------------------------------------- state and results
 
-    def says(self, peer: ServerId) -> list[Message]:
+    def sent_to(self, peer: ServerId) -> list[Message]:
         """Remove and return the messages sent to `peer`, except ERROR messages."""
         said = [m.message for m in self.outbox if m.to == peer and not isinstance(m.message, Refusal)]
         self.outbox = [m for m in self.outbox if m.to != peer or isinstance(m.message, Refusal)]
         return said
 
-    def objects(self) -> list[tuple[str, str]]:
+    def sent_errors(self) -> list[tuple[str, str]]:
         """Remove the ERROR messages from the outbox, and return the code and rule id of each."""
         said = [m.message for m in self.outbox if isinstance(m.message, Refusal)]
         self.outbox = [m for m in self.outbox if not isinstance(m.message, Refusal)]
@@ -215,9 +215,9 @@ class Server:
 
     def appends(self, peer: ServerId) -> list[AppendEntriesRequest]:
         """Remove the messages sent to `peer`, and return the AppendEntries requests among them."""
-        return [message for message in self.says(peer) if isinstance(message, AppendEntriesRequest)]
+        return [message for message in self.sent_to(peer) if isinstance(message, AppendEntriesRequest)]
 
-    def forget(self) -> None:
+    def clear_outbox(self) -> None:
         """Discard all messages sent so far."""
         self.outbox.clear()
 
@@ -240,7 +240,7 @@ class Server:
     @property
     def configuration(self) -> Configuration:
         """The configuration in force. The server must have a log."""
-        assert self.raft.configuration is not None, "it has no log"
+        assert self.raft.configuration is not None, "the server has no log"
         return self.raft.configuration
 
     @property
@@ -264,7 +264,8 @@ class Server:
 
     def snapshot_at(self, index: int) -> Snapshot:
         """Return a snapshot of this server's log up to `index`, with placeholder data."""
-        last, origin = Index(index), self.raft.origin
+        last = Index(index)
+        origin = self.raft.origin
         term = self.raft.log.term_at(last)
         assert origin is not None and term is not None
         return with_data(Snapshot(last, term, origin, self.raft.configuration_at(last)), b"state")
@@ -292,10 +293,12 @@ def _written(kept: Recovered, write: Write) -> Recovered:
     """Return the contents of a disk after applying `write` to it."""
     if write == Write(write.token, chunks=write.chunks):
         return kept
-    entries, snapshot = list(kept.entries), kept.snapshot
+    entries = list(kept.entries)
+    snapshot = kept.snapshot
     base = kept.base
     if write.snapshot is not None:
-        snapshot, before = write.snapshot, base.index
+        snapshot = write.snapshot
+        before = base.index
         base = write.base or base_after(snapshot)
         entries = entries[base.index - before :]
     if write.first_index is not None:

@@ -27,7 +27,7 @@ def fresh(size: int = 3, *, term: int = 0, me: ServerId = N1, discovered: bool =
     n = Server(recovered, me=me, options=Options(expected_size=size))
     if discovered:
         n.discovers(me, *(peer for peer in members(size) if peer.node_id != me.node_id))
-    n.forget()
+    n.clear_outbox()
     return n
 
 
@@ -36,7 +36,7 @@ def locked(size: int = 3, *, term: int = 1, voted_for: ServerId | None = None, m
     hard = HardState(Term(term), voted_for, members(size))
     n = Server(Recovered(me.store_id, hard), me=me, options=Options(expected_size=size))
     n.discovers(*members(size))
-    n.forget()
+    n.clear_outbox()
     return n
 
 
@@ -60,7 +60,7 @@ def member(
     recovered = Recovered(me.store_id, hard, after, entries)
     n = Server(recovered, me=me, options=options or Options(expected_size=size))
     n.connects(*(peer for peer in members(size) if peer != me))
-    n.forget()
+    n.clear_outbox()
     return n
 
 
@@ -69,7 +69,7 @@ def with_log(*entries: Entry, me: ServerId = N1, options: Options | None = None)
     recovered = Recovered(me.store_id, HardState(entries[-1].term), None, entries)
     n = Server(recovered, me=me, options=options or Options(expected_size=3))
     n.connects(*sorted(n.configuration.servers - {me}))
-    n.forget()
+    n.clear_outbox()
     return n
 
 
@@ -84,7 +84,7 @@ def elect(n: Server) -> Server:
     for kind in (PreVoteRequest, VoteRequest):
         for to, message, _ in list(n.outbox):
             if isinstance(message, kind):
-                n.hears(to, yes(message))
+                n.receives(to, yes(message))
     n.outbox = [m for m in n.outbox if not isinstance(m.message, PreVoteRequest | VoteRequest)]
     assert n.role is Role.LEADER
     return n
@@ -99,11 +99,11 @@ def formed(size: int = 3) -> Server:
     n.connects(*peers)
     ask = pre_votes(n)
     for peer in peers:
-        n.hears(peer, yes(ask))
-    request = only(n.says(N2), VoteRequest)
-    n.forget()
+        n.receives(peer, yes(ask))
+    request = only(n.sent_to(N2), VoteRequest)
+    n.clear_outbox()
     for peer in peers:
-        n.hears(peer, yes(request))
+        n.receives(peer, yes(request))
     return n
 
 
@@ -125,7 +125,7 @@ def leader(
     """Return a member that has just been elected in `term` + 1, with its first requests in the outbox."""
     n = member(*terms, size=size, term=term, after=after, options=options)
     request = campaign(n, size)
-    n.forget()
+    n.clear_outbox()
     win(n, request, size)
     return n
 
@@ -135,7 +135,7 @@ def steady(*terms: int, size: int = 3, options: Options | None = None) -> Server
     n = leader(*terms, size=size, options=options)
     for _ in range(3):
         acknowledge(n, *members(size)[1:])
-    n.forget()
+    n.clear_outbox()
     return n
 
 
@@ -144,23 +144,23 @@ def campaign(n: Server, size: int) -> VoteRequest:
     peers = [peer for peer in members(size) if peer != n.raft.me]
     ask = pre_votes(n, peers[0])
     for peer in peers[: size // 2]:
-        n.hears(peer, yes(ask))
-    request = only(n.says(peers[0]), VoteRequest)
-    n.forget()
+        n.receives(peer, yes(ask))
+    request = only(n.sent_to(peers[0]), VoteRequest)
+    n.clear_outbox()
     return request
 
 
 def pre_votes(n: Server, peer: ServerId = N2) -> PreVoteRequest:
     """Fire the election timer, and return the pre-vote request that `n` sends to `peer`."""
     n.tick()
-    return only(n.says(peer), PreVoteRequest)
+    return only(n.sent_to(peer), PreVoteRequest)
 
 
 def win(n: Server, request: VoteRequest, size: int) -> None:
     """Grant a candidate's vote request from just enough peers to elect it."""
     peers = [peer for peer in members(size) if peer != n.raft.me]
     for peer in peers[: size // 2]:
-        n.hears(peer, yes(request))
+        n.receives(peer, yes(request))
     assert n.role is Role.LEADER
 
 
@@ -175,7 +175,7 @@ def acknowledge(n: Server, *peers: ServerId) -> None:
     """Answer every AppendEntries request that `n` has sent to these peers with success."""
     for peer in peers:
         for request in n.appends(peer):
-            n.hears(peer, yes(request))
+            n.receives(peer, yes(request))
 
 
 def sent(n: Server, peer: ServerId = N2) -> list[tuple[int, int]]:

@@ -55,7 +55,7 @@ def server(number: int, store: int | None = None) -> ServerId:
 
 N1, N2, N3, N4, N5 = (server(number) for number in range(1, 6))
 
-REBORN = server(1, store=9)
+N1_NEW_DISK = server(1, store=9)
 """The server id of n1 after it has lost its disk."""
 
 
@@ -248,13 +248,14 @@ def wants(
 
 # ---------------------------------------------------------------------------- what a peer answers to the server
 
-type Question = VoteRequest | PreVoteRequest | AppendEntriesRequest | InstallSnapshotRequest
+type RaftRequest = VoteRequest | PreVoteRequest | AppendEntriesRequest | InstallSnapshotRequest
 """The Raft requests that expect a response."""
 
 
-def yes(request: Question, *, upto: int | None = None) -> Response:
+def yes(request: RaftRequest, *, upto: int | None = None) -> Response:
     """Return a response that grants the vote, or acknowledges the entries or snapshot chunk, in `request`."""
-    term, seq = request.term, request.seq
+    term = request.term
+    seq = request.seq
     match request:
         case VoteRequest():
             return VoteResponse(term, term, seq, True)
@@ -268,9 +269,12 @@ def yes(request: Question, *, upto: int | None = None) -> Response:
             return InstallSnapshotResponse(term, term, seq, request.last_included_index, end, request.done)
 
 
-def no(request: Question, *, term: int | None = None, hint: tuple[int, int | None] | None = None) -> Response:
+def no(
+    request: RaftRequest, *, term: int | None = None, hint: tuple[int, int | None] | None = None
+) -> Response:
     """Return a response that rejects `request`, from a peer in `term` or by default in the request's term."""
-    own, seq = Term(term or request.term), request.seq
+    own = Term(term or request.term)
+    seq = request.seq
     match request:
         case VoteRequest():
             return VoteResponse(own, request.term, seq, False)

@@ -14,10 +14,10 @@ def test_late_acknowledgment_does_not_lower_the_match_index() -> None:
     """LEADER-6: A follower's match index never decreases, even if acknowledgments arrive out of order."""
     n1 = leader(1, size=5)
     (first,) = n1.appends(N2)
-    n1.hears(N2, yes(first))
+    n1.receives(N2, yes(first))
     n1.proposes(b"x")
     second = n1.appends(N2)[-1]
-    n1.hears(N2, yes(second), yes(first))
+    n1.receives(N2, yes(second), yes(first))
     n1.proposes(b"y")
     assert sent(n1) == [(3, 1)]
 
@@ -29,7 +29,7 @@ def test_acknowledgment_of_a_shorter_prefix_does_not_lower_the_match_index() -> 
     n1 = steady(1, 1)
     n1.tick()
     (beat,) = n1.appends(N2)
-    n1.hears(N2, yes(beat, upto=1))
+    n1.receives(N2, yes(beat, upto=1))
     n1.disconnects(N2)
     n1.connects(N2)
     assert sent(n1) == [(3, 0)]
@@ -42,7 +42,7 @@ def test_a_refusal_of_what_is_known_to_be_there_is_not_answered_at_once() -> Non
     n1 = steady(1)
     n1.proposes(b"x")
     (request,) = n1.appends(N2)
-    n1.hears(N2, no(request))
+    n1.receives(N2, no(request))
     at_once = sent(n1)
     n1.tick()
     assert (at_once, sent(n1)) == ([], [(3, 0)])
@@ -54,8 +54,8 @@ def test_late_rejection_does_not_lower_the_match_index() -> None:
     (probe,) = n1.appends(N2)
     n1.tick()
     (beat,) = n1.appends(N2)
-    n1.hears(N2, yes(probe), no(beat, hint=(1, None)))
-    n1.says(N2)
+    n1.receives(N2, yes(probe), no(beat, hint=(1, None)))
+    n1.sent_to(N2)
     n1.proposes(b"x")
     assert sent(n1) == [(4, 1)]
 
@@ -64,7 +64,7 @@ def test_an_acknowledgement_of_more_than_was_sent_is_ignored() -> None:
     """LEADER-6."""
     n1 = leader(1)
     (request,) = n1.appends(N2)
-    n1.hears(N2, yes(request, upto=3), yes(request, upto=99))
+    n1.receives(N2, yes(request, upto=3), yes(request, upto=99))
     assert n1.commit == 0
 
 
@@ -74,9 +74,9 @@ def test_an_acknowledgement_counts_only_for_the_request_it_answers() -> None:
     """
     n1 = leader(1)
     (request,) = n1.appends(N2)
-    n1.hears(N2, success(2, 2, seq=request.seq + 1000))
+    n1.receives(N2, success(2, 2, seq=request.seq + 1000))
     before = n1.commit
-    n1.hears(N2, yes(request), yes(request))
+    n1.receives(N2, yes(request), yes(request))
     assert (before, n1.commit) == (0, 2)
 
 
@@ -84,9 +84,9 @@ def test_an_acknowledgement_of_an_earlier_leadership_commits_nothing() -> None:
     """TERM-3: A response to a request of term 2 that arrives in term 4 may describe a different log."""
     n1 = leader(1)
     (old,) = n1.appends(N2)
-    n1.hears(N2, append(3, noop(3), prev=(1, 1)))
+    n1.receives(N2, append(3, noop(3), prev=(1, 1)))
     win(n1, campaign(n1, 3), 3)
-    n1.hears(N2, yes(old))
+    n1.receives(N2, yes(old))
     assert (n1.term, n1.role, n1.commit) == (4, Role.LEADER, 0)
 
 
@@ -94,7 +94,7 @@ def test_an_acknowledgement_under_the_right_seq_of_the_wrong_term_is_ignored() -
     """TERM-3."""
     n1 = leader(1)
     (request,) = n1.appends(N2)
-    n1.hears(N2, success(1, 2, seq=request.seq))
+    n1.receives(N2, success(1, 2, seq=request.seq))
     assert n1.commit == 0
 
 
@@ -103,7 +103,7 @@ def test_the_acknowledgement_of_an_outsider_counts_for_nothing(number: int) -> N
     """FORM-7, FORM-1: The leader ignores a response from a server that it sent no request to."""
     n1 = leader(1)
     (request,) = n1.appends(N2)
-    n1.hears(server(number, store=9), yes(request))
+    n1.receives(server(number, store=9), yes(request))
     assert n1.commit == 0
 
 
@@ -111,7 +111,8 @@ def test_the_acknowledgement_of_a_copy_counts_for_nothing() -> None:
     """MEMBERS-3, MEMBERS-6: A node that returns with a new disk receives the log, but is not the voter that the
     configuration lists.
     """
-    n1, copy = steady(1, size=5), server(2, store=9)
+    n1 = steady(1, size=5)
+    copy = server(2, store=9)
     n1.connects(copy)
     n1.proposes(b"x")
     acknowledge(n1, copy, N3)
@@ -124,9 +125,10 @@ def test_the_term_of_an_outsider_deposes_no_leader() -> None:
     """FORM-7: The leader ignores a non-member's whole response, which would otherwise trigger batch after
     batch.
     """
-    n1, copy = steady(1), server(2, store=9)
+    n1 = steady(1)
+    copy = server(2, store=9)
     n1.connects(copy)
-    n1.hears(copy, no(n1.appends(copy)[0], term=9))
+    n1.receives(copy, no(n1.appends(copy)[0], term=9))
     assert (n1.role, n1.term, sent(n1, copy)) == (Role.LEADER, 2, [])
 
 
@@ -135,11 +137,11 @@ def test_a_partial_acknowledgement_counts_for_its_part() -> None:
     its next sync.
     """
     n1 = leader(1, 1, 1)
-    n1.hears(N2, no(n1.appends(N2)[0], hint=(1, None)))
+    n1.receives(N2, no(n1.appends(N2)[0], hint=(1, None)))
     (request,) = n1.appends(N2)
-    n1.hears(N2, yes(request, upto=2))
+    n1.receives(N2, yes(request, upto=2))
     before = n1.commit
-    n1.hears(N2, yes(request))
+    n1.receives(N2, yes(request))
     assert (before, n1.commit) == (0, 4)
 
 
@@ -150,7 +152,7 @@ def test_a_lost_connection_loses_what_was_in_flight() -> None:
     """LEADER-7: After a reconnect, the leader probes again from the last index that is known to match."""
     n1 = steady(1)
     n1.proposes(b"x", b"y")
-    n1.forget()
+    n1.clear_outbox()
     n1.disconnects(N2)
     n1.connects(N2)
     assert sent(n1) == [(2, 2)]
@@ -164,7 +166,7 @@ def test_an_answer_does_not_outlive_its_connection() -> None:
     (request,) = n1.appends(N2)
     n1.disconnects(N2)
     n1.connects(N2)
-    n1.hears(N2, yes(request))
+    n1.receives(N2, yes(request))
     assert n1.commit == 0
 
 
@@ -185,9 +187,9 @@ def test_match_index_resets_for_a_new_boot_or_disk(peer: ServerId, hint: tuple[i
     n1 = steady(1, size=5)
     n1.connects(peer, boot=b"boot 2")
     (probe,) = n1.appends(peer)
-    n1.hears(peer, no(probe, hint=hint))
+    n1.receives(peer, no(probe, hint=hint))
     while (probe := n1.appends(peer)[0]).prev_log_index and hint is None:
-        n1.hears(peer, no(probe))
+        n1.receives(peer, no(probe))
     assert (probe.prev_log_index, len(probe.entries)) == (0, 2)
 
 
@@ -197,7 +199,7 @@ def test_closing_an_old_connection_does_not_affect_the_new_one() -> None:
     reborn = server(2, store=9)
     n1.connects(reborn)
     n1.disconnects(N2)
-    n1.forget()
+    n1.clear_outbox()
     n1.tick()
     assert len(n1.appends(reborn)) == 1
 

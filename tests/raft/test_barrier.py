@@ -10,9 +10,9 @@ from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, campaign, fresh, leader, learner, member, win, with_log
 from tests.raft.shorthand import (
     N1,
+    N1_NEW_DISK,
     N2,
     N3,
-    REBORN,
     THREE,
     append,
     commands,
@@ -24,7 +24,9 @@ from tests.raft.shorthand import (
     snapshot,
 )
 
-OLD, NEW, OTHER = "a connection", "the same, after the pong", "another connection"
+OLD = "a connection"
+NEW = "the same, after the pong"
+OTHER = "another connection"
 
 
 def asks(n: Server, key: object = "key", via: object = None) -> None:
@@ -38,7 +40,7 @@ def passed(n: Server) -> list[tuple[object, int]]:
     return found
 
 
-def knows(n: Server) -> bool:
+def would_pass(n: Server) -> bool:
     """Return whether the server would pass a new barrier immediately."""
     return n.raft.would_pass
 
@@ -49,13 +51,13 @@ def test_a_leader_passes_once_an_entry_of_its_term_is_committed() -> None:
     """
     n1 = leader(1, 1, 2)
     asks(n1, "before")
-    assert passed(n1) == []  # it has every committed entry, and does not know which those are
-    assert not knows(n1)
+    assert passed(n1) == []  # it has all committed entries, but not the commit index
+    assert not would_pass(n1)
     acknowledge(n1, N2)
     acknowledge(n1, N2)
     assert n1.commit == 4
     assert passed(n1) == [("before", 4)]
-    assert knows(n1)
+    assert would_pass(n1)
     asks(n1, "after")
     assert passed(n1) == [("after", 4)]
 
@@ -77,16 +79,16 @@ def test_a_follower_passes_at_the_commit_index_that_its_leader_tells_it_after_th
     its own log.
     """
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(3, 1), commit=3), via=NEW)
+    n1.receives(N2, append(1, prev=(3, 1), commit=3), via=NEW)
     asks(n1, via=NEW)
-    assert passed(n1) == []  # what it heard before the question says nothing of what is committed by now
-    n1.hears(N2, append(1, prev=(3, 1), commit=5), via=NEW)
+    assert passed(n1) == []  # requests from before the barrier may miss later commits
+    n1.receives(N2, append(1, prev=(3, 1), commit=5), via=NEW)
     assert n1.commit == 3
     assert n1.raft.leader_commit == 5
     assert passed(n1) == []
-    n1.hears(N2, append(1, *commands(4, 1), prev=(3, 1), commit=9), via=NEW)
+    n1.receives(N2, append(1, *commands(4, 1), prev=(3, 1), commit=9), via=NEW)
     assert passed(n1) == []
-    n1.hears(N2, append(1, *commands(5, 1, 1), prev=(4, 1), commit=9), via=NEW)
+    n1.receives(N2, append(1, *commands(5, 1, 1), prev=(4, 1), commit=9), via=NEW)
     assert passed(n1) == [("key", 6)]  # 9 was committed later
 
 
@@ -94,14 +96,14 @@ def test_a_request_that_may_have_left_before_the_question_tells_nothing() -> Non
     """PEER-6: A request that was already in flight cannot report commits that happened after it was sent."""
     n1 = member(1, 1)
     asks(n1)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2), via=OLD)
+    n1.receives(N2, append(1, prev=(2, 1), commit=2), via=OLD)
     assert passed(n1) == []
     asks(n1, via=NEW)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2), via=OTHER)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2))
+    n1.receives(N2, append(1, prev=(2, 1), commit=2), via=OTHER)
+    n1.receives(N2, append(1, prev=(2, 1), commit=2))
     assert passed(n1) == []
     asks(n1, via=OTHER)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2), via=OTHER)
+    n1.receives(N2, append(1, prev=(2, 1), commit=2), via=OTHER)
     assert passed(n1) == [("key", 2)]
 
 
@@ -109,11 +111,11 @@ def test_a_leader_that_has_not_committed_in_its_term_does_not_know_what_is_commi
     """LEADER-2, §8, Figure 8: A new leader's commit index may be lower than that of its predecessor."""
     n1 = member(1, 1, 1)
     asks(n1, via=NEW)
-    n1.hears(N2, append(2, noop(2), prev=(3, 1), commit=1), via=NEW)
-    n1.hears(N2, append(2, prev=(4, 2), commit=3), via=NEW)
+    n1.receives(N2, append(2, noop(2), prev=(3, 1), commit=1), via=NEW)
+    n1.receives(N2, append(2, prev=(4, 2), commit=3), via=NEW)
     assert n1.commit == 3  # any leader may have committed 3; later commits are unknown
     assert passed(n1) == []
-    n1.hears(N2, append(2, prev=(4, 2), commit=4), via=NEW)
+    n1.receives(N2, append(2, prev=(4, 2), commit=4), via=NEW)
     assert passed(n1) == [("key", 4)]
 
 
@@ -123,10 +125,10 @@ def test_the_commit_index_of_a_later_leader_also_passes_a_barrier() -> None:
     """
     n1 = member(1, 1)
     asks(n1, via=NEW)
-    n1.hears(N2, append(1, prev=(2, 1), commit=4), via=NEW)
-    n1.hears(N3, append(2, *commands(3, 1, 1), noop(2), prev=(2, 1), commit=3), via=OTHER)
+    n1.receives(N2, append(1, prev=(2, 1), commit=4), via=NEW)
+    n1.receives(N3, append(2, *commands(3, 1, 1), noop(2), prev=(2, 1), commit=3), via=OTHER)
     assert passed(n1) == []
-    n1.hears(N3, append(2, prev=(5, 2), commit=5), via=OTHER)
+    n1.receives(N3, append(2, prev=(5, 2), commit=5), via=OTHER)
     assert passed(n1) == [("key", 5)]
 
 
@@ -149,10 +151,10 @@ def test_a_leader_that_is_deposed_passes_nothing_by_itself() -> None:
     """
     n1 = leader(1, 1)
     asks(n1)
-    n1.hears(N2, append(3, noop(3), prev=(2, 1), commit=2), via=NEW)
+    n1.receives(N2, append(3, noop(3), prev=(2, 1), commit=2), via=NEW)
     assert passed(n1) == []
     asks(n1, via=NEW)
-    n1.hears(N2, append(3, prev=(3, 3), commit=3), via=NEW)
+    n1.receives(N2, append(3, prev=(3, 3), commit=3), via=NEW)
     assert passed(n1) == [("key", 3)]
 
 
@@ -160,11 +162,11 @@ def test_a_snapshot_counts_as_what_it_holds() -> None:
     """SNAP-5, SNAP-6: A barrier is passed even if the entry that it waits for arrives inside a snapshot."""
     n1 = member(1)
     asks(n1, via=NEW)
-    n1.hears(N2, append(2, commit=7), via=NEW)  # what a leader sends beside a snapshot
-    n1.hears(N2, install(2, snapshot(6, 2)), via=NEW)
+    n1.receives(N2, append(2, commit=7), via=NEW)  # a heartbeat during a snapshot transfer
+    n1.receives(N2, install(2, snapshot(6, 2)), via=NEW)
     assert n1.commit == 6
     assert passed(n1) == []
-    n1.hears(N2, append(2, *commands(7, 2), prev=(6, 2), commit=7), via=NEW)
+    n1.receives(N2, append(2, *commands(7, 2), prev=(6, 2), commit=7), via=NEW)
     assert passed(n1) == [("key", 7)]
 
 
@@ -174,8 +176,8 @@ def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
     """
     n1 = member(1)
     asks(n1, via=NEW)
-    n1.hears(N2, append(2, commit=0), via=NEW)
-    n1.hears(N2, install(2, snapshot(6, 1)), via=NEW)
+    n1.receives(N2, append(2, commit=0), via=NEW)
+    n1.receives(N2, install(2, snapshot(6, 1)), via=NEW)
     assert n1.commit == 6
     assert passed(n1) == []
 
@@ -183,11 +185,11 @@ def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
 def test_a_compacted_log_still_knows_its_last_term() -> None:
     """SNAP-9: The snapshot's last term stands in for the term of the discarded entry."""
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(3, 1), commit=3))
+    n1.receives(N2, append(1, prev=(3, 1), commit=3))
     n1.step(SnapshotTaken(snapshot(3, 1)))
     assert n1.raft.log.base_index == 3
     asks(n1, via=NEW)
-    n1.hears(N2, append(1, prev=(3, 1), commit=2), via=NEW)
+    n1.receives(N2, append(1, prev=(3, 1), commit=2), via=NEW)
     assert passed(n1) == [("key", 3)]
 
 
@@ -195,7 +197,7 @@ def test_a_learner_is_told_like_any_follower() -> None:
     """MEMBERS-1: A learner receives the log, so it passes barriers in the same way as a voter."""
     n5 = learner()
     asks(n5, via=NEW)
-    n5.hears(N2, append(1, prev=(2, 1), commit=2), via=NEW)
+    n5.receives(N2, append(1, prev=(2, 1), commit=2), via=NEW)
     assert passed(n5) == [("key", 2)]
 
 
@@ -211,17 +213,17 @@ def test_a_server_without_a_cluster_passes_nothing() -> None:
 def test_only_a_valid_request_of_the_leader_passes_a_barrier(how: str) -> None:
     """FORM-7, TERM-2, APPEND-10, APPEND-9."""
     n1 = member(1, 1, term=2)
-    n1.hears(N2, append(2, noop(2), prev=(2, 1), commit=3), via=NEW)
+    n1.receives(N2, append(2, noop(2), prev=(2, 1), commit=3), via=NEW)
     asks(n1, via=NEW)
     match how:
         case "an outsider":
-            n1.hears(N1._replace(store_id=N2.store_id), append(2, prev=(3, 2), commit=3), via=NEW)
+            n1.receives(N1._replace(store_id=N2.store_id), append(2, prev=(3, 2), commit=3), via=NEW)
         case "a lower term":
-            n1.hears(N2, append(1, prev=(2, 1), commit=2), via=NEW)
+            n1.receives(N2, append(1, prev=(2, 1), commit=2), via=NEW)
         case "a second leader":
-            n1.hears(N3, append(2, prev=(3, 2), commit=3), via=NEW)
+            n1.receives(N3, append(2, prev=(3, 2), commit=3), via=NEW)
         case _:
-            n1.hears(N2, append(2, prev=(0, 1), commit=3), via=NEW)
+            n1.receives(N2, append(2, prev=(0, 1), commit=3), via=NEW)
     assert passed(n1) == []
 
 
@@ -234,10 +236,10 @@ def test_a_cancelled_barrier_is_not_passed() -> None:
     n1.step(BarrierLifted("gone"))
     n1.step(BarrierLifted("never set"))
     asks(n1, "one", via=NEW)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2), via=NEW)
+    n1.receives(N2, append(1, prev=(2, 1), commit=2), via=NEW)
     asks(n1, "late", via=NEW)
     assert passed(n1) == [("one", 2)]
-    n1.hears(N2, append(1, prev=(2, 1), commit=2), via=NEW)
+    n1.receives(N2, append(1, prev=(2, 1), commit=2), via=NEW)
     assert passed(n1) == [("late", 2)]
 
 
@@ -249,13 +251,13 @@ def test_a_server_that_will_replace_a_lost_one_waits_for_its_place(replaces: boo
     Without that option it does not wait, because the replacement may never happen.
     """
     options = Options(expected_size=3, replace_lost_disks=replaces)
-    n1 = with_log(entry_one(1), noop(1), me=REBORN, options=options)
+    n1 = with_log(entry_one(1), noop(1), me=N1_NEW_DISK, options=options)
     asks(n1, via=NEW)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2), via=NEW)
+    n1.receives(N2, append(1, prev=(2, 1), commit=2), via=NEW)
     assert passed(n1) == ([] if replaces else [("key", 2)])
-    now = configuration(servers=(REBORN, N2, N3))
-    n1.hears(N2, append(1, members_entry(1, now._replace(outgoing=THREE)), prev=(2, 1), commit=3), via=NEW)
-    n1.hears(N2, append(1, members_entry(1, now), prev=(3, 1), commit=3), via=NEW)
+    now = configuration(servers=(N1_NEW_DISK, N2, N3))
+    n1.receives(N2, append(1, members_entry(1, now._replace(outgoing=THREE)), prev=(2, 1), commit=3), via=NEW)
+    n1.receives(N2, append(1, members_entry(1, now), prev=(3, 1), commit=3), via=NEW)
     assert passed(n1) == []
-    n1.hears(N2, append(1, prev=(4, 1), commit=4), via=NEW)
+    n1.receives(N2, append(1, prev=(4, 1), commit=4), via=NEW)
     assert passed(n1) == ([("key", 4)] if replaces else [])

@@ -30,11 +30,11 @@ from tests.raft.shorthand import (
     yes,
 )
 
-COPY = server(3, store=9)
+N3_NEW_DISK = server(3, store=9)
 """The server id of n3 after it has lost its disk."""
 
 
-def passes(n: Server, *answering: ServerId, ms: int = HEARTBEAT, times: int = 1) -> None:
+def run_heartbeats(n: Server, *answering: ServerId, ms: int = HEARTBEAT, times: int = 1) -> None:
     """Advance the clock by `ms` and let these servers acknowledge every request, repeating `times` times."""
     for _ in range(times):
         n.jump(ms)
@@ -58,7 +58,7 @@ def test_a_new_voter_first_gets_the_log_then_both_lists_decide_then_the_new_one(
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4])
-    passes(n1, N2, N3, N4, times=2)
+    run_heartbeats(n1, N2, N3, N4, times=2)
     steps = [configuration(newcomers=(N4,)), configuration(4, outgoing=THREE), configuration(4)]
     assert (history(n1), n1.results) == (steps, ["done"])
 
@@ -81,7 +81,7 @@ def test_a_change_without_new_voters_needs_fewer_steps(
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(learn=learn, remove=remove)
-    passes(n1, N2, N3, N4)
+    run_heartbeats(n1, N2, N3, N4)
     assert (history(n1), n1.results) == (steps, ["done"])
 
 
@@ -91,18 +91,18 @@ def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
     acknowledge(n1, N2, N3)
     n1.changes(add=[N4])
     before = history(n1)[1:]
-    passes(n1, N2, N3, N4)
+    run_heartbeats(n1, N2, N3, N4)
     assert (before, history(n1)[1:]) == ([], [configuration(4, outgoing=THREE), configuration(4)])
 
 
 def test_a_lost_disk_is_replaced_by_adding_its_node_again() -> None:
     """MEMBERS-8, FORM-1: One change removes n3 with its old storage id and adds n3 with its new one."""
     n1 = steady(1)
-    n1.connects(COPY)
-    n1.changes(add=[COPY])
-    passes(n1, N2, COPY, times=2)
-    new = (N1, N2, COPY)
-    expected = [configuration(newcomers=(COPY,)), configuration(servers=new, outgoing=THREE)]
+    n1.connects(N3_NEW_DISK)
+    n1.changes(add=[N3_NEW_DISK])
+    run_heartbeats(n1, N2, N3_NEW_DISK, times=2)
+    new = (N1, N2, N3_NEW_DISK)
+    expected = [configuration(newcomers=(N3_NEW_DISK,)), configuration(servers=new, outgoing=THREE)]
     assert history(n1) == [*expected, configuration(servers=new)]
 
 
@@ -111,9 +111,9 @@ def test_each_step_waits_until_the_one_before_is_committed() -> None:
     n1 = steady(1)
     n1.changes(remove=[N3])
     acknowledge(n1, N2)
-    passes(n1, N3)  # a majority of the old voters, but not of the new ones
+    run_heartbeats(n1, N3)  # a majority of the old voters, but not of the new ones
     before = len(history(n1))
-    passes(n1, N2)
+    run_heartbeats(n1, N2)
     assert (before, len(history(n1))) == (1, 2)
 
 
@@ -134,7 +134,7 @@ def test_a_leader_that_was_replaced_does_not_call_a_change_done() -> None:
     """
     n1 = steady(1)
     n1.changes(add=[N3])
-    n1.hears(N2, append(3, prev=(2, 2)))
+    n1.receives(N2, append(3, prev=(2, 2)))
     assert n1.results == ["uncertain"]
 
 
@@ -144,7 +144,7 @@ def test_a_leader_that_was_replaced_does_not_call_a_change_done() -> None:
 def just_elected(*entries: Entry) -> Server:
     """Return a new leader that knows these entries are committed, but has not yet committed its own no-op."""
     n1 = with_log(*entries)
-    n1.hears(N2, append(1, prev=(len(entries), 1), commit=len(entries)))
+    n1.receives(N2, append(1, prev=(len(entries), 1), commit=len(entries)))
     return elect(n1)
 
 
@@ -166,7 +166,7 @@ def while_catching_up() -> Server:
 
 def while_handing_over() -> Server:
     n1 = steady(1)
-    n1.hands_over(N2)
+    n1.transfers_leadership(N2)
     return n1
 
 
@@ -209,7 +209,7 @@ def test_a_voter_that_is_away_stays_one_while_others_change() -> None:
     n1.disconnects(N5)
     n1.changes(add=[N5])
     n1.changes(remove=[N4])
-    passes(n1, N2, N3)
+    run_heartbeats(n1, N2, N3)
     now = configuration(servers=(N1, N2, N3, N5))
     assert (n1.results, n1.configuration) == (["busy", "done"], now)
 
@@ -231,9 +231,9 @@ def test_a_newcomer_that_does_not_answer_is_removed_again() -> None:
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4], timeout=2000)
-    passes(n1, N2, N3, times=6)
+    run_heartbeats(n1, N2, N3, times=6)
     before = n1.results
-    passes(n1, N2, N3, times=2)
+    run_heartbeats(n1, N2, N3, times=2)
     assert (before, n1.results) == ([], ["refused"])
     assert history(n1) == [configuration(newcomers=(N4,)), configuration()]
 
@@ -247,15 +247,15 @@ def test_a_newcomer_that_falls_behind_must_catch_up_first() -> None:
     n1.changes(add=[N4])
     acknowledge(n1, N2, N3)
     late = n1.appends(N4)
-    passes(n1, N2, N3, times=4)
+    run_heartbeats(n1, N2, N3, times=4)
     n1.proposes(b"x")
     for request in late:
-        n1.hears(N4, yes(request))
+        n1.receives(N4, yes(request))
     for request in n1.appends(N4):
-        n1.hears(N4, yes(request, upto=3))  # it is alive, but has not stored the command
+        n1.receives(N4, yes(request, upto=3))  # it is alive, but has not stored the command
     acknowledge(n1, N2, N3)
     before = n1.configuration
-    passes(n1, N2, N3, N4)
+    run_heartbeats(n1, N2, N3, N4)
     assert (before, n1.configuration) == (configuration(newcomers=(N4,)), configuration(4))
 
 
@@ -269,16 +269,16 @@ def test_the_new_voters_must_be_there_before_they_decide() -> None:
     earlier = n1.appends(N2)
     n1.changes(remove=[N3], timeout=1500)
     for request in earlier:
-        n1.hears(N2, yes(request))
+        n1.receives(N2, yes(request))
     at_first = history(n1)
     acknowledge(n1, N2)
     assert (at_first, history(n1)) == ([], [configuration(2, outgoing=THREE)])
     n1 = steady(1)
-    passes(n1, N3, times=4)
+    run_heartbeats(n1, N3, times=4)
     n1.changes(remove=[N3], timeout=1500)
-    passes(n1, N3, times=2)
+    run_heartbeats(n1, N3, times=2)
     before = n1.results
-    passes(n1, N3, times=4)
+    run_heartbeats(n1, N3, times=4)
     assert (before, n1.results, history(n1)) == ([], ["refused"], [])
 
 
@@ -289,7 +289,7 @@ def test_answers_of_different_times_are_not_a_majority() -> None:
     n1 = steady(1, size=5)
     n1.changes(remove=[N5])
     acknowledge(n1, N2)
-    passes(n1, N3, ms=ELECTION + 1)
+    run_heartbeats(n1, N3, ms=ELECTION + 1)
     before = history(n1)
     acknowledge(n1, N2)
     assert (before, history(n1)) == ([], [configuration(4, outgoing=members(5))])
@@ -305,7 +305,7 @@ def test_a_voter_that_is_lost_after_its_answer_does_not_count() -> None:
     n1.disconnects(N4)
     n1.disconnects(N5)
     acknowledge(n1, N2)
-    passes(n1, N2, N3, times=12)
+    run_heartbeats(n1, N2, N3, times=12)
     assert (n1.results, history(n1)) == (["refused"], [])
 
 
@@ -318,7 +318,7 @@ def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> Non
     n1.changes(add=[N4], timeout=3000)
     acknowledge(n1, N4, N2)
     n1.disconnects(N4)
-    passes(n1, N2, N3, times=12)
+    run_heartbeats(n1, N2, N3, times=12)
     assert (n1.results, n1.configuration) == (["refused"], configuration())
 
 
@@ -329,7 +329,7 @@ def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None
     n1.changes(add=[N4])
     acknowledge(n1, N2, N3)
     n1.connects(server(4, store=9))
-    passes(n1, N2, N3)
+    run_heartbeats(n1, N2, N3)
     assert (n1.results, n1.configuration) == (["refused"], configuration())
 
 
@@ -338,9 +338,9 @@ def test_change_cannot_be_undone_after_the_joint_configuration() -> None:
     n1 = steady(1)
     n1.changes(remove=[N3], timeout=1)
     acknowledge(n1, N2)
-    passes(n1, N3, times=4)
+    run_heartbeats(n1, N3, times=4)
     before = n1.results, n1.configuration
-    passes(n1, N2)
+    run_heartbeats(n1, N2)
     assert before == ([], configuration(2, outgoing=THREE))
     assert (n1.results, n1.configuration) == (["done"], configuration(2))
 
@@ -352,7 +352,7 @@ def test_a_new_leader_takes_the_second_step() -> None:
     """MEMBERS-8: A new leader that finds a joint configuration completes the change."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(4, outgoing=THREE))))
     acknowledge(n1, N2, N3)
-    passes(n1, N2, N3)
+    run_heartbeats(n1, N2, N3)
     assert (n1.configuration, n1.results) == (configuration(4), [])
 
 
@@ -383,7 +383,7 @@ def test_caller_of_a_deposed_leader_gets_an_unknown_outcome() -> None:
     """
     n1 = steady(1)
     n1.changes(remove=[N3])
-    n1.hears(N2, append(3, prev=(2, 2)))
+    n1.receives(N2, append(3, prev=(2, 2)))
     assert (n1.role, n1.results) == (Role.FOLLOWER, ["uncertain"])
 
 
@@ -399,22 +399,23 @@ def test_a_lost_disk_is_replaced_after_five_election_timeouts() -> None:
     storage id.
     """
     n1 = automatic()
-    passes(n1, N2, N3)
-    n1.connects(COPY)
-    passes(n1, N2, COPY, times=5 * ELECTION // HEARTBEAT)
+    run_heartbeats(n1, N2, N3)
+    n1.connects(N3_NEW_DISK)
+    run_heartbeats(n1, N2, N3_NEW_DISK, times=5 * ELECTION // HEARTBEAT)
     before = n1.configuration
-    passes(n1, N2, COPY, times=3)
-    assert (before, n1.configuration) == (configuration(), configuration(servers=(N1, N2, COPY)))
+    run_heartbeats(n1, N2, N3_NEW_DISK, times=3)
+    assert (before, n1.configuration) == (configuration(), configuration(servers=(N1, N2, N3_NEW_DISK)))
 
 
 def test_a_learner_is_replaced_likewise() -> None:
     """MEMBERS-12: A learner's lost disk is replaced automatically too, which changes no quorum."""
-    n1, copy = automatic(), server(4, store=9)
+    n1 = automatic()
+    copy = server(4, store=9)
     n1.connects(N4)
     n1.changes(learn=[N4])
-    passes(n1, N2, N3, N4)
+    run_heartbeats(n1, N2, N3, N4)
     n1.connects(copy)
-    passes(n1, N2, N3, copy, times=20)
+    run_heartbeats(n1, N2, N3, copy, times=20)
     assert history(n1) == [configuration(learners=(N4,)), configuration(learners=(copy,))]
 
 
@@ -422,20 +423,20 @@ def test_a_voter_that_is_merely_away_is_not_replaced() -> None:
     """MEMBERS-12: A voter is not replaced if its node has no new disk, or if the old disk returns in time."""
     n1 = automatic()
     n1.disconnects(N3)
-    passes(n1, N2, times=40)
+    run_heartbeats(n1, N2, times=40)
     for _ in range(5):
-        n1.connects(COPY)
-        passes(n1, N2, COPY, times=10)
+        n1.connects(N3_NEW_DISK)
+        run_heartbeats(n1, N2, N3_NEW_DISK, times=10)
         n1.connects(N3)
-        passes(n1, N2, N3)
+        run_heartbeats(n1, N2, N3)
     assert history(n1) == []
 
 
 def test_a_leader_replaces_no_disk_unless_it_is_told_to() -> None:
     """MEMBERS-12."""
     n1 = steady(1)
-    n1.connects(COPY)
-    passes(n1, N2, COPY, times=40)
+    n1.connects(N3_NEW_DISK)
+    run_heartbeats(n1, N2, N3_NEW_DISK, times=40)
     assert history(n1) == []
 
 
@@ -443,12 +444,13 @@ def test_a_replacement_that_fails_is_tried_again() -> None:
     """MEMBERS-12: The leader retries if the replacement server also loses its disk before it
     becomes a voter.
     """
-    n1, second = automatic(), server(3, store=8)
-    n1.connects(COPY)
-    passes(n1, N2, times=20)
-    assert n1.configuration.newcomers == (COPY,)
+    n1 = automatic()
+    second = server(3, store=8)
+    n1.connects(N3_NEW_DISK)
+    run_heartbeats(n1, N2, times=20)
+    assert n1.configuration.newcomers == (N3_NEW_DISK,)
     n1.connects(second)
-    passes(n1, N2, second, times=25)
+    run_heartbeats(n1, N2, second, times=25)
     assert n1.configuration == configuration(servers=(N1, N2, second))
 
 
@@ -461,8 +463,8 @@ def test_a_cluster_of_one_grows_and_shrinks() -> None:
     n1.tick()
     n1.connects(N2)
     n1.changes(add=[N2])
-    passes(n1, N2, times=2)
+    run_heartbeats(n1, N2, times=2)
     grown = n1.configuration.voters
     n1.changes(remove=[N2])
-    passes(n1, N2, times=2)
+    run_heartbeats(n1, N2, times=2)
     assert (grown, n1.configuration.voters, n1.results) == ((N1, N2), (N1,), ["done", "done"])

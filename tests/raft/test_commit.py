@@ -54,9 +54,9 @@ def test_every_vector_of_acknowledgements_commits_what_a_majority_has(acked: tup
     n1.proposes(b"x")
     for peer, upto in zip((N2, N3, N4, N5), acked, strict=True):
         if upto:
-            n1.hears(peer, yes(firsts[peer]))
+            n1.receives(peer, yes(firsts[peer]))
         if upto == 2:
-            n1.hears(peer, *[yes(request) for request in n1.appends(peer)])
+            n1.receives(peer, *[yes(request) for request in n1.appends(peer)])
     third = sorted([2, *acked], reverse=True)[2]
     assert n1.commit == (1 + third if third else 0)
 
@@ -68,10 +68,12 @@ def test_followers_learn_of_a_commit_at_once() -> None:
     n1 = leader(1)
     acknowledge(n1, N2)
     (probe,) = n1.appends(N3)
-    n1.hears(N3, yes(probe))
+    n1.receives(N3, yes(probe))
     requests = [probe, *n1.appends(N3)]
-    told = [(request.prev_log_index, request.leader_commit, len(request.entries)) for request in requests]
-    assert told == [(1, 0, 1), (2, 2, 0)]
+    commit_updates = [
+        (request.prev_log_index, request.leader_commit, len(request.entries)) for request in requests
+    ]
+    assert commit_updates == [(1, 0, 1), (2, 2, 0)]
 
 
 def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
@@ -80,7 +82,7 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     """
     n1 = leader(1, 1, 1, size=5)
     for peer in (N2, N3, N4, N5):
-        n1.hears(peer, yes(n1.appends(peer)[0], upto=3))
+        n1.receives(peer, yes(n1.appends(peer)[0], upto=3))
     assert n1.commit == 0
 
 
@@ -100,8 +102,8 @@ def test_the_commit_index_of_a_leader_never_falls() -> None:
     n1 = steady(1, size=5)
     n1.proposes(b"x")
     requests = {peer: n1.appends(peer)[-1] for peer in (N2, N3)}
-    n1.hears(N2, yes(requests[N2]))
-    n1.hears(N3, yes(requests[N3]))
+    n1.receives(N2, yes(requests[N2]))
+    n1.receives(N3, yes(requests[N3]))
     n1.connects(N2, boot=b"boot 2")
     n1.connects(N3, boot=b"boot 2")
     acknowledge(n1, N4)
@@ -125,7 +127,7 @@ def test_a_follower_that_starts_anew_is_counted_anew() -> None:
 def test_new_leader_does_not_lower_its_commit_index() -> None:
     """COMMIT-1, APPEND-5: A server keeps its commit index when its role changes."""
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(3, 1), commit=3))
+    n1.receives(N2, append(1, prev=(3, 1), commit=3))
     win(n1, campaign(n1, 3), 3)
     assert (n1.role, n1.commit) == (Role.LEADER, 3)
 
@@ -171,7 +173,7 @@ def test_the_proposals_of_a_leader_that_steps_down_have_an_unknown_outcome() -> 
     """
     n1 = steady(1)
     n1.proposes(b"a", b"b")
-    n1.hears(N2, append(5))
+    n1.receives(N2, append(5))
     assert (n1.lost, n1.refused, proposals(n1)) == ([b"a", b"b"], [], {})
 
 
@@ -193,9 +195,9 @@ def test_proposal_committed_before_step_down_still_succeeds() -> None:
     n1.slow = True
     n1.proposes(b"a", b"b")
     first = {peer: n1.appends(peer)[0] for peer in (N2, N3)}
-    n1.hears(N2, yes(first[N2]))
-    n1.hears(N3, yes(first[N3]))
-    n1.hears(N2, append(5))
+    n1.receives(N2, yes(first[N2]))
+    n1.receives(N3, yes(first[N3]))
+    n1.receives(N2, append(5))
     before = (n1.lost, proposals(n1))
     n1.fsync()
     assert (before, proposals(n1)) == (([b"b"], {}), {3: b"a"})
@@ -205,7 +207,7 @@ def test_an_entry_of_another_leader_at_the_same_index_is_not_a_success() -> None
     """COMMIT-4: A proposal succeeds only if its own entry commits, not merely an entry at the same index."""
     n1 = steady(1)
     n1.proposes(b"mine")
-    n1.hears(N2, append(3, command(3, 3), prev=(2, 2), commit=3))
+    n1.receives(N2, append(3, command(3, 3), prev=(2, 2), commit=3))
     assert (n1.lost, proposals(n1), n1.applied_data[-1]) == ([b"mine"], {}, b"3@3")
 
 
@@ -215,7 +217,7 @@ def test_a_later_leadership_answers_only_its_own_proposals() -> None:
     """
     n1 = steady(1)
     n1.proposes(b"first")
-    n1.hears(N2, append(3))
+    n1.receives(N2, append(3))
     win(n1, campaign(n1, 3), 3)
     n1.proposes(b"second")
     for _ in range(3):
@@ -235,11 +237,11 @@ def test_a_proposal_that_a_snapshot_swallowed_is_not_left_without_an_answer() ->
     n1.slow = True
     n1.proposes(b"a")
     requests = {peer: n1.appends(peer)[0] for peer in (N2, N3)}
-    n1.hears(N2, yes(requests[N2]))
-    n1.hears(N3, yes(requests[N3]))
-    n1.hears(N2, install(5, snapshot(9, 4)))
+    n1.receives(N2, yes(requests[N2]))
+    n1.receives(N3, yes(requests[N3]))
+    n1.receives(N2, install(5, snapshot(9, 4)))
     n1.fsync()
-    n1.hears(N2, append(5, command(10, 5), prev=(9, 4), commit=10))
+    n1.receives(N2, append(5, command(10, 5), prev=(9, 4), commit=10))
     n1.fsync()
     assert (n1.lost, proposals(n1)) == ([b"a"], {})
 
@@ -251,7 +253,7 @@ def unhurried(announce_ms: int = 5) -> Server:
     return steady(1, options=Options(expected_size=3, announce_ms=announce_ms))
 
 
-def told(n1: Server, peer: ServerId) -> list[tuple[int, int]]:
+def commit_updates(n1: Server, peer: ServerId) -> list[tuple[int, int]]:
     """Take the AppendEntries requests sent to `peer`, and return the commit index and entry count of each."""
     return [(request.leader_commit, len(request.entries)) for request in n1.appends(peer)]
 
@@ -261,10 +263,10 @@ def test_the_next_entries_carry_the_commit_index() -> None:
     n1 = unhurried()
     n1.proposes(b"a")
     acknowledge(n1, N2)
-    assert told(n1, N2) == []
+    assert commit_updates(n1, N2) == []
     n1.proposes(b"b")
     n1.wait(20)
-    assert told(n1, N2) == [(3, 1)]
+    assert commit_updates(n1, N2) == [(3, 1)]
 
 
 def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
@@ -274,9 +276,9 @@ def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
     acknowledge(n1, N2)
     n1.appends(N3)
     n1.wait(4)
-    early = told(n1, N2), told(n1, N3)
+    early = commit_updates(n1, N2), commit_updates(n1, N3)
     n1.wait(20)
-    assert (early, told(n1, N2), told(n1, N3)) == (([], []), [(3, 0)], [(3, 0)])
+    assert (early, commit_updates(n1, N2), commit_updates(n1, N3)) == (([], []), [(3, 0)], [(3, 0)])
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(15, 15), (16, 5)])
@@ -289,9 +291,9 @@ def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> N
         n1.proposes(b"a")
         acknowledge(n1, N2)
         n1.wait(millis)
-    early = told(n1, N2)
+    early = commit_updates(n1, N2)
     n1.wait(1)
-    assert (early, told(n1, N2)) == ([], [(4, 0)])
+    assert (early, commit_updates(n1, N2)) == ([], [(4, 0)])
 
 
 def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
@@ -312,7 +314,7 @@ def test_commands_come_after_the_no_op() -> None:
     """LEADER-2: A new leader appends its no-op before any command."""
     n1 = leader(1)
     n1.proposes(b"x")
-    n1.hears(N2, yes(n1.appends(N2)[0]))
+    n1.receives(N2, yes(n1.appends(N2)[0]))
     assert (n1.terms, [entry.data for request in n1.appends(N2) for entry in request.entries]) == (
         (1, 2, 2),
         [b"x"],

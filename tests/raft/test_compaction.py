@@ -83,9 +83,9 @@ def test_an_own_snapshot_that_a_leaders_overtook_is_forgotten() -> None:
     being saved.
     """
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(3, 1), commit=3))
+    n1.receives(N2, append(1, prev=(3, 1), commit=3))
     n1.slow = True
-    n1.hears(N2, install(1, snapshot(9, 1)))
+    n1.receives(N2, install(1, snapshot(9, 1)))
     n1.compacts(snapshot(3, 1))
     n1.fsync()
     assert (n1.kept.snapshot, n1.raft.log.last_index) == (snapshot(9, 1), 9)
@@ -130,11 +130,11 @@ def test_votes_are_compared_with_the_snapshot_after_a_compaction() -> None:
     term.
     """
     n1 = member(1, 2)
-    n1.hears(N2, append(2, prev=(2, 2), commit=2))
+    n1.receives(N2, append(2, prev=(2, 2), commit=2))
     n1.compacts(snapshot(2, 2))
-    n1.forget()
-    n1.hears(N2, vote(3, last=(1, 2), seq=1))
-    n1.hears(N3, vote(3, last=(2, 2), seq=2))
+    n1.clear_outbox()
+    n1.receives(N2, vote(3, last=(1, 2), seq=1))
+    n1.receives(N3, vote(3, last=(2, 2), seq=2))
     assert [m.message for m in n1.outbox][1:] == [granted(3, seq=2)]
 
 
@@ -150,16 +150,16 @@ def compacted(data: bytes = b"0123456789", chunk: int = 4, kept: int = 1000) -> 
     (probe,) = n1.appends(N2)
     acknowledge(n1, N3)
     n1.compacts(snapshot(4, 2, data))
-    n1.hears(N2, no(probe, hint=(1, None)))
+    n1.receives(N2, no(probe, hint=(1, None)))
     if len(data) > chunk:
         (question,) = chunks(n1)
-        n1.hears(N2, yes(question))
+        n1.receives(N2, yes(question))
     return n1
 
 
 def chunks(n1: Server, peer: ServerId = N2) -> list[InstallSnapshotRequest]:
     """Take the messages sent to `peer`, and return the InstallSnapshot requests among them."""
-    return [message for message in n1.says(peer) if isinstance(message, InstallSnapshotRequest)]
+    return [message for message in n1.sent_to(peer) if isinstance(message, InstallSnapshotRequest)]
 
 
 def transfer(n1: Server) -> list[InstallSnapshotRequest]:
@@ -167,7 +167,7 @@ def transfer(n1: Server) -> list[InstallSnapshotRequest]:
     got: list[InstallSnapshotRequest] = []
     while new := chunks(n1):
         got += new
-        n1.hears(N2, yes(new[-1]))
+        n1.receives(N2, yes(new[-1]))
     return got
 
 
@@ -202,8 +202,8 @@ def test_after_the_snapshot_come_the_entries_behind_it() -> None:
     n1 = compacted(chunk=100)
     (only_chunk,) = chunks(n1)
     n1.proposes(b"x")
-    n1.says(N2)
-    n1.hears(N2, yes(only_chunk))
+    n1.sent_to(N2)
+    n1.receives(N2, yes(only_chunk))
     assert sent(n1) == [(4, 1)]
 
 
@@ -212,7 +212,7 @@ def test_heartbeats_continue_during_a_transfer() -> None:
     lacks.
     """
     n1 = compacted()
-    n1.forget()
+    n1.clear_outbox()
     n1.tick()
     acknowledge(n1, N3)
     (beat,) = n1.appends(N2)
@@ -222,13 +222,13 @@ def test_heartbeats_continue_during_a_transfer() -> None:
 def test_the_answer_to_a_heartbeat_does_not_disturb_a_transfer() -> None:
     """SNAP-8, LEADER-5: Neither accepting nor rejecting a heartbeat affects a snapshot transfer in progress."""
     n1 = compacted()
-    n1.forget()
+    n1.clear_outbox()
     for answer in (yes, no):
         n1.tick()
         acknowledge(n1, N3)
         (beat,) = n1.appends(N2)
-        n1.hears(N2, answer(beat))
-    assert n1.says(N2) == []
+        n1.receives(N2, answer(beat))
+    assert n1.sent_to(N2) == []
 
 
 def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
@@ -248,9 +248,9 @@ def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
 def test_a_follower_that_lost_its_chunks_gets_them_again_without_haste() -> None:
     """SNAP-8, SNAP-2: The leader resumes a snapshot transfer from the offset that the follower asks for."""
     n1 = compacted()
-    n1.hears(N2, yes(chunks(n1)[0]))
+    n1.receives(N2, yes(chunks(n1)[0]))
     (second,) = chunks(n1)
-    n1.hears(N2, wants(2, 4, 0, seq=second.seq))
+    n1.receives(N2, wants(2, 4, 0, seq=second.seq))
     at_once = chunks(n1)
     again: list[InstallSnapshotRequest] = []
     while not again:
@@ -277,15 +277,15 @@ def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int]
     """
     n1 = compacted()
     (first,) = chunks(n1)
-    n1.hears(N2, answer(first.seq))
+    n1.receives(N2, answer(first.seq))
     n1.proposes(b"x")
-    assert n1.says(N2) == []
+    assert n1.sent_to(N2) == []
 
 
 def test_an_answer_without_a_transfer_is_ignored() -> None:
     """TERM-3: An unsolicited snapshot response does not make the leader go back to earlier entries."""
     n1 = steady(1, 1)
-    n1.hears(N2, installed(2, 2, 5), wants(2, 2, 0))
+    n1.receives(N2, installed(2, 2, 5), wants(2, 2, 0))
     n1.proposes(b"x")
     assert sent(n1) == [(3, 1)]
 
@@ -311,15 +311,15 @@ def test_a_transfer_survives_a_newer_compaction(
     The leader retains a bounded number of later entries, so that it need not send the newer snapshot too.
     """
     n1 = compacted(kept=kept)
-    n1.hears(N2, yes(chunks(n1)[0]))
+    n1.receives(N2, yes(chunks(n1)[0]))
     n1.proposes(b"x")
     acknowledge(n1, N3)
     n1.compacts(snapshot(5, 2, b"newer state"))
-    n1.hears(N2, *(yes(chunk) for chunk in chunks(n1)))
+    n1.receives(N2, *(yes(chunk) for chunk in chunks(n1)))
     (last,) = chunks(n1)
     assert last.done
-    n1.hears(N2, yes(last))
-    said = n1.says(N2)
+    n1.receives(N2, yes(last))
+    said = n1.sent_to(N2)
     begun = {m.last_included_index for m in said if isinstance(m, InstallSnapshotRequest)}
     requests = [m for m in said if isinstance(m, AppendEntriesRequest) and m.entries]
     assert {4} | begun == snapshots
@@ -336,7 +336,7 @@ def test_a_follower_that_gets_a_snapshot_is_caught_up_however_often_the_leader_c
         n1.proposes(b"x")
         acknowledge(n1, N3)
         n1.compacts(snapshot(index, 2, b"0123456789"))
-        n1.hears(N2, *(yes(chunk) for chunk in new))
+        n1.receives(N2, *(yes(chunk) for chunk in new))
         if not new:
             acknowledge(n1, N2)
     assert n1.raft._state.log.base_index == 24
@@ -347,11 +347,11 @@ def test_a_follower_that_gets_a_snapshot_is_caught_up_however_often_the_leader_c
 def test_a_transfer_begins_again_on_a_new_connection() -> None:
     """SNAP-8, LEADER-7: The leader forgets in-flight snapshot chunks when their connection closes."""
     n1 = compacted()
-    n1.hears(N2, yes(chunks(n1)[0]))
-    n1.forget()
+    n1.receives(N2, yes(chunks(n1)[0]))
+    n1.clear_outbox()
     n1.disconnects(N2)
     n1.connects(N2, boot=b"boot 2")
-    probe = n1.says(N2)
+    probe = n1.sent_to(N2)
     assert [m.offset for m in probe if isinstance(m, InstallSnapshotRequest)] == [0]
 
 
@@ -359,7 +359,7 @@ def test_a_compacted_leader_finds_a_follower_that_is_not_behind_without_a_snapsh
     """SNAP-8, LEADER-5: The leader can match a follower's log against the last entry of its snapshot."""
     n1 = leader(1, 1, after=snapshot(4, 1))
     (probe,) = n1.appends(N2)
-    n1.hears(N2, no(probe, hint=(5, None)))
+    n1.receives(N2, no(probe, hint=(5, None)))
     assert sent(n1) == [(4, 3)]
 
 
@@ -370,7 +370,7 @@ def test_a_compacted_leader_without_an_entry_sends_its_snapshot_to_an_empty_foll
     reborn = server(2, store=9)
     n1.connects(reborn)
     (probe,) = n1.appends(reborn)
-    n1.hears(reborn, no(probe, hint=(1, None)))
+    n1.receives(reborn, no(probe, hint=(1, None)))
     assert [chunk.offset for chunk in chunks(n1, reborn)] == [0]
 
 
@@ -387,9 +387,9 @@ def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
 def test_a_follower_compacts_as_well() -> None:
     """SNAP-9, §7: Each server takes snapshots independently of the leader."""
     n1 = member(1, 1)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2))
+    n1.receives(N2, append(1, prev=(2, 1), commit=2))
     n1.compacts(snapshot(2, 1))
-    n1.hears(N2, append(1, command(3, 1), prev=(2, 1), commit=3))
+    n1.receives(N2, append(1, command(3, 1), prev=(2, 1), commit=3))
     assert (n1.terms, n1.applied_data[-1], n1.kept.snapshot) == ((1,), b"3@1", snapshot(2, 1))
 
 
@@ -407,7 +407,7 @@ def test_a_follower_that_lacks_a_few_entries_gets_them_and_no_snapshot() -> None
     n1.proposes(b"x", b"y")
     acknowledge(n1, N3)
     n1.compacts(snapshot(5, 2))
-    n1.forget()
+    n1.clear_outbox()
     n1.connects(N2)
     assert [(r.prev_log_index, len(r.entries)) for r in n1.appends(N2)] == [(3, 2)]
     assert (n1.terms, n1.restarted().terms, n1.restarted().commit) == ((2, 2), (2, 2), 5)
@@ -454,7 +454,7 @@ def test_entries_in_the_snapshot_are_not_applied_again_after_a_restart() -> None
     acknowledge(n1, N2, N3)
     n1.compacts(snapshot(3, 2))
     again = n1.restarted()
-    again.hears(N2, append(3, prev=(4, 2), commit=4))
+    again.receives(N2, append(3, prev=(4, 2), commit=4))
     assert (again.applied[0], again.applied_data) == (Restored(snapshot(3, 2)), [b"b"])
 
 
@@ -463,15 +463,15 @@ def test_a_transfer_continues_after_a_lost_connection() -> None:
     for.
     """
     n1 = compacted()
-    n1.hears(N2, yes(chunks(n1)[0]))
+    n1.receives(N2, yes(chunks(n1)[0]))
     n1.disconnects(N2)
     n1.proposes(b"x")
     acknowledge(n1, N3)
     n1.compacts(snapshot(5, 2, b"newer state"))
-    n1.forget()
+    n1.clear_outbox()
     n1.connects(N2)
     (question,) = chunks(n1)
-    n1.hears(N2, wants(2, 4, 4, seq=question.seq))
+    n1.receives(N2, wants(2, 4, 4, seq=question.seq))
     (following,) = chunks(n1)
     assert (question.last_included_index, question.data) == (4, b"")
     assert (following.last_included_index, following.offset, following.data) == (4, 4, b"4567")
@@ -489,7 +489,7 @@ def test_a_chunk_is_sent_when_the_disk_has_read_it() -> None:
     """
     n1 = compacted()
     n1.reads_slowly = True
-    n1.hears(N2, yes(chunks(n1)[0]))
+    n1.receives(N2, yes(chunks(n1)[0]))
     n1.tick()
     assert [(load.to, load.offset, load.size) for load in n1.chunk_loads] == [(N2, 4, 4)]
     assert (chunks(n1), n1.raft.status().role) == ([], Role.LEADER)
@@ -503,7 +503,7 @@ def test_a_chunk_that_was_read_too_late_is_not_sent() -> None:
     """
     n1 = compacted()
     n1.reads_slowly = True
-    n1.hears(N2, yes(chunks(n1)[0]))
+    n1.receives(N2, yes(chunks(n1)[0]))
     n1.disconnects(N2)
     n1.load()
     assert chunks(n1) == []
@@ -533,7 +533,7 @@ def test_a_transfer_begins_again_if_its_snapshot_is_gone() -> None:
     """SNAP-8: If the snapshot being sent is gone, the transfer restarts with the latest one."""
     n1 = compacted()
     n1.reads_slowly = True
-    n1.hears(N2, yes(chunks(n1)[0]))
+    n1.receives(N2, yes(chunks(n1)[0]))
     n1.proposes(b"x")
     acknowledge(n1, N3)
     n1.compacts(snapshot(5, 2, b"newer state"))

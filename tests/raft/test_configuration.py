@@ -16,7 +16,7 @@ from casty.raft.configuration import (
     sorted_members,
 )
 from casty.raft.types import NodeId, ServerId, StoreId
-from tests.raft.shorthand import N1, N2, N3, N5, REBORN, configuration, members, server
+from tests.raft.shorthand import N1, N1_NEW_DISK, N2, N3, N5, configuration, members, server
 
 ID = b"c" * 16
 LISTED = [["n1", b"1" * 16], ["n2", b"2" * 16]]
@@ -30,7 +30,7 @@ def value(**changes: Any) -> dict[str, Any]:
 
 def test_configuration_round_trips() -> None:
     """MEMBERS-1: Encoding and decoding a configuration preserves all four member lists."""
-    changing = configuration(3, outgoing=members(4), learners=(N5,), newcomers=(REBORN,))
+    changing = configuration(3, outgoing=members(4), learners=(N5,), newcomers=(N1_NEW_DISK,))
     for each in (configuration(5), changing):
         assert decode_configuration(encode_configuration(each)) == each
 

@@ -14,7 +14,7 @@ from tests.raft.shorthand import N2, commands, snapshot
 NOW = Millis(0)
 
 
-class Book:
+class TrackedLog:
     """A `Log` together with the `Durable` object that tracks its writes."""
 
     def __init__(self, *terms: int) -> None:
@@ -41,7 +41,7 @@ def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
     """PERSIST-1, PERSIST-3: The term, the vote and the entries that change in one step go into a
     single write.
     """
-    book = Book(1)
+    book = TrackedLog(1)
     book.durable.hard_state_changed(HardState(Term(2), N2))
     book.appends(*[2] * 100)
     assert book.write() == Write(1, HardState(Term(2), N2), None, Index(2), commands(2, *[2] * 100))
@@ -50,7 +50,7 @@ def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
 
 def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
     """PERSIST-2: One fsync can complete several writes, but never a later write without the earlier ones."""
-    book = Book()
+    book = TrackedLog()
     tokens: list[int] = []
     for _ in range(3):
         book.appends(1)
@@ -61,7 +61,7 @@ def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
 
 def test_a_term_counts_only_when_it_is_durable() -> None:
     """TERM-4: A later write that has no term and vote does not lower the durable term."""
-    book = Book()
+    book = TrackedLog()
     book.durable.hard_state_changed(HardState(Term(5)))
     first = book.write().token
     book.appends(5)
@@ -77,7 +77,7 @@ def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
     """PERSIST-2: A late write completion does not make different entries at the same indexes durable (an ABA
     race).
     """
-    book = Book(1)
+    book = TrackedLog(1)
     book.appends(1, 1)
     old = book.write().token
     book.replaces(2, 2, 2)
@@ -92,7 +92,7 @@ def test_even_equal_entries_count_only_by_their_last_write() -> None:
     """PERSIST-2: If entry A is replaced by B and then by A again, the disk holds B until the third write
     completes.
     """
-    book = Book(1)
+    book = TrackedLog(1)
     tokens: list[int] = []
     for term in (2, 3, 2):
         book.replaces(2, term)
@@ -106,13 +106,13 @@ def test_even_equal_entries_count_only_by_their_last_write() -> None:
 
 def test_append_does_not_scan_all_pending_writes() -> None:
     """PERSIST-3: Appending stays fast when a stalled disk has accumulated many pending writes."""
-    book = Book()
+    book = TrackedLog()
     for _ in range(3):
         book.appends(1)
         book.write()
     seen: list[int] = []
 
-    class Watched(deque[Any]):
+    class CountingList(deque[Any]):
         def __iter__(self) -> Iterator[Any]:
             return watched(super().__iter__())
 
@@ -124,14 +124,14 @@ def test_append_does_not_scan_all_pending_writes() -> None:
             seen.append(write.token)
             yield write
 
-    book.durable.pending = Watched(book.durable.pending)
+    book.durable.pending = CountingList(book.durable.pending)
     book.appends(1)
     assert seen == [3]
 
 
 def test_entries_changed_twice_before_a_write_are_written_from_the_lower_index() -> None:
     """APPEND-3: Any number of in-memory truncations and appends become a single write."""
-    book = Book(1, 1, 1)
+    book = TrackedLog(1, 1, 1)
     book.replaces(2, 2, 2)
     book.appends(2)
     assert book.write() == Write(1, None, None, Index(2), commands(2, 2, 2, 2))
@@ -141,7 +141,7 @@ def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> Non
     """SNAP-9: Compaction discards the entries that the snapshot covers, in write order, and keeps the later
     ones.
     """
-    book = Book(1, 1, 1)
+    book = TrackedLog(1, 1, 1)
     book.log.compact(Index(2))
     book.durable.snapshot_changed(snapshot(2, 1))
     assert (book.write(), book.durable.index) == (
@@ -152,7 +152,7 @@ def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> Non
 
 def test_entries_after_a_snapshot_accompany_it() -> None:
     """SNAP-6: The entries written with an installed snapshot start at the index right after it."""
-    book = Book(1, 1)
+    book = TrackedLog(1, 1)
     book.is_replaced_by(snapshot(9, 2))
     book.appends(3)
     assert book.write() == Write(
@@ -162,7 +162,7 @@ def test_entries_after_a_snapshot_accompany_it() -> None:
 
 def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
     """SNAP-4: A snapshot counts as durable only when its own write has completed."""
-    book = Book(1)
+    book = TrackedLog(1)
     book.appends(1, 1)
     old = book.write().token
     book.is_replaced_by(snapshot(2, 9))
@@ -173,7 +173,7 @@ def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
 
 def test_idle_means_that_nothing_is_dirty_or_on_its_way() -> None:
     """PERSIST-2: A reply may be sent immediately only if no change is unwritten and no write is pending."""
-    book = Book()
+    book = TrackedLog()
     changes: list[Callable[[], None]] = [
         lambda: book.durable.hard_state_changed(HardState(Term(2))),
         lambda: book.durable.log_changed_from(Index(1)),

@@ -54,14 +54,14 @@ def test_a_higher_term_is_adopted_as_a_follower(role: str, message: Message) -> 
     currentTerm = T, convert to follower".
     """
     n1 = {"follower": member, "candidate": lambda *t: candidate(*t)[0], "leader": leader}[role](1, 1, 1)
-    n1.hears(N2, message)
+    n1.receives(N2, message)
     assert (n1.role, n1.term, n1.kept.hard_state.term) == (Role.FOLLOWER, 9, 9)
 
 
 def test_a_higher_term_brings_no_vote_in_it() -> None:
     """TERM-1: A server that adopts a higher term becomes a follower that has not voted in that term."""
     n1 = member(1, 1, voted_for=N3)
-    n1.hears(N2, append(5, prev=(9, 5)))
+    n1.receives(N2, append(5, prev=(9, 5)))
     assert n1.kept.hard_state == HardState(Term(5), None, members(3))
 
 
@@ -72,9 +72,9 @@ def test_a_request_of_a_lower_term_is_refused_with_the_receivers_term() -> None:
     n1 = member(1, 1, term=5)
     n1.later(900)
     before = (n1.raft.status(), n1.raft.deadline, n1.kept)
-    n1.hears(N2, vote(4, last=(9, 4)), install(4, snapshot(9, 4)))
-    n1.hears(N2, append(4, prev=(2, 1)), append(4, *commands(2, 4), prev=(1, 1), commit=2))
-    assert n1.says(N2) == [denied(5, asked=4), wants(5, 9, 0, asked=4), *[refusal(5, asked=4)] * 2]
+    n1.receives(N2, vote(4, last=(9, 4)), install(4, snapshot(9, 4)))
+    n1.receives(N2, append(4, prev=(2, 1)), append(4, *commands(2, 4), prev=(1, 1), commit=2))
+    assert n1.sent_to(N2) == [denied(5, asked=4), wants(5, 9, 0, asked=4), *[refusal(5, asked=4)] * 2]
     assert (n1.raft.status(), n1.raft.deadline, n1.kept) == before
 
 
@@ -83,16 +83,16 @@ def test_a_vote_request_of_term_0_is_answered_too() -> None:
     current term.
     """
     n1 = member(1, term=5)
-    n1.hears(N2, vote(0))
-    assert (n1.says(N2), n1.term) == ([denied(5, asked=0)], 5)
+    n1.receives(N2, vote(0))
+    assert (n1.sent_to(N2), n1.term) == ([denied(5, asked=0)], 5)
 
 
 def test_a_late_vote_is_not_counted() -> None:
     """TERM-3, §5.1: A vote from an earlier election does not count in the current one."""
     n1, first = candidate(1)
     campaign(n1, 3)
-    n1.hears(N2, yes(first))
-    n1.hears(N3, yes(first))
+    n1.receives(N2, yes(first))
+    n1.receives(N3, yes(first))
     assert (n1.role, n1.term) == (Role.CANDIDATE, 3)
 
 
@@ -101,7 +101,7 @@ def test_a_vote_for_another_request_or_term_is_not_counted() -> None:
     request.
     """
     n1, request = candidate(1)
-    n1.hears(N2, granted(request.term, seq=request.seq + 1), granted(1, seq=request.seq))
+    n1.receives(N2, granted(request.term, seq=request.seq + 1), granted(1, seq=request.seq))
     assert n1.role is Role.CANDIDATE
 
 
@@ -109,8 +109,8 @@ def test_a_vote_that_comes_after_the_election_changes_nothing() -> None:
     """TERM-3: Leaders and followers ignore vote responses."""
     n1, request = candidate(1)
     win(n1, request, 3)
-    n1.forget()
-    n1.hears(N3, yes(request))
+    n1.clear_outbox()
+    n1.receives(N3, yes(request))
     assert (n1.role, n1.outbox) == (Role.LEADER, [])
 
 
@@ -119,8 +119,8 @@ def test_maximum_term_can_be_followed_but_not_campaigned_in() -> None:
     election.
     """
     n1 = member(1)
-    n1.hears(N2, append(TERM_MAX, prev=(1, 1)))
-    n1.forget()
+    n1.receives(N2, append(TERM_MAX, prev=(1, 1)))
+    n1.clear_outbox()
     n1.tick()
     assert (n1.term, n1.role, n1.outbox) == (TERM_MAX, Role.FOLLOWER, [])
 
@@ -133,9 +133,9 @@ def test_vote_goes_to_the_first_candidate_that_asks() -> None:
     first-come-first-served basis".
     """
     n1 = member(1)
-    n1.hears(N2, vote(2, last=(1, 1)))
-    n1.hears(N3, vote(2, last=(1, 1)))
-    assert (n1.says(N2), n1.says(N3)) == ([granted(2)], [denied(2)])
+    n1.receives(N2, vote(2, last=(1, 1)))
+    n1.receives(N3, vote(2, last=(1, 1)))
+    assert (n1.sent_to(N2), n1.sent_to(N3)) == ([granted(2)], [denied(2)])
 
 
 def test_a_vote_is_given_again_to_the_same_candidate() -> None:
@@ -143,8 +143,8 @@ def test_a_vote_is_given_again_to_the_same_candidate() -> None:
     response may have been lost.
     """
     n1 = member(1)
-    n1.hears(N2, vote(2, last=(1, 1), seq=1), vote(2, last=(1, 1), seq=2))
-    assert n1.says(N2) == [granted(2, seq=1), granted(2, seq=2)]
+    n1.receives(N2, vote(2, last=(1, 1), seq=1), vote(2, last=(1, 1), seq=2))
+    assert n1.sent_to(N2) == [granted(2, seq=1), granted(2, seq=2)]
 
 
 UP_TO_DATE = [
@@ -167,8 +167,8 @@ def test_a_candidate_with_an_older_log_gets_no_vote(last: tuple[int, int], expec
     of the candidate".
     """
     n1 = member(1, 2, 2)
-    n1.hears(N2, vote(5, last=last))
-    assert n1.says(N2) == [granted(5) if expected else denied(5)]
+    n1.receives(N2, vote(5, last=last))
+    assert n1.sent_to(N2) == [granted(5) if expected else denied(5)]
 
 
 @pytest.mark.parametrize(("last", "expected"), UP_TO_DATE)
@@ -177,8 +177,8 @@ def test_fully_compacted_log_ends_at_its_snapshot(last: tuple[int, int], expecte
     term.
     """
     n1 = member(after=snapshot(3, 2))
-    n1.hears(N2, vote(5, last=last))
-    assert n1.says(N2) == [granted(5) if expected else denied(5)]
+    n1.receives(N2, vote(5, last=last))
+    assert n1.sent_to(N2) == [granted(5) if expected else denied(5)]
 
 
 def test_a_denied_vote_leaves_the_term_adopted_and_the_vote_free() -> None:
@@ -186,9 +186,9 @@ def test_a_denied_vote_leaves_the_term_adopted_and_the_vote_free() -> None:
     the same term.
     """
     n1 = member(1, 1)
-    n1.hears(N2, vote(9, last=(1, 1)))
-    n1.hears(N3, vote(9, last=(2, 1)))
-    assert (n1.says(N2), n1.says(N3)) == ([denied(9)], [granted(9)])
+    n1.receives(N2, vote(9, last=(1, 1)))
+    n1.receives(N3, vote(9, last=(2, 1)))
+    assert (n1.sent_to(N2), n1.sent_to(N3)) == ([denied(9)], [granted(9)])
 
 
 def test_following_the_leader_does_not_free_the_vote() -> None:
@@ -196,9 +196,9 @@ def test_following_the_leader_does_not_free_the_vote() -> None:
     same term.
     """
     n1 = member(1)
-    n1.hears(N2, vote(3, last=(1, 1)), append(3, prev=(1, 1)), install(3, snapshot(5, 2)))
-    n1.hears(N3, vote(3, last=(9, 3)))
-    assert n1.says(N3) == [denied(3)]
+    n1.receives(N2, vote(3, last=(1, 1)), append(3, prev=(1, 1)), install(3, snapshot(5, 2)))
+    n1.receives(N3, vote(3, last=(9, 3)))
+    assert n1.sent_to(N3) == [denied(3)]
 
 
 @pytest.mark.parametrize(
@@ -209,9 +209,9 @@ def test_following_the_leader_does_not_free_the_vote() -> None:
 def test_a_candidate_that_steps_down_keeps_its_vote_for_itself(message: Message) -> None:
     """VOTE-2: A candidate that steps down cannot vote again in that term, or two leaders could be elected."""
     n1, _ = candidate(1)
-    n1.hears(N2, message)
-    n1.hears(N3, vote(2, last=(9, 2)))
-    assert (n1.role, n1.says(N3)) == (Role.FOLLOWER, [denied(2)])
+    n1.receives(N2, message)
+    n1.receives(N3, vote(2, last=(9, 2)))
+    assert (n1.role, n1.sent_to(N3)) == (Role.FOLLOWER, [denied(2)])
     assert n1.kept.hard_state.voted_for == N1
 
 
@@ -219,17 +219,17 @@ def test_a_leader_that_steps_down_keeps_its_vote_for_itself() -> None:
     """VOTE-2, LEADER-4: Losing contact with the majority changes a leader's role, but not its vote."""
     n1 = leader(1)
     n1.wait(3 * ELECTION)
-    n1.hears(N3, vote(2, last=(9, 9)))
-    assert (n1.role is Role.LEADER, denied(2) in n1.says(N3)) == (False, True)
+    n1.receives(N3, vote(2, last=(9, 9)))
+    assert (n1.role is Role.LEADER, denied(2) in n1.sent_to(N3)) == (False, True)
     assert n1.kept.hard_state.voted_for == N1
 
 
 def test_a_leader_grants_no_vote_in_its_term() -> None:
     """VOTE-5, VOTE-2: A leader has already voted for itself in its term."""
     n1 = leader(1)
-    n1.forget()
-    n1.hears(N3, vote(2, last=(9, 9)))
-    assert (n1.says(N3), n1.role) == ([denied(2)], Role.LEADER)
+    n1.clear_outbox()
+    n1.receives(N3, vote(2, last=(9, 9)))
+    assert (n1.sent_to(N3), n1.role) == ([denied(2)], Role.LEADER)
 
 
 def test_a_follower_of_the_terms_leader_grants_no_other_a_vote() -> None:
@@ -237,19 +237,19 @@ def test_a_follower_of_the_terms_leader_grants_no_other_a_vote() -> None:
     not voted.
     """
     n1 = member(1)
-    n1.hears(N2, append(2, prev=(1, 1)))
-    n1.hears(N3, vote(2, last=(9, 2)))
-    assert n1.says(N3) == [denied(2)]
+    n1.receives(N2, append(2, prev=(1, 1)))
+    n1.receives(N3, vote(2, last=(9, 2)))
+    assert n1.sent_to(N3) == [denied(2)]
 
 
 def test_a_follower_whose_leader_fell_silent_still_grants_no_other_a_vote_in_its_term() -> None:
     """VOTE-5: A follower remembers that its term has a leader even after an election timeout."""
     n1 = member(1)
-    n1.hears(N2, append(2, prev=(1, 1)))
+    n1.receives(N2, append(2, prev=(1, 1)))
     n1.tick()
-    n1.forget()
-    n1.hears(N3, vote(2, last=(9, 2)))
-    assert n1.says(N3) == [denied(2)]
+    n1.clear_outbox()
+    n1.receives(N3, vote(2, last=(9, 2)))
+    assert n1.sent_to(N3) == [denied(2)]
 
 
 def test_a_vote_names_the_disk_and_not_only_the_node() -> None:
@@ -257,9 +257,9 @@ def test_a_vote_names_the_disk_and_not_only_the_node() -> None:
     old disk.
     """
     n1 = member(1)
-    n1.hears(N2, vote(2, last=(1, 1)))
-    n1.hears(server(2, store=9), vote(2, last=(1, 1)))
-    assert n1.says(server(2, store=9)) == []
+    n1.receives(N2, vote(2, last=(1, 1)))
+    n1.receives(server(2, store=9), vote(2, last=(1, 1)))
+    assert n1.sent_to(server(2, store=9)) == []
     assert n1.kept.hard_state.voted_for == N2
 
 
@@ -279,8 +279,8 @@ def test_a_candidate_asks_all_other_servers_on_the_list() -> None:
     """ELECT-3: A candidate sends exactly one vote request to each other voter."""
     n1 = member(1, size=5)
     pre = pre_votes(n1)
-    n1.hears(N2, yes(pre))
-    n1.hears(N3, yes(pre))
+    n1.receives(N2, yes(pre))
+    n1.receives(N3, yes(pre))
     asked = [m.to for m in n1.outbox if isinstance(m.message, VoteRequest)]
     assert asked == [N2, N3, N4, N5]
 
@@ -300,14 +300,14 @@ def test_a_candidate_leads_with_a_majority_and_not_one_vote_less(size: int, vote
     roles: list[Role] = []
     for peer in members(size)[1 : votes + 1]:
         roles.append(n1.role)
-        n1.hears(peer, yes(request))
+        n1.receives(peer, yes(request))
     assert [*roles, n1.role] == [Role.CANDIDATE] * votes + [Role.LEADER]
 
 
 def test_one_voter_counts_once() -> None:
     """VOTE-6: Duplicate grants from one voter count as a single vote."""
     n1, request = candidate(1, size=5)
-    n1.hears(N2, *[yes(request)] * 5)
+    n1.receives(N2, *[yes(request)] * 5)
     assert n1.role is Role.CANDIDATE
 
 
@@ -315,7 +315,7 @@ def test_a_denial_is_not_a_vote() -> None:
     """VOTE-6: Four denials do not elect a candidate."""
     n1, request = candidate(1, size=5)
     for peer in (N2, N3, N4, N5):
-        n1.hears(peer, no(request))
+        n1.receives(peer, no(request))
     assert n1.role is Role.CANDIDATE
 
 
@@ -323,12 +323,12 @@ def test_the_candidates_own_vote_counts_only_when_it_is_durable() -> None:
     """VOTE-6: A candidate counts its own vote only when the write that contains it has completed."""
     n1 = member(1, size=5)
     n1.slow = True
-    n1.hears(N2, append(1, command(2, 1), prev=(1, 1)))
+    n1.receives(N2, append(1, command(2, 1), prev=(1, 1)))
     ask = pre_votes(n1)
-    n1.hears(N2, yes(ask))
-    n1.hears(N3, yes(ask))
+    n1.receives(N2, yes(ask))
+    n1.receives(N3, yes(ask))
     for peer in (N2, N3):
-        n1.hears(peer, granted(2, seq=ask.seq + 1))
+        n1.receives(peer, granted(2, seq=ask.seq + 1))
     roles: list[Role] = [n1.role]
     for _ in range(2):
         n1.fsync(1)
@@ -340,7 +340,7 @@ def test_the_candidates_own_vote_counts_only_when_it_is_durable() -> None:
 def test_the_vote_of_an_outsider_counts_for_nothing(outsider: ServerId) -> None:
     """VOTE-6, MEMBERS-3."""
     n1, request = candidate(1)
-    n1.hears(outsider, yes(request))
+    n1.receives(outsider, yes(request))
     assert n1.role is Role.CANDIDATE
 
 
@@ -349,7 +349,7 @@ def test_a_pre_vote_is_not_a_vote() -> None:
     sequence number.
     """
     n1, request = candidate(1)
-    n1.hears(N2, yes(pre_vote(2, seq=request.seq)), yes(pre_vote(1, seq=request.seq)))
+    n1.receives(N2, yes(pre_vote(2, seq=request.seq)), yes(pre_vote(1, seq=request.seq)))
     assert n1.role is Role.CANDIDATE
 
 
@@ -358,9 +358,9 @@ def test_a_candidate_follows_the_leader_of_its_term() -> None:
     term, then the candidate recognizes the leader as legitimate and returns to follower state".
     """
     n1, request = candidate(1)
-    n1.hears(N2, append(2, prev=(1, 1)))
-    n1.hears(N3, yes(request))
-    assert (n1.role, n1.raft.leader, n1.says(N2)) == (Role.FOLLOWER, N2, [success(2, 1)])
+    n1.receives(N2, append(2, prev=(1, 1)))
+    n1.receives(N3, yes(request))
+    assert (n1.role, n1.raft.leader, n1.sent_to(N2)) == (Role.FOLLOWER, N2, [success(2, 1)])
 
 
 def test_a_candidate_refuses_a_leader_of_a_lower_term() -> None:
@@ -368,8 +368,8 @@ def test_a_candidate_refuses_a_leader_of_a_lower_term() -> None:
     then the candidate rejects the RPC and continues in candidate state".
     """
     n1, _ = candidate(1)
-    n1.hears(N2, append(1, *commands(2, 1), prev=(1, 1)))
-    assert (n1.role, n1.says(N2), n1.terms) == (Role.CANDIDATE, [refusal(2, asked=1)], (1,))
+    n1.receives(N2, append(1, *commands(2, 1), prev=(1, 1)))
+    assert (n1.role, n1.sent_to(N2), n1.terms) == (Role.CANDIDATE, [refusal(2, asked=1)], (1,))
 
 
 def test_an_election_without_a_winner_is_followed_by_another_in_a_higher_term() -> None:

@@ -24,7 +24,7 @@ from tests.raft.shorthand import (
 )
 
 
-def drawn(n1: Server) -> int:
+def time_to_deadline(n1: Server) -> int:
     """Return the milliseconds until the server's next deadline."""
     assert n1.raft.deadline is not None
     return n1.raft.deadline - n1.now
@@ -37,8 +37,8 @@ def test_election_timeouts_are_drawn_anew_from_the_whole_range() -> None:
     n1 = member(1)
     timeouts: set[int] = set()
     for _ in range(500):
-        n1.hears(N2, append(1, prev=(1, 1)))
-        timeouts.add(drawn(n1))
+        n1.receives(N2, append(1, prev=(1, 1)))
+        timeouts.add(time_to_deadline(n1))
     assert min(timeouts) >= ELECTION
     assert max(timeouts) <= 2 * ELECTION
     assert max(timeouts) - min(timeouts) > 0.95 * ELECTION
@@ -47,8 +47,9 @@ def test_election_timeouts_are_drawn_anew_from_the_whole_range() -> None:
 
 def test_two_servers_draw_different_timeouts() -> None:
     """ELECT-1, §5.2: Different timeouts make it likely that only one server campaigns at a time."""
-    recovered, options = member(1).kept, member(1).options
-    timeouts = {drawn(Server(recovered, options=options, seed=seed)) for seed in range(50)}
+    recovered = member(1).kept
+    options = member(1).options
+    timeouts = {time_to_deadline(Server(recovered, options=options, seed=seed)) for seed in range(50)}
     assert len(timeouts) > 40
 
 
@@ -59,14 +60,14 @@ def test_a_candidates_timer_starts_when_its_requests_leave() -> None:
     n1 = member(1)
     n1.slow = True
     n1.tick()
-    n1.hears(N2, yes(only(n1.says(N2), PreVoteRequest)))
+    n1.receives(N2, yes(only(n1.sent_to(N2), PreVoteRequest)))
     n1.wait(10 * ELECTION)
-    before = (n1.role, n1.term, n1.says(N2))
+    before = (n1.role, n1.term, n1.sent_to(N2))
     n1.fsync()
-    request = only(n1.says(N2), VoteRequest)
-    assert (before, drawn(n1) >= ELECTION) == ((Role.CANDIDATE, 2, []), True)
+    request = only(n1.sent_to(N2), VoteRequest)
+    assert (before, time_to_deadline(n1) >= ELECTION) == ((Role.CANDIDATE, 2, []), True)
     n1.wait(ELECTION - 1)
-    n1.hears(N2, yes(request))
+    n1.receives(N2, yes(request))
     assert (n1.role, n1.term) == (Role.LEADER, 2)
 
 
@@ -76,11 +77,11 @@ def test_a_voters_timer_starts_when_its_grant_leaves() -> None:
     """
     n1 = member(1)
     n1.slow = True
-    n1.hears(N2, vote(2, last=(1, 1)))
+    n1.receives(N2, vote(2, last=(1, 1)))
     n1.wait(10 * ELECTION)
-    before = (n1.role, n1.term, n1.says(N2))
+    before = (n1.role, n1.term, n1.sent_to(N2))
     n1.fsync()
-    assert (before, len(n1.says(N2)), drawn(n1) >= ELECTION) == ((Role.FOLLOWER, 2, []), 1, True)
+    assert (before, len(n1.sent_to(N2)), time_to_deadline(n1) >= ELECTION) == ((Role.FOLLOWER, 2, []), 1, True)
 
 
 def test_a_timer_that_a_leader_restarted_is_left_alone_by_the_disk() -> None:
@@ -89,7 +90,7 @@ def test_a_timer_that_a_leader_restarted_is_left_alone_by_the_disk() -> None:
     """
     n1 = member(1)
     n1.slow = True
-    n1.hears(N2, vote(2, last=(1, 1)), append(2, prev=(1, 1)))
+    n1.receives(N2, vote(2, last=(1, 1)), append(2, prev=(1, 1)))
     n1.later(ELECTION - 1)
     before = n1.raft.deadline
     n1.fsync()
@@ -119,7 +120,7 @@ def test_only_a_leader_or_a_granted_vote_restarts_the_timer(message: Message, re
     n1 = member(1, 2)
     n1.later(ELECTION - 1)
     before = n1.raft.deadline
-    n1.hears(N2, message)
+    n1.receives(N2, message)
     assert (n1.raft.deadline != before) is restarts
 
 
@@ -128,10 +129,10 @@ def test_a_second_leader_of_the_term_does_not_restart_the_timer() -> None:
     election timer.
     """
     n1 = member(1)
-    n1.hears(N2, append(1, prev=(1, 1)))
+    n1.receives(N2, append(1, prev=(1, 1)))
     before = n1.raft.deadline
     n1.later(500)
-    n1.hears(N3, append(1, prev=(1, 1)))
+    n1.receives(N3, append(1, prev=(1, 1)))
     assert n1.raft.deadline == before
 
 
@@ -141,7 +142,7 @@ def test_a_timer_that_fires_early_or_again_changes_nothing() -> None:
     n1.step(Ticked())
     early = (n1.role, n1.outbox)
     n1.tick()
-    n1.forget()
+    n1.clear_outbox()
     n1.step(Ticked())
     assert (early, n1.role, n1.outbox) == ((Role.FOLLOWER, []), Role.PRE_CANDIDATE, [])
 
@@ -151,11 +152,11 @@ def test_a_leader_that_fell_silent_is_named_no_longer() -> None:
     from it again.
     """
     n1 = member(1)
-    n1.hears(N2, append(1, prev=(1, 1)))
+    n1.receives(N2, append(1, prev=(1, 1)))
     named: list[ServerId | None] = [n1.raft.leader]
     n1.tick()
     named.append(n1.raft.leader)
-    n1.hears(N2, append(1, prev=(1, 1)))
+    n1.receives(N2, append(1, prev=(1, 1)))
     assert [*named, n1.raft.leader] == [N2, None, N2]
 
 
@@ -164,4 +165,4 @@ def test_a_fresh_server_alone_is_not_a_follower_for_ever() -> None:
     fires.
     """
     n1 = fresh(size=1)
-    assert ELECTION <= drawn(n1) <= 2 * ELECTION
+    assert ELECTION <= time_to_deadline(n1) <= 2 * ELECTION

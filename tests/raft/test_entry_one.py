@@ -14,7 +14,7 @@ from tests.raft.shorthand import (
     N3,
     N4,
     THREE,
-    Question,
+    RaftRequest,
     append,
     command,
     configuration,
@@ -44,7 +44,8 @@ def test_the_first_leader_writes_the_list_and_a_cluster_id_into_the_first_entry(
 
 def test_two_clusters_draw_two_ids() -> None:
     """FORM-6: Cluster ids are random, because the same node ids may form another cluster elsewhere."""
-    recovered, options = fresh(1).kept, fresh(1).options
+    recovered = fresh(1).kept
+    options = fresh(1).options
     ids: set[bytes] = set()
     for seed in range(20):
         n1 = Server(recovered, options=options, seed=seed)
@@ -67,8 +68,12 @@ def test_the_first_entry_makes_a_member() -> None:
     that list.
     """
     n1 = locked()
-    n1.hears(N2, append(1, entry_one(1)))
-    assert (n1.says(N2), n1.membership_state, n1.configuration) == ([success(1, 1)], "member", configuration())
+    n1.receives(N2, append(1, entry_one(1)))
+    assert (n1.sent_to(N2), n1.membership_state, n1.configuration) == (
+        [success(1, 1)],
+        "member",
+        configuration(),
+    )
 
 
 def test_a_snapshot_makes_a_member_too() -> None:
@@ -76,7 +81,7 @@ def test_a_snapshot_makes_a_member_too() -> None:
     of entry 1.
     """
     n1 = locked()
-    n1.hears(N2, install(1, snapshot(5, 1)))
+    n1.receives(N2, install(1, snapshot(5, 1)))
     assert (n1.membership_state, n1.raft.configuration) == ("member", configuration())
 
 
@@ -87,13 +92,16 @@ OTHER_LISTS: list[Members] = [members(4), (N1, N2), (N1, N2, server(3, store=9))
 def test_a_locked_server_takes_no_first_entry_and_no_snapshot_of_another_list(servers: Members) -> None:
     """FORM-8: A locked server answers an entry 1 or a snapshot for another member list with BAD_FORMATION."""
     n1 = locked()
-    n1.hears(N2, append(1, entry_one(1, servers=servers)), install(1, snapshot(5, 1, servers=servers)))
-    assert (n1.says(N2), n1.objects()) == ([refusal(1), wants(1, 5, 0)], 2 * [("BAD_FORMATION", "FORM-8")])
+    n1.receives(N2, append(1, entry_one(1, servers=servers)), install(1, snapshot(5, 1, servers=servers)))
+    assert (n1.sent_to(N2), n1.sent_errors()) == (
+        [refusal(1), wants(1, 5, 0)],
+        2 * [("BAD_FORMATION", "FORM-8")],
+    )
     assert (n1.membership_state, n1.raft.log.last_index) == ("locked", 0)
 
 
 FOREIGN = Configuration(ClusterId(b"d" * 16), THREE)
-NOT_ITS_OWN: dict[str, Question] = {
+NOT_ITS_OWN: dict[str, RaftRequest] = {
     "a snapshot with another cluster id": install(1, snapshot(5, 1, now=FOREIGN)),
     "a snapshot with another origin": install(1, snapshot(5, 1, servers=members(4), now=configuration())),
     "another entry 1": append(2, members_entry(2, FOREIGN)),
@@ -102,13 +110,13 @@ NOT_ITS_OWN: dict[str, Question] = {
 
 
 @pytest.mark.parametrize("request_", NOT_ITS_OWN.values(), ids=NOT_ITS_OWN)
-def test_a_member_takes_nothing_of_another_cluster(request_: Question) -> None:
+def test_a_member_takes_nothing_of_another_cluster(request_: RaftRequest) -> None:
     """FORM-8, FORM-7, MEMBERS-1: A member accepts only its own founding members and cluster id. The same names
     with a new id are refused.
     """
     n1 = member(1)
-    n1.hears(N2, request_)
-    assert (n1.says(N2), n1.objects()) == ([no(request_)], [("BAD_FORMATION", "FORM-8")])
+    n1.receives(N2, request_)
+    assert (n1.sent_to(N2), n1.sent_errors()) == ([no(request_)], [("BAD_FORMATION", "FORM-8")])
     assert (n1.terms, n1.raft.log.last_index, n1.configuration) == ((1,), 1, configuration())
 
 
@@ -116,9 +124,10 @@ def test_a_locked_server_takes_a_snapshot_whose_members_have_changed() -> None:
     """FORM-8: A locked server compares only a snapshot's founding members with its list, since the membership
     may have changed while it was down.
     """
-    n1, now = locked(), configuration(servers=(N2, N3, N4))
+    n1 = locked()
+    now = configuration(servers=(N2, N3, N4))
     n1.discovers(*members(4), formed=[N4])
-    n1.hears(N4, install(1, snapshot(5, 1, now=now)))
+    n1.receives(N4, install(1, snapshot(5, 1, now=now)))
     assert (n1.membership_state, n1.configuration, n1.raft.origin) == ("member", now, THREE)
 
 
@@ -129,8 +138,8 @@ NO_ENTRY_ONE = [noop(1), command(1, 1), members_entry(1, configuration(learners=
 def test_the_first_entry_names_voters_and_nothing_else(entry: Entry) -> None:
     """FORM-8: An entry 1 that is not a configuration of voters only is refused with BAD_PAYLOAD."""
     n1 = locked()
-    n1.hears(N2, append(1, entry))
-    assert (n1.says(N2), n1.objects(), n1.terms) == ([], [("BAD_PAYLOAD", "FORM-8")], ())
+    n1.receives(N2, append(1, entry))
+    assert (n1.sent_to(N2), n1.sent_errors(), n1.terms) == ([], [("BAD_PAYLOAD", "FORM-8")], ())
 
 
 def test_a_first_entry_that_says_nothing_is_refused() -> None:
@@ -138,7 +147,11 @@ def test_a_first_entry_that_says_nothing_is_refused() -> None:
     data.
     """
     n1 = locked()
-    n1.hears(N2, append(2, Entry(Term(1), EntryKind.MEMBERS, b"\xc1")))
-    n1.hears(N2, append(2, entry_one(1), Entry(Term(1), EntryKind.NOOP, b"x")))
-    assert (n1.says(N2), n1.objects(), n1.membership_state) == ([], 2 * [("BAD_PAYLOAD", "FORM-8")], "locked")
+    n1.receives(N2, append(2, Entry(Term(1), EntryKind.MEMBERS, b"\xc1")))
+    n1.receives(N2, append(2, entry_one(1), Entry(Term(1), EntryKind.NOOP, b"x")))
+    assert (n1.sent_to(N2), n1.sent_errors(), n1.membership_state) == (
+        [],
+        2 * [("BAD_PAYLOAD", "FORM-8")],
+        "locked",
+    )
     assert n1.term == 1

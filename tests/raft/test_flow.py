@@ -17,7 +17,7 @@ def test_no_seq_is_used_twice() -> None:
     n1 = steady(1)
     n1.proposes(*[b"x"] * 10)
     n1.wait(ELECTION)
-    n1.hears(N2, append(9))
+    n1.receives(N2, append(9))
     n1.wait(3 * ELECTION)
     requests = [
         (m.to, m.message.seq) for m in n1.outbox if isinstance(m.message, AppendEntriesRequest | PreVoteRequest)
@@ -51,7 +51,7 @@ def test_a_batch_stays_within_its_limit() -> None:
     n1.proposes(*[bytes(100)] * 8)
     n1.connects(N2)
     (first,) = n1.appends(N2)
-    n1.hears(N2, yes(first))
+    n1.receives(N2, yes(first))
     assert [len(first.entries), *[count for _, count in sent(n1)]] == [3, 3, 2]
 
 
@@ -61,7 +61,7 @@ def test_command_larger_than_a_batch_is_sent_alone() -> None:
     n1.disconnects(N2)
     n1.proposes(b"small", bytes(5000), b"small")
     n1.connects(N2)
-    n1.hears(N2, yes(n1.appends(N2)[0]))
+    n1.receives(N2, yes(n1.appends(N2)[0]))
     assert sent(n1) == [(3, 1), (4, 1)]
 
 
@@ -73,7 +73,7 @@ def test_no_more_bytes_are_on_the_way_than_a_connection_takes() -> None:
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=2 * entry, inflight_bytes_max=5 * entry))
     n1.proposes(*[bytes(100)] * 10)
     first = n1.appends(N2)
-    n1.hears(N2, yes(first[0]))
+    n1.receives(N2, yes(first[0]))
     assert [len(r.entries) for r in first] == [1, 1, 1, 1, 1]
     assert [len(r.entries) for r in n1.appends(N2)] == [1]
 
@@ -87,14 +87,14 @@ def test_heartbeats_are_sent_while_the_window_is_full() -> None:
     assert (before, sent(n1)) == ([(2, 1)], [(3, 0)])
 
 
-def test_entry_larger_tha_window_is_sent_alone() -> None:
+def test_entry_larger_than_the_window_is_sent_alone() -> None:
     """LEADER-12: An entry that is larger than the in-flight window is sent on its own."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(b"small", bytes(500), b"small")
     first = n1.appends(N2)
-    n1.hears(N2, *map(yes, first))
+    n1.receives(N2, *map(yes, first))
     second = n1.appends(N2)
-    n1.hears(N2, *map(yes, second))
+    n1.receives(N2, *map(yes, second))
     assert [[len(e.data) for r in some for e in r.entries] for some in (first, second, n1.appends(N2))] == [
         [5],
         [500],
@@ -108,7 +108,7 @@ def test_a_lost_connection_empties_the_window() -> None:
     """
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(bytes(100))
-    n1.forget()
+    n1.clear_outbox()
     n1.disconnects(N2)
     n1.connects(N2)
     assert [len(r.entries) for r in n1.appends(N2)] == [1]
@@ -119,7 +119,7 @@ def test_leader_limits_inflight_appends_to_unresponsive_follower() -> None:
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=4))
     n1.proposes(*[b"x"] * 10)
     requests = n1.appends(N2)
-    n1.hears(N2, yes(requests[0]))
+    n1.receives(N2, yes(requests[0]))
     assert (len(requests), sent(n1)) == (4, [(6, 6)])
 
 
@@ -127,7 +127,7 @@ def test_a_full_pipeline_stops_no_heartbeat() -> None:
     """LEADER-1, LEADER-8: When the request window is full, heartbeats are still sent, without entries."""
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=2))
     n1.proposes(*[b"x"] * 5)
-    n1.forget()
+    n1.clear_outbox()
     n1.tick()
     assert sent(n1) == [(4, 0)]
 
@@ -142,7 +142,7 @@ def test_a_follower_without_room_is_not_sent_every_commit() -> None:
         acknowledge(n1, N2)
     requests = n1.appends(N3)
     assert (len(requests), n1.commit) == (4, 12)
-    n1.hears(N3, yes(requests[-1]))
+    n1.receives(N3, yes(requests[-1]))
     update = n1.appends(N3)[-1]
     assert (update.prev_log_index + len(update.entries), update.leader_commit) == (12, 12)
 
@@ -152,7 +152,7 @@ def test_a_follower_that_is_probed_is_not_sent_every_commit() -> None:
     commit.
     """
     n1 = leader(1)
-    n1.hears(N2, yes(n1.appends(N2)[0]))
+    n1.receives(N2, yes(n1.appends(N2)[0]))
     for _ in range(10):
         n1.proposes(b"x")
         acknowledge(n1, N2)
@@ -164,9 +164,9 @@ def test_a_follower_that_gets_the_snapshot_is_not_sent_every_commit() -> None:
     could not use.
     """
     n1 = leader(1, 1, after=snapshot(9, 1))
-    n1.hears(N2, yes(n1.appends(N2)[0]))
-    n1.hears(N3, no(n1.appends(N3)[0], hint=(1, None)))
-    n1.forget()
+    n1.receives(N2, yes(n1.appends(N2)[0]))
+    n1.receives(N3, no(n1.appends(N3)[0], hint=(1, None)))
+    n1.clear_outbox()
     for _ in range(10):
         n1.proposes(b"x")
         acknowledge(n1, N2)
@@ -182,10 +182,10 @@ def test_a_lost_request_is_noticed_by_the_next_heartbeat(hint: tuple[int, int | 
     """
     n1 = steady(1)
     n1.proposes(b"lost")
-    n1.forget()
+    n1.clear_outbox()
     n1.tick()
     (beat,) = n1.appends(N2)
-    n1.hears(N2, no(beat, hint=hint))
+    n1.receives(N2, no(beat, hint=hint))
     assert (beat.prev_log_index, sent(n1)) == (3, [(2, 1)])
 
 
@@ -201,7 +201,7 @@ def test_silent_follower_does_not_leak_memory() -> None:
         n1.tick()
         acknowledge(n1, N2)
     silent = len(inflight)
-    n1.hears(N3, yes(n1.appends(N3)[-1]))
+    n1.receives(N3, yes(n1.appends(N3)[-1]))
     assert (silent, len(inflight)) == (INFLIGHT_REMEMBERED, 0)
 
 

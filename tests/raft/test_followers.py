@@ -24,7 +24,7 @@ from tests.raft.shorthand import (
     yes,
 )
 
-COPY = server(3, store=9)
+N3_NEW_DISK = server(3, store=9)
 """The server id of n3 after it has lost its disk."""
 
 
@@ -32,7 +32,7 @@ def beat(n: Server, *answering: ServerId) -> set[ServerId]:
     """Return the recipients of the next heartbeat, after `answering` (by default, all of them)
     acknowledge it.
     """
-    n.forget()
+    n.clear_outbox()
     n.jump(HEARTBEAT)
     asked = {message.to for message in n.outbox}
     acknowledge(n, *answering or asked)
@@ -43,8 +43,8 @@ def without_n3() -> Server:
     """Return the leader n1 just after it has committed the removal of n3, which has not responded meanwhile."""
     n1 = steady(1)
     n1.changes(remove=[N3])
-    n1.says(N3)
-    acknowledge(n1, N2)  # it is there
+    n1.sent_to(N3)
+    acknowledge(n1, N2)  # shows that it is alive
     acknowledge(n1, N2)  # the joint entry
     acknowledge(n1, N2)  # the final one
     assert (n1.results, n1.configuration) == (["done"], configuration(2))
@@ -76,7 +76,7 @@ def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
     assert [(len(each.entries), each.leader_commit) for each in entries] == [(1, 2), (1, 3)]
     assert (update.entries, update.leader_commit) == ((), 4)
     for request in entries:
-        n1.hears(N3, yes(request))
+        n1.receives(N3, yes(request))
     assert [beat(n1) for _ in range(4)] == [{N2, N3}, {N2}, {N2}, {N2}]
 
 
@@ -101,17 +101,17 @@ def test_a_removed_server_is_told_that_what_it_got_again_is_committed() -> None:
     removal = n1.appends(N3)
     n1.proposes(b"x")
     for request in removal:
-        n1.hears(N3, yes(request))
+        n1.receives(N3, yes(request))
     n1.jump(HEARTBEAT)
     n1.proposes(b"y")
     x, y = n1.appends(N2)[-2:]
     n1.disconnects(N3)
     n1.connects(N3)
     again = n1.appends(N3)[-1]
-    n1.hears(N3, yes(again))
-    n1.hears(N2, yes(x))
+    n1.receives(N3, yes(again))
+    n1.receives(N2, yes(x))
     before = [beat(n1, N3) for _ in range(3)]
-    n1.hears(N2, yes(y))
+    n1.receives(N2, yes(y))
     assert (len(again.entries), before) == (2, [{N2, N3}] * 3)
     assert [beat(n1) for _ in range(2)] == [{N2, N3}, {N2}]
 
@@ -125,7 +125,7 @@ def test_a_removed_server_gets_the_entry_again_that_it_has_not_acknowledged() ->
     n2.connects(N3)
     elect(n2)
     (no_op,) = n2.appends(N3)
-    n2.hears(N3, yes(no_op, upto=2))
+    n2.receives(N3, yes(no_op, upto=2))
     acknowledge(n2, N1)
     n2.disconnects(N3)
     n2.connects(N3)
@@ -193,7 +193,7 @@ def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
         acknowledge(n1, N2)
         for request in n1.appends(N3):
             told.append(request.leader_commit)
-            n1.hears(N3, yes(request))
+            n1.receives(N3, yes(request))
         n1.jump(HEARTBEAT)
     assert (n1.results, n1.configuration, told[-1]) == (["done", "done"], configuration(2), n1.commit)
 
@@ -201,10 +201,10 @@ def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
 def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
     """MEMBERS-6: The leader replicates to a server that has a member's node id but a different storage id."""
     n1 = steady(1)
-    n1.connects(COPY)
-    (probe,) = n1.appends(COPY)
-    n1.hears(COPY, no(probe, hint=(1, None)))
-    (request,) = n1.appends(COPY)
+    n1.connects(N3_NEW_DISK)
+    (probe,) = n1.appends(N3_NEW_DISK)
+    n1.receives(N3_NEW_DISK, no(probe, hint=(1, None)))
+    (request,) = n1.appends(N3_NEW_DISK)
     assert (request.prev_log_index, len(request.entries), request.leader_commit) == (0, 2, 2)
 
 
@@ -213,10 +213,10 @@ def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
     may never form.
     """
     n1 = leader(1)
-    n1.connects(COPY)
-    before = n1.appends(COPY)
+    n1.connects(N3_NEW_DISK)
+    before = n1.appends(N3_NEW_DISK)
     acknowledge(n1, N2)
-    assert (before, COPY in beat(n1)) == ([], True)
+    assert (before, N3_NEW_DISK in beat(n1)) == ([], True)
 
 
 def test_a_copy_that_is_gone_gets_nothing() -> None:
@@ -224,7 +224,7 @@ def test_a_copy_that_is_gone_gets_nothing() -> None:
     original one.
     """
     n1 = steady(1)
-    n1.connects(COPY)
+    n1.connects(N3_NEW_DISK)
     beat(n1)
     n1.connects(N3, boot=b"boot 2")
     assert beat(n1) == {N2, N3}
@@ -244,16 +244,18 @@ def test_a_removed_server_gets_no_more_entries_once_it_has_the_one_that_removed_
     """
     n1 = without_n3()
     for request in n1.appends(N3):
-        n1.hears(N3, yes(request))
-    asked, got = list[bool](), 0
+        n1.receives(N3, yes(request))
+    asked = list[bool]()
+    got = 0
     for _ in range(4):
         n1.jump(HEARTBEAT)
         n1.proposes(b"x")
         requests = n1.appends(N3)
-        asked, got = [*asked, bool(requests)], got + sum(len(each.entries) for each in requests)
+        asked = [*asked, bool(requests)]
+        got = got + sum(len(each.entries) for each in requests)
         acknowledge(n1, N2)
         for request in requests:
-            n1.hears(N3, yes(request))
+            n1.receives(N3, yes(request))
     assert (asked[-1], got) == (False, 0)
 
 

@@ -33,7 +33,7 @@ JOINT = configuration(4, outgoing=THREE)
 def follower() -> Server:
     """Return a follower in a change from three to four voters, with only the joint configuration committed."""
     n1 = member(1)
-    n1.hears(N2, append(1, members_entry(1, JOINT), members_entry(1, FOUR), prev=(1, 1), commit=2))
+    n1.receives(N2, append(1, members_entry(1, JOINT), members_entry(1, FOUR), prev=(1, 1), commit=2))
     return n1
 
 
@@ -43,7 +43,7 @@ def test_configuration_takes_effect_before_it_is_durable() -> None:
     """
     n1 = member(1)
     n1.slow = True
-    n1.hears(N2, append(1, members_entry(1, JOINT), prev=(1, 1)))
+    n1.receives(N2, append(1, members_entry(1, JOINT), prev=(1, 1)))
     assert (n1.configuration, n1.restarted().configuration) == (JOINT, configuration())
 
 
@@ -53,7 +53,7 @@ def test_configuration_takes_effect_before_it_is_durable() -> None:
 def test_previous_configuration_is_restored_if_the_entry_is_removed(entry: Entry) -> None:
     """MEMBERS-2."""
     n1 = follower()
-    n1.hears(N3, append(2, entry, prev=(2, 1)))
+    n1.receives(N3, append(2, entry, prev=(2, 1)))
     expected = JOINT if entry.kind is EntryKind.COMMAND else configuration(5)
     assert (n1.terms, n1.configuration, n1.restarted().configuration) == ((1, 1, 2), expected, expected)
 
@@ -62,15 +62,15 @@ def test_several_uncommitted_ones_can_be_removed_together() -> None:
     """MEMBERS-2: Truncating the log rolls back every uncommitted configuration in the removed suffix."""
     n1 = member(1)
     changes = [members_entry(1, configuration(newcomers=(each,))) for each in (N4, N5)]
-    n1.hears(N2, append(1, *changes, prev=(1, 1)))
-    n1.hears(N3, append(2, command(2, 2), prev=(1, 1)))
+    n1.receives(N2, append(1, *changes, prev=(1, 1)))
+    n1.receives(N3, append(2, command(2, 2), prev=(1, 1)))
     assert n1.configuration == configuration()
 
 
 def test_entries_that_arrive_again_change_nothing() -> None:
     """MEMBERS-2, APPEND-3: Receiving the same configuration entries twice does not change the configuration."""
     n1 = follower()
-    n1.hears(N2, append(1, members_entry(1, JOINT), prev=(1, 1), commit=2))
+    n1.receives(N2, append(1, members_entry(1, JOINT), prev=(1, 1), commit=2))
     assert n1.configuration == FOUR
 
 
@@ -88,7 +88,7 @@ def test_the_configuration_of_a_snapshot_stays_known_when_its_entries_are_gone()
     n1 = follower()
     n1.compacts(snapshot(2, 1, now=JOINT))
     assert (n1.raft.log.base_index, n1.raft.configuration_at(Index(2))) == (2, JOINT)
-    n1.hears(N3, append(2, command(3, 2), prev=(2, 1)))
+    n1.receives(N3, append(2, command(3, 2), prev=(2, 1)))
     assert (n1.configuration, n1.restarted().configuration) == (JOINT, JOINT)
 
 
@@ -97,7 +97,7 @@ def test_a_snapshot_that_is_installed_brings_its_configuration() -> None:
     snapshot's own.
     """
     n1 = follower()
-    n1.hears(N2, install(1, snapshot(7, 1, now=configuration(5))))
+    n1.receives(N2, install(1, snapshot(7, 1, now=configuration(5))))
     assert (n1.configuration, n1.restarted().configuration) == (configuration(5), configuration(5))
 
 
@@ -129,7 +129,7 @@ def test_a_log_that_begins_before_its_snapshot_ends_is_read_from_there_on() -> N
 def test_the_origin_never_changes() -> None:
     """FORM-6: A cluster's origin is the member list in entry 1, regardless of later membership changes."""
     n1 = follower()
-    n1.hears(N2, append(1, prev=(3, 1), commit=3))
+    n1.receives(N2, append(1, prev=(3, 1), commit=3))
     n1.compacts(snapshot(3, 1, now=FOUR))
     assert (n1.raft.origin, n1.restarted().raft.origin, n1.configuration) == (THREE, THREE, FOUR)
 
@@ -145,6 +145,6 @@ def test_a_leader_sends_the_snapshots_own_configuration() -> None:
     n1.changes(learn=[N3])
     acknowledge(n1, N2)
     assert n1.configuration == configuration(2, outgoing=THREE, learners=(N3,))
-    n1.hears(N3, no(probe, hint=(1, None)))
-    (chunk,) = [m for m in n1.says(N3) if isinstance(m, InstallSnapshotRequest)]
+    n1.receives(N3, no(probe, hint=(1, None)))
+    (chunk,) = [m for m in n1.sent_to(N3) if isinstance(m, InstallSnapshotRequest)]
     assert (chunk.members, chunk.configuration) == (THREE, configuration())

@@ -13,14 +13,14 @@ from tests.raft.shorthand import ELECTION, N1, N2, N3, append, pre_denied, pre_g
 
 def follower_of_n2(me: ServerId = N1) -> Server:
     follower = member(1, me=me)
-    follower.hears(N2, append(1, prev=(1, 1)))
+    follower.receives(N2, append(1, prev=(1, 1)))
     return follower
 
 
 def assert_still_follows(n1: Server) -> None:
-    n1.hears(N3, pre_vote(1, last=(1, 1)))
+    n1.receives(N3, pre_vote(1, last=(1, 1)))
     n1.wait(ELECTION - 1)
-    assert n1.says(N3) == [pre_denied(1)]
+    assert n1.sent_to(N3) == [pre_denied(1)]
 
 
 @pytest.mark.parametrize(("me", "turn"), [(N1, 1), (N3, 2)])
@@ -36,15 +36,15 @@ def test_pre_vote_is_granted_as_soon_as_the_leader_is_down() -> None:
     """PREVOTE-2."""
     n1 = follower_of_n2()
     n1.step(LeaderDown(N2))
-    n1.hears(N3, pre_vote(1, last=(1, 1)))
-    assert n1.says(N3) == [pre_granted(1)]
+    n1.receives(N3, pre_vote(1, last=(1, 1)))
+    assert n1.sent_to(N3) == [pre_granted(1)]
 
 
 def test_request_from_the_leader_cancels_fast_failover() -> None:
     """ELECT-2, PREVOTE-2."""
     n1 = follower_of_n2()
     n1.step(LeaderDown(N2))
-    n1.hears(N2, append(1, prev=(1, 1)))
+    n1.receives(N2, append(1, prev=(1, 1)))
     assert_still_follows(n1)
 
 

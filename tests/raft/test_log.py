@@ -111,10 +111,12 @@ def test_a_log_with_little_memory_answers_like_one_that_has_everything(
     """
     monkeypatch.setattr("casty.raft.log.SIZE_STEP", 200)
     random = Random(seed)
-    whole, small = Log(), Log(memory_bytes_max=300)
+    whole = Log()
+    small = Log(memory_bytes_max=300)
     term = 1
     for _ in range(200 if SEEDS_FACTOR > 1 else 80):
-        first, last = whole.base_index + 1, whole.last_index
+        first = whole.base_index + 1
+        last = whole.last_index
         term += random.random() < 0.2
         entries = commands(last + 1, *[term] * random.randint(1, 4))
         match random.randrange(10):
@@ -149,7 +151,7 @@ def require_equal(whole: Log, small: Log) -> None:
             assert log.last_index_up_to_term(Term(term)) == whole.last_index_up_to_term(Term(term))
 
 
-class Watched(list[Entry]):
+class CountingList(list[Entry]):
     """A list of entries that counts how often it is indexed and how many items are iterated over."""
 
     looked_at = 0
@@ -171,6 +173,6 @@ class Watched(list[Entry]):
 def test_a_batch_costs_no_more_in_a_long_log() -> None:
     """LEADER-8: Building a request reads only the entries in the batch, however long the log is."""
     log = make((1,) * 1000)
-    entries = log._entries = Watched(commands(1, *[1] * 1000))
+    entries = log._entries = CountingList(commands(1, *[1] * 1000))
     batch = log.batch(Index(998), 1 << 20)
     assert (len(batch), entries.looked_at <= 2 * len(batch)) == (3, True)

@@ -15,10 +15,10 @@ SHORT = (1, None)
 """The conflict hint that a follower with an empty log sends."""
 
 
-def returned(n1: Server, boot: bytes = b"boot 2") -> AppendEntriesRequest:
+def reconnect(n1: Server, boot: bytes = b"boot 2") -> AppendEntriesRequest:
     """Reconnect n2 with a new boot id, and return the first request that the leader sends to it."""
     n1.disconnects(N2)
-    n1.says(N2)
+    n1.sent_to(N2)
     n1.connects(N2, boot=boot)
     (probe,) = n1.appends(N2)
     return probe
@@ -35,10 +35,10 @@ def test_a_refusal_of_what_was_acknowledged_before_is_a_loss(hint: tuple[int, in
     now contains.
     """
     n1 = steady(1, 1)
-    probe = returned(n1)
-    n1.hears(N2, no(probe, hint=hint))
+    probe = reconnect(n1)
+    n1.receives(N2, no(probe, hint=hint))
     assert n1.lost_data == [LostData(N2, b"boot 2", Index(3), Term(2))]
-    n1.hears(N2, no(probe, hint=hint))
+    n1.receives(N2, no(probe, hint=hint))
     n1.wait(3000)
     assert len(n1.lost_data) == 1
     assert n1.appends(N2) == []
@@ -50,7 +50,7 @@ def test_the_first_request_to_a_new_boot_asks_for_what_was_acknowledged() -> Non
     """
     n1 = steady(1, 1)
     n1.proposes(b"x", b"y")
-    assert extent(returned(n1)) == (3, 2)
+    assert extent(reconnect(n1)) == (3, 2)
 
 
 def test_acknowledgments_are_remembered_across_several_restarts() -> None:
@@ -58,8 +58,8 @@ def test_acknowledgments_are_remembered_across_several_restarts() -> None:
     acknowledging anything.
     """
     n1 = steady(1, 1)
-    returned(n1)
-    assert extent(returned(n1, b"boot 3")) == (3, 0)
+    reconnect(n1)
+    assert extent(reconnect(n1, b"boot 3")) == (3, 0)
 
 
 def test_a_server_that_lost_data_does_not_count() -> None:
@@ -68,11 +68,11 @@ def test_a_server_that_lost_data_does_not_count() -> None:
     """
     n1 = steady(1, 1)
     n1.disconnects(N3)
-    probe = returned(n1)
-    n1.hears(N2, no(probe, hint=SHORT))
+    probe = reconnect(n1)
+    n1.receives(N2, no(probe, hint=SHORT))
     before = n1.raft.commit_index
     n1.proposes(b"x")
-    n1.hears(N2, yes(probe))
+    n1.receives(N2, yes(probe))
     assert n1.raft.commit_index == before
     n1.wait(3 * n1.options.election_ms)
     assert n1.raft.leader is None
@@ -81,13 +81,13 @@ def test_a_server_that_lost_data_does_not_count() -> None:
 def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
     """LEADER-10: A server that lost data counts again once it restarts with the correct data directory."""
     n1 = steady(1, 1)
-    probe = returned(n1)
-    n1.hears(N2, no(probe, hint=SHORT))
+    probe = reconnect(n1)
+    n1.receives(N2, no(probe, hint=SHORT))
     n1.disconnects(N2)
     n1.connects(N2, boot=b"boot 2")
     n1.tick()
     assert n1.appends(N2) == []
-    assert extent(returned(n1, b"boot 3")) == (3, 0)
+    assert extent(reconnect(n1, b"boot 3")) == (3, 0)
     n1.proposes(b"x")
     n1.tick()
     acknowledge(n1, N2)
@@ -105,7 +105,7 @@ def test_a_late_refusal_is_not_a_loss() -> None:
     (first,) = n1.appends(N2)
     n1.proposes(b"y")
     (second,) = n1.appends(N2)
-    n1.hears(N2, yes(first), no(second, hint=(3, None)))
+    n1.receives(N2, yes(first), no(second, hint=(3, None)))
     assert n1.lost_data == []
     assert n1.raft.commit_index == 3
 
@@ -116,7 +116,7 @@ def test_a_refusal_without_a_useful_hint_is_not_a_loss(hint: tuple[int, int | No
     committed entry.
     """
     n1 = steady(1, 1)
-    n1.hears(N2, no(returned(n1), hint=hint))
+    n1.receives(N2, no(reconnect(n1), hint=hint))
     assert n1.lost_data == []
 
 
@@ -126,7 +126,7 @@ def test_another_disk_has_lost_nothing() -> None:
     reborn = server(2, store=9)
     n1.connects(reborn)
     (probe,) = n1.appends(reborn)
-    n1.hears(reborn, no(probe, hint=SHORT))
+    n1.receives(reborn, no(probe, hint=SHORT))
     acknowledge(n1, reborn)
     assert n1.lost_data == []
 
@@ -143,7 +143,7 @@ def test_a_learner_in_between_hides_no_loss() -> None:
     n1.disconnects(reborn)
     n1.connects(N2, boot=b"boot 3")
     (probe,) = n1.appends(N2)
-    n1.hears(N2, no(probe, hint=SHORT))
+    n1.receives(N2, no(probe, hint=SHORT))
     assert [lost.boot_id for lost in n1.lost_data] == [b"boot 3"]
 
 
@@ -153,13 +153,13 @@ def test_a_snapshot_that_was_installed_is_acknowledged() -> None:
     """
     n1 = leader(1, after=snapshot(5, 1))
     (probe,) = n1.appends(N2)
-    n1.hears(N2, no(probe, hint=SHORT))
-    (chunk,) = (message for message in n1.says(N2) if isinstance(message, InstallSnapshotRequest))
-    n1.hears(N2, yes(chunk))
+    n1.receives(N2, no(probe, hint=SHORT))
+    (chunk,) = (message for message in n1.sent_to(N2) if isinstance(message, InstallSnapshotRequest))
+    n1.receives(N2, yes(chunk))
     acknowledge(n1, N2)
-    probe = returned(n1)
+    probe = reconnect(n1)
     assert probe.prev_log_index > 5
-    n1.hears(N2, no(probe, hint=SHORT))
+    n1.receives(N2, no(probe, hint=SHORT))
     assert len(n1.lost_data) == 1
 
 
@@ -168,5 +168,5 @@ def test_the_next_term_knows_nothing_of_it() -> None:
     n1 = leader(1, 1)
     n1.step(Connected(N2, b"boot 2"))
     (probe,) = n1.appends(N2)[-1:]
-    n1.hears(N2, no(probe, hint=SHORT))
+    n1.receives(N2, no(probe, hint=SHORT))
     assert n1.lost_data == []

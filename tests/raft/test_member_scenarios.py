@@ -13,7 +13,7 @@ from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import ELECTION, N1, N2, N3, N4, N5, members, server
 from tests.raft.test_scenarios import formed_cluster, shown, squeezed
 
-COPY = server(3, store=9)
+N3_NEW_DISK = server(3, store=9)
 """The server id of n3 after it has lost its disk."""
 
 
@@ -63,9 +63,9 @@ def steps(cluster: Cluster) -> list[str]:
     ("title", "happens"),
     [
         ("add a server", lambda: adds(cluster_with(N4), N4)),
-        ("replace a lost disk", lambda: adds(cluster_with(COPY), COPY)),
+        ("replace a lost disk", lambda: adds(cluster_with(N3_NEW_DISK), N3_NEW_DISK)),
         ("remove the leader", lambda: removes(cluster_with(), N1)),
-        ("hand over", lambda: hands_over(cluster_with(), N2)),
+        ("hand over", lambda: transfers_leadership(cluster_with(), N2)),
     ],
 )
 def test_changes_go_as_the_specification_shows(title: str, happens: Callable[[], Cluster]) -> None:
@@ -84,8 +84,8 @@ def removes(cluster: Cluster, *who: ServerId) -> Cluster:
     return cluster
 
 
-def hands_over(cluster: Cluster, to: ServerId) -> Cluster:
-    cluster.hands_over(N1, to)
+def transfers_leadership(cluster: Cluster, to: ServerId) -> Cluster:
+    cluster.transfers_leadership(N1, to)
     return cluster
 
 
@@ -109,10 +109,13 @@ def test_a_replaced_disk_counts() -> None:
     """FORM-1, MEMBERS-8: After a lost disk is replaced, the cluster can tolerate the failure of another server
     again.
     """
-    cluster = adds(cluster_with(COPY), COPY)
+    cluster = adds(cluster_with(N3_NEW_DISK), N3_NEW_DISK)
     cluster.cut_off(N2)
     cluster.proposes(N1, b"x")
-    assert (settled(cluster, N1, COPY), cluster[COPY].applied_data[-1]) == ("voters={n1 n2 n3′}", b"x")
+    assert (settled(cluster, N1, N3_NEW_DISK), cluster[N3_NEW_DISK].applied_data[-1]) == (
+        "voters={n1 n2 n3′}",
+        b"x",
+    )
 
 
 def test_two_servers_are_replaced_at_once() -> None:
@@ -142,7 +145,7 @@ def test_a_leader_is_replaced_without_an_election_timeout() -> None:
     """TRANSFER-1, TRANSFER-2: A leadership transfer completes without any time passing."""
     cluster = cluster_with()
     before = cluster[N3].now
-    cluster.hands_over(N1, N3)
+    cluster.transfers_leadership(N1, N3)
     assert (cluster.leaders, cluster[N3].now, cluster[N1].results) == ([N3], before, ["done"])
 
 
@@ -237,7 +240,7 @@ def test_a_locked_server_joins_a_cluster_whose_members_have_all_changed() -> Non
     cluster.times_out(N1)
     cluster.changes(N1, add=(N4,))
     cluster.wait(ELECTION)
-    cluster.hands_over(N1, N4)
+    cluster.transfers_leadership(N1, N4)
     cluster.join(locked(me=N3, voted_for=N1))
     cluster.wait(ELECTION)
     assert (cluster.leaders, settled(cluster, N3, N4)) == ([N4], "voters={n1 n2 n3 n4}")

@@ -13,10 +13,10 @@ from tests.raft.harness import Server
 from tests.raft.servers import formed, fresh, learner, locked, member, only, pre_votes
 from tests.raft.shorthand import (
     N1,
+    N1_NEW_DISK,
     N2,
     N3,
     N4,
-    REBORN,
     THREE,
     append,
     denied,
@@ -61,8 +61,8 @@ def test_a_server_that_lost_its_disk_is_another_server() -> None:
     voted.
     """
     n2 = member(1, me=N2)
-    n2.hears(REBORN, vote(2, last=(9, 9)))
-    assert (n2.says(REBORN), n2.objects(), n2.term) == ([], [("NOT_A_MEMBER", "FORM-7")], 1)
+    n2.receives(N1_NEW_DISK, vote(2, last=(9, 9)))
+    assert (n2.sent_to(N1_NEW_DISK), n2.sent_errors(), n2.term) == ([], [("NOT_A_MEMBER", "FORM-7")], 1)
 
 
 # ---------------------------------------------------------------------------------------------------- discovery
@@ -107,9 +107,9 @@ def test_a_question_about_a_list_that_is_no_longer_there_is_withdrawn(others: tu
     """FORM-4: Late pre-votes do not lock a member list once the set of discovered servers has changed."""
     n1 = fresh(3)
     ask = pre_votes(n1)
-    n1.hears(N2, yes(ask))
+    n1.receives(N2, yes(ask))
     n1.discovers(*others)
-    n1.hears(N3, yes(ask))
+    n1.receives(N3, yes(ask))
     assert (n1.role, n1.membership_state) == (Role.FOLLOWER, "fresh")
 
 
@@ -122,12 +122,12 @@ def test_formation_needs_every_single_vote() -> None:
     """
     n1 = fresh(3)
     ask = pre_votes(n1)
-    n1.hears(N2, yes(ask))
-    n1.hears(N3, yes(ask))
-    request = only(n1.says(N2), VoteRequest)
-    n1.hears(N2, yes(request))
+    n1.receives(N2, yes(ask))
+    n1.receives(N3, yes(ask))
+    request = only(n1.sent_to(N2), VoteRequest)
+    n1.receives(N2, yes(request))
     before = n1.role
-    n1.hears(N3, yes(request))
+    n1.receives(N3, yes(request))
     assert (request.formation, before, n1.role) == (True, Role.CANDIDATE, Role.LEADER)
 
 
@@ -135,9 +135,9 @@ def test_no_list_is_locked_before_a_unanimous_pre_vote() -> None:
     """FORM-3: A surplus server that appears before the pre-vote is unanimous only delays formation."""
     n1 = fresh(3)
     ask = pre_votes(n1)
-    n1.hears(N2, yes(ask))
+    n1.receives(N2, yes(ask))
     before = n1.kept.hard_state.lock
-    n1.hears(N3, yes(ask))
+    n1.receives(N3, yes(ask))
     assert (before, n1.kept.hard_state) == (None, HardState(Term(1), N1, THREE))
 
 
@@ -146,9 +146,9 @@ def test_a_locked_server_campaigns_for_its_own_list_whatever_it_discovers() -> N
     n1 = locked(3, term=4)
     n1.discovers(N1, N2, N4)
     ask = pre_votes(n1)
-    n1.hears(N2, yes(ask))
+    n1.receives(N2, yes(ask))
     before = n1.role
-    n1.hears(N3, yes(ask))
+    n1.receives(N3, yes(ask))
     assert ask == PreVoteRequest(Term(4), 1, Index(0), Term(0), True, THREE)
     assert (before, n1.role) == (Role.PRE_CANDIDATE, Role.CANDIDATE)
 
@@ -160,11 +160,11 @@ def test_list_term_and_vote_are_durable_before_the_grant_leaves() -> None:
     """FORM-5, FORM-4."""
     n1 = fresh(3)
     n1.slow = True
-    n1.hears(N2, vote(1, formation=True))
-    before = n1.says(N2)
+    n1.receives(N2, vote(1, formation=True))
+    before = n1.sent_to(N2)
     write = n1.writes[0].hard_state
     n1.fsync()
-    assert (before, write, n1.says(N2)) == ([], HardState(Term(1), N2, THREE), [granted(1)])
+    assert (before, write, n1.sent_to(N2)) == ([], HardState(Term(1), N2, THREE), [granted(1)])
     assert n1.membership_state == "locked"
 
 
@@ -174,13 +174,13 @@ def test_a_fresh_server_keeps_its_store_id_before_it_grants_a_pre_vote() -> None
     """
     n1 = fresh(3)
     n1.slow = True
-    n1.hears(N2, pre_vote(0, formation=True))
-    before = n1.says(N2)
+    n1.receives(N2, pre_vote(0, formation=True))
+    before = n1.sent_to(N2)
     n1.fsync()
-    assert (before, n1.says(N2), n1.kept.hard_state) == ([], [pre_granted(0)], HardState(lock=()))
-    n1.hears(N3, pre_vote(0, formation=True))
+    assert (before, n1.sent_to(N2), n1.kept.hard_state) == ([], [pre_granted(0)], HardState(lock=()))
+    n1.receives(N3, pre_vote(0, formation=True))
     assert n1.writes == []
-    n1.hears(N2, PreVoteResponse(Term(3), Term(0), 1, vote_granted=False))
+    n1.receives(N2, PreVoteResponse(Term(3), Term(0), 1, vote_granted=False))
     n1.fsync()
     assert (n1.kept.hard_state, n1.membership_state) == (HardState(Term(3), lock=()), "fresh")
 
@@ -199,16 +199,16 @@ def test_a_fresh_server_answers_for_no_other_list_and_no_other_kind(request_: Vo
     discovered.
     """
     n1 = fresh(3)
-    n1.hears(N2, request_)
-    n1.hears(N2, PreVoteRequest(request_.term, 2, Index(0), Term(0), request_.formation, request_.members))
-    assert (n1.says(N2), n1.term, n1.membership_state) == ([], 0, "fresh")
+    n1.receives(N2, request_)
+    n1.receives(N2, PreVoteRequest(request_.term, 2, Index(0), Term(0), request_.formation, request_.members))
+    assert (n1.sent_to(N2), n1.term, n1.membership_state) == ([], 0, "fresh")
 
 
 def test_a_fresh_server_answers_only_servers_on_the_list() -> None:
     """FORM-4, FORM-7: The candidate must itself be on the member list that it proposes."""
     n1 = fresh(3)
-    n1.hears(N4, vote(1, formation=True))
-    assert (n1.says(N4), n1.term) == ([], 0)
+    n1.receives(N4, vote(1, formation=True))
+    assert (n1.sent_to(N4), n1.term) == ([], 0)
 
 
 @pytest.mark.parametrize("formation", [True, False])
@@ -217,23 +217,23 @@ def test_a_locked_server_votes_in_either_kind_of_election_for_its_own_list(forma
     servers.
     """
     n1 = locked(3)
-    n1.hears(N2, vote(2, last=(2, 2), formation=formation), pre_vote(2, last=(2, 2), formation=formation))
-    assert n1.says(N2) == [granted(2), pre_granted(2)]
+    n1.receives(N2, vote(2, last=(2, 2), formation=formation), pre_vote(2, last=(2, 2), formation=formation))
+    assert n1.sent_to(N2) == [granted(2), pre_granted(2)]
 
 
 def test_a_locked_server_votes_for_no_other_list() -> None:
     """FORM-5."""
     n1 = locked(3)
-    n1.hears(N2, vote(2, last=(2, 2), members=members(4)), pre_vote(2, last=(2, 2), members=(N1, N2)))
-    assert n1.says(N2) == [denied(2), pre_denied(2)]
+    n1.receives(N2, vote(2, last=(2, 2), members=members(4)), pre_vote(2, last=(2, 2), members=(N1, N2)))
+    assert n1.sent_to(N2) == [denied(2), pre_denied(2)]
     assert n1.kept.hard_state == HardState(Term(2), None, THREE)
 
 
 def test_a_lock_outlives_votes_terms_and_the_first_entry() -> None:
     """FORM-2."""
     n1 = locked(3)
-    n1.hears(N2, vote(2, formation=True), append(3, entry_one(3)), append(4))
-    n1.hears(N3, vote(9, last=(9, 9)))
+    n1.receives(N2, vote(2, formation=True), append(3, entry_one(3)), append(4))
+    n1.receives(N3, vote(9, last=(9, 9)))
     assert (n1.kept.hard_state, n1.membership_state) == (HardState(Term(9), N3, THREE), "member")
 
 
@@ -255,5 +255,5 @@ def test_a_listed_candidate_that_cannot_have_the_vote_is_told_so(
     proposes a different list.
     """
     n1 = make()
-    n1.hears(N2, request_)
-    assert n1.says(N2) == [answer]
+    n1.receives(N2, request_)
+    assert n1.sent_to(N2) == [answer]

@@ -26,7 +26,7 @@ def far_behind(count: int = 6) -> Server:
     for number in range(count):
         n1.proposes(b"%d" % number)
         acknowledge(n1, N3)
-    n1.forget()
+    n1.clear_outbox()
     n1.connects(N2)
     return n1
 
@@ -37,7 +37,7 @@ def loaded(n: Server, *loads: LoadEntries) -> None:
         n.step(EntriesLoaded(first, n.kept.entries[first - 1 :]))
 
 
-def summarised(recovered: Recovered, log_bytes_max: int = 1) -> Recovered:
+def with_evicted_entries(recovered: Recovered, log_bytes_max: int = 1) -> Recovered:
     """Return `recovered` as storage would load it if only `log_bytes_max` bytes of entries may stay
     in memory.
     """
@@ -69,12 +69,12 @@ def test_a_follower_that_is_far_behind_gets_entries_from_the_disk() -> None:
     n1 = far_behind()
     (probe,) = n1.appends(N2)
     assert (probe.prev_log_index, probe.entries, n1.loads) == (2, (), [])
-    n1.hears(N2, yes(probe))
+    n1.receives(N2, yes(probe))
     assert (sent(n1), n1.loads) == ([(2, 0)], [LoadEntries(Index(3), SMALL.batch_bytes_max)])
     loaded(n1, *n1.loads)
     (request,) = n1.appends(N2)
     assert (request.prev_log_index, request.entries) == (2, n1.kept.entries[2:])
-    n1.hears(N2, yes(request))
+    n1.receives(N2, yes(request))
     assert [each.match for each in n1.raft.followers() if each.server == N2] == [8]
 
 
@@ -84,7 +84,7 @@ def test_a_leader_continues_while_the_disk_reads() -> None:
     """
     n1 = far_behind()
     acknowledge(n1, N2)
-    n1.forget()
+    n1.clear_outbox()
     n1.wait(3 * HEARTBEAT)
     n1.proposes(b"new")
     acknowledge(n1, N3)
@@ -99,7 +99,7 @@ def test_entries_read_from_disk_are_sent_in_batches() -> None:
     n1 = far_behind()
     acknowledge(n1, N2)
     n1.raft._state.options = Options(expected_size=3, log_memory_bytes=1, batch_bytes_max=100)
-    n1.forget()
+    n1.clear_outbox()
     loaded(n1, *n1.loads)
     assert (sent(n1), len(n1.loads)) == ([(2, 2), (4, 2), (6, 2)], 1)
 
@@ -111,7 +111,7 @@ def test_entries_read_from_disk_are_sent_first() -> None:
     n1.raft._state.options = Options(
         expected_size=3, log_memory_bytes=1, batch_bytes_max=1, inflight_requests_max=7
     )
-    n1.forget()
+    n1.clear_outbox()
     loaded(n1, *n1.loads)
     for number in range(5):
         n1.proposes(b"later %d" % number)
@@ -120,8 +120,9 @@ def test_entries_read_from_disk_are_sent_first() -> None:
     while requests := n1.appends(N2):
         for request in requests:
             got += request.entries
-            n1.hears(N2, yes(request))
-        loads, n1.loads = n1.loads[1:], n1.loads[:1]
+            n1.receives(N2, yes(request))
+        loads = n1.loads[1:]
+        n1.loads = n1.loads[:1]
         loaded(n1, *loads)
     assert got == list(n1.kept.entries[2:])
 
@@ -129,11 +130,11 @@ def test_entries_read_from_disk_are_sent_first() -> None:
 def test_entries_that_the_log_no_longer_has_are_not_sent() -> None:
     """LEADER-5: Loaded entries are dropped if another leader replaced them during the read."""
     disk = with_log_of(1, 1, 1, 1, 1)
-    n1 = Server(summarised(disk), me=N1, options=SMALL)
+    n1 = Server(with_evicted_entries(disk), me=N1, options=SMALL)
     n1.connects(N2, N3)
     leads_with_n2_behind(n1)
     assert [load.first for load in n1.loads] == [3]
-    n1.hears(N3, append(9, *commands(4, 9, 9), prev=(3, 1), commit=5))
+    n1.receives(N3, append(9, *commands(4, 9, 9), prev=(3, 1), commit=5))
     leads_with_n2_behind(n1)
     n1.step(EntriesLoaded(Index(3), disk.entries[2:]))
     assert [message.entries for message in n1.appends(N2)] == [disk.entries[2:3]]
@@ -144,19 +145,19 @@ def leads_with_n2_behind(n: Server) -> None:
     """Elect `n`, and have n2 report that it has only the first two entries."""
     elect(n)
     (request,) = n.appends(N2)
-    n.hears(N2, no(request, hint=(3, None)))
+    n.receives(N2, no(request, hint=(3, None)))
     acknowledge(n, N2)
-    n.forget()
+    n.clear_outbox()
 
 
 def test_a_follower_gets_a_snapshot_if_its_entries_were_discarded_meanwhile() -> None:
     """SNAP-8: Entries that were compacted during a disk read are neither sent nor requested again."""
     n1 = far_behind()
     acknowledge(n1, N2)
-    n1.forget()
+    n1.clear_outbox()
     n1.compacts(snapshot(7, 2))
     n1.step(EntriesLoaded(n1.loads[0].first, n1.kept.entries))
-    assert [type(message) for message in n1.says(N2)] == [InstallSnapshotRequest]
+    assert [type(message) for message in n1.sent_to(N2)] == [InstallSnapshotRequest]
     assert len(n1.loads) == 1
 
 
@@ -170,10 +171,10 @@ def test_after_a_restart_the_application_reads_old_entries_from_the_store(commit
     """COMMIT-3: Entries are applied in order and exactly once, wherever the in-memory part of the
     log begins.
     """
-    disk = summarised(with_log_of(1, 1, 1, 1, 1, 1), 120)
+    disk = with_evicted_entries(with_log_of(1, 1, 1, 1, 1, 1), 120)
     begin = disk.last_index - len(disk.entries)
     n1 = Server(disk, me=N1, options=SMALL)
-    n1.hears(N2, append(1, prev=(6, 1), commit=commit))
+    n1.receives(N2, append(1, prev=(6, 1), commit=commit))
     given: list[int] = []
     for item in n1.applied:
         match item:
@@ -187,13 +188,13 @@ def test_after_a_restart_the_application_reads_old_entries_from_the_store(commit
 
 def test_the_members_are_known_although_entry_1_is_on_the_disk() -> None:
     """MEMBERS-2."""
-    n1 = Server(summarised(with_log_of(1, 1, 1)), me=N1, options=SMALL)
+    n1 = Server(with_evicted_entries(with_log_of(1, 1, 1)), me=N1, options=SMALL)
     assert n1.configuration == Server(with_log_of(1, 1, 1), me=N1, options=SMALL).configuration
 
 
 def test_a_new_leader_commits_a_log_that_it_has_not_in_memory() -> None:
     """COMMIT-2: Committing needs only match indexes and terms, not the entries themselves."""
-    n1 = elect(Server(summarised(with_log_of(1, 1, 1, 1)), me=N1, options=SMALL))
+    n1 = elect(Server(with_evicted_entries(with_log_of(1, 1, 1, 1)), me=N1, options=SMALL))
     n1.connects(N2, N3)
     n1.proposes(b"own")
     for _ in range(3):
@@ -204,7 +205,7 @@ def test_a_new_leader_commits_a_log_that_it_has_not_in_memory() -> None:
 def test_a_log_that_begins_before_its_snapshot_is_summarised_too() -> None:
     """SNAP-13."""
     base = LogBase(Index(2), 1)  # type: ignore[arg-type]
-    disk = summarised(
+    disk = with_evicted_entries(
         Recovered(N1.store_id, snapshot=snapshot(4, 1), entries=commands(3, 1, 1, 1, 2), kept_from=base)
     )
     n1 = Server(disk, me=N1, options=SMALL)

@@ -14,10 +14,10 @@ from tests.raft.harness import Server
 from tests.raft.servers import fresh, leader, learner, locked, member
 from tests.raft.shorthand import (
     N1,
+    N1_NEW_DISK,
     N2,
     N3,
     N4,
-    REBORN,
     THREE,
     append,
     configuration,
@@ -62,10 +62,10 @@ RESPONSES: list[Message] = [
 def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, outsider: ServerId) -> None:
     """FORM-7: A server drops Raft messages from non-members before it looks at their term."""
     n1 = STANDINGS[membership_state]()
-    n1.forget()
+    n1.clear_outbox()
     before = (n1.raft.status(), n1.raft.deadline, n1.kept)
-    n1.hears(outsider, message)
-    assert (n1.says(outsider), (n1.raft.status(), n1.raft.deadline, n1.kept)) == ([], before)
+    n1.receives(outsider, message)
+    assert (n1.sent_to(outsider), (n1.raft.status(), n1.raft.deadline, n1.kept)) == ([], before)
 
 
 @pytest.mark.parametrize("message", REQUESTS, ids=lambda m: type(m).__name__)
@@ -74,8 +74,8 @@ def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
     ignored.
     """
     n1 = member(1)
-    n1.hears(N4, message)
-    assert n1.objects() == [("NOT_A_MEMBER", "FORM-7")]
+    n1.receives(N4, message)
+    assert n1.sent_errors() == [("NOT_A_MEMBER", "FORM-7")]
     assert n1.warned("n4", "not a member of the cluster")
 
 
@@ -83,7 +83,7 @@ def test_an_outsiders_leadership_is_not_followed() -> None:
     """FORM-7, ELECT-2: Requests from a non-member that claims to lead do not stop a server from campaigning."""
     n1 = member(1)
     for _ in range(10):
-        n1.hears(N4, append(1, prev=(1, 1)))
+        n1.receives(N4, append(1, prev=(1, 1)))
         n1.wait(300)
     assert (n1.role, n1.raft.leader) == (Role.PRE_CANDIDATE, None)
 
@@ -94,9 +94,9 @@ FROM_CLIENTS: list[Message] = [append(9, prev=(7, 9)), append(9, *log(1)), insta
 @pytest.mark.parametrize("message", FROM_CLIENTS, ids=["heartbeat", "entry 1", "snapshot"])
 def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(message: Message) -> None:
     """FORM-12: A client cannot disable a fresh server by claiming to lead in the highest possible term."""
-    n1 = fresh(me=REBORN)
-    n1.hears(N4, message)
-    assert (n1.says(N4), n1.objects(), n1.kept.hard_state) == (
+    n1 = fresh(me=N1_NEW_DISK)
+    n1.receives(N4, message)
+    assert (n1.sent_to(N4), n1.sent_errors(), n1.kept.hard_state) == (
         [],
         [("NOT_A_MEMBER", "FORM-12")],
         HardState(Term(0)),
@@ -108,7 +108,7 @@ def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(messag
 def test_a_fresh_server_reads_no_term_in_an_outsiders_response(response: Message) -> None:
     """FORM-12: A fresh server ignores an unsolicited response, including its term."""
     n1 = fresh()
-    n1.hears(N4, response)
+    n1.receives(N4, response)
     assert n1.kept.hard_state == HardState(Term(0))
 
 
@@ -124,7 +124,7 @@ OTHER_ELECTIONS: list[Message] = [
 def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question: Message) -> None:
     """FORM-12: A fresh server neither answers a vote request for another member list nor adopts its term."""
     n1 = fresh()
-    n1.hears(N2, question)
+    n1.receives(N2, question)
     assert (n1.outbox, n1.kept.hard_state) == ([], HardState(Term(0)))
 
 
@@ -138,16 +138,16 @@ def test_a_leader_that_a_change_brought_is_heard(make: Callable[[], Server]) -> 
     """
     n1 = make()
     n1.discovers(*members(4), formed=[N4])
-    n1.hears(N4, append(5, prev=(7, 5)))
-    assert (n1.objects(), n1.raft.leader, n1.term) == ([], N4, 5)
+    n1.receives(N4, append(5, prev=(7, 5)))
+    assert (n1.sent_errors(), n1.raft.leader, n1.term) == ([], N4, 5)
 
 
 def test_a_member_does_not_hear_the_leader_of_another_cluster() -> None:
     """FORM-7: A member ignores an unknown leader that has announced a different cluster id."""
     n1 = member(1)
     n1.step(Discovered(frozenset(members(4)), {N4: ClusterId(b"d" * 16)}))
-    n1.hears(N4, append(5, prev=(1, 1)))
-    assert (n1.objects(), n1.term) == ([("NOT_A_MEMBER", "FORM-7")], 1)
+    n1.receives(N4, append(5, prev=(1, 1)))
+    assert (n1.sent_errors(), n1.term) == ([("NOT_A_MEMBER", "FORM-7")], 1)
 
 
 # ------------------------------------------------------------------------------------------- how a server joins
@@ -166,24 +166,25 @@ def joining(*, formed: Iterable[ServerId] = (N2,)) -> Server:
 def test_a_fresh_server_joins_by_the_log_of_a_cluster_that_has_formed() -> None:
     """FORM-13: A fresh server accepts a cluster's log even before the configuration lists it."""
     n4 = joining()
-    n4.hears(N2, append(3, *log(1, 1, 2), commit=2))
-    assert (n4.says(N2), n4.membership_state, n4.commit) == ([success(3, 3)], "member", 2)
+    n4.receives(N2, append(3, *log(1, 1, 2), commit=2))
+    assert (n4.sent_to(N2), n4.membership_state, n4.commit) == ([success(3, 3)], "member", 2)
 
 
 def test_a_fresh_server_joins_by_a_snapshot() -> None:
     """FORM-13, SNAP-6: A fresh server can join from a snapshot, because the leader may have
     compacted entry 1.
     """
-    n4, now = joining(), configuration(newcomers=(N4,))
-    n4.hears(N2, install(3, snapshot(7, 2, now=now)))
+    n4 = joining()
+    now = configuration(newcomers=(N4,))
+    n4.receives(N2, install(3, snapshot(7, 2, now=now)))
     assert (n4.membership_state, n4.raft.log.last_index, n4.configuration) == ("member", 7, now)
 
 
 def test_a_fresh_server_takes_no_log_before_something_is_committed() -> None:
     """FORM-13: A fresh server accepts entries only from a request whose commit index is at least 1."""
     n4 = joining()
-    n4.hears(N2, append(3, *log(1, 1)))
-    assert (n4.says(N2), n4.objects()) == ([refusal(3)], [("BAD_FORMATION", "FORM-8")])
+    n4.receives(N2, append(3, *log(1, 1)))
+    assert (n4.sent_to(N2), n4.sent_errors()) == ([refusal(3)], [("BAD_FORMATION", "FORM-8")])
     assert n4.warned("committed nothing")
 
 
@@ -193,8 +194,8 @@ def test_a_fresh_server_takes_a_log_only_from_a_server_of_that_cluster(formed: t
     contain.
     """
     n4 = joining(formed=formed)
-    n4.hears(N2, append(3, *log(1, 1), commit=1), install(3, snapshot(7, 2)))
-    assert (n4.objects(), n4.membership_state) == (2 * [("BAD_FORMATION", "FORM-8")], "fresh")
+    n4.receives(N2, append(3, *log(1, 1), commit=1), install(3, snapshot(7, 2)))
+    assert (n4.sent_errors(), n4.membership_state) == (2 * [("BAD_FORMATION", "FORM-8")], "fresh")
 
 
 def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
@@ -203,8 +204,8 @@ def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
     """
     n1 = fresh()
     n1.discovers(*THREE, formed=[N2])
-    n1.hears(N2, append(1, entry_one(1), commit=1), install(1, snapshot(5, 1)))
-    assert (n1.objects(), n1.membership_state) == (2 * [("BAD_FORMATION", "FORM-8")], "fresh")
+    n1.receives(N2, append(1, entry_one(1), commit=1), install(1, snapshot(5, 1)))
+    assert (n1.sent_errors(), n1.membership_state) == (2 * [("BAD_FORMATION", "FORM-8")], "fresh")
     assert n1.warned("no record of its vote", "stale")
 
 
@@ -213,8 +214,8 @@ def test_a_fresh_server_that_meets_a_formed_cluster_forms_none() -> None:
     n1 = fresh()
     n1.tick()
     n1.discovers(*THREE, formed=[N2])
-    n1.hears(N3, vote(1, formation=True), pre_vote(0, formation=True))
-    assert (n1.role, n1.raft.deadline, n1.says(N3)[1:], n1.term) == (Role.FOLLOWER, None, [], 0)
+    n1.receives(N3, vote(1, formation=True), pre_vote(0, formation=True))
+    assert (n1.role, n1.raft.deadline, n1.sent_to(N3)[1:], n1.term) == (Role.FOLLOWER, None, [], 0)
     assert n1.notices == [WaitingToBeAdded(N1, (N2,))]
     assert n1.warned("waits to be added", "casty members add n1")
 
@@ -224,7 +225,7 @@ def test_a_server_with_an_old_term_and_no_list_keeps_its_term() -> None:
     refused.
     """
     n1 = fresh()
-    n1.hears(N2, append(7, entry_one(7)))
+    n1.receives(N2, append(7, entry_one(7)))
     assert (n1.membership_state, n1.kept.hard_state) == ("fresh", HardState(Term(7)))
 
 

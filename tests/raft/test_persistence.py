@@ -52,10 +52,10 @@ def test_reply_waits_until_its_state_is_durable(request_: Message, answer: Messa
     """PERSIST-1, PERSIST-2, VOTE-4, TERM-4, SNAP-4, APPEND-8."""
     n1 = member(1, 1)
     n1.slow = True
-    n1.hears(N2, request_)
-    before = n1.says(N2)
+    n1.receives(N2, request_)
+    before = n1.sent_to(N2)
     n1.fsync()
-    assert (before, n1.says(N2)) == ([], [answer])
+    assert (before, n1.sent_to(N2)) == ([], [answer])
     again = n1.restarted()
     same = [(n.raft.status().term, n.raft.status().voted_for, n.terms, n.kept.snapshot) for n in (n1, again)]
     assert same[0] == same[1], "and it survives a crash"
@@ -64,26 +64,26 @@ def test_reply_waits_until_its_state_is_durable(request_: Message, answer: Messa
 def test_a_vote_survives_a_crash() -> None:
     """PERSIST-1, VOTE-2: A restarted server does not vote for a second candidate in the same term."""
     n1 = member(1)
-    n1.hears(N2, vote(2, last=(1, 1)))
+    n1.receives(N2, vote(2, last=(1, 1)))
     again = n1.restarted()
-    again.hears(N3, vote(2, last=(1, 1)))
-    again.hears(N2, vote(2, last=(1, 1)))
-    assert (again.says(N3), again.says(N2)) == ([denied(2)], [granted(2)])
+    again.receives(N3, vote(2, last=(1, 1)))
+    again.receives(N2, vote(2, last=(1, 1)))
+    assert (again.sent_to(N3), again.sent_to(N2)) == ([denied(2)], [granted(2)])
 
 
 def test_term_sent_in_any_reply_survives_a_crash() -> None:
     """PERSIST-1, TERM-4: A server that forgot its term could vote or lead twice in the same term."""
     n1 = member(1)
-    n1.hears(N2, append(50, prev=(9, 9)))
+    n1.receives(N2, append(50, prev=(9, 9)))
     again = n1.restarted()
-    again.hears(N2, append(49, prev=(1, 1)))
-    assert again.says(N2) == [refusal(50, asked=49)]
+    again.receives(N2, append(49, prev=(1, 1)))
+    assert again.sent_to(N2) == [refusal(50, asked=49)]
 
 
 def test_a_term_learned_from_a_response_is_written_down_too() -> None:
     """PERSIST-1, TERM-1: A higher term is persisted whether it arrives in a request or in a response."""
     n1, request = candidate(1)
-    n1.hears(N2, no(request, term=50))
+    n1.receives(N2, no(request, term=50))
     assert n1.restarted().term == 50
 
 
@@ -91,16 +91,16 @@ def test_a_crash_before_the_disk_was_done_leaves_a_prefix() -> None:
     """PERSIST-1, PERSIST-2: A crash may lose pending writes, because none of them has been acknowledged."""
     n1 = member(1)
     n1.slow = True
-    n1.hears(N2, append(1, command(2, 1), prev=(1, 1)), append(1, command(3, 1), prev=(2, 1)))
+    n1.receives(N2, append(1, command(2, 1), prev=(1, 1)), append(1, command(3, 1), prev=(2, 1)))
     n1.fsync(1)
-    assert (n1.says(N2), n1.restarted().terms) == ([success(1, 2)], (1, 1))
+    assert (n1.sent_to(N2), n1.restarted().terms) == ([success(1, 2)], (1, 1))
 
 
 def test_term_and_vote_are_one_write() -> None:
     """PERSIST-1: The term and the vote are written atomically, so that a crash cannot separate them."""
     n1 = member(1)
     n1.slow = True
-    n1.hears(N2, vote(5, last=(1, 1)))
+    n1.receives(N2, vote(5, last=(1, 1)))
     assert n1.writes == [Write(1, HardState(Term(5), N2, THREE))]
 
 
@@ -108,7 +108,7 @@ def test_removal_and_entries_are_one_write() -> None:
     """APPEND-3: Truncating the log, appending the new entries and updating the term are one atomic write."""
     n1 = member(1, 1, 1)
     n1.slow = True
-    n1.hears(N2, append(2, command(2, 2), prev=(1, 1)))
+    n1.receives(N2, append(2, command(2, 2), prev=(1, 1)))
     hard = HardState(Term(2), None, THREE)
     assert n1.writes == [Write(1, hard, None, Index(2), (command(2, 2),))]
 
@@ -120,10 +120,10 @@ def test_request_vote_waits_for_the_candidates_own_vote() -> None:
     n1 = member(1)
     ask = pre_votes(n1)
     n1.slow = True
-    n1.hears(N2, yes(ask))
-    before = n1.says(N2)
+    n1.receives(N2, yes(ask))
+    before = n1.sent_to(N2)
     n1.fsync()
-    request = only(n1.says(N2), VoteRequest)
+    request = only(n1.sent_to(N2), VoteRequest)
     assert (before, request.term, n1.kept.hard_state) == ([], 2, HardState(Term(2), N1, THREE))
 
 
@@ -131,13 +131,13 @@ def test_a_refusal_waits_even_when_it_changes_nothing_itself() -> None:
     """PERSIST-2, TERM-3: Every response, including a rejection, waits until all earlier writes are durable."""
     n1 = member(1, 1)
     n1.slow = True
-    n1.hears(N2, append(1, command(3, 1), prev=(2, 1), seq=1), append(1, prev=(9, 1), seq=2))
-    n1.hears(N3, vote(0, seq=3), append(0, seq=4), install(0, snapshot(9, 0), seq=5))
-    before = (n1.says(N2), n1.says(N3))
+    n1.receives(N2, append(1, command(3, 1), prev=(2, 1), seq=1), append(1, prev=(9, 1), seq=2))
+    n1.receives(N3, vote(0, seq=3), append(0, seq=4), install(0, snapshot(9, 0), seq=5))
+    before = (n1.sent_to(N2), n1.sent_to(N3))
     n1.fsync()
     assert before == ([], [])
-    assert n1.says(N2) == [success(1, 3, seq=1), refusal(1, hint=(4, None), seq=2)]
-    assert n1.says(N3) == [
+    assert n1.sent_to(N2) == [success(1, 3, seq=1), refusal(1, hint=(4, None), seq=2)]
+    assert n1.sent_to(N3) == [
         denied(1, asked=0, seq=3),
         refusal(1, asked=0, seq=4),
         wants(1, 9, 0, asked=0, seq=5),
@@ -151,21 +151,21 @@ def test_entries_that_are_still_being_written_count_in_votes(request_: VoteReque
     """
     n1 = member(1)
     n1.slow = True
-    n1.hears(N2, append(1, command(2, 1), prev=(1, 1)))
+    n1.receives(N2, append(1, command(2, 1), prev=(1, 1)))
     n1.later(2 * ELECTION)
-    n1.hears(N3, request_)
+    n1.receives(N3, request_)
     n1.fsync()
-    assert [getattr(answer, "vote_granted", None) for answer in n1.says(N3)] == [False]
+    assert [getattr(answer, "vote_granted", None) for answer in n1.sent_to(N3)] == [False]
 
 
 def test_a_pre_vote_reply_waits_like_any_other() -> None:
     """PERSIST-2, TERM-4: A pre-vote response carries a term, so it must wait until that term is durable."""
     n1 = member(1, 1)
     n1.slow = True
-    n1.hears(N2, vote(5, last=(0, 0)), pre_vote(5, last=(0, 0)))
-    before = n1.says(N2)
+    n1.receives(N2, vote(5, last=(0, 0)), pre_vote(5, last=(0, 0)))
+    before = n1.sent_to(N2)
     n1.fsync()
-    assert (before, n1.says(N2)) == ([], [denied(5), pre_denied(5)])
+    assert (before, n1.sent_to(N2)) == ([], [denied(5), pre_denied(5)])
 
 
 def test_replies_are_sent_in_request_order_as_writes_complete() -> None:
@@ -173,11 +173,11 @@ def test_replies_are_sent_in_request_order_as_writes_complete() -> None:
     n1 = member(1)
     n1.slow = True
     for index in (2, 3, 4):
-        n1.hears(N2, append(1, command(index, 1), prev=(index - 1, 1), seq=index))
+        n1.receives(N2, append(1, command(index, 1), prev=(index - 1, 1), seq=index))
     said: list[list[Message]] = []
     for _ in range(3):
         n1.fsync(1)
-        said.append(n1.says(N2))
+        said.append(n1.sent_to(N2))
     assert said == [[success(1, index, seq=index)] for index in (2, 3, 4)]
 
 
@@ -186,9 +186,9 @@ def test_one_fsync_may_free_many_replies() -> None:
     n1 = member(1)
     n1.slow = True
     for index in (2, 3, 4):
-        n1.hears(N2, append(1, command(index, 1), prev=(index - 1, 1)))
+        n1.receives(N2, append(1, command(index, 1), prev=(index - 1, 1)))
     n1.fsync()
-    assert n1.says(N2) == [success(1, index) for index in (2, 3, 4)]
+    assert n1.sent_to(N2) == [success(1, index) for index in (2, 3, 4)]
 
 
 # --------------------------------------------------------------------------------------- the leader's own disk
@@ -238,7 +238,7 @@ def test_a_server_alone_commits_when_its_disk_is_done_and_no_earlier() -> None:
 def test_a_first_entry_that_was_accepted_binds_after_a_crash() -> None:
     """PERSIST-1, FORM-8: A server that has accepted entry 1 is still a member of that cluster after a crash."""
     n1 = locked()
-    n1.hears(N2, append(1, *log(1)))
+    n1.receives(N2, append(1, *log(1)))
     assert n1.restarted().membership_state == "member"
 
 
@@ -246,8 +246,8 @@ def test_a_first_entry_that_was_accepted_binds_after_a_crash() -> None:
 def test_a_restart_applies_everything_again_from_its_snapshot_on(at: int) -> None:
     """COMMIT-3: After a restart, each entry after the snapshot is applied again, exactly once."""
     n1 = member(1, 1, 1, after=snapshot(at, 1))
-    n1.hears(N2, append(1, prev=(at + 2, 1), commit=at + 2))
+    n1.receives(N2, append(1, prev=(at + 2, 1), commit=at + 2))
     again = n1.restarted()
     restored = len(again.applied)
-    again.hears(N2, append(1, prev=(at + 3, 1), commit=at + 3))
+    again.receives(N2, append(1, prev=(at + 3, 1), commit=at + 3))
     assert (restored, again.applied_data) == (1, [f"{at + i}@1".encode() for i in (1, 2, 3)])

@@ -62,14 +62,14 @@ def test_a_majority_of_pre_votes_starts_the_election_and_not_one_less(size: int,
     roles: list[Role] = []
     for peer in members(size)[1 : grants + 1]:
         roles.append(n1.role)
-        n1.hears(peer, yes(request))
+        n1.receives(peer, yes(request))
     assert [*roles, n1.role] == [Role.PRE_CANDIDATE] * grants + [Role.CANDIDATE]
 
 
 def test_one_pre_voter_counts_once() -> None:
     """PREVOTE-1, VOTE-6: Duplicate grants from one server count as a single pre-vote."""
     n1, request = pre_candidate(1, size=5)
-    n1.hears(N2, *[yes(request)] * 5)
+    n1.receives(N2, *[yes(request)] * 5)
     assert (n1.role, n1.term) == (Role.PRE_CANDIDATE, 1)
 
 
@@ -77,9 +77,9 @@ def test_denied_pre_votes_leave_the_term_as_it_is() -> None:
     """PREVOTE-1, MEMBERS-11: A server that cannot win does not disrupt the others, however often it tries."""
     n1, request = pre_candidate(1)
     for _ in range(20):
-        n1.hears(N2, no(request))
-        n1.hears(N3, no(request))
-        n1.says(N2)
+        n1.receives(N2, no(request))
+        n1.receives(N3, no(request))
+        n1.sent_to(N2)
         request = pre_votes(n1)
     assert (n1.role, n1.term) == (Role.PRE_CANDIDATE, 1)
 
@@ -88,16 +88,16 @@ def test_a_grant_counts_only_for_its_own_round() -> None:
     """PREVOTE-1: A pre-vote grant counts only if it has the sequence number of the current round."""
     n1, first = pre_candidate(1)
     second = pre_votes(n1)
-    n1.hears(N2, yes(first))
+    n1.receives(N2, yes(first))
     assert (n1.role, second.seq > first.seq) == (Role.PRE_CANDIDATE, True)
 
 
 def test_a_grant_of_an_earlier_term_starts_no_election() -> None:
     """PREVOTE-1, TERM-3: A pre-vote that was granted for an earlier term is ignored."""
     n1, first = pre_candidate(1)
-    n1.hears(N3, no(first, term=2))
+    n1.receives(N3, no(first, term=2))
     n1.tick()
-    n1.hears(N2, yes(first))
+    n1.receives(N2, yes(first))
     assert (n1.role, n1.term) == (Role.PRE_CANDIDATE, 2)
 
 
@@ -107,14 +107,14 @@ def test_the_pre_vote_of_an_outsider_counts_for_nothing(number: int) -> None:
     disk.
     """
     n1, request = pre_candidate(1)
-    n1.hears(server(number, store=9), yes(request))
+    n1.receives(server(number, store=9), yes(request))
     assert n1.role is Role.PRE_CANDIDATE
 
 
 def test_a_vote_is_not_a_pre_vote() -> None:
     """PREVOTE-1: A vote response does not count as a pre-vote, even if its sequence number matches."""
     n1, request = pre_candidate(1)
-    n1.hears(N2, yes(vote(1, seq=request.seq)))
+    n1.receives(N2, yes(vote(1, seq=request.seq)))
     assert n1.role is Role.PRE_CANDIDATE
 
 
@@ -123,16 +123,16 @@ def test_a_pre_candidate_follows_a_leader_that_appears() -> None:
     follower.
     """
     n1, request = pre_candidate(1)
-    n1.hears(N3, append(1, prev=(1, 1)))
-    n1.hears(N2, yes(request))
+    n1.receives(N3, append(1, prev=(1, 1)))
+    n1.receives(N2, yes(request))
     assert (n1.role, n1.raft.leader, n1.term) == (Role.FOLLOWER, N3, 1)
 
 
 def test_a_pre_candidate_that_grants_a_vote_asks_no_longer() -> None:
     """PREVOTE-1, VOTE-2: A pre-candidate abandons its own round when it votes for another candidate."""
     n1, request = pre_candidate(1, term=1)
-    n1.hears(N3, vote(1, last=(1, 1)))
-    n1.hears(N2, yes(request))
+    n1.receives(N3, vote(1, last=(1, 1)))
+    n1.receives(N2, yes(request))
     assert (n1.role, n1.kept.hard_state.voted_for) == (Role.FOLLOWER, N3)
 
 
@@ -146,17 +146,20 @@ def test_a_pre_vote_changes_nothing_at_the_receiver() -> None:
     n1 = member(1, term=3, voted_for=N3)
     n1.later(900)
     before = (n1.raft.status(), n1.raft.deadline, n1.kept)
-    n1.hears(N2, *[pre_vote(term, last=(9, 9)) for term in (2, 3, 50)])
+    n1.receives(N2, *[pre_vote(term, last=(9, 9)) for term in (2, 3, 50)])
     after = (n1.raft.status(), n1.raft.deadline, n1.kept)
-    assert (before, n1.says(N2)) == (after, [pre_denied(3, asked=2), pre_granted(3), pre_granted(3, asked=50)])
+    assert (before, n1.sent_to(N2)) == (
+        after,
+        [pre_denied(3, asked=2), pre_granted(3), pre_granted(3, asked=50)],
+    )
 
 
 def test_any_number_of_pre_votes_may_be_granted() -> None:
     """PREVOTE-1: A pre-vote is not binding, so a server may grant it to several candidates."""
     n1 = member(1)
-    n1.hears(N2, pre_vote(1, last=(1, 1)))
-    n1.hears(N3, pre_vote(1, last=(1, 1)))
-    assert (n1.says(N2), n1.says(N3)) == ([pre_granted(1)], [pre_granted(1)])
+    n1.receives(N2, pre_vote(1, last=(1, 1)))
+    n1.receives(N3, pre_vote(1, last=(1, 1)))
+    assert (n1.sent_to(N2), n1.sent_to(N3)) == ([pre_granted(1)], [pre_granted(1)])
 
 
 @pytest.mark.parametrize(
@@ -166,8 +169,8 @@ def test_any_number_of_pre_votes_may_be_granted() -> None:
 def test_a_pre_vote_is_denied_to_an_older_log(last: tuple[int, int], expected: bool) -> None:
     """PREVOTE-2: A pre-vote requires an up-to-date log, just like a vote."""
     n1 = member(1, 2)
-    n1.hears(N2, pre_vote(5, last=last))
-    assert n1.says(N2) == [pre_granted(2, asked=5) if expected else pre_denied(2, asked=5)]
+    n1.receives(N2, pre_vote(5, last=last))
+    assert n1.sent_to(N2) == [pre_granted(2, asked=5) if expected else pre_denied(2, asked=5)]
 
 
 @pytest.mark.parametrize(("last", "expected"), [((7, 2), False), ((6, 3), False), ((7, 3), True)])
@@ -176,8 +179,8 @@ def test_a_pre_vote_compares_with_the_snapshot_where_the_log_is_empty(
 ) -> None:
     """PREVOTE-2, VOTE-3: The check for an up-to-date log still applies after compaction."""
     n1 = member(after=snapshot(7, 3))
-    n1.hears(N2, pre_vote(3, last=last))
-    assert n1.says(N2) == [pre_granted(3) if expected else pre_denied(3)]
+    n1.receives(N2, pre_vote(3, last=last))
+    assert n1.sent_to(N2) == [pre_granted(3) if expected else pre_denied(3)]
 
 
 @pytest.mark.parametrize(("silence", "expected"), [(0, False), (ELECTION - 1, False), (ELECTION, True)])
@@ -186,18 +189,18 @@ def test_a_pre_vote_is_denied_while_a_leader_is_heard(silence: int, expected: bo
     timeout.
     """
     n1 = member(1)
-    n1.hears(N3, append(1, prev=(1, 1)))
+    n1.receives(N3, append(1, prev=(1, 1)))
     n1.later(silence)
-    n1.hears(N2, pre_vote(1, last=(1, 1)))
-    assert n1.says(N2) == [pre_granted(1) if expected else pre_denied(1)]
+    n1.receives(N2, pre_vote(1, last=(1, 1)))
+    assert n1.sent_to(N2) == [pre_granted(1) if expected else pre_denied(1)]
 
 
 def test_a_leader_denies_pre_votes() -> None:
     """PREVOTE-2."""
     n1 = leader(1)
-    n1.forget()
-    n1.hears(N2, pre_vote(2, last=(9, 9)))
-    assert n1.says(N2) == [pre_denied(2)]
+    n1.clear_outbox()
+    n1.receives(N2, pre_vote(2, last=(9, 9)))
+    assert n1.sent_to(N2) == [pre_denied(2)]
 
 
 def test_a_candidate_may_grant_a_pre_vote() -> None:
@@ -205,8 +208,8 @@ def test_a_candidate_may_grant_a_pre_vote() -> None:
     term.
     """
     n1, _ = candidate(1)
-    n1.hears(N2, pre_vote(2, last=(1, 1)))
-    assert n1.says(N2) == [pre_granted(2)]
+    n1.receives(N2, pre_vote(2, last=(1, 1)))
+    assert n1.sent_to(N2) == [pre_granted(2)]
 
 
 # -------------------------------------------------------------------------------------------------- catching up
@@ -215,7 +218,7 @@ def test_a_candidate_may_grant_a_pre_vote() -> None:
 def test_a_denied_pre_vote_tells_the_term_and_it_is_adopted() -> None:
     """PREVOTE-3: A pre-vote denial carries the receiver's term, which the sender adopts if it is higher."""
     n1, request = pre_candidate(1, 1)
-    n1.hears(N2, no(request, term=50))
+    n1.receives(N2, no(request, term=50))
     assert (n1.role, n1.term) == (Role.FOLLOWER, 50)
 
 
@@ -223,12 +226,13 @@ def test_a_long_log_of_an_old_term_beats_a_short_log_of_a_new_term_in_two_rounds
     """PREVOTE-3: The server with the longer log adopts the newer term from a denial. Otherwise the election
     would deadlock.
     """
-    n1, n2 = member(1, 1, 1, term=2), member(1, term=50, me=N2)
+    n1 = member(1, 1, 1, term=2)
+    n2 = member(1, term=50, me=N2)
     for _ in range(2):
         request = pre_votes(n1)
-        n1.says(N3)
-        n2.hears(N1, request)
-        n1.hears(N2, *n2.says(N1))
+        n1.sent_to(N3)
+        n2.receives(N1, request)
+        n1.receives(N2, *n2.sent_to(N1))
     assert (n1.role, n1.term) == (Role.CANDIDATE, 51)
 
 
@@ -236,12 +240,13 @@ def test_a_rejoining_server_does_not_disrupt_the_cluster() -> None:
     """PREVOTE-1, PREVOTE-2, thesis §9.6: A server that was isolated for a minute returns with its term
     unchanged.
     """
-    lone, n2 = member(1, 1, me=N3), member(1, 1, me=N2)
+    lone = member(1, 1, me=N3)
+    n2 = member(1, 1, me=N2)
     lone.wait(60_000)
-    n2.hears(N1, append(1, prev=(2, 1)))
-    questions = [message for message in lone.says(N2) if isinstance(message, PreVoteRequest)]
-    n2.hears(N3, questions[-1])
-    assert (n2.says(N3), n2.term, lone.term) == ([no(questions[-1])], 1, 1)
+    n2.receives(N1, append(1, prev=(2, 1)))
+    questions = [message for message in lone.sent_to(N2) if isinstance(message, PreVoteRequest)]
+    n2.receives(N3, questions[-1])
+    assert (n2.sent_to(N3), n2.term, lone.term) == ([no(questions[-1])], 1, 1)
 
 
 @pytest.mark.parametrize("make", [fresh, locked])
@@ -250,7 +255,7 @@ def test_before_formation_every_single_pre_vote_is_needed(make: Callable[[int], 
     n1 = make(5)
     request = pre_votes(n1)
     for peer in (N2, N3, N4):
-        n1.hears(peer, yes(request))
+        n1.receives(peer, yes(request))
     before = n1.role
-    n1.hears(N5, yes(request))
+    n1.receives(N5, yes(request))
     assert (before, n1.role) == (Role.PRE_CANDIDATE, Role.CANDIDATE)

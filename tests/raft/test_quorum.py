@@ -36,7 +36,8 @@ def test_the_index_that_a_majority_has_is_found_in_every_small_case(size: int) -
     is at least N.
     """
     cases = list(product(range(4), repeat=size))
-    quorum, voters = quorum_of(configuration(size)), members(size)
+    quorum = quorum_of(configuration(size))
+    voters = members(size)
     found = [quorum.committed(dict(zip(voters, map(Index, case), strict=True))) for case in cases]
     assert found == [reached_by_counting(case) for case in cases]
 

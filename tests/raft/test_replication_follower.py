@@ -31,8 +31,8 @@ from tests.raft.shorthand import (
 
 def answer(n1: Server, request: AppendEntriesRequest) -> object:
     """Deliver a request from n2, and return the server's only response."""
-    n1.hears(N2, request)
-    (message,) = n1.says(N2)
+    n1.receives(N2, request)
+    (message,) = n1.sent_to(N2)
     return message
 
 
@@ -76,8 +76,8 @@ def test_index_0_has_term_0_and_no_other() -> None:
     the receiver's term.
     """
     n1 = member(1)
-    n1.hears(N2, append(2, prev=(0, 1)))
-    assert (n1.says(N2), n1.objects(), n1.term) == ([], [("BAD_PAYLOAD", "APPEND-9")], 1)
+    n1.receives(N2, append(2, prev=(0, 1)))
+    assert (n1.sent_to(N2), n1.sent_errors(), n1.term) == ([], [("BAD_PAYLOAD", "APPEND-9")], 1)
 
 
 @pytest.mark.parametrize("prev", [(5, 2), (4, 9), (1, 1), (0, 0)])
@@ -91,7 +91,7 @@ def test_the_snapshots_last_entry_is_compared_by_its_term() -> None:
     """APPEND-2, APPEND-6: The last entry of a snapshot is committed, and its term must match the request."""
     n1 = member(2, after=snapshot(5, 2))
     assert answer(n1, append(3, prev=(5, 1))) == refusal(3)
-    assert n1.objects() == [("COMMITTED_CONFLICT", "APPEND-6")]
+    assert n1.sent_errors() == [("COMMITTED_CONFLICT", "APPEND-6")]
 
 
 # ------------------------------------------------------------------------------------- 3 and 4. the new entries
@@ -179,7 +179,7 @@ def test_the_commit_index_follows_the_leaders_up_to_the_last_new_entry() -> None
         append(1, prev=(3, 1), commit=2),
         append(1, prev=(3, 1), commit=99),
     ):
-        n1.hears(N2, request)
+        n1.receives(N2, request)
         commits.append(n1.commit)
     assert commits == [1, 2, 3]
 
@@ -189,14 +189,14 @@ def test_a_stale_tail_is_not_committed_by_a_heartbeat_that_does_not_cover_it() -
     another leader.
     """
     n1 = member(1, 1, 1, 1, 1)
-    n1.hears(N2, append(2, prev=(2, 1), commit=5))
+    n1.receives(N2, append(2, prev=(2, 1), commit=5))
     assert (n1.commit, len(n1.applied_data)) == (2, 2)
 
 
 def test_the_commit_index_never_falls() -> None:
     """APPEND-5: A lower commit index in a request is ignored, and no entry is applied twice."""
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(3, 1), commit=3), append(1, prev=(3, 1), commit=1), append(1, prev=(1, 1)))
+    n1.receives(N2, append(1, prev=(3, 1), commit=3), append(1, prev=(3, 1), commit=1), append(1, prev=(1, 1)))
     assert (n1.commit, n1.applied_data[1:]) == (3, [b"2@1", b"3@1"])
 
 
@@ -206,8 +206,8 @@ def test_the_commit_index_never_falls() -> None:
 def committed() -> Server:
     """Return a follower with three entries, of which it knows the first two to be committed."""
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(2, 1), commit=2))
-    n1.forget()
+    n1.receives(N2, append(1, prev=(2, 1), commit=2))
+    n1.clear_outbox()
     return n1
 
 
@@ -217,7 +217,7 @@ def test_a_new_entry_in_place_of_a_committed_one_is_refused() -> None:
     """
     n1 = committed()
     said = answer(n1, append(2, *commands(2, 2, 2), prev=(1, 1)))
-    assert (said, n1.objects()) == (refusal(2), [("COMMITTED_CONFLICT", "APPEND-6")])
+    assert (said, n1.sent_errors()) == (refusal(2), [("COMMITTED_CONFLICT", "APPEND-6")])
     assert (n1.terms, n1.kept.entries, n1.commit) == ((1, 1, 1), log(1, 1, 1), 2)
     assert n1.warned("entry 2", "commit index 2")
 
@@ -228,7 +228,7 @@ def test_another_term_for_a_committed_entry_is_refused() -> None:
     """
     n1 = committed()
     said = answer(n1, append(3, command(3, 3), prev=(2, 2)))
-    assert (said, n1.objects(), n1.terms) == (refusal(3), [("COMMITTED_CONFLICT", "APPEND-6")], (1, 1, 1))
+    assert (said, n1.sent_errors(), n1.terms) == (refusal(3), [("COMMITTED_CONFLICT", "APPEND-6")], (1, 1, 1))
 
 
 def test_the_entry_after_the_committed_ones_may_be_replaced() -> None:
@@ -253,8 +253,8 @@ def test_entries_whose_terms_no_log_can_have_are_malformed(request_: AppendEntri
     """
     n1 = member(1, 2, term=2)
     before = (n1.raft.status(), n1.raft.deadline)
-    n1.hears(N2, request_)
-    assert (n1.says(N2), n1.objects()) == ([], [("BAD_PAYLOAD", "APPEND-9")])
+    n1.receives(N2, request_)
+    assert (n1.sent_to(N2), n1.sent_errors()) == ([], [("BAD_PAYLOAD", "APPEND-9")])
     assert (n1.raft.status(), n1.raft.deadline) == before
 
 
@@ -263,19 +263,19 @@ def test_a_second_leader_of_a_term_is_refused() -> None:
     it is refused.
     """
     n1 = member(1, 1)
-    n1.hears(N2, append(1, prev=(2, 1)))
-    n1.hears(N3, append(1, command(2, 1), prev=(1, 1)), install(1, snapshot(9, 1)))
-    assert n1.says(N3) == [refusal(1), wants(1, 9, 0)]
-    assert n1.objects() == [("TWO_LEADERS", "APPEND-10")] * 2
+    n1.receives(N2, append(1, prev=(2, 1)))
+    n1.receives(N3, append(1, command(2, 1), prev=(1, 1)), install(1, snapshot(9, 1)))
+    assert n1.sent_to(N3) == [refusal(1), wants(1, 9, 0)]
+    assert n1.sent_errors() == [("TWO_LEADERS", "APPEND-10")] * 2
     assert (n1.raft.leader, n1.kept.entries) == (N2, log(1, 1))
 
 
 def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
     """APPEND-10: A leader knows that it won its term, so it does not step down for another claimant."""
     n1 = leader(1)
-    n1.forget()
-    n1.hears(N3, append(2, prev=(1, 1)))
-    assert (n1.says(N3), n1.objects(), n1.role) == (
+    n1.clear_outbox()
+    n1.receives(N3, append(2, prev=(1, 1)))
+    assert (n1.sent_to(N3), n1.sent_errors(), n1.role) == (
         [refusal(2)],
         [("TWO_LEADERS", "APPEND-10")],
         Role.LEADER,
@@ -285,10 +285,10 @@ def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
 def test_a_term_has_one_leader_even_when_it_fell_silent() -> None:
     """APPEND-10: A follower refuses a second leader of its term even after an election timeout."""
     n1 = member(1)
-    n1.hears(N2, append(1, prev=(1, 1)))
+    n1.receives(N2, append(1, prev=(1, 1)))
     n1.tick()
-    n1.hears(N3, append(1, prev=(1, 1)))
-    assert n1.objects() == [("TWO_LEADERS", "APPEND-10")]
+    n1.receives(N3, append(1, prev=(1, 1)))
+    assert n1.sent_errors() == [("TWO_LEADERS", "APPEND-10")]
 
 
 @pytest.mark.parametrize("is_locked", [False, True])
@@ -297,21 +297,21 @@ def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None
     now gone.
     """
     n1 = locked() if is_locked else fresh()
-    n1.hears(N2, append(1, prev=(5, 1)))
+    n1.receives(N2, append(1, prev=(5, 1)))
     n1.later(ELECTION - 1)
-    n1.hears(N3, append(1, prev=(7, 1)))
-    assert (n1.objects(), n1.raft.leader) == ([("TWO_LEADERS", "APPEND-10")], N2)
+    n1.receives(N3, append(1, prev=(7, 1)))
+    assert (n1.sent_errors(), n1.raft.leader) == ([("TWO_LEADERS", "APPEND-10")], N2)
     n1.later(1)
-    n1.hears(N3, append(1, prev=(7, 1)))
-    assert (n1.objects(), n1.raft.leader) == ([], N3)
+    n1.receives(N3, append(1, prev=(7, 1)))
+    assert (n1.sent_errors(), n1.raft.leader) == ([], N3)
 
 
 def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
     """APPEND-10, LEADER-4: A leader that has stepped down still refuses any other leader of the same term."""
     n1 = leader(1)
     n1.wait(3 * ELECTION)
-    n1.hears(N3, append(2, prev=(1, 1)))
-    assert n1.objects() == [("TWO_LEADERS", "APPEND-10")]
+    n1.receives(N3, append(2, prev=(1, 1)))
+    assert n1.sent_errors() == [("TWO_LEADERS", "APPEND-10")]
 
 
 def test_a_listed_server_of_another_cluster_is_not_followed() -> None:
@@ -320,22 +320,22 @@ def test_a_listed_server_of_another_cluster_is_not_followed() -> None:
     """
     n1 = member(1)
     n1.step(Discovered(frozenset({N2, N3}), {N2: ClusterId(b"another cluster.")}))
-    n1.hears(N2, append(2, command(2, 2), prev=(1, 1)))
-    assert (n1.objects(), n1.term, n1.kept.entries) == ([("NOT_A_MEMBER", "FORM-7")], 1, log(1))
+    n1.receives(N2, append(2, command(2, 2), prev=(1, 1)))
+    assert (n1.sent_errors(), n1.term, n1.kept.entries) == ([("NOT_A_MEMBER", "FORM-7")], 1, log(1))
 
 
 def test_a_new_term_may_have_a_new_leader() -> None:
     """APPEND-10, TERM-1."""
     n1 = member(1)
-    n1.hears(N2, append(1, prev=(1, 1)))
-    n1.hears(N3, append(2, prev=(1, 1)))
-    assert (n1.says(N3), n1.raft.leader, n1.objects()) == ([success(2, 1)], N3, [])
+    n1.receives(N2, append(1, prev=(1, 1)))
+    n1.receives(N3, append(2, prev=(1, 1)))
+    assert (n1.sent_to(N3), n1.raft.leader, n1.sent_errors()) == ([success(2, 1)], N3, [])
 
 
 # --------------------------------------------------------------------------------------------------- the answer
 
 
-def test_a_success_claims_no_more_tha_request_covers() -> None:
+def test_a_success_claims_no_more_than_the_request_covers() -> None:
     """APPEND-7, Figure 2: A follower acknowledges only up to the end of the request, since its later entries
     may be from another leader.
     """
@@ -346,8 +346,8 @@ def test_a_success_claims_no_more_tha_request_covers() -> None:
 def test_a_reply_goes_back_the_way_its_request_came() -> None:
     """PEER-6, APPEND-7: A reply uses the connection of its request, so it is lost if that connection closes."""
     n1 = member(1)
-    n1.hears(N2, append(1, prev=(1, 1)), via="the connection")
-    n1.hears(N3, append(1, prev=(1, 1)), via="another")
+    n1.receives(N2, append(1, prev=(1, 1)), via="the connection")
+    n1.receives(N3, append(1, prev=(1, 1)), via="another")
     assert [m.via for m in n1.outbox] == ["the connection", "another", "another"]
 
 
@@ -364,8 +364,8 @@ def test_committed_entries_are_handed_over_once_and_in_order() -> None:
     once, in log order.
     """
     n1 = member(1)
-    n1.hears(N2, append(1, *commands(2, 1, 1), prev=(1, 1), commit=2))
-    n1.hears(N2, append(1, command(4, 1), prev=(3, 1), commit=4))
+    n1.receives(N2, append(1, *commands(2, 1, 1), prev=(1, 1), commit=2))
+    n1.receives(N2, append(1, command(4, 1), prev=(3, 1), commit=4))
     handed = [item for item in n1.applied if isinstance(item, Committed)]
     indexes = [item.first_index + place for item in handed for place in range(len(item.entries))]
     assert (indexes, n1.applied_data[1:]) == ([1, 2, 3, 4], [b"2@1", b"3@1", b"4@1"])
@@ -382,5 +382,5 @@ def test_a_candidate_takes_the_entries_of_the_leader_that_beat_it() -> None:
 def test_a_follower_answers_vote_requests_and_entries_in_their_order() -> None:
     """PERSIST-2: Responses on one connection are sent in the order of their requests."""
     n1 = member(1)
-    n1.hears(N2, append(1, prev=(9, 1), seq=1), vote(1, last=(0, 0), seq=2), append(1, prev=(1, 1), seq=3))
-    assert [getattr(message, "seq", 0) for message in n1.says(N2)] == [1, 2, 3]
+    n1.receives(N2, append(1, prev=(9, 1), seq=1), vote(1, last=(0, 0), seq=2), append(1, prev=(1, 1), seq=3))
+    assert [getattr(message, "seq", 0) for message in n1.sent_to(N2)] == [1, 2, 3]

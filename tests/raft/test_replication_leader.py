@@ -50,7 +50,7 @@ def test_heartbeats_go_to_all_followers_in_each_interval() -> None:
     start = n1.now
     for _ in range(3):
         n1.tick()
-        beats.append((n1.now - start, len(n1.says(N3)), len(n1.appends(N2))))
+        beats.append((n1.now - start, len(n1.sent_to(N3)), len(n1.appends(N2))))
     assert [b - a for (a, _, _), (b, _, _) in pairwise(beats)] == [HEARTBEAT, HEARTBEAT]
     assert {beat[1:] for beat in beats} == {(1, 1)}
 
@@ -76,8 +76,8 @@ def test_a_leader_never_changes_its_own_log() -> None:
     n1 = steady(1, 1)
     n1.proposes(b"a", b"b")
     before = n1.kept.entries
-    n1.hears(N2, append(2, command(2, 2), prev=(1, 1)), append(1, prev=(0, 0)), vote(2, last=(9, 9)))
-    n1.hears(N3, no(n1.appends(N3)[-1], hint=(1, 1)))
+    n1.receives(N2, append(2, command(2, 2), prev=(1, 1)), append(1, prev=(0, 0)), vote(2, last=(9, 9)))
+    n1.receives(N3, no(n1.appends(N3)[-1], hint=(1, 1)))
     assert (n1.kept.entries, n1.role) == (before, Role.LEADER)
 
 
@@ -121,9 +121,9 @@ def test_a_leader_whose_disk_hangs_steps_down() -> None:
     late = n1.now - begun - n1.options.stalled_ms_max
     assert (0 <= late <= HEARTBEAT, n1.term) == (True, 2)
     assert SteppedDown(Term(2), StepDownReason.DISK_STALLED) in n1.notices
-    n1.forget()
-    n1.hears(N2, yes(pre_votes(n1)))
-    assert n1.says(N2) == []  # its vote for itself would have to be durable
+    n1.clear_outbox()
+    n1.receives(N2, yes(pre_votes(n1)))
+    assert n1.sent_to(N2) == []  # its vote for itself would have to be durable
 
 
 def test_a_leader_whose_disk_is_slower_than_a_majority_of_the_others_steps_down() -> None:
@@ -192,7 +192,7 @@ def test_a_refusal_is_a_sign_of_life() -> None:
     for _ in range(20):
         n1.tick()
         for request in n1.appends(N2):
-            n1.hears(N2, no(request, hint=(1, None)))
+            n1.receives(N2, no(request, hint=(1, None)))
     assert n1.role is Role.LEADER
 
 
@@ -256,7 +256,7 @@ def test_without_hints_the_leader_goes_back_one_entry_at_a_time() -> None:
     tried: list[int] = []
     while request := next(iter(n1.appends(N2)), None):
         tried.append(request.prev_log_index)
-        n1.hears(N2, yes(request) if request.prev_log_index == 1 else no(request))
+        n1.receives(N2, yes(request) if request.prev_log_index == 1 else no(request))
     assert tried[:4] == [4, 3, 2, 1]
     assert n1.commit == 5
 
@@ -274,7 +274,7 @@ def test_conflict_hint_backtracks_in_one_step(
     """
     n1 = leader(*terms)
     (request,) = n1.appends(N2)
-    n1.hears(N2, no(request, hint=hint))
+    n1.receives(N2, no(request, hint=hint))
     assert sent(n1) == [(prev, len(terms) + 1 - prev)]
 
 
@@ -285,7 +285,7 @@ def test_no_hint_makes_the_leader_try_the_same_again_or_leave_its_log(hint: tupl
     """
     n1 = leader(1, 1, 1, 1)
     (request,) = n1.appends(N2)
-    n1.hears(N2, no(request, hint=hint))
+    n1.receives(N2, no(request, hint=hint))
     ((prev, _),) = sent(n1)
     assert 0 <= prev < request.prev_log_index
 
@@ -294,11 +294,12 @@ def test_a_thousand_conflicting_entries_cost_a_few_requests() -> None:
     """LEADER-5: The number of round trips depends on the number of conflicting terms, not on the number of
     entries.
     """
-    n1, n2 = leader(1, *[4] * 1000), member(1, *[2] * 500, *[3] * 500, me=N2)
+    n1 = leader(1, *[4] * 1000)
+    n2 = member(1, *[2] * 500, *[3] * 500, me=N2)
     rounds = 0
     while n1.commit < 1002:
         for request in n1.appends(N2):
             rounds += 1
-            n2.hears(server(1), request)
-        n1.hears(N2, *n2.says(server(1)))
+            n2.receives(server(1), request)
+        n1.receives(N2, *n2.sent_to(server(1)))
     assert (rounds <= 6, n2.terms) == (True, n1.terms)

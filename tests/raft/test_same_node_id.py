@@ -8,7 +8,9 @@ from casty.raft.types import ServerId
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import N1, N2, N3, append, configuration, entry_one, server
 
-OLD, NEW, OTHER = N3, server(3, store=8), server(3, store=9)
+OLD = N3
+NEW = server(3, store=8)
+OTHER = server(3, store=9)
 CLUSTER = configuration().cluster_id
 
 
@@ -23,7 +25,7 @@ def test_a_server_that_votes_is_preferred_to_one_that_does_not() -> None:
     now = configuration()._replace(newcomers=(NEW,))
     entry = entry_one(1)._replace(data=encode_configuration(now))
     n1 = member(1)
-    n1.hears(N2, append(1, entry, prev=(1, 1)))
+    n1.receives(N2, append(1, entry, prev=(1, 1)))
     assert is_preferred(n1.raft, OLD, NEW)
     assert not is_preferred(n1.raft, NEW, OLD)
     assert is_preferred(n1.raft, NEW, OTHER)
@@ -36,7 +38,7 @@ def test_during_a_change_neither_voter_displaces_the_other() -> None:
     """
     now = configuration(servers=(N1, N2, NEW))._replace(outgoing=(N1, N2, OLD))
     n1 = member(1)
-    n1.hears(N2, append(1, entry_one(1)._replace(data=encode_configuration(now)), prev=(1, 1)))
+    n1.receives(N2, append(1, entry_one(1)._replace(data=encode_configuration(now)), prev=(1, 1)))
     assert not is_preferred(n1.raft, OLD, NEW)
     assert not is_preferred(n1.raft, NEW, OLD)
 

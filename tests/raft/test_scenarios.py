@@ -239,7 +239,7 @@ def test_a_returning_follower_does_not_disrupt_the_cluster() -> None:
     cluster.cut_off(N3)
     for _ in range(20):
         cluster[N3].tick()
-        cluster[N3].forget()
+        cluster[N3].clear_outbox()
     cluster.proposes(N1, b"x")
     cluster.heal()
     cluster.heartbeat(N1)

@@ -36,8 +36,8 @@ BIG = snapshot(9, 2, b"0123456789")
 
 
 def answers(n1: Server, *requests: Message) -> list[Message]:
-    n1.hears(N2, *requests)
-    return n1.says(N2)
+    n1.receives(N2, *requests)
+    return n1.sent_to(N2)
 
 
 # ----------------------------------------------------------------------------------------------------- refusing
@@ -54,8 +54,8 @@ def test_a_candidate_follows_the_leader_that_sends_it_a_snapshot() -> None:
 def test_a_snapshot_of_what_is_committed_already_changes_nothing(index: int) -> None:
     """SNAP-7, §7: An old or duplicate snapshot must not roll a server back."""
     n1 = member(1, 1, 1, 1)
-    n1.hears(N2, append(1, prev=(4, 1), commit=3))
-    n1.forget()
+    n1.receives(N2, append(1, prev=(4, 1), commit=3))
+    n1.clear_outbox()
     before = (n1.kept, n1.commit, n1.applied[:])
     said = answers(n1, install(1, snapshot(index, 1, b"old")))
     assert (said, (n1.kept, n1.commit, n1.applied)) == ([installed(1, index, 3)], before)
@@ -66,8 +66,8 @@ def test_of_a_snapshot_that_is_not_needed_the_first_chunk_is_enough() -> None:
     chunk.
     """
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(3, 1), commit=3))
-    n1.forget()
+    n1.receives(N2, append(1, prev=(3, 1), commit=3))
+    n1.clear_outbox()
     assert answers(n1, install(1, snapshot(3, 1, b"0123456789"), length=1)) == [installed(1, 3, 10)]
 
 
@@ -95,7 +95,7 @@ def test_chunks_are_put_together_and_installed_with_the_last() -> None:
     assert n1.applied == [Restored(BIG)]
 
 
-def test_another_chunk_tha_one_wanted_is_not_stored() -> None:
+def test_another_chunk_than_the_one_wanted_is_not_stored() -> None:
     """SNAP-2: A follower answers an unexpected chunk with the offset that it needs, so gaps and duplicates do
     no harm.
     """
@@ -136,9 +136,9 @@ def test_chunks_of_different_clusters_are_never_joined() -> None:
 def test_a_new_leader_continues_with_the_same_snapshot() -> None:
     """SNAP-12: A follower keeps a partial snapshot across terms, so that any leader can resume sending it."""
     n1 = member(1, term=2)
-    n1.hears(N2, install(2, BIG, length=4))
-    n1.hears(N3, install(3, BIG, length=0), install(3, BIG, offset=4))
-    assert (n1.says(N3), n1.kept.snapshot) == ([wants(3, 9, 4), installed(3, 9, 10)], BIG)
+    n1.receives(N2, install(2, BIG, length=4))
+    n1.receives(N3, install(3, BIG, length=0), install(3, BIG, offset=4))
+    assert (n1.sent_to(N3), n1.kept.snapshot) == ([wants(3, 9, 4), installed(3, 9, 10)], BIG)
 
 
 def test_an_empty_chunk_asks_which_is_wanted() -> None:
@@ -153,16 +153,16 @@ def test_partial_snapshot_is_dropped_once_its_entries_arrive() -> None:
     may be large.
     """
     n1 = member(1, term=2)
-    n1.hears(N2, install(2, snapshot(3, 1, b"0123456789"), length=4))
+    n1.receives(N2, install(2, snapshot(3, 1, b"0123456789"), length=4))
     before = n1.raft._state.incoming
-    n1.hears(N2, append(2, *commands(2, 1, 1), prev=(1, 1), commit=3))
+    n1.receives(N2, append(2, *commands(2, 1, 1), prev=(1, 1), commit=3))
     assert (before is not None, n1.raft._state.incoming) == (True, None)
 
 
 def test_a_snapshot_in_pieces_is_forgotten_in_a_crash() -> None:
     """SNAP-2: A crash may discard a partial snapshot, because it has not been acknowledged as installed."""
     n1 = member(1, term=2)
-    n1.hears(N2, install(2, BIG, length=4))
+    n1.receives(N2, install(2, BIG, length=4))
     assert answers(n1.restarted(), install(2, BIG, offset=4)) == [wants(2, 9, 0)]
 
 
@@ -187,14 +187,14 @@ def test_a_damaged_snapshot_is_thrown_away(bad: list[Message]) -> None:
     n1 = member(1, 1, term=2)
     before = n1.kept
     assert answers(n1, *bad)[-1] == wants(2, 9, 0)
-    assert (n1.objects(), n1.kept, n1.applied) == ([("BAD_SNAPSHOT", "SNAP-3")], before, [])
+    assert (n1.sent_errors(), n1.kept, n1.applied) == ([("BAD_SNAPSHOT", "SNAP-3")], before, [])
 
 
 def test_after_a_damaged_snapshot_a_good_one_is_taken() -> None:
     """SNAP-3: A follower accepts a resent snapshot, because the first may have been damaged in transit."""
     n1 = member(1, term=2)
-    n1.hears(N2, install(2, BIG, checksum=0))
-    n1.forget()
+    n1.receives(N2, install(2, BIG, checksum=0))
+    n1.clear_outbox()
     assert answers(n1, install(2, BIG)) == [installed(2, 9, 10)]
 
 
@@ -205,7 +205,7 @@ def test_a_snapshot_larger_than_this_server_accepts_is_refused(length: int | Non
     """
     n1 = member(1, term=2, options=Options(expected_size=3, snapshot_bytes_max=9))
     assert answers(n1, install(2, BIG, length=length)) == [wants(2, 9, 0)]
-    assert n1.objects() == [("BAD_SNAPSHOT", "SNAP-3")]
+    assert n1.sent_errors() == [("BAD_SNAPSHOT", "SNAP-3")]
 
 
 def test_snapshot_from_a_future_term_is_refused() -> None:
@@ -213,24 +213,24 @@ def test_snapshot_from_a_future_term_is_refused() -> None:
     server's own.
     """
     n1 = member(1, term=2)
-    n1.hears(N2, install(3, snapshot(9, 4)))
-    assert (n1.objects(), n1.term) == ([("BAD_PAYLOAD", "SNAP-10")], 2)
+    n1.receives(N2, install(3, snapshot(9, 4)))
+    assert (n1.sent_errors(), n1.term) == ([("BAD_PAYLOAD", "SNAP-10")], 2)
 
 
 def test_a_snapshot_of_nothing_is_refused() -> None:
     """SNAP-11: A snapshot whose last index is 0 is refused with BAD_PAYLOAD."""
     n1 = member(1, term=2)
-    n1.hears(N2, install(3, snapshot(0, 0)))
-    assert (n1.says(N2), n1.objects(), n1.term) == ([], [("BAD_PAYLOAD", "SNAP-11")], 2)
+    n1.receives(N2, install(3, snapshot(0, 0)))
+    assert (n1.sent_to(N2), n1.sent_errors(), n1.term) == ([], [("BAD_PAYLOAD", "SNAP-11")], 2)
 
 
 def test_a_snapshot_of_another_cluster_is_refused_however_old_it_is() -> None:
     """FORM-8, SNAP-7: Another cluster's snapshot is refused even if its index is below the commit index."""
     n1 = member(1, 1, 1)
-    n1.hears(N2, append(1, prev=(3, 1), commit=3))
-    n1.forget()
+    n1.receives(N2, append(1, prev=(3, 1), commit=3))
+    n1.clear_outbox()
     assert answers(n1, install(1, snapshot(2, 1, servers=(N1, N2)))) == [wants(1, 2, 0)]
-    assert n1.objects() == [("BAD_FORMATION", "FORM-8")]
+    assert n1.sent_errors() == [("BAD_FORMATION", "FORM-8")]
 
 
 # --------------------------------------------------------------------------------------------------- installing
@@ -272,16 +272,16 @@ def test_a_snapshot_beyond_the_log_replaces_it() -> None:
 def test_a_snapshot_brings_no_term_and_takes_no_vote() -> None:
     """SNAP-6, VOTE-2, TERM-1: A snapshot's last term does not affect the server's current term or vote."""
     n1 = member(1, term=7, voted_for=N3)
-    n1.hears(N2, install(7, BIG))
+    n1.receives(N2, install(7, BIG))
     assert n1.kept.hard_state == HardState(Term(7), N3, THREE)
 
 
 def test_an_installed_snapshot_counts_in_votes() -> None:
     """SNAP-6, VOTE-3: A server denies its vote to a candidate whose log is behind the installed snapshot."""
     n1 = member(1, term=2)
-    n1.hears(N2, install(2, BIG))
-    n1.hears(N3, vote(3, last=(8, 2)))
-    assert n1.says(N3) == [denied(3)]
+    n1.receives(N2, install(2, BIG))
+    n1.receives(N3, vote(3, last=(8, 2)))
+    assert n1.sent_to(N3) == [denied(3)]
 
 
 def test_snapshot_and_empty_log_are_one_write() -> None:
@@ -290,7 +290,7 @@ def test_snapshot_and_empty_log_are_one_write() -> None:
     """
     n1 = member(1, 1, 1, term=2)
     n1.slow = True
-    n1.hears(N2, install(2, snapshot(2, 2)))
+    n1.receives(N2, install(2, snapshot(2, 2)))
     chunks = (SnapshotChunk(snapshot(2, 2), 0, b"state"),)
     base = LogBase(Index(2), Term(2))
     assert n1.writes == [Write(1, None, snapshot(2, 2), Index(3), (), base, chunks=chunks)]
@@ -302,8 +302,8 @@ def test_entries_that_follow_an_undurable_snapshot_wait_for_it() -> None:
     """
     n1 = member(1, term=2)
     n1.slow = True
-    n1.hears(N2, install(2, BIG), append(2, command(10, 2), prev=(9, 2), commit=10))
-    before = (n1.applied[:], n1.says(N2))
+    n1.receives(N2, install(2, BIG), append(2, command(10, 2), prev=(9, 2), commit=10))
+    before = (n1.applied[:], n1.sent_to(N2))
     n1.fsync(1)
     between = n1.applied[:]
     n1.fsync()
@@ -318,12 +318,12 @@ def test_a_newer_snapshot_may_overtake_one_that_is_not_durable_yet() -> None:
     n1 = member(1, term=2)
     n1.slow = True
     later = snapshot(20, 2, b"later")
-    n1.hears(N2, install(2, BIG), install(2, later))
+    n1.receives(N2, install(2, BIG), install(2, later))
     n1.fsync(1)
-    between = (n1.applied[:], n1.says(N2))
+    between = (n1.applied[:], n1.sent_to(N2))
     n1.fsync()
     assert between == ([], [installed(2, 9, 10)])
-    assert (n1.applied, n1.says(N2), n1.restarted().raft.log.last_index) == (
+    assert (n1.applied, n1.sent_to(N2), n1.restarted().raft.log.last_index) == (
         [Restored(later)],
         [installed(2, 20, 5)],
         20,
@@ -334,6 +334,6 @@ def test_a_snapshot_in_progress_maintains_leadership() -> None:
     """ELECT-2: Each snapshot chunk from the current leader restarts the election timer."""
     n1 = member(1, term=2)
     for offset in range(0, 10, 2):
-        n1.hears(N2, install(2, BIG, offset=offset, length=2))
+        n1.receives(N2, install(2, BIG, offset=offset, length=2))
         n1.wait(ELECTION - 1)
     assert (n1.role, n1.kept.snapshot) == (Role.FOLLOWER, BIG)

@@ -26,9 +26,9 @@ from tests.raft.shorthand import (
 )
 
 
-def orders(n: Server, peer: ServerId) -> list[TimeoutNow]:
+def timeout_now_messages(n: Server, peer: ServerId) -> list[TimeoutNow]:
     """Take the messages sent to `peer`, and return the TimeoutNow messages among them."""
-    return [message for message in n.says(peer) if isinstance(message, TimeoutNow)]
+    return [message for message in n.sent_to(peer) if isinstance(message, TimeoutNow)]
 
 
 # --------------------------------------------------------------------------------------------------- the leader
@@ -37,10 +37,15 @@ def orders(n: Server, peer: ServerId) -> list[TimeoutNow]:
 def test_a_server_that_has_the_whole_log_is_asked_at_once() -> None:
     """TRANSFER-1: The leader sends an up-to-date target exactly one TIMEOUT_NOW, which carries its term."""
     n1 = steady(1)
-    n1.hands_over(N3)
-    first = orders(n1, N3)
+    n1.transfers_leadership(N3)
+    first = timeout_now_messages(n1, N3)
     n1.wait(HEARTBEAT)
-    assert (first, orders(n1, N3), orders(n1, N2), n1.results) == ([TimeoutNow(Term(2))], [], [], [])
+    assert (first, timeout_now_messages(n1, N3), timeout_now_messages(n1, N2), n1.results) == (
+        [TimeoutNow(Term(2))],
+        [],
+        [],
+        [],
+    )
 
 
 def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
@@ -48,10 +53,10 @@ def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
     n1 = steady(1)
     n1.proposes(b"x")
     (request,) = n1.appends(N3)
-    n1.hands_over(N3)
-    before = orders(n1, N3)
-    n1.hears(N3, yes(request))
-    assert (before, len(orders(n1, N3))) == ([], 1)
+    n1.transfers_leadership(N3)
+    before = timeout_now_messages(n1, N3)
+    n1.receives(N3, yes(request))
+    assert (before, len(timeout_now_messages(n1, N3))) == ([], 1)
 
 
 def test_the_leader_waits_until_its_log_is_committed() -> None:
@@ -60,11 +65,11 @@ def test_the_leader_waits_until_its_log_is_committed() -> None:
     """
     n1 = steady(1, size=5)
     n1.proposes(b"x")
-    n1.hands_over(N3)
+    n1.transfers_leadership(N3)
     acknowledge(n1, N3)
-    before = orders(n1, N3)
+    before = timeout_now_messages(n1, N3)
     acknowledge(n1, N2)
-    assert (before, len(orders(n1, N3)), n1.applied_data[-1:]) == ([], 1, [b"x"])
+    assert (before, len(timeout_now_messages(n1, N3)), n1.applied_data[-1:]) == ([], 1, [b"x"])
 
 
 def test_meanwhile_the_leader_takes_no_commands() -> None:
@@ -72,7 +77,7 @@ def test_meanwhile_the_leader_takes_no_commands() -> None:
     not appended.
     """
     n1 = steady(1)
-    n1.hands_over()
+    n1.transfers_leadership()
     n1.proposes(b"x")
     assert (n1.refused, n1.terms) == ([b"x"], (1, 2))
 
@@ -84,8 +89,8 @@ def test_the_voter_with_the_longest_log_is_chosen() -> None:
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     for _ in range(3):
         acknowledge(n1, N3, N4)
-    n1.hands_over()
-    assert [len(orders(n1, each)) for each in (N2, N3, N4)] == [0, 1, 0]
+    n1.transfers_leadership()
+    assert [len(timeout_now_messages(n1, each)) for each in (N2, N3, N4)] == [0, 1, 0]
 
 
 def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
@@ -95,7 +100,7 @@ def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
     It then accepts commands again (LEADER-13).
     """
     n1 = steady(1)
-    n1.hands_over(N3)
+    n1.transfers_leadership(N3)
     for _ in range(4):
         n1.jump(HEARTBEAT)
         acknowledge(n1, N2)
@@ -106,8 +111,8 @@ def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
 def test_the_caller_learns_that_another_server_leads() -> None:
     """TRANSFER-1: The transfer completes when the target's vote request brings a higher term."""
     n1 = steady(1)
-    n1.hands_over(N3)
-    n1.hears(N3, vote(3, last=(2, 2)))
+    n1.transfers_leadership(N3)
+    n1.receives(N3, vote(3, last=(2, 2)))
     assert (n1.role, n1.results) == (Role.FOLLOWER, ["done"])
 
 
@@ -117,7 +122,7 @@ def test_a_leader_that_is_cut_off_does_not_claim_that_it_has_handed_over() -> No
     """
     n1 = steady(1)
     n1.later(2 * ELECTION)
-    n1.hands_over(N3)
+    n1.transfers_leadership(N3)
     n1.wait(0)
     assert (n1.role, n1.results) == (Role.FOLLOWER, ["uncertain"])
 
@@ -129,7 +134,7 @@ def refusing(how: str) -> Server:
     if how == "disconnected":
         n1.disconnects(N3)
     elif how == "under way":
-        n1.hands_over(N2)
+        n1.transfers_leadership(N2)
     elif how == "a learner":
         n1.changes(learn=[N3])
         acknowledge(n1, N2)
@@ -140,14 +145,14 @@ def refusing(how: str) -> Server:
 def test_a_transfer_that_cannot_succeed_is_refused_at_once(how: str) -> None:
     """TRANSFER-1: A transfer needs a reachable voter as its target, and only one transfer can run at a time."""
     n1 = refusing(how)
-    n1.hands_over(N3)
-    assert (n1.results, orders(n1, N3)) == (["busy"], [])
+    n1.transfers_leadership(N3)
+    assert (n1.results, timeout_now_messages(n1, N3)) == (["busy"], [])
 
 
 def test_leadership_transfer_to_self_succeeds() -> None:
     """TRANSFER-1: A transfer to the current leader is already complete."""
     n1 = steady(1)
-    n1.hands_over(N1)
+    n1.transfers_leadership(N1)
     n1.proposes(b"x")
     assert (n1.results, n1.refused, n1.role) == (["done"], [], Role.LEADER)
 
@@ -159,9 +164,9 @@ def test_no_membership_change_step_runs_during_a_transfer() -> None:
     n1 = steady(1)
     n1.changes(remove=[N2])
     acknowledge(n1, N3)
-    n1.hands_over(N3)
+    n1.transfers_leadership(N3)
     acknowledge(n1, N2, N3)
-    during = n1.configuration.outgoing, len(orders(n1, N3))
+    during = n1.configuration.outgoing, len(timeout_now_messages(n1, N3))
     for _ in range(5):
         n1.jump(HEARTBEAT)
         acknowledge(n1, N2, N3)
@@ -174,8 +179,8 @@ def test_no_membership_change_step_runs_during_a_transfer() -> None:
 def test_the_other_server_starts_an_election_at_once() -> None:
     """TRANSFER-2: The target skips the pre-vote, which servers that still hear the old leader would deny."""
     n2 = member(1, me=N2)
-    n2.hears(N1, append(1, prev=(1, 1)), TimeoutNow(Term(1)))
-    said = n2.says(N3)
+    n2.receives(N1, append(1, prev=(1, 1)), TimeoutNow(Term(1)))
+    said = n2.sent_to(N3)
     assert [type(message) for message in said] == [VoteRequest]
     assert (only(said, VoteRequest).term, n2.role) == (2, Role.CANDIDATE)
 
@@ -186,23 +191,23 @@ def test_the_other_server_starts_an_election_at_once() -> None:
 def test_any_other_timeout_now_is_ignored(sender: ServerId, term: int) -> None:
     """TRANSFER-2: A TIMEOUT_NOW that is not from the current leader and term is ignored, including its term."""
     n2 = member(1, me=N2)
-    n2.hears(N1, append(1, prev=(1, 1)))
-    n2.hears(sender, TimeoutNow(Term(term)))
-    assert (n2.role, n2.term, n2.says(N3)) == (Role.FOLLOWER, 1, [])
+    n2.receives(N1, append(1, prev=(1, 1)))
+    n2.receives(sender, TimeoutNow(Term(term)))
+    assert (n2.role, n2.term, n2.sent_to(N3)) == (Role.FOLLOWER, 1, [])
 
 
 def test_a_server_that_may_not_campaign_ignores_it() -> None:
     """TRANSFER-2: A server ignores TIMEOUT_NOW unless MEMBERS-5 allows it to campaign."""
     n5 = learner()
-    n5.hears(N1, append(1, prev=(2, 1), commit=2), TimeoutNow(Term(1)))
-    assert (n5.role, n5.says(N2)) == (Role.FOLLOWER, [])
+    n5.receives(N1, append(1, prev=(2, 1), commit=2), TimeoutNow(Term(1)))
+    assert (n5.role, n5.sent_to(N2)) == (Role.FOLLOWER, [])
 
 
 def test_the_other_voters_grant_although_they_hear_a_leader() -> None:
     """TRANSFER-2, VOTE-2: Hearing from a leader makes a server deny pre-votes (PREVOTE-2), but not votes."""
     n2 = member(1, me=N2)
-    n2.hears(N1, append(1, prev=(1, 1)))
-    n2.hears(N3, vote(2, last=(1, 1)))
+    n2.receives(N1, append(1, prev=(1, 1)))
+    n2.receives(N3, vote(2, last=(1, 1)))
     assert n2.kept.hard_state.voted_for == N3
 
 
@@ -215,7 +220,7 @@ def test_a_leader_that_was_removed_transfers_leadership() -> None:
     """
     n1 = steady(1)
     n1.changes(remove=[N1])
-    acknowledge(n1, N2, N3)  # they are there
+    acknowledge(n1, N2, N3)  # shows that they are alive
     acknowledge(n1, N2, N3)  # the joint entry
     acknowledge(n1, N2)
     before = (
@@ -235,7 +240,7 @@ def test_a_leader_that_was_removed_steps_down_if_no_server_takes_over() -> None:
     n1.changes(remove=[N1])
     while n1.role is Role.LEADER:
         acknowledge(n1, N2, N3)
-        n1.forget()
+        n1.clear_outbox()
         n1.jump(HEARTBEAT)
     assert (n1.term, n1.outbox, n1.notices[-1]) == (2, [], SteppedDown(Term(2), StepDownReason.REMOVED))
     n1.wait(10 * ELECTION)
@@ -248,4 +253,4 @@ def test_a_learner_that_had_to_lead_transfers_leadership() -> None:
     """
     n5 = elect(learner())
     acknowledge(n5, N2, N3)
-    assert (n5.commit, len(orders(n5, N2)) + len(orders(n5, N3))) == (3, 1)
+    assert (n5.commit, len(timeout_now_messages(n5, N2)) + len(timeout_now_messages(n5, N3))) == (3, 1)

@@ -56,18 +56,18 @@ def test_a_candidate_needs_both_majorities(votes: tuple[ServerId, ...]) -> None:
     """
     n1 = joint()
     n1.tick()
-    ask = only(n1.says(N2), PreVoteRequest)
+    ask = only(n1.sent_to(N2), PreVoteRequest)
     for voter in votes:
-        n1.hears(voter, yes(ask))
+        n1.receives(voter, yes(ask))
     roles = [n1.role]
-    n1.hears(N2, yes(ask))
-    n1.hears(N4, yes(ask))
-    request = only(n1.says(N3), VoteRequest)
+    n1.receives(N2, yes(ask))
+    n1.receives(N4, yes(ask))
+    request = only(n1.sent_to(N3), VoteRequest)
     for voter in votes:
-        n1.hears(voter, yes(request))
+        n1.receives(voter, yes(request))
     roles.append(n1.role)
-    n1.hears(N2, yes(request))
-    n1.hears(N4, yes(request))
+    n1.receives(N2, yes(request))
+    n1.receives(N4, yes(request))
     assert [*roles, n1.role] == [Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER]
 
 
@@ -83,9 +83,9 @@ def test_the_votes_of_learners_and_newcomers_do_not_count() -> None:
     """MEMBERS-3."""
     n1 = with_log(entry_one(1), members_entry(1, configuration(learners=(N4,), newcomers=(N5,))))
     n1.tick()
-    ask = only(n1.says(N2), PreVoteRequest)
-    n1.hears(N4, yes(ask))
-    n1.hears(N5, yes(ask))
+    ask = only(n1.sent_to(N2), PreVoteRequest)
+    n1.receives(N4, yes(ask))
+    n1.receives(N5, yes(ask))
     assert n1.role is Role.PRE_CANDIDATE
 
 
@@ -93,14 +93,14 @@ def test_a_candidate_without_a_vote_does_not_count_itself() -> None:
     """MEMBERS-3: A candidate that is in neither voter list does not count its own vote."""
     n5 = learner()
     n5.tick()
-    ask = only(n5.says(N2), PreVoteRequest)
-    n5.hears(N2, yes(ask))
+    ask = only(n5.sent_to(N2), PreVoteRequest)
+    n5.receives(N2, yes(ask))
     before = n5.role
-    n5.hears(N3, yes(ask))
-    request = only(n5.says(N2), VoteRequest)
-    n5.hears(N2, yes(request))
+    n5.receives(N3, yes(ask))
+    request = only(n5.sent_to(N2), VoteRequest)
+    n5.receives(N2, yes(request))
     assert (before, n5.role) == (Role.PRE_CANDIDATE, Role.CANDIDATE)
-    n5.hears(N3, yes(request))
+    n5.receives(N3, yes(request))
     assert n5.role is Role.LEADER
 
 
@@ -150,8 +150,8 @@ def test_a_leader_outside_the_list_does_not_count_itself() -> None:
 def test_an_outgoing_server_campaigns() -> None:
     """MEMBERS-5: An outgoing voter may campaign even when its whole log is committed."""
     n2 = joint(N2)
-    n2.hears(N1, append(1, prev=(2, 1), commit=2))
-    n2.forget()
+    n2.receives(N1, append(1, prev=(2, 1), commit=2))
+    n2.clear_outbox()
     n2.wait(4 * ELECTION)
     assert asked(n2, PreVoteRequest) == {N1, N3, N4, N5}
 
@@ -164,8 +164,8 @@ def test_a_server_without_a_vote_campaigns_only_while_its_log_is_not_committed(n
     n4 = with_log(entry_one(1), members_entry(1, configuration(4)), members_entry(1, now), me=N4)
     n4.tick()
     before = n4.role
-    n4.hears(N1, append(1, prev=(3, 1), commit=3))
-    n4.forget()
+    n4.receives(N1, append(1, prev=(3, 1), commit=3))
+    n4.clear_outbox()
     n4.wait(10 * ELECTION)
     assert (before, n4.role, n4.outbox) == (Role.PRE_CANDIDATE, Role.FOLLOWER, [])
 
@@ -175,7 +175,7 @@ def test_non_voter_forgets_a_silent_leader() -> None:
     long gone.
     """
     n5 = learner()
-    n5.hears(N1, append(1, prev=(2, 1), commit=2))
+    n5.receives(N1, append(1, prev=(2, 1), commit=2))
     before = n5.raft.leader
     n5.wait(4 * ELECTION)
     assert (before, n5.raft.leader) == (N1, None)
@@ -188,10 +188,10 @@ def test_a_request_names_the_origin_however_the_members_have_changed() -> None:
     """MEMBERS-4: A vote request identifies its cluster by the founding members, not by the current ones."""
     n1 = joint()
     n1.tick()
-    ask = only(n1.says(N2), PreVoteRequest)
-    n1.hears(N2, yes(ask))
-    n1.hears(N4, yes(ask))
-    request = only(n1.says(N2), VoteRequest)
+    ask = only(n1.sent_to(N2), PreVoteRequest)
+    n1.receives(N2, yes(ask))
+    n1.receives(N4, yes(ask))
+    request = only(n1.sent_to(N2), VoteRequest)
     assert (ask.members, request.members, request.formation) == (THREE, THREE, False)
 
 
@@ -200,8 +200,8 @@ def test_non_voter_grants_votes() -> None:
     be outdated.
     """
     n5 = learner()
-    n5.hears(N2, pre_vote(1, last=(2, 1)), vote(2, last=(2, 1)))
-    assert n5.says(N2) == [pre_granted(1), granted(2)]
+    n5.receives(N2, pre_vote(1, last=(2, 1)), vote(2, last=(2, 1)))
+    assert n5.sent_to(N2) == [pre_granted(1), granted(2)]
 
 
 def test_a_candidate_that_the_voter_does_not_know_gets_the_vote() -> None:
@@ -210,8 +210,8 @@ def test_a_candidate_that_the_voter_does_not_know_gets_the_vote() -> None:
     """
     n1 = member(1)
     n1.discovers(*members(4), formed=[N4])
-    n1.hears(N4, pre_vote(1, last=(5, 1)), vote(2, last=(5, 1)))
-    assert n1.says(N4) == [pre_granted(1), granted(2)]
+    n1.receives(N4, pre_vote(1, last=(5, 1)), vote(2, last=(5, 1)))
+    assert n1.sent_to(N4) == [pre_granted(1), granted(2)]
 
 
 def test_a_locked_server_votes_for_a_member_that_a_change_brought() -> None:
@@ -220,8 +220,8 @@ def test_a_locked_server_votes_for_a_member_that_a_change_brought() -> None:
     """
     n1 = locked()
     n1.discovers(*members(4), formed=[N4])
-    n1.hears(N4, vote(2, last=(5, 1)), vote(3, last=(5, 1), members=members(4)))
-    assert n1.says(N4) == [granted(2), denied(3)]
+    n1.receives(N4, vote(2, last=(5, 1)), vote(3, last=(5, 1), members=members(4)))
+    assert n1.sent_to(N4) == [granted(2), denied(3)]
 
 
 def test_a_server_of_another_origin_gets_no_vote() -> None:
@@ -229,26 +229,26 @@ def test_a_server_of_another_origin_gets_no_vote() -> None:
     current ones.
     """
     n1 = joint()
-    n1.hears(N4, vote(2, last=(9, 9), members=JOINT.voters))
-    assert n1.says(N4) == [denied(2)]
+    n1.receives(N4, vote(2, last=(9, 9), members=JOINT.voters))
+    assert n1.sent_to(N4) == [denied(2)]
 
 
 def test_another_store_of_a_voter_is_another_server() -> None:
     """FORM-1, MEMBERS-3: Votes are counted by node id and storage id together, not by node id alone."""
     n1 = joint()
     n1.tick()
-    ask = only(n1.says(N2), PreVoteRequest)
+    ask = only(n1.sent_to(N2), PreVoteRequest)
     for number in (2, 4):
-        n1.hears(server(number, store=9), yes(ask))
+        n1.receives(server(number, store=9), yes(ask))
     assert n1.role is Role.PRE_CANDIDATE
 
 
 def test_a_server_is_removed_when_its_own_log_says_so() -> None:
     """MEMBERS-11: A server counts as removed only once a committed configuration in its own log omits it."""
     n3 = with_log(entry_one(1), me=N3)
-    n3.hears(N1, append(1, members_entry(1, configuration(2)), prev=(1, 1), commit=1))
+    n3.receives(N1, append(1, members_entry(1, configuration(2)), prev=(1, 1), commit=1))
     before = list(n3.notices)
-    n3.hears(N1, append(1, prev=(2, 1), commit=2))
+    n3.receives(N1, append(1, prev=(2, 1), commit=2))
     assert before == [Following(N1, Term(1))]
     assert n3.notices[1:] == [MembersChanged(N3, configuration(), configuration(2))]
 
@@ -258,8 +258,8 @@ def test_a_removed_server_keeps_its_vote() -> None:
     vote.
     """
     n3 = with_log(entry_one(1), members_entry(1, configuration(2)), command(3, 1), me=N3)
-    n3.hears(N1, append(1, prev=(3, 1), commit=3))
-    n3.hears(N2, vote(2, last=(3, 1)))
+    n3.receives(N1, append(1, prev=(3, 1), commit=3))
+    n3.receives(N2, vote(2, last=(3, 1)))
     again = n3.restarted()
-    again.hears(N1, vote(2, last=(3, 1)))
-    assert (again.says(N1), again.terms, again.kept.hard_state.voted_for) == ([denied(2)], (1, 1, 1), N2)
+    again.receives(N1, vote(2, last=(3, 1)))
+    assert (again.sent_to(N1), again.terms, again.kept.hard_state.voted_for) == ([denied(2)], (1, 1, 1), N2)

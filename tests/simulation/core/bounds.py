@@ -23,11 +23,13 @@ def require_bounds(process: Process) -> None:
     This reads the Raft core's private state, because the public interface does not expose memory use.
     """
     state = process.raft._state
-    options, log = state.options, state.log
+    options = state.options
+    log = state.log
     if state.leadership is None:
         if state.incoming is not None and state.incoming.size > state.incoming.snapshot.size:
             raise Violation(
-                "transfers are bounded", f"{state.incoming.size} of {state.incoming.snapshot.size} bytes"
+                "snapshot transfers are bounded",
+                f"{state.incoming.size} of {state.incoming.snapshot.size} bytes",
             )
         return
     if state.commit_index < log.last_index:
@@ -37,12 +39,14 @@ def require_bounds(process: Process) -> None:
             raise Violation("the backlog is bounded", f"{backlog} bytes are not committed at {process.server}")
     for progress in state.leadership.progress.values():
         if progress.inflight or progress.transfer is not None:
-            _require_few_on_the_way(progress, options, log)
+            _require_bounded_in_flight(progress, options, log)
 
 
-def _require_few_on_the_way(progress: Progress, options: Options, log: Log) -> None:
+def _require_bounded_in_flight(progress: Progress, options: Options, log: Log) -> None:
     """Check that the data in flight to one follower stays within the leader's limits."""
-    inflight, transfer, size = progress.inflight, progress.transfer, 0
+    inflight = progress.inflight
+    transfer = progress.transfer
+    size = 0
     for request in inflight.values():
         first = Index(max(request.prev, log.base_index) + 1)
         if first <= log.memory_base:
@@ -51,6 +55,8 @@ def _require_few_on_the_way(progress: Progress, options: Options, log: Log) -> N
             size += log.size_of(first, request.last)
     if size > max(options.inflight_bytes_max, ENTRY_MAX) or len(inflight) > INFLIGHT_REMEMBERED:
         text = f"{size} bytes in {len(inflight)} requests to {progress.server}"
-        raise Violation("requests on the way are bounded", text)
+        raise Violation("in-flight requests are bounded", text)
     if transfer is not None and (transfer.offset or 0) > transfer.snapshot.size:
-        raise Violation("transfers are bounded", f"{transfer.offset} of {transfer.snapshot.size} bytes")
+        raise Violation(
+            "snapshot transfers are bounded", f"{transfer.offset} of {transfer.snapshot.size} bytes"
+        )

@@ -24,12 +24,13 @@ if TYPE_CHECKING:
 VOTERS_MAX = 7
 FOREVER = Millis(1 << 40)
 
-type Lists = tuple[frozenset[NodeId], frozenset[NodeId]]
+type MemberIds = tuple[frozenset[NodeId], frozenset[NodeId]]
 """The node ids of the voters, and the node ids of the learners."""
 
 
-def _lists(configuration: Configuration) -> Lists:
-    voters, learners = configuration.voters, configuration.learners
+def _member_ids(configuration: Configuration) -> MemberIds:
+    voters = configuration.voters
+    learners = configuration.learners
     return frozenset(each.node_id for each in voters), frozenset(each.node_id for each in learners)
 
 
@@ -44,9 +45,9 @@ class Request:
     """The lowest log index at which this request can have added an entry."""
     committed: int
     """The number of configurations that the cluster had committed when the request was made."""
-    before: Lists | None
+    before: MemberIds | None
     """The server's voters and learners when the request was made, or None if it had no log."""
-    invitations: int
+    transfers_sent: int
     """The number of TimeoutNow messages that the process had sent when the request was made."""
     asked_at: int
     result: Result | None = None
@@ -60,10 +61,12 @@ class Request:
             f"{verb} {' '.join(sorted(ids))}" for verb, ids in asked if ids
         )
 
-    def target(self, before: Lists) -> Lists:
+    def target(self, before: MemberIds) -> MemberIds:
         """Return the voters and learners that result from applying this request to `before`."""
         assert isinstance(self.event, ChangeRequested)
-        add, learn, remove = self.event.add, self.event.learn, self.event.remove
+        add = self.event.add
+        learn = self.event.learn
+        remove = self.event.remove
         voters, learners = before
         return ((voters - remove) | add) - learn, ((learners - remove) - add) | learn
 
@@ -98,37 +101,42 @@ class Changes:
         """Submit a change or transfer to a server, and return the `Request` that replaces `event.key` to track
         it.
         """
-        model, configuration = process.model, process.chain.configuration
-        committed = len(model.configured) if model is not None else 0
-        before = _lists(configuration) if configuration is not None else None
-        place = process.chain.last + 1, committed, before, process.invitations, self.world.schedule.now
+        model = process.model
+        configuration = process.chain.configuration
+        committed = len(model.configurations) if model is not None else 0
+        before = _member_ids(configuration) if configuration is not None else None
+        place = process.chain.last + 1, committed, before, process.transfers_sent, self.world.schedule.now
         request = Request(len(self.requests), process, event, *place)
         self.requests.append(request)
         self._open.setdefault(process, []).append(request)
-        self.world.tally.add("changes requested")
+        self.world.counters.add("changes requested")
         if self.world.trace is not None:
             self.world.trace.note(process, f"gets {request}")
-        process.happen(event._replace(key=request))
+        process.handle(event._replace(key=request))
         return request
 
-    # ------------------------------------------------------------------------------------- what is asked for
+    # ------------------------------------------------------------------------------------- choosing requests
 
     def replace_one(self, leader: Process, configuration: Configuration, old: list[NodeId]) -> None:
         """Ask the leader to replace a random node from `old` with a non-member. Do nothing if `old`
         is empty.
         """
         if old:
-            add, remove = self._outsider(configuration).node_id, self.rng.choice(old)
+            add = self._outsider(configuration).node_id
+            remove = self.rng.choice(old)
             lists = frozenset({add}), frozenset[NodeId](), frozenset({remove})
             self.ask(leader, ChangeRequested(None, *lists, Millis(10 * self.world.plan.options.election_ms)))
 
     def _draw(self, process: Process, configuration: Configuration) -> ChangeRequested | TransferRequested:
         """Return a random leadership transfer or membership change for this configuration."""
-        rng, election = self.rng, self.world.plan.options.election_ms
-        voters, learners = (sorted(ids) for ids in _lists(configuration))
+        rng = self.rng
+        election = self.world.plan.options.election_ms
+        voters, learners = (sorted(ids) for ids in _member_ids(configuration))
         if rng.random() < 0.2:
             return TransferRequested(None, rng.choice((None, *voters)))
-        add, learn, remove = set[NodeId](), set[NodeId](), set[NodeId]()
+        add = set[NodeId]()
+        learn = set[NodeId]()
+        remove = set[NodeId]()
         for _ in range(rng.choice((1, 1, 1, 2, 3))):
             kind = rng.choice(("add", "add", "remove", "remove", "replace", "learn", "promote", "leave"))
             match kind:
@@ -212,16 +220,16 @@ class Changes:
         up = [process.server for process in self.world.up()]
         return [server.node_id for server in up if stores.get(server.node_id, server) != server]
 
-    # ------------------------------------------------------------------------------------ what servers say
+    # ------------------------------------------------------------------------------------ reported outcomes
 
     def ended(self, process: Process, outcome: Outcome) -> None:
         """Record the outcome that a server reports for a request, and check that it is true."""
         request = outcome.key
         if not isinstance(request, Request) or request.result is not None or request.process is not process:
-            raise Violation("one outcome", f"{process.server}: {outcome}")
+            raise Violation("exactly one outcome per request", f"{process.server}: {outcome}")
         request.result = outcome.result
         self._open[process].remove(request)
-        self.world.tally.add(f"change {outcome.result}")
+        self.world.counters.add(f"change {outcome.result}")
         if isinstance(request.event, TransferRequested):
             self._require_transferred(request)
         elif outcome.result is Result.DONE:
@@ -231,11 +239,12 @@ class Changes:
 
     def _require_transferred(self, request: Request) -> None:
         """Check that a DONE transfer ended the leadership, and that a REFUSED one sent no TimeoutNow."""
-        process, to = request.process, getattr(request.event, "to", None)
+        process = request.process
+        to = getattr(request.event, "to", None)
         if request.result is Result.DONE:
             is_false = process.raft.role is Role.LEADER and to != process.server.node_id
         else:
-            is_false = request.result is Result.REFUSED and process.invitations > request.invitations
+            is_false = request.result is Result.REFUSED and process.transfers_sent > request.transfers_sent
         if is_false:
             raise Violation("honest outcomes", f"{request} is {request.result} at {process.server}")
 
@@ -245,11 +254,11 @@ class Changes:
         assert model is not None
         assert request.before is not None
         target = request.target(request.before)
-        for _, configuration in model.configured[request.committed :]:
-            if _lists(configuration) == target and not configuration.outgoing:
+        for _, configuration in model.configurations[request.committed :]:
+            if _member_ids(configuration) == target and not configuration.outgoing:
                 return
-        now = describe(model.configured[-1].configuration)
-        raise Violation("honest outcomes", f"{request} is done without an entry, and the members are {now}")
+        now = describe(model.configurations[-1].configuration)
+        raise Violation("honest outcomes", f"{request} was reported as done, but the members are {now}")
 
     def _require_no_effect(self, request: Request) -> None:
         """Check that the log has no configuration that only this rejected request can explain."""
@@ -259,8 +268,8 @@ class Changes:
         others = [each for each in self._open[request.process] if isinstance(each.event, ChangeRequested)]
         explained = {before, *(other.target(before) for other in others)}
         process = request.process
-        for at, configuration in process.chain.configured:
-            lists = _lists(configuration)
+        for at, configuration in process.chain.configurations:
+            lists = _member_ids(configuration)
             is_new = at >= request.first and lists == request.target(before) and lists not in explained
             if is_new and _appended(process, at):
                 raise Violation("honest outcomes", f"{request} is {request.result}, but entry {at} has it")
@@ -271,7 +280,8 @@ class Changes:
         For a requested joint configuration, also check that every added voter and a majority of the new voters
         have answered the leader since the request.
         """
-        now, then = _lists(before), _lists(after)
+        now = _member_ids(before)
+        then = _member_ids(after)
         if now == then and after.voters == before.voters and set(after.newcomers) <= set(before.newcomers):
             return
         if now == then and self.world.plan.options.replace_lost_disks:
@@ -280,7 +290,7 @@ class Changes:
         causes = [request for request in changes if then in (now, request.target(now))]
         text = f"{process.server} appends [{describe(after)}] after [{describe(before)}]"
         if not causes:
-            raise Violation("changes have a cause", text)
+            raise Violation("membership changes are requested", text)
         if after.outgoing:
             since = min(request.asked_at for request in causes)
             heard = {server for server, at in process.heard.items() if at >= since}
@@ -292,8 +302,10 @@ class Changes:
     def require_outcomes(self) -> None:
         """Check that every request has an outcome, unless its server crashed or its disk failed."""
         for process, requests in self._open.items():
-            if requests and process.alive and not process.mute:
-                raise Violation("one outcome", f"{process.server} has not answered {requests[0]}")
+            if requests and process.alive and not process.has_disk_error:
+                raise Violation(
+                    "exactly one outcome per request", f"{process.server} has not answered {requests[0]}"
+                )
 
 
 def _appended(process: Process, index: int) -> bool:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from casty.raft.events import Committed, Proposed, Role
 from casty.raft.types import Entry, EntryKind, Members
-from tests.simulation.core.tally import Tally
+from tests.simulation.core.counters import Counters
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -32,14 +32,14 @@ class Command:
 class Clients:
     """The workload generator, which checks that each proposal gets exactly one true outcome (COMMIT-4)."""
 
-    def __init__(self, rng: Random, tally: Tally) -> None:
+    def __init__(self, rng: Random, counters: Counters) -> None:
         self.rng = rng
-        self.tally = tally
+        self.counters = counters
         self.commands: list[Command] = []
         self._seen: set[bytes] = set()
         """The data of every command that has appeared in any log."""
         self._refused: set[bytes] = set()
-        self._told: dict[Members, int] = {}
+        self._acknowledged: dict[Members, int] = {}
         """For each cluster, the highest index that has been reported to a client as committed."""
         self._index_of: dict[bytes, int] = {}
         """The log index of each committed command, keyed by its data."""
@@ -50,10 +50,10 @@ class Clients:
         padding = self.rng.randint(0, bytes_max) if bytes_max else 0
         command = Command(number, f"c{number}.".encode() + b"x" * padding, process)
         command.asked_at = process.world.schedule.now
-        command.after = dict(self._told)
+        command.after = dict(self._acknowledged)
         self.commands.append(command)
-        self.tally.add("commands proposed")
-        process.happen(Proposed(command, command.data))
+        self.counters.add("commands proposed")
+        process.handle(Proposed(command, command.data))
         return command
 
     def choose(self, processes: list[Process]) -> Process:
@@ -61,18 +61,21 @@ class Clients:
         leaders = [process for process in processes if process.status.role is Role.LEADER]
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.7 else processes)
 
-    # ------------------------------------------------------------------------------------ what servers say
+    # ------------------------------------------------------------------------------------ reported outcomes
 
     def refused(self, process: Process, proposal: object) -> None:
         command = self._resolve(process, proposal, "refused")
         self._refused.add(command.data)
         if command.data in self._seen:
-            raise Violation("refused is never appended", f"command {command.number} stands in a log")
+            raise Violation(
+                "refused commands are never appended",
+                f"command {command.number} was refused, but appears in a log",
+            )
 
     def lost(self, process: Process, proposal: object) -> None:
         self._resolve(process, proposal, "lost")
 
-    def handed(self, process: Process, effect: Committed) -> None:
+    def on_delivered(self, process: Process, effect: Committed) -> None:
         """Mark the proposals in `effect` as committed, and check that each matches the entry at its index."""
         for index, proposal in effect.proposals.items():
             command = self._resolve(process, proposal, "committed")
@@ -80,8 +83,8 @@ class Clients:
             self._require_order(process, command, command.index)
             at = index - effect.first_index
             if not 0 <= at < len(effect.entries) or effect.entries[at].data != command.data:
-                text = f"command {command.number} is said to be {index}; the entries start at "
-                raise Violation("proposals name their entries", f"{text}{effect.first_index}")
+                text = f"command {command.number} was reported at index {index}, but the batch starts at "
+                raise Violation("proposals match their entries", f"{text}{effect.first_index}")
 
     def _require_order(self, process: Process, command: Command, index: int) -> None:
         """Check that a command follows every command that was acknowledged before it was proposed
@@ -92,7 +95,7 @@ class Clients:
         if index <= command.after.get(origin, 0):
             text = f"command {command.number} is entry {index}; {command.after[origin]} was answered before"
             raise Violation("real-time order", text)
-        self._told[origin] = max(self._told.get(origin, 0), index)
+        self._acknowledged[origin] = max(self._acknowledged.get(origin, 0), index)
 
     def require_answers(self, process: Process, since: int) -> None:
         """Check that each command proposed to `process` up to time `since` has an outcome or is committed."""
@@ -100,32 +103,34 @@ class Clients:
             is_open = command.outcome is None and command.data not in self._index_of
             if command.process is process and command.asked_at <= since and is_open:
                 text = f"command {command.number}, asked at {command.asked_at}, of {process.server}"
-                raise Violation("a leader cut off answers its clients", text)
+                raise Violation("an isolated leader answers its clients", text)
 
     def _resolve(self, process: Process, proposal: object, outcome: str) -> Command:
         assert isinstance(proposal, Command)
         if proposal.outcome is not None or proposal.process is not process:
             text = f"command {proposal.number} was {proposal.outcome}, and now {outcome} by {process.server}"
-            raise Violation("one outcome", text)
+            raise Violation("exactly one outcome per request", text)
         proposal.outcome = outcome
-        self.tally.add(f"outcome {outcome}")
+        self.counters.add(f"outcome {outcome}")
         return proposal
 
-    # ---------------------------------------------------------------------------------- what the logs say
+    # ---------------------------------------------------------------------------------- observed log entries
 
     def appeared(self, data: bytes) -> None:
         if data in self._refused:
-            raise Violation("refused is never appended", f"{data[:12]!r} appears in a log")
+            raise Violation(
+                "refused commands are never appended", f"{data[:12]!r} was refused, but appears in a log"
+            )
         self._seen.add(data)
 
-    def settled(self, index: int, entry: Entry) -> None:
+    def on_committed(self, index: int, entry: Entry) -> None:
         """Record a newly committed entry, and check that no command is committed at two indexes."""
         if entry.kind is not EntryKind.COMMAND:
             return
         first = self._index_of.setdefault(entry.data, index)
         if first != index:
             raise Violation("committed once", f"{entry.data[:12]!r} is entry {first} and entry {index}")
-        self.tally.add("commands committed")
+        self.counters.add("commands committed")
 
     def unanswered(self) -> Command | None:
         """Return the first command that has no outcome although its server is still running, if any."""
@@ -135,5 +140,6 @@ class Clients:
         """Check that every command has an outcome, unless its server crashed first."""
         if (command := self.unanswered()) is not None:
             raise Violation(
-                "one outcome", f"command {command.number} to {command.process.server} has no outcome"
+                "exactly one outcome per request",
+                f"command {command.number} to {command.process.server} has no outcome",
             )

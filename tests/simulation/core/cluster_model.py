@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Configuration, Entry, EntryKind, Members, ServerId
-from tests.simulation.core.log_hash_chain import Configured, Link, LogHashChain, Remembered, link
+from tests.simulation.core.log_hash_chain import DiskModel, IndexedConfiguration, Link, LogHashChain, link
 from tests.simulation.core.violation import Violation
 
 
@@ -42,9 +42,9 @@ class ClusterModel:
     """
 
     origin: Members
-    remembered: dict[ServerId, Remembered]
+    disk_models: dict[ServerId, DiskModel]
     """The durable state of every server in the run."""
-    forgotten: dict[ServerId, Remembered]
+    replaced_disks: dict[ServerId, DiskModel]
     """The contents of disks that were overwritten with a stale copy.
 
     Their earlier acknowledgments still count: the stale server is refused, and any majority of the remaining
@@ -54,9 +54,9 @@ class ClusterModel:
         default_factory=dict[tuple[int, int], "tuple[Link, Entry]"]
     )
     """Every entry seen in any log, with its hash, keyed by index and term."""
-    settled: list[CommittedEntry] = field(default_factory=list[CommittedEntry])
+    committed: list[CommittedEntry] = field(default_factory=list[CommittedEntry])
     """The committed log. Entry 1 is at position 0."""
-    configured: list[Configured] = field(default_factory=list[Configured])
+    configurations: list[IndexedConfiguration] = field(default_factory=list[IndexedConfiguration])
     """The committed configurations, oldest first."""
     leaders: dict[int, tuple[ServerId, int]] = field(default_factory=dict[int, "tuple[ServerId, int]"])
     """The server that led each term, and its boot number."""
@@ -71,45 +71,46 @@ class ClusterModel:
         This checks the Log Matching Property (paper, Figure 3): two logs that have an entry with the same index
         and term are identical up to that entry.
         """
-        there = link(before, entry)
-        known = self.entries.setdefault((index, entry.term), (there, entry))
-        if known[0] != there:
+        entry_hash = link(before, entry)
+        known = self.entries.setdefault((index, entry.term), (entry_hash, entry))
+        if known[0] != entry_hash:
             raise Violation("log matching", f"two entries {index} of term {entry.term}, or two histories of it")
-        return there
+        return entry_hash
 
-    def settle(self, index: int, there: Link, term: int, leader_term: int) -> None:
+    def record_commit(self, index: int, entry_hash: Link, term: int, leader_term: int) -> None:
         """Append an entry to the committed log, noting that the leader of `leader_term` committed it first."""
-        assert index == len(self.settled) + 1
+        assert index == len(self.committed) + 1
         entry = self.entries[index, term][1]
-        self.settled.append(CommittedEntry(entry, there, leader_term))
+        self.committed.append(CommittedEntry(entry, entry_hash, leader_term))
         if entry.kind is EntryKind.MEMBERS:
-            self.configured.append(Configured(index, decode_configuration(entry.data)))
+            self.configurations.append(IndexedConfiguration(index, decode_configuration(entry.data)))
 
     def configuration_at(self, index: int) -> Configuration:
         """Return the configuration in force after the committed entry at `index`."""
-        return next(each.configuration for each in reversed(self.configured) if each.at <= index)
+        return next(each.configuration for each in reversed(self.configurations) if each.at <= index)
 
-    def has(self, server: ServerId, index: int, there: Link) -> bool:
+    def has(self, server: ServerId, index: int, entry_hash: Link) -> bool:
         """Return whether the server's disk holds the entry, or held it before compaction or a stale restore."""
-        memories = (self.remembered.get(server), self.forgotten.get(server))
+        disk_models = (self.disk_models.get(server), self.replaced_disks.get(server))
         return any(
-            memory is not None and (memory.chain.link_at(index) == there or memory.chain.base >= index)
-            for memory in memories
+            disk_model is not None
+            and (disk_model.chain.link_at(index) == entry_hash or disk_model.chain.base >= index)
+            for disk_model in disk_models
         )
 
-    def require_durable(self, configuration: Configuration, index: int, there: Link) -> None:
+    def require_durable(self, configuration: Configuration, index: int, entry_hash: Link) -> None:
         """Check that a quorum of `configuration` has the entry on disk (COMMIT-1, MEMBERS-3)."""
-        holders = {server for server in configuration.servers if self.has(server, index, there)}
+        holders = {server for server in configuration.servers if self.has(server, index, entry_hash)}
         if not has_quorum(configuration, holders):
             names = ", ".join(sorted(map(str, holders)))
             text = f"{index} is announced by {describe(configuration)}; on disk it is only at {names or 'none'}"
             raise Violation("committed on a majority", text)
 
-    def last_settled_before(self, term: int) -> tuple[int, Link]:
+    def last_committed_before(self, term: int) -> tuple[int, Link]:
         """Return the index and hash of the last entry committed by a leader before `term`, or (0, 0)."""
-        for index in range(len(self.settled), 0, -1):
-            if self.settled[index - 1].commit_term < term:
-                return index, self.settled[index - 1].link
+        for index in range(len(self.committed), 0, -1):
+            if self.committed[index - 1].commit_term < term:
+                return index, self.committed[index - 1].link
         return 0, 0
 
     def leader_link(self, term: int, index: int) -> Link | None:
@@ -118,11 +119,12 @@ class ClusterModel:
         if chain is None:
             return None
         if index < chain.base:
-            return self.settled[index - 1].link
+            return self.committed[index - 1].link
         return chain.link_at(index)
 
     def holds(self, chain: LogHashChain) -> bool:
         """Return whether a log belongs to this cluster, judging by its oldest retained entry."""
         index = chain.base + 1 if chain.links else chain.base
-        there, term = chain.link_at(index), chain.term_at(index)
-        return term is not None and self.entries.get((index, term), (None,))[0] == there
+        entry_hash = chain.link_at(index)
+        term = chain.term_at(index)
+        return term is not None and self.entries.get((index, term), (None,))[0] == entry_hash

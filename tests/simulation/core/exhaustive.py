@@ -16,7 +16,7 @@ from casty.raft.configuration import decode_configuration
 from casty.raft.events import Event, Received, Ticked
 from casty.raft.options import Options
 from casty.raft.types import ClusterId, Configuration, Members, NodeId, Recovered, ServerId, StoreId
-from tests.simulation.core.single_server import KnownPeers, Place, SingleServer, StateTable
+from tests.simulation.core.single_server import KnownPeers, ProcessId, SingleServer, StateTable
 from tests.simulation.core.violation import Violation
 
 
@@ -39,7 +39,7 @@ class SearchState(NamedTuple):
     mail: frozenset[int]
     """The `StateTable` numbers of all messages sent to processes that are still running."""
     left: Bounds
-    leaders: frozenset[tuple[Members, int, Place]] = frozenset()
+    leaders: frozenset[tuple[Members, int, ProcessId]] = frozenset()
     founded: frozenset[tuple[Members, ClusterId]] = frozenset()
     """The clusters whose first entry a leader has committed."""
 
@@ -78,15 +78,17 @@ class Search:
         self.states = len(came_from)
         self.founded = sum(bool(state.founded) for state in came_from)
 
-    # ---------------------------------------------------------------------------------------- what may happen
+    # ---------------------------------------------------------------------------------------- possible moves
 
     def _first(self) -> SearchState:
         servers = [_server(machine, machine, 0) for machine in range(self.bounds.size)]
-        places = [Place(machine, 0) for machine in range(self.bounds.size)]
-        all_met = tuple(zip(servers, places, strict=True))
+        places = [ProcessId(machine, 0) for machine in range(self.bounds.size)]
+        all_peers = tuple(zip(servers, places, strict=True))
         numbers = [
-            self.table.boot(place, Recovered(me.store_id), me, tuple(met for met in all_met if met[0] != me))
-            for me, place in all_met
+            self.table.boot(
+                place, Recovered(me.store_id), me, tuple(peers for peers in all_peers if peers[0] != me)
+            )
+            for me, place in all_peers
         ]
         return SearchState(tuple(numbers), frozenset(), self.bounds)
 
@@ -98,10 +100,10 @@ class Search:
         if state.left.doubles:
             yield self._double(state)
 
-    def _arrivals(self, state: SearchState, letter: int) -> Iterator[Move]:
-        mail = self.table.mail[letter]
+    def _arrivals(self, state: SearchState, message_id: int) -> Iterator[Move]:
+        mail = self.table.mail[message_id]
         event = Received(mail.sender, mail.message, mail.origin)
-        what = self.table.told(letter)
+        what = self.table.describe_message(message_id)
         number = state.servers[mail.to.machine]
         after, sent = self.table.step(number, event, synced=True)
         yield what, self._with(state, mail.to.machine, after, sent)
@@ -109,7 +111,8 @@ class Search:
             yield f"{what}, and a crash before the sync", self._crash(state, mail.to.machine, event)
 
     def _moves_of(self, state: SearchState, machine: int) -> Iterator[Move]:
-        single, left = self._at(state, machine), state.left
+        single = self._at(state, machine)
+        left = state.left
         if single.core is None:
             yield f"{machine} starts", self._start(state, machine, single.disk)
             if left.lost_disks:
@@ -132,13 +135,14 @@ class Search:
             stranger = self._at(state, other)
             if stranger.core is None or stranger.me.node_id == single.me.node_id:
                 continue
-            met = _and(single.met, stranger)
-            if met != single.met:
-                number = self.table.meet(state.servers[machine], met)
+            peers = _with_peer(single.peers, stranger)
+            if peers != single.peers:
+                number = self.table.meet(state.servers[machine], peers)
                 yield f"{machine} meets {stranger.place}", self._with(state, machine, number, frozenset())
 
     def _crash(self, state: SearchState, machine: int, event: Event | None) -> SearchState:
-        number, sent = state.servers[machine], frozenset[int]()
+        number = state.servers[machine]
+        sent = frozenset[int]()
         if event is not None:
             _, sent = self.table.step(number, event, synced=False)
         spent = state._replace(left=state.left._replace(crashes=state.left.crashes - 1))
@@ -147,7 +151,7 @@ class Search:
     def _start(self, state: SearchState, machine: int, disk: Recovered) -> SearchState:
         """Return the state after `machine` restarts from `disk` and connects to all running peers."""
         single = self._at(state, machine)
-        place = Place(machine, single.place.boot + 1)
+        place = ProcessId(machine, single.place.boot + 1)
         me = ServerId(single.me.node_id, disk.store_id)
         number = self.table.boot(place, disk, me, self._all_except(state, me))
         return self._with(state, machine, number, frozenset())
@@ -157,23 +161,23 @@ class Search:
         machine = len(state.servers)
         twin = _server(0, machine, 0)
         number = self.table.boot(
-            Place(machine, 0), Recovered(twin.store_id), twin, self._all_except(state, twin)
+            ProcessId(machine, 0), Recovered(twin.store_id), twin, self._all_except(state, twin)
         )
         left = state.left._replace(doubles=state.left.doubles - 1)
         return "0 runs twice", state._replace(servers=(*state.servers, number), left=left)
 
     def _all_except(self, state: SearchState, me: ServerId) -> KnownPeers:
-        met: KnownPeers = ()
+        peers: KnownPeers = ()
         for machine in range(len(state.servers)):
             single = self._at(state, machine)
             if single.core is not None and single.me.node_id != me.node_id:
-                met = _and(met, single)
-        return met
+                peers = _with_peer(peers, single)
+        return peers
 
     def _at(self, state: SearchState, machine: int) -> SingleServer:
         return self.table.single[state.servers[machine]]
 
-    # ----------------------------------------------------------------------------------------- the results
+    # ----------------------------------------------------------------------------------------- safety checks
 
     def _with(self, state: SearchState, machine: int, number: int, sent: frozenset[int]) -> SearchState:
         servers = (*state.servers[:machine], number, *state.servers[machine + 1 :])
@@ -181,8 +185,9 @@ class Search:
         mail = state.mail | sent
         if len(mail) > len(state.mail) or single.core is None:
             here = {self.table.single[n].place for n in servers if self.table.single[n].core is not None}
-            mail = frozenset(letter for letter in mail if self.table.mail[letter].to in here)
-        leaders, founded = state.leaders, state.founded
+            mail = frozenset(message_id for message_id in mail if self.table.mail[message_id].to in here)
+        leaders = state.leaders
+        founded = state.founded
         if single.leads and single.configuration is not None:
             leaders |= {(single.configuration.voters, single.leads, single.place)}
             if single.commit:
@@ -200,7 +205,7 @@ class Search:
         if len(set(terms)) < len(terms):
             return "two leaders in a term"
         if not all(self._is_bound(state, members) for members, _ in terms):
-            return "a leader by a list that is not locked"
+            return "a leader was elected without a locked list"
         named = [server for members, _ in state.founded for server in members]
         if len(set(named)) < len(named):
             return "two entries 1 committed"
@@ -228,21 +233,22 @@ class Search:
         for machine in range(len(state.servers)):
             single = self._at(state, machine)
             if single.me in members:
-                entries, first = single.disk.entries, Configuration(cluster_id, members)
+                entries = single.disk.entries
+                first = Configuration(cluster_id, members)
                 without += not entries or decode_configuration(entries[0].data) != first
         return without <= (len(members) - 1) // 2
 
     def main(self) -> None:
         self.run()
-        print(f"{self.bounds}: {self.states} states, in {self.founded} of them a cluster")
+        print(f"{self.bounds}: {self.states} states, {self.founded} with a formed cluster")
 
 
 def _server(node: int, machine: int, disk: int) -> ServerId:
     return ServerId(NodeId("abc"[node]), StoreId(bytes([machine, disk]) * 8))
 
 
-def _and(met: KnownPeers, newcomer: SingleServer) -> KnownPeers:
-    others = [pair for pair in met if pair[0].node_id != newcomer.me.node_id]
+def _with_peer(peers: KnownPeers, newcomer: SingleServer) -> KnownPeers:
+    others = [pair for pair in peers if pair[0].node_id != newcomer.me.node_id]
     return tuple(sorted([*others, (newcomer.me, newcomer.place)]))
 
 

@@ -29,11 +29,11 @@ from casty.raft.types import (
     StoreId,
     Term,
 )
-from tests.simulation.core.single_server import Place, SingleServer, StateTable
+from tests.simulation.core.single_server import ProcessId, SingleServer, StateTable
 from tests.simulation.core.violation import Violation
 
 NAMES = "abcdefg"
-LETTERS_MAX = 200
+MESSAGES_MAX = 200
 """The most messages that one move may deliver. More indicate an infinite exchange."""
 
 
@@ -102,19 +102,19 @@ class Search:
         self.states = len(seen)
         self.changed = sum(self._is_changed(state) for state in seen)
 
-    # ---------------------------------------------------------------------------------------- what may happen
+    # ---------------------------------------------------------------------------------------- possible moves
 
     def _first(self) -> SearchState:
         """Return the initial state, in which the first voter has been elected and all voters know it."""
         numbers: list[int] = []
-        places = {server: Place(machine, 0) for machine, server in enumerate(self._servers)}
+        places = {server: ProcessId(machine, 0) for machine, server in enumerate(self._servers)}
         for server, place in places.items():
             disk = Recovered(server.store_id)
             if server in self._origin:
                 hard = HardState(Term(1), self._origin[0], self._origin)
                 disk = Recovered(server.store_id, hard, None, (self._first_entry,))
-            met = tuple((other, there) for other, there in places.items() if other != server)
-            numbers.append(self._table.boot(place, disk, server, met))
+            peers = tuple((other, there) for other, there in places.items() if other != server)
+            numbers.append(self._table.boot(place, disk, server, peers))
         state = SearchState(tuple(numbers), frozenset(), ())
         *_, last = self._exchange(state, Ticked(), 0, tuple(range(self.bounds.voters)), 0)
         assert self._at(last, 0).leads, "the first server is elected"
@@ -145,23 +145,25 @@ class Search:
                         state = self._step(state, one, Connected(there.me, bytes(16)), now, mail)
         state = self._step(state, machine, event, now, mail)
         yield state
-        for _ in range(LETTERS_MAX):
+        for _ in range(MESSAGES_MAX):
             while mail and self._table.mail[mail[0]].to.machine not in group:
                 mail.popleft()
             if not mail:
                 return
-            letter = self._table.mail[mail.popleft()]
-            arrival = Received(letter.sender, letter.message, letter.origin)
-            state = self._step(state, letter.to.machine, arrival, now, mail)
+            envelope = self._table.mail[mail.popleft()]
+            arrival = Received(envelope.sender, envelope.message, envelope.origin)
+            state = self._step(state, envelope.to.machine, arrival, now, mail)
             yield state
-        raise Violation("an exchange ends", f"{LETTERS_MAX} messages after {event}")
+        raise Violation("message exchanges terminate", f"{MESSAGES_MAX} messages after {event}")
 
     def _step(self, state: SearchState, machine: int, event: Event, now: int, mail: deque[int]) -> SearchState:
         """Return the state after `machine` handles `event`, and append the messages that it sends to `mail`."""
         after, sent = self._table.step(state.servers[machine], event, synced=True, now=now)
         mail.extend(sorted(sent))
         servers = (*state.servers[:machine], after, *state.servers[machine + 1 :])
-        single, leaders, committed = self._table.single[after], state.leaders, state.committed
+        single = self._table.single[after]
+        leaders = state.leaders
+        committed = state.committed
         if single.leads:
             leaders |= {(single.leads, machine)}
         if single.commit > len(committed):
@@ -171,7 +173,7 @@ class Search:
     def _at(self, state: SearchState, machine: int) -> SingleServer:
         return self._table.single[state.servers[machine]]
 
-    # ----------------------------------------------------------------------------------------- the results
+    # ----------------------------------------------------------------------------------------- safety checks
 
     def _check(self, state: SearchState, history: tuple[str, ...]) -> None:
         problem = self._problem(state)
@@ -184,7 +186,8 @@ class Search:
             return "two leaders in a term"
         for machine in range(len(state.servers)):
             single = self._at(state, machine)
-            log, committed = single.disk.entries, state.committed
+            log = single.disk.entries
+            committed = state.committed
             if log[: single.commit] != committed[: single.commit]:
                 return "two entries are committed at one index"
             if single.leads and single.leads > committed[-1].term and log[: len(committed)] != committed:
@@ -200,7 +203,7 @@ class Search:
 
     def main(self) -> None:
         self.run()
-        print(f"{self.bounds}: {self.states} states, in {self.changed} of them the members have changed")
+        print(f"{self.bounds}: {self.states} states, {self.changed} with the change committed")
 
 
 if __name__ == "__main__":

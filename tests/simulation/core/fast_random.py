@@ -17,7 +17,7 @@ class FastRandom(Random):
         """Return a random integer from `a` to `b` inclusive."""
         size = b - a + 1
         if size < 1:
-            raise ValueError(f"no number from {a} to {b}")
+            raise ValueError(f"empty range for randint({a}, {b})")
         bits = size.bit_length()
         draw = self.getrandbits
         number = draw(bits)

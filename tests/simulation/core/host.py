@@ -52,12 +52,15 @@ class Disk:
 
     def opened(self) -> None:
         """Discard the previous process's pending writes, and invalidate its sync in progress."""
-        self._waiting, self._syncing = [], []
+        self._waiting = []
+        self._syncing = []
         self._opened += 1
 
     def latency(self) -> int:
         """Draw the duration of the next sync in milliseconds, including any stall."""
-        plan, rng, now = self.world.plan, self.world.rng, self.world.schedule.now
+        plan = self.world.plan
+        rng = self.world.rng
+        now = self.world.schedule.now
         took = rng.randint(*plan.fsync)
         if plan.stalls and self.world.stalls_allowed and rng.random() < plan.stalls:
             took += rng.randint(plan.options.election_ms // 2, 3 * plan.options.election_ms)
@@ -69,7 +72,8 @@ class Disk:
             self._begin(process)
 
     def _begin(self, process: Process) -> None:
-        self._syncing, self._waiting = self._waiting, []
+        self._syncing = self._waiting
+        self._waiting = []
         self.store.stage(self._syncing)
         self.world.schedule.after(self.latency(), self._end, process, self._opened)
 
@@ -90,7 +94,7 @@ class Disk:
         if self._waiting:
             self._begin(process)
         process.persisted(token)
-        self.world.nemesis.synced(process)
+        self.world.nemesis.on_synced(process)
 
 
 class Host:
@@ -120,7 +124,8 @@ class Host:
     def start(self) -> None:
         if self.up is not None or self.stopped:
             return
-        world, rng = self.world, self.world.rng
+        world = self.world
+        rng = self.world.rng
         skew = world.plan.skew
         self.boots += 1
         self.clock = Clock(1000 + rng.randint(-skew, skew), rng.randint(0, 1 << 20))
@@ -128,14 +133,14 @@ class Host:
         recovered = self.disk.store.load(host_options(world.plan, self.name).log_memory_bytes)
         self.process = process = Process(world, self, recovered, self.boots)
         before = self.holds
-        if before is not None and before != process.server and before not in world.copies.restored:
+        if before is not None and before != process.server and before not in world.stale_disks.restored:
             world.checker.renamed.add(before)
         self.holds = process.server
         world.checker.booted(process, recovered)
         if world.trace is not None:
             world.trace.note(process, f"starts as {process.server}, boot {self.boots}")
         process.start()
-        world.network.joined(process)
+        world.network.on_process_started(process)
 
     def crash(self, *, power: bool) -> None:
         """Kill the running process. With `power`, the disk also loses some or all of its unsynced writes."""
@@ -145,7 +150,7 @@ class Host:
         if self.world.trace is not None:
             self.world.trace.note(process, "loses power" if power else "is killed")
         process.die()
-        memory = self.world.checker.remembered[process.server]
+        disk_model = self.world.checker.disk_models[process.server]
         staged = self.disk.syncing
         kept = staged
         if power:
@@ -156,9 +161,9 @@ class Host:
             )
             self.disk.store.crash(kept)
         if kept:
-            memory.sync(memory.on_the_way[kept - 1].token)
+            disk_model.sync(disk_model.pending[kept - 1].token)
         self.disk.opened()
-        self.world.network.left(process, silently=power and self.world.rng.random() < 0.5)
+        self.world.network.on_process_died(process, silently=power and self.world.rng.random() < 0.5)
         if self.world.plan.memory_only:
             self.lose()
 
@@ -166,4 +171,4 @@ class Host:
         """Replace the disk with an empty one, so that the next process starts as a new server."""
         self.disk.store.lose()
         self.holds = None
-        self.world.tally.add("lost disks")
+        self.world.counters.add("lost disks")

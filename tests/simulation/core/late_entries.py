@@ -37,29 +37,31 @@ class LateEntries:
         self._last_shared = leader.chain.last
         self._until = world.schedule.now + TIMEOUT_MS
         world.network.congest(leader.host, follower.host)
-        for one, other in self._ways():
+        for one, other in self._links():
             world.network.cut(one, other)
         for _ in range(COMMANDS):
             world.clients.propose(leader, 0)
-        self._look()
+        self._poll()
 
-    def snapshot_leaves(self, source: Process, to: ServerId, request: InstallSnapshotRequest) -> None:
+    def on_snapshot_sent(self, source: Process, to: ServerId, request: InstallSnapshotRequest) -> None:
         """Pause the follower and release the delayed entries when the successor sends it a whole snapshot."""
-        follower, network = self.follower, self.world.network
+        follower = self.follower
+        network = self.world.network
         if source is not self.successor or to != follower.server or follower.paused or not follower.alive:
             return
         self.successor = None
         if request.offset == 0 and request.done:
-            self.world.tally.add("entries came late")
+            self.world.counters.add("entries came late")
             follower.pause()
             network.relieve(self.leader.host, follower.host)
             self.world.schedule.after(3 * self.world.plan.latency[1], follower.resume)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Poll until a new leader has compacted its log past the follower's last entry, proposing
         to hasten it.
         """
-        schedule, followed = self.world.schedule, self.follower.alive and self.leader.alive
+        schedule = self.world.schedule
+        followed = self.follower.alive and self.leader.alive
         if not self.world.nemesis.active:
             self.is_over = True
             return
@@ -68,15 +70,15 @@ class LateEntries:
             return
         leading = [host.up for host in self.others if host.up and host.up.status.role is Role.LEADER]
         if leading and leading[0].raft.log.base_index > self._last_shared:
-            self._introduce(leading[0])
+            self._connect_successor(leading[0])
             schedule.after(2 * self.world.plan.options.election_ms, self._end)
             return
         if leading:
             for _ in range(self.world.plan.snapshot_every):
                 self.world.clients.propose(leading[0], 0)
-        schedule.after(self.world.plan.options.election_ms // 3, self._look)
+        schedule.after(self.world.plan.options.election_ms // 3, self._poll)
 
-    def _introduce(self, successor: Process) -> None:
+    def _connect_successor(self, successor: Process) -> None:
         """Heal the partition between the follower and the new leader, and make them reconnect."""
         self.successor = successor
         self.world.network.drop(successor, self.follower)
@@ -88,9 +90,9 @@ class LateEntries:
         if self.world.nemesis.active:
             self.successor = None
             self.world.network.relieve(self.leader.host, self.follower.host)
-            for one, other in self._ways():
+            for one, other in self._links():
                 self.world.network.heal(one, other)
 
-    def _ways(self) -> list[tuple[Host, Host]]:
+    def _links(self) -> list[tuple[Host, Host]]:
         pair = (self.leader.host, self.follower.host)
         return [way for one in pair for other in self.others for way in ((one, other), (other, one))]

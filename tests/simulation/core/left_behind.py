@@ -35,11 +35,11 @@ class LeftBehind:
         self.known: Collection[ServerId] = process.raft._state.disk.hard.lock or ()
         if configuration is not None:
             self.known = configuration.servers
-        world.tally.add("servers left behind")
+        world.counters.add("servers left behind")
         self.host.crash(power=False)
-        self._go_on()
+        self._replace_next()
 
-    def _go_on(self) -> None:
+    def _replace_next(self) -> None:
         """Replace one more member that the crashed server knows, or restart the server if none remain."""
         if not self.world.nemesis.active or self.host.up is not None:
             return
@@ -51,11 +51,11 @@ class LeftBehind:
                 each for each in sorted(configuration.servers) if each in self.known and each != self.server
             ]
             if not others:
-                self.world.tally.add("servers back among strangers")
+                self.world.counters.add("servers restarted among new members")
                 self.host.start()
                 if self.has_log and self.world.can_do_without(leader.server):
                     leader.host.crash(power=False)
                     leader.host.stopped = True
                 return
             self.world.changes.replace_one(leader, configuration, [each.node_id for each in others])
-        self.world.schedule.after(2 * self.world.plan.options.election_ms, self._go_on)
+        self.world.schedule.after(2 * self.world.plan.options.election_ms, self._replace_next)

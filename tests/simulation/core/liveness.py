@@ -34,22 +34,22 @@ def require_liveness(world: World) -> str:
     """
     timeout = TIMEOUTS_MAX * 2 * world.plan.options.election_ms
     healed_at = world.schedule.now
-    _require_names(world)
+    _require_stable_storage_ids(world)
     if not _wait(world, timeout, lambda: _all_lead(world)):
         return _explain(world, healed_at)
     commands: list[Command] = []
-    _until(world, timeout, "commands commit", lambda: _serve(world, commands))
+    _require_eventually(world, timeout, "commands commit", lambda: _serve(world, commands))
     _replace_a_disk(world)
     if world.plan.change_every:
         for _ in range(world.rng.randint(1, 3)):
             changes: dict[Members, Request] = {}
-            _until(world, timeout, "the members change", lambda: _change_members(world, changes))  # noqa: B023
-    _until(world, timeout, "all servers catch up", lambda: _all_caught_up(world))
-    _until(world, timeout, "barriers are passed", lambda: _all_passed(world))
-    _until(world, timeout, "removed servers know it", lambda: _all_informed(world))
+            _require_eventually(world, timeout, "the members change", lambda: _change_members(world, changes))  # noqa: B023
+    _require_eventually(world, timeout, "all servers catch up", lambda: _all_caught_up(world))
+    _require_eventually(world, timeout, "barriers are passed", lambda: _all_passed(world))
+    _require_eventually(world, timeout, "removed servers know it", lambda: _all_informed(world))
     _require_quiet_leader(world)
     reads: dict[Process, Read] = {}
-    _until(world, timeout, "reads come through", lambda: _all_read(world, reads))
+    _require_eventually(world, timeout, "reads complete", lambda: _all_read(world, reads))
     _wait(world, timeout, lambda: world.clients.unanswered() is None)  # a removed server's disk may be slow
     world.clients.require_outcomes()
     world.changes.require_outcomes()
@@ -57,10 +57,10 @@ def require_liveness(world: World) -> str:
     return "live"
 
 
-def _until(world: World, timeout: int, what: str, reached: Callable[[], bool]) -> None:
+def _require_eventually(world: World, timeout: int, what: str, reached: Callable[[], bool]) -> None:
     """Run the simulation until `reached()` is true, and raise a `Violation` named `what` if it stalls first."""
     if not _wait(world, timeout, reached):
-        raise Violation(f"liveness: {what}", "; ".join(_in_short(process) for process in world.up()))
+        raise Violation(f"liveness: {what}", "; ".join(_describe(process) for process in world.up()))
 
 
 def _wait(world: World, timeout: int, reached: Callable[[], bool]) -> bool:
@@ -68,48 +68,50 @@ def _wait(world: World, timeout: int, reached: Callable[[], bool]) -> bool:
 
     Progress resets the timeout, because a slow disk may need a long time to work through its backlog.
     """
-    last, since = _progress(world), world.schedule.now
+    last = _progress(world)
+    since = world.schedule.now
     while not reached():
         world.schedule.run(world.schedule.now + world.plan.options.heartbeat_ms)
         if (progress := _progress(world)) != last:
-            last, since = progress, world.schedule.now
+            last = progress
+            since = world.schedule.now
         elif world.schedule.now > since + timeout:
-            if not _stop_a_twin(world):
+            if not _stop_a_duplicate(world):
                 return False
             since = world.schedule.now
     return True
 
 
-def _stop_a_twin(world: World) -> bool:
+def _stop_a_duplicate(world: World) -> bool:
     """Stop one process whose duplicate node id blocks a member's connection, and return whether there was one.
 
     The specification leaves this to the operator (HELLO-12).
     """
     up = world.up()
-    for member, twin in permutations(up, 2):
-        is_twin = member.server.node_id == twin.server.node_id and not world.is_member(twin.host)
-        if is_twin and any(_keeps(process, twin, member) for process in up):
-            twin.host.crash(power=False)
-            twin.host.stopped = True
-            world.tally.add("twins stopped by the operator")
+    for member, duplicate in permutations(up, 2):
+        is_duplicate = member.server.node_id == duplicate.server.node_id and not world.is_member(duplicate.host)
+        if is_duplicate and any(_may_keep_duplicate(process, duplicate, member) for process in up):
+            duplicate.host.crash(power=False)
+            duplicate.host.stopped = True
+            world.counters.add("duplicates stopped by the operator")
             return True
     return False
 
 
-def _keeps(process: Process, twin: Process, member: Process) -> bool:
+def _may_keep_duplicate(process: Process, duplicate: Process, member: Process) -> bool:
     """Return whether `process` is connected to `twin` and is allowed to keep it in place of `member`.
 
     That is the case if it cannot reach `member`, or if its log gives it no reason to prefer `member`.
     """
-    if twin.server not in process.raft._state.connected:
+    if duplicate.server not in process.raft._state.connected:
         return False
     configuration = process.chain.configuration
     dials = configuration is not None and member.server in configuration.servers  # spec PEER-18
     meets = dials or process.world.network.can_dial(member.host, process.host)
-    return not (meets and _prefers(process, member, twin))
+    return not (meets and _prefers(process, member, duplicate))
 
 
-def _in_short(process: Process) -> str:
+def _describe(process: Process) -> str:
     status = process.raft.status()
     last = f"{status.last_log_index}@{status.last_log_term}"
     place = f"commit {status.commit_index}, durable {status.durable_index}, log {status.snapshot_index}..{last}"
@@ -143,14 +145,14 @@ def _replace_a_disk(world: World) -> None:
             continue
         configuration = leader.chain.configuration
         listed = {process.server: process for process in world.up() if process.server in configuration.voters}
-        others = [p for p in listed.values() if p is not leader and not world.doubles(p.host)]
+        others = [p for p in listed.values() if p is not leader and not world.has_duplicate(p.host)]
         if others and has_quorum(configuration, listed.keys() - {others[0].server}):
             host = others[0].host
             host.crash(power=False)
             if not world.plan.memory_only:
                 host.lose()
             host.start()
-            world.tally.add("disks replaced after the heal")
+            world.counters.add("disks replaced after the heal")
 
 
 def _change_members(world: World, changes: dict[Members, Request]) -> bool:
@@ -160,11 +162,12 @@ def _change_members(world: World, changes: dict[Members, Request]) -> bool:
     might try to add the same fresh server.
     """
     for origin in electable(world):
-        change, leader = changes.get(origin), _leader_of(world, origin)
+        change = changes.get(origin)
+        leader = _leader_of(world, origin)
         if change is not None and change.result is Result.DONE:
             continue
         if change is not None and change.result is Result.REFUSED:
-            raise Violation("liveness: the members change", f"{change} is refused without a fault")
+            raise Violation("liveness: the members change", f"{change} was refused although no fault is active")
         if leader is not None and (change is None or change.result is not None):
             again = change.event if change is not None and change.result is Result.BUSY else None
             event = again or world.changes.repair(leader)
@@ -181,12 +184,13 @@ def _leaders(world: World) -> list[Process]:
 def _leader_of(world: World, origin: Members) -> Process | None:
     """Return the cluster's leader if it is a voter, has committed in its term and has no change in progress."""
     for process in _leaders(world):
-        model, configured = process.model, process.chain.configured
+        model = process.model
+        configurations = process.chain.configurations
         if model is not None and model.origin == origin:
-            committed = process.chain.term_at(process.commit)
-            now = configured[-1].configuration
-            settled = configured[-1].at <= process.commit and not now.outgoing and not now.newcomers
-            is_ready = settled and process.server in now.voters and committed == process.raft.status().term
+            commit_term = process.chain.term_at(process.commit)
+            now = configurations[-1].configuration
+            is_stable = configurations[-1].at <= process.commit and not now.outgoing and not now.newcomers
+            is_ready = is_stable and process.server in now.voters and commit_term == process.raft.status().term
             return process if is_ready else None
     return None
 
@@ -212,7 +216,7 @@ def _all_caught_up(world: World) -> bool:
 
 def _all_passed(world: World) -> bool:
     """Return whether every server that receives a leader's log has passed all of its read barriers."""
-    return not any(process.readers for origin in electable(world) for process in _followers(world, origin))
+    return not any(process.barriers for origin in electable(world) for process in _followers(world, origin))
 
 
 def _all_read(world: World, reads: dict[Process, Read]) -> bool:
@@ -220,7 +224,8 @@ def _all_read(world: World, reads: dict[Process, Read]) -> bool:
     up = {process.server: process for process in world.up()}
     followers = [process for origin in electable(world) for process in _followers(world, origin)]
     for process in followers:
-        read, leader = reads.get(process), process.raft.status().leader
+        read = reads.get(process)
+        leader = process.raft.status().leader
         if leader in up and (read is None or read.has_failed):
             reads[process] = world.reads.ask(up[leader])
     return all(process in reads and reads[process].is_served_by(process) for process in followers)
@@ -283,20 +288,21 @@ def _holders(world: World, leader: Process) -> list[Process]:
     that do not prefer the leader to its duplicates (HELLO-12).
     """
     up = world.up()
-    twins = [p for p in up if p.server.node_id == leader.server.node_id and p is not leader]
+    duplicates = [p for p in up if p.server.node_id == leader.server.node_id and p is not leader]
     return [
         process
         for process in up
         if process.model is leader.model
         and process.chain.last
-        and not world.doubles(process.host)
-        and all(_prefers(process, leader, twin) for twin in twins)
+        and not world.has_duplicate(process.host)
+        and all(_prefers(process, leader, duplicate) for duplicate in duplicates)
     ]
 
 
 def _prefers(process: Process, one: Process, other: Process) -> bool:
     """Return whether `process` must prefer `one` to `other`, which has the same node id (HELLO-12)."""
-    configuration, locked = process.chain.configuration, process.world.bound_to(process.server) or ()
+    configuration = process.chain.configuration
+    locked = process.world.bound_to(process.server) or ()
 
     def need(each: Process) -> tuple[bool, bool, bool]:
         if configuration is None:
@@ -315,7 +321,8 @@ def _require_quiet_leader(world: World) -> None:
     leaders = [leader for origin in electable(world) if (leader := _leader_of(world, origin)) is not None]
     holders = [holder for leader in leaders for holder in _holders(world, leader)]
     origins = set(world.checker.models)
-    before, asked = _terms(filter(_is_latest, _leaders(world)), origins), _pre_votes(holders)
+    before = _terms(filter(_is_latest, _leaders(world)), origins)
+    asked = _pre_votes(holders)
     world.schedule.run(world.schedule.now + 6 * world.plan.options.election_ms)
     if before != (after := _terms(_leaders(world), origins)):
         raise Violation("liveness: the leader stays", f"{before}, then {after}")
@@ -339,7 +346,7 @@ def _pre_votes(processes: list[Process]) -> int:
     return sum(isinstance(request, PreVoteRequest) for request in requests)
 
 
-# ---------------------------------------------------------------------------------- what can be, by the disks
+# ---------------------------------------------------------------------------------- which elections can succeed
 
 
 def electable(world: World) -> list[Members]:
@@ -362,7 +369,7 @@ def _is_electable(world: World, origin: Members, bound: dict[ServerId, Members |
     server has a log yet, every founding member must be available.
     """
     ours = [server for server in bound if bound[server] == origin]
-    chains = {server: world.checker.remembered[server].chain for server in ours}
+    chains = {server: world.checker.disk_models[server].chain for server in ours}
     ends = {server: (chain.last_term, chain.last) for server, chain in chains.items()}
     if any(last for _, last in ends.values()):
         return any(
@@ -380,21 +387,21 @@ def _explain(world: World, healed_at: int) -> str:
     """Return the verdict for a run without a leader, or raise `Violation` if an election was possible."""
     origins = electable(world)
     if origins:
-        states = "; ".join(_in_short(process) for process in world.up())
-        raise Violation("liveness: a leader is elected", f"{len(origins)} clusters could have one: {states}")
-    formed = [model for model in world.checker.models.values() if model.settled]
-    world.tally.add("majorities lost" if formed else "formations wedged")
+        states = "; ".join(_describe(process) for process in world.up())
+        raise Violation("liveness: a leader is elected", f"{len(origins)} clusters could elect one: {states}")
+    formed = [model for model in world.checker.models.values() if model.committed]
+    world.counters.add("majorities lost" if formed else "formations wedged")
     if not formed:
         _require_notice(world, healed_at)
     return "majority lost" if formed else "formation wedged"
 
 
-def _require_names(world: World) -> None:
+def _require_stable_storage_ids(world: World) -> None:
     """Check that no locked member list names a server whose storage id changed in a mere restart (FORM-15)."""
-    for server, memory in world.checker.remembered.items():
-        gone = world.checker.renamed.intersection(memory.hard_state.lock or ())
+    for server, disk_model in world.checker.disk_models.items():
+        gone = world.checker.renamed.intersection(disk_model.hard_state.lock or ())
         if gone:
-            raise Violation("listed servers keep their names", f"{server} is locked to {min(gone)}")
+            raise Violation("listed servers keep their storage ids", f"{server} is locked to {min(gone)}")
 
 
 def _require_notice(world: World, healed_at: int) -> None:
@@ -402,10 +409,10 @@ def _require_notice(world: World, healed_at: int) -> None:
     up = world.up()
     ids = {process.server.node_id: process.server for process in up}
     for process in up:
-        memory = world.checker.remembered[process.server]
-        lock = memory.hard_state.lock
-        if memory.chain.last > 0 or not lock:
-            due = not lock and memory.chain.last == 0 and len(ids) > world.plan.options.expected_size
+        disk_model = world.checker.disk_models[process.server]
+        lock = disk_model.hard_state.lock
+        if disk_model.chain.last > 0 or not lock:
+            due = not lock and disk_model.chain.last == 0 and len(ids) > world.plan.options.expected_size
         else:
             due = any(ids.get(member.node_id, member) != member for member in lock)
         said = any(
@@ -414,6 +421,6 @@ def _require_notice(world: World, healed_at: int) -> None:
         )
         if due and not said:
             raise Violation(
-                "a wedge is explained",
-                f"{process.server}, {process.raft.status().membership_state}, says nothing",
+                "stuck formation is reported",
+                f"{process.server}, {process.raft.status().membership_state}, logged no reason",
             )

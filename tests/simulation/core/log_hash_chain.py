@@ -23,7 +23,7 @@ def link(before: Link, entry: Entry) -> Link:
     return hash((before, entry))
 
 
-class Configured(NamedTuple):
+class IndexedConfiguration(NamedTuple):
     """A configuration, with the index of the entry that introduced it or of the snapshot that contains it."""
 
     at: int
@@ -42,7 +42,7 @@ class Delta(NamedTuple):
     terms: list[int]
     links: list[Link]
     base: tuple[int, int, Link] | None
-    configured: list[Configured]
+    configurations: list[IndexedConfiguration]
     """The configurations that the written entries introduce."""
 
 
@@ -60,7 +60,7 @@ class LogHashChain:
     covered_term: int = 0
     terms: list[int] = field(default_factory=list[int])
     links: list[Link] = field(default_factory=list[Link])
-    configured: list[Configured] = field(default_factory=list[Configured])
+    configurations: list[IndexedConfiguration] = field(default_factory=list[IndexedConfiguration])
     """The configurations in the snapshot and the log, oldest first. The last one is in force."""
     last: int = 0
     """The index of the last entry. It is read at every step, so `change` caches it here."""
@@ -68,7 +68,7 @@ class LogHashChain:
     @property
     def configuration(self) -> Configuration | None:
         """The configuration in force, computed independently of the Raft core (MEMBERS-2)."""
-        return self.configured[-1].configuration if self.configured else None
+        return self.configurations[-1].configuration if self.configurations else None
 
     @property
     def last_term(self) -> int:
@@ -91,8 +91,8 @@ class LogHashChain:
         if delta.snapshot is not None and delta.base is not None and delta.covered is not None:
             self._cover(delta.snapshot[0], delta.snapshot[1])
             self._rebase(*delta.base)
-            later = [each for each in self.configured if each.at > delta.snapshot[0]]
-            self.configured = [Configured(delta.snapshot[0], delta.covered), *later]
+            later = [each for each in self.configurations if each.at > delta.snapshot[0]]
+            self.configurations = [IndexedConfiguration(delta.snapshot[0], delta.covered), *later]
         if delta.first_index is not None:
             at = delta.first_index - self.base - 1
             if not 0 <= at <= len(self.links):
@@ -100,15 +100,16 @@ class LogHashChain:
                 raise Violation("log continuity", text)
             self.terms[at:] = delta.terms
             self.links[at:] = delta.links
-            while self.configured and self.configured[-1].at >= delta.first_index:
-                self.configured.pop()
-            self.configured += delta.configured
+            while self.configurations and self.configurations[-1].at >= delta.first_index:
+                self.configurations.pop()
+            self.configurations += delta.configurations
             self.last = self.base + len(self.links)
 
     def _cover(self, index: int, term: int) -> None:
         if index < self.covered:
-            raise Violation("snapshot monotonic", f"a snapshot of {index} after one of {self.covered}")
-        self.covered, self.covered_term = index, term
+            raise Violation("snapshot monotonic", f"a snapshot of {index} follows a snapshot of {self.covered}")
+        self.covered = index
+        self.covered_term = term
 
     def _rebase(self, index: int, term: int, link: Link) -> None:
         if not self.base <= index <= self.covered:
@@ -116,22 +117,28 @@ class LogHashChain:
                 "entries behind a snapshot", f"from {index + 1}, after {self.base}, to {self.covered}"
             )
         if index < self.covered > self.last:
-            raise Violation("entries behind a snapshot", f"a log up to {self.last} for one of {self.covered}")
+            raise Violation(
+                "entries behind a snapshot", f"a log up to {self.last} for a snapshot of {self.covered}"
+            )
         del self.links[: index - self.base]
         del self.terms[: index - self.base]
-        self.base, self.base_term, self.base_link = index, term, link
+        self.base = index
+        self.base_term = term
+        self.base_link = link
         self.last = max(self.last, index)
 
     def copy(self) -> LogHashChain:
         covered = self.covered, self.covered_term
-        terms, links, configured = self.terms[:], self.links[:], self.configured[:]
+        terms = self.terms[:]
+        links = self.links[:]
+        configurations = self.configurations[:]
         return LogHashChain(
-            self.base, self.base_term, self.base_link, *covered, terms, links, configured, self.last
+            self.base, self.base_term, self.base_link, *covered, terms, links, configurations, self.last
         )
 
 
 @dataclass(slots=True)
-class Remembered:
+class DiskModel:
     """The checker's model of one server's durable state.
 
     It is kept after the disk is lost, because the votes and acknowledgments that relied on it still count.
@@ -139,23 +146,25 @@ class Remembered:
 
     hard_state: HardState = field(default_factory=HardState)
     chain: LogHashChain = field(default_factory=LogHashChain)
-    ever: set[Link] = field(default_factory=set[int])
+    ever_durable: set[Link] = field(default_factory=set[int])
     """The hash of every entry that was ever durable. A delayed acknowledgment may refer to a replaced entry."""
-    on_the_way: list[Delta] = field(default_factory=list[Delta])
+    pending: list[Delta] = field(default_factory=list[Delta])
     """The writes that have been issued but not yet synced, oldest first."""
 
     @property
-    def configured(self) -> list[Configured]:
+    def configurations(self) -> list[IndexedConfiguration]:
         """The latest durable configuration, followed by those in pending writes."""
-        return self.chain.configured[-1:] + [each for delta in self.on_the_way for each in delta.configured]
+        return self.chain.configurations[-1:] + [
+            each for delta in self.pending for each in delta.configurations
+        ]
 
     def sync(self, token: int) -> None:
         """Apply the pending writes up to and including `token` to the durable state, in order."""
-        while self.on_the_way and self.on_the_way[0].token <= token:
-            delta = self.on_the_way.pop(0)
+        while self.pending and self.pending[0].token <= token:
+            delta = self.pending.pop(0)
             if delta.hard_state is not None:
                 self.hard_state = delta.hard_state
             self.chain.change(delta)
-            self.ever.update(delta.links)
+            self.ever_durable.update(delta.links)
             if delta.snapshot is not None:
-                self.ever.add(delta.snapshot[2])
+                self.ever_durable.add(delta.snapshot[2])

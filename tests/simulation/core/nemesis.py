@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 from casty.raft.events import Role
 from casty.raft.messages import InstallSnapshotRequest
 from casty.raft.types import ServerId
-from tests.simulation.core.copies import CAME_IN, LIED
 from tests.simulation.core.late_entries import LateEntries
 from tests.simulation.core.left_behind import LeftBehind, is_locked
 from tests.simulation.core.plan import OLD_COPY
+from tests.simulation.core.stale_disks import LOST_WRITES_ADMITTED, STALE_DISK_ADMITTED
 
 if TYPE_CHECKING:
-    from tests.simulation.core.copies import OldCopy
     from tests.simulation.core.host import Host
     from tests.simulation.core.process import Process
+    from tests.simulation.core.stale_disks import DiskCopy
     from tests.simulation.core.world import World
 
 
@@ -32,22 +32,22 @@ class Nemesis:
         self.world = world
         self.rng = rng
         self.active = False
-        self._campaign = 0
-        self._trapped = False
+        self._generation = 0
+        self._crashes_after_write = False
         self._late_entries: LateEntries | None = None
         self._repeats_chunk = False
         self._splits_change = False
         self._leaves_behind = world.plan.leaves_behind
         self._copies_early = OLD_COPY in world.plan.faults and world.plan.seed % 3 == 0
-        self._torn: dict[Process, OldCopy] = {}
+        self._torn: dict[Process, DiskCopy] = {}
         """The processes that will lose their next synced write, each with a copy of its disk from before it."""
-        self._unheard: Process | None = None
+        self._delayed_leader: Process | None = None
         """The leader whose messages are delayed until another server campaigns."""
         self._kinds: dict[str, Callable[[], bool]] = {
-            "crash": lambda: self._crash(self._any()),
+            "crash": lambda: self._crash(self._random_host()),
             "crash leader": lambda: self._crash(self._leader()),
             "crash all": self._crash_all,
-            "pause": lambda: self._pause(self._any()),
+            "pause": lambda: self._pause(self._random_host()),
             "pause leader": lambda: self._pause(self._leader()),
             "split": self._split,
             "isolate leader": self._isolate_leader,
@@ -56,17 +56,17 @@ class Nemesis:
             "ring": self._ring,
             "reset": self._reset,
             "slow links": self._slow_links,
-            "stall": lambda: self._stall(self._any()),
+            "stall": lambda: self._stall(self._random_host()),
             "stall leader": lambda: self._stall(self._leader()),
             "lose disk": self._lose_disk,
             "disk error": self._disk_error,
             "late ack": self._late_ack,
             "full inbox": self._full_inbox,
-            "ambush": self._ambush,
-            "double": self._double,
+            "ambush": self._arm_crash_after_write,
+            "double": self._duplicate_node,
             "extra": self._extra,
             "late entries": self._delay_entries,
-            "empty twin": self._empty_twin,
+            "empty twin": self._empty_duplicate,
             "repeated chunk": self._repeat_chunk,
             "cut off and stalled": self._cut_off_and_stall,
             "replaced while paused": self._replace_while_paused,
@@ -78,18 +78,18 @@ class Nemesis:
 
     def start(self) -> None:
         self.active = True
-        self._campaign += 1
-        self.world.schedule.after(self._pause_between(), self._strike, self._campaign)
+        self._generation += 1
+        self.world.schedule.after(self._pause_between(), self._inject_next, self._generation)
         if self.world.plan.resets_every:
-            self.world.schedule.after(self.world.plan.resets_every, self._reset_now_and_then, self._campaign)
+            self.world.schedule.after(self.world.plan.resets_every, self._reset_now_and_then, self._generation)
 
-    def strike(self, kind: str) -> bool:
+    def inject(self, kind: str) -> bool:
         """Inject one fault of the given kind, and return whether it could be applied."""
         if self.world.trace is not None:
             self.world.trace.world(f"--- {kind}")
         if not self._kinds[kind]():
             return False
-        self.world.tally.fault(kind)
+        self.world.counters.fault(kind)
         return True
 
     def depose(self) -> None:
@@ -104,23 +104,23 @@ class Nemesis:
             leader.crash(power=True)
             leader.start()
             return
-        ways = _between([leader], others)
-        for way in ways:
-            self.world.network.cut(*way)
+        links = _between([leader], others)
+        for link in links:
+            self.world.network.cut(*link)
         self.world.schedule.run(self.world.schedule.now + 8 * self.world.plan.options.election_ms)
-        for way in ways:
-            self.world.network.heal(*way)
+        for link in links:
+            self.world.network.heal(*link)
 
-    def _strike(self, campaign: int) -> None:
-        if self.active and campaign == self._campaign:
-            if not self.strike(self.rng.choice(self.world.plan.faults)):
-                self.strike(self.rng.choice(("reset", "pause")))
-            self.world.schedule.after(self._pause_between(), self._strike, campaign)
+    def _inject_next(self, generation: int) -> None:
+        if self.active and generation == self._generation:
+            if not self.inject(self.rng.choice(self.world.plan.faults)):
+                self.inject(self.rng.choice(("reset", "pause")))
+            self.world.schedule.after(self._pause_between(), self._inject_next, generation)
 
     def _pause_between(self) -> int:
         return self.rng.randint(1, 2 * self.world.plan.fault_every)
 
-    def _length(self) -> int:
+    def _fault_duration(self) -> int:
         return self.rng.randint(1, 2 * self.world.plan.fault_length)
 
     def _later(self, act: Callable[[], None]) -> None:
@@ -130,18 +130,18 @@ class Nemesis:
             if self.active:
                 act()
 
-        self.world.schedule.after(self._length(), end)
+        self.world.schedule.after(self._fault_duration(), end)
 
-    def spring(self, process: Process) -> None:
+    def on_control_write(self, process: Process) -> None:
         """Trigger any faults waiting for a server to write a member list lock, a no-op or a configuration."""
         if self._splits_change and self.active:
             self._split_voters(process)
-        if self._leaves_behind and self.active and process.led:
+        if self._leaves_behind and self.active and process.led_term:
             self.world.schedule.after(0, self._leave_behind, process)
-        if self._trapped and self.active:
-            self._trapped = False
+        if self._crashes_after_write and self.active:
+            self._crashes_after_write = False
             self.world.schedule.after(
-                self.rng.randint(0, 2 * self.world.plan.latency[1]), self._fall_upon, process
+                self.rng.randint(0, 2 * self.world.plan.latency[1]), self._crash_after_write, process
             )
 
     def _leave_behind(self, leader: Process) -> None:
@@ -154,7 +154,7 @@ class Nemesis:
             self._leaves_behind = False
             LeftBehind(self.world, self.rng.choice(others))
 
-    def _fall_upon(self, process: Process) -> None:
+    def _crash_after_write(self, process: Process) -> None:
         """Cut the power to `process` or sometimes another server, possibly destroying its disk."""
         others = [other for other in self.world.hosts if other is not process.host and other.up is not None]
         victim = self.rng.choice(others) if others and self.rng.random() < 0.3 else process.host
@@ -169,7 +169,7 @@ class Nemesis:
 
     # --------------------------------------------------------------------------------------------- victims
 
-    def _any(self) -> Host | None:
+    def _random_host(self) -> Host | None:
         up = [host for host in self.world.hosts if host.up is not None]
         return self.rng.choice(up) if up else None
 
@@ -180,7 +180,7 @@ class Nemesis:
     def _may_lose_a_store(self, host: Host) -> bool:
         """Return whether the plan allows another lost disk, or the cluster can survive and replace this one."""
         world = self.world
-        if world.tally["lost disks"] < world.plan.lost_disks_max:
+        if world.counters["lost disks"] < world.plan.lost_disks_max:
             return True
         return bool(world.plan.change_every) and world.can_do_without(host.holds)
 
@@ -211,12 +211,12 @@ class Nemesis:
     def _stall(self, host: Host | None) -> bool:
         if host is None or self.world.plan.memory_only:
             return False
-        host.disk.stalled_until = self.world.schedule.now + self._length()
+        host.disk.stalled_until = self.world.schedule.now + self._fault_duration()
         return True
 
-    def _ambush(self) -> bool:
+    def _arm_crash_after_write(self) -> bool:
         """Arrange a power loss just after the next write of a member list lock, a no-op or a configuration."""
-        self._trapped = True
+        self._crashes_after_write = True
         return True
 
     def _late_ack(self) -> bool:
@@ -227,20 +227,20 @@ class Nemesis:
         """
         leader = self._leader()
         process = leader.up if leader is not None else None
-        if process is None or process.paused or self.world.plan.memory_only or self._unheard is not None:
+        if process is None or process.paused or self.world.plan.memory_only or self._delayed_leader is not None:
             return False
         for host in self.world.hosts:
             self.world.network.congest(process.host, host)
-        self._unheard = process
+        self._delayed_leader = process
         self.world.clients.propose(process, 0)
         self.world.schedule.after(
-            4 * self.world.plan.options.election_ms, self._hear, process, self.world.hosts
+            4 * self.world.plan.options.election_ms, self._release_messages, process, self.world.hosts
         )
         return True
 
-    def campaigns(self, candidate: Process) -> None:
+    def on_campaign(self, candidate: Process) -> None:
         """Continue a pending "late ack" fault now that `candidate` has written a vote for itself."""
-        leader = self._unheard
+        leader = self._delayed_leader
         if leader is None or leader is candidate or not self.active:
             return
         others = [host for host in self._shuffled() if host not in (leader.host, candidate.host)]
@@ -252,12 +252,12 @@ class Nemesis:
         self._cut(
             _between([leader.host], [host for host in self.world.hosts if host not in (leader.host, *voters)])
         )
-        self.world.schedule.after(0, self._hear, leader, self.world.hosts)
+        self.world.schedule.after(0, self._release_messages, leader, self.world.hosts)
 
-    def _hear(self, leader: Process, hosts: list[Host]) -> None:
+    def _release_messages(self, leader: Process, hosts: list[Host]) -> None:
         """Deliver the leader's delayed messages, except across partitions."""
-        if self._unheard is leader:
-            self._unheard = None
+        if self._delayed_leader is leader:
+            self._delayed_leader = None
             for host in hosts:
                 self.world.network.relieve(leader.host, host)
 
@@ -269,18 +269,19 @@ class Nemesis:
         """
         leader = self._leader()
         others = [host for host in self._shuffled() if host is not leader and host.up is not None]
-        sleeper = others[0].up if others else None
-        if leader is None or leader.up is None or sleeper is None or sleeper.paused or len(others) < 3:
+        follower = others[0].up if others else None
+        if leader is None or leader.up is None or follower is None or follower.paused or len(others) < 3:
             return False
-        sleeper.pause()
+        follower.pause()
         self._cut(_between([leader], others[1:]))
         self.world.clients.propose(leader.up, 0)
         election = self.world.plan.options.election_ms
-        self.world.schedule.after(self.rng.randint(2, 8) * election, sleeper.resume)
+        self.world.schedule.after(self.rng.randint(2, 8) * election, follower.resume)
         return True
 
     def _delay_entries(self) -> bool:
-        leader, plan = self._leader(), self.world.plan
+        leader = self._leader()
+        plan = self.world.plan
         others = [host for host in self._shuffled() if host is not leader and host.up is not None]
         if leader is None or leader.up is None or leader.up.paused or not plan.snapshot_every:
             return False
@@ -293,12 +294,12 @@ class Nemesis:
         self._late_entries = LateEntries(self.world, leader.up, follower, others[1:])
         return True
 
-    def snapshot_leaves(self, source: Process, to: ServerId, request: InstallSnapshotRequest) -> None:
+    def on_snapshot_sent(self, source: Process, to: ServerId, request: InstallSnapshotRequest) -> None:
         """Trigger any faults waiting for a leader to send a snapshot chunk."""
         if not self.active:
             return
         if self._late_entries is not None:
-            self._late_entries.snapshot_leaves(source, to, request)
+            self._late_entries.on_snapshot_sent(source, to, request)
         receiver = next((process for process in self.world.up() if process.server == to), None)
         if self._repeats_chunk and request.data and not request.done and receiver and not receiver.paused:
             self._repeats_chunk = False
@@ -316,7 +317,8 @@ class Nemesis:
         It can then receive its successor's snapshot before its disk recovers, and must still give each client
         exactly one answer (COMMIT-4).
         """
-        leader, election = self._leader(), self.world.plan.options.election_ms
+        leader = self._leader()
+        election = self.world.plan.options.election_ms
         if leader is None or self.world.plan.memory_only:
             return False
         others = [host for host in self.world.hosts if host is not leader]
@@ -332,12 +334,13 @@ class Nemesis:
         It resumes with stale responses and new read requests in its inbox, and must not serve a stale read
         (READ-2).
         """
-        leader, plan = self._leader(), self.world.plan
+        leader = self._leader()
+        plan = self.world.plan
         if leader is None or leader.up is None or leader.up.paused:
             return False
-        ways = _between([leader], [host for host in self.world.hosts if host is not leader])
+        links = _between([leader], [host for host in self.world.hosts if host is not leader])
         leader.up.pause()
-        self.world.schedule.after(2 * plan.latency[1], self._cut_for, ways, 6 * plan.options.election_ms)
+        self.world.schedule.after(2 * plan.latency[1], self._cut_for, links, 6 * plan.options.election_ms)
         self.world.schedule.after(self.rng.randint(3, 5) * plan.options.election_ms, leader.up.resume)
         return True
 
@@ -357,9 +360,10 @@ class Nemesis:
         if possible.
         """
         configuration = leader.chain.configuration
-        if not leader.led or configuration is None or not configuration.outgoing:
+        if not leader.led_term or configuration is None or not configuration.outgoing:
             return
-        voters, outgoing = configuration.voters, configuration.outgoing
+        voters = configuration.voters
+        outgoing = configuration.outgoing
         ranked = sorted(voters, key=lambda voter: (voter != leader.server, voter in outgoing))
         near = {leader.server, *ranked[: len(voters) // 2 + 1]}
         if 2 * len(set(outgoing) - near) > len(outgoing):
@@ -367,16 +371,16 @@ class Nemesis:
             hosts = [host for host in self.world.hosts if host.holds in near]
             others = [host for host in self.world.hosts if host.holds not in near]
             self._cut_for(_between(hosts, others), 5 * self.world.plan.options.election_ms)
-            self.world.tally.add("changes split")
+            self.world.counters.add("changes split")
 
-    def _cut_for(self, ways: list[tuple[Host, Host]], duration: int) -> None:
+    def _cut_for(self, links: list[tuple[Host, Host]], duration: int) -> None:
         if self.active:
-            for way in ways:
-                self.world.network.cut(*way)
-                self.world.schedule.after(duration, self.world.network.heal, *way)
+            for link in links:
+                self.world.network.cut(*link)
+                self.world.schedule.after(duration, self.world.network.heal, *link)
 
     def _lose_disk(self) -> bool:
-        host = self._any()
+        host = self._random_host()
         if host is None or not self._may_lose_a_store(host) or host.up is None:
             return False
         host.crash(power=True)
@@ -386,34 +390,35 @@ class Nemesis:
         return True
 
     def _disk_error(self) -> bool:
-        host = self._any()
+        host = self._random_host()
         if host is None or self.world.plan.memory_only:
             return False
         host.disk.fails_next = True
-        self._later(lambda: self.world.replace_controller(host))
+        self._later(lambda: self.world.repair_disk(host))
         return True
 
-    def _double(self) -> bool:
+    def _duplicate_node(self) -> bool:
         """Temporarily start a second process with the node id of a running one, on its own disk."""
-        host = self._any()
-        if host is None or self.world.doubles(host):
+        host = self._random_host()
+        if host is None or self.world.has_duplicate(host):
             return False
-        twin = self.world.add_twin(host)
+        twin = self.world.add_duplicate(host)
         twin.start()
-        self._later(lambda: self.world.dismiss(twin))
+        self._later(lambda: self.world.stop_duplicate(twin))
         return True
 
-    def _empty_twin(self) -> bool:
+    def _empty_duplicate(self) -> bool:
         """Start a duplicate of a member's node id on an empty disk, and keep it running after the faults end.
 
         The real member must still be able to reconnect (HELLO-12).
         """
-        host, world = self._any(), self.world
-        if host is None or world.doubles(host) or not world.is_member(host):
+        host = self._random_host()
+        world = self.world
+        if host is None or world.has_duplicate(host) or not world.is_member(host):
             return False
         if not world.plan.memory_only and self.rng.random() < 0.7:
             self._crash(host)
-        twin = world.add_twin(host)
+        twin = world.add_duplicate(host)
         twin.stays = True
         twin.start()
         return True
@@ -425,72 +430,73 @@ class Nemesis:
         extra = self.world.add_extra()
         extra.start()
         if self.rng.random() < 0.7:
-            self._later(lambda: self.world.send_away(extra))
+            self._later(lambda: self.world.stop_surplus(extra))
         return True
 
     def _old_copy(self) -> bool:
         """Copy a server's disk now, and restore that stale copy later."""
-        process = self._forgetful()
+        process = self._pick_for_data_loss()
         if process is None:
             return False
-        copy = self._copy(process, CAME_IN)
-        self._later(lambda: self._put_back(process.host, process.server, copy))
+        copy = self._copy(process, STALE_DISK_ADMITTED)
+        self._later(lambda: self._restore_copy(process.host, process.server, copy))
         return True
 
-    def locks(self, process: Process) -> None:
+    def on_lock_write(self, process: Process) -> None:
         """In some runs, copy a server's disk just before it locks a member list, and restore the copy later.
 
         The restored server is FRESH although it is one of the cluster's founding members (FORM-13).
         """
-        has_granted = self.world.checker.remembered[process.server].hard_state.lock == ()  # spec FORM-15
-        if self._copies_early and has_granted and self.active and not self.world.copies.taken:
-            copy = self._copy(process, CAME_IN)
-            self._later(lambda: self._put_back(process.host, process.server, copy))
+        has_granted = self.world.checker.disk_models[process.server].hard_state.lock == ()  # spec FORM-15
+        if self._copies_early and has_granted and self.active and not self.world.stale_disks.taken:
+            copy = self._copy(process, STALE_DISK_ADMITTED)
+            self._later(lambda: self._restore_copy(process.host, process.server, copy))
 
     def _lying_disk(self) -> bool:
         """Simulate a disk that reports cached writes as durable and then loses them in a power failure.
 
         Log records are chained, so what survives is always a prefix of the writes.
         """
-        process = self._forgetful()
+        process = self._pick_for_data_loss()
         if process is None or self.world.plan.memory_only:
             return False
-        copy = self._copy(process, LIED)
-        self._later(lambda: self._put_back(process.host, process.server, copy))
+        copy = self._copy(process, LOST_WRITES_ADMITTED)
+        self._later(lambda: self._restore_copy(process.host, process.server, copy))
         return True
 
     def _torn_sector(self) -> bool:
         """Simulate a power failure that destroys an already synced sector, so that the log loses its last
         write.
         """
-        process = self._forgetful()
+        process = self._pick_for_data_loss()
         if process is None or self.world.plan.memory_only:
             return False
-        self._torn[process] = self._copy(process, LIED)
+        self._torn[process] = self._copy(process, LOST_WRITES_ADMITTED)
         return True
 
-    def synced(self, process: Process) -> None:
+    def on_synced(self, process: Process) -> None:
         """Trigger a pending "torn sector" fault now that `process` has synced a write and acted on it."""
         copy = self._torn.pop(process, None)
         if copy is not None and self.active:
             wait = self.rng.randint(0, 2 * self.world.plan.latency[1])
-            self.world.schedule.after(wait, self._put_back, process.host, process.server, copy)
+            self.world.schedule.after(wait, self._restore_copy, process.host, process.server, copy)
 
-    def _forgetful(self) -> Process | None:
+    def _pick_for_data_loss(self) -> Process | None:
         """Pick a random process to lose synced data, or return None if that could affect more than
         a minority.
         """
-        host, copies = self._any(), self.world.copies
+        host = self._random_host()
+        stale_disks = self.world.stale_disks
         process = host.up if host is not None else None
-        if process is None or process.mute or process.server in copies.taken:
+        if process is None or process.has_disk_error or process.server in stale_disks.taken:
             return None
-        return process if len(copies.taken) < (self.world.plan.options.expected_size - 1) // 2 else None
+        return process if len(stale_disks.taken) < (self.world.plan.options.expected_size - 1) // 2 else None
 
-    def _copy(self, process: Process, verdict: str) -> OldCopy:
-        memory = self.world.checker.remembered[process.server]
-        return self.world.copies.take(process.host, process.server, memory, verdict)
+    def _copy(self, process: Process, verdict: str) -> DiskCopy:
+        disk_model = self.world.checker.disk_models[process.server]
+        return self.world.stale_disks.copy_disk(process.host, process.server, disk_model, verdict)
 
-    def _put_back(self, host: Host, server: ServerId, copy: OldCopy) -> None:
+    def _restore_copy(self, host: Host, server: ServerId, copy: DiskCopy) -> None:
         """Crash the server and restore `copy` over its disk, unless the disk has been replaced or
         is unchanged.
         """
@@ -500,9 +506,9 @@ class Nemesis:
         host.crash(power=False)
         if host.disk.store.revision > copy.revision:
             host.disk.store = copy.store
-            self.world.checker.forgotten[server] = self.world.checker.remembered[server]
-            self.world.checker.remembered[server] = copy.memory
-            self.world.copies.restored[server] = copy
+            self.world.checker.replaced_disks[server] = self.world.checker.disk_models[server]
+            self.world.checker.disk_models[server] = copy.disk_model
+            self.world.stale_disks.restored[server] = copy
         self._later(host.start)
 
     # ------------------------------------------------------------------------------------------- the network
@@ -533,14 +539,14 @@ class Nemesis:
         leader = self._leader()
         if leader is None:
             return False
-        ways = _between([leader], [host for host in self.world.hosts if host is not leader])
+        links = _between([leader], [host for host in self.world.hosts if host is not leader])
         if self.rng.random() < 0.5:
-            return self._cut(ways)
-        self._cut_for(ways, 4 * self.world.plan.options.election_ms + self.world.plan.drain_lag)
+            return self._cut(links)
+        self._cut_for(links, 4 * self.world.plan.options.election_ms + self.world.plan.drain_lag)
         return True
 
     def _one_way(self) -> bool:
-        host = self._leader() if self.rng.random() < 0.5 else self._any()
+        host = self._leader() if self.rng.random() < 0.5 else self._random_host()
         others = [other for other in self._shuffled() if other is not host]
         if host is None or not others:
             return False
@@ -575,15 +581,15 @@ class Nemesis:
             self.world.network.reset(self.rng.choice(connections))
         return True
 
-    def _reset_now_and_then(self, campaign: int) -> None:
-        if self.active and campaign == self._campaign:
+    def _reset_now_and_then(self, generation: int) -> None:
+        if self.active and generation == self._generation:
             if self.world.network.open:
                 self.world.network.reset(self.rng.choice(self.world.network.open))
             wait = self.rng.randint(1, 2 * self.world.plan.resets_every)
-            self.world.schedule.after(wait, self._reset_now_and_then, campaign)
+            self.world.schedule.after(wait, self._reset_now_and_then, generation)
 
     def _slow_links(self) -> bool:
-        self.world.network.slowed_until = self.world.schedule.now + self._length()
+        self.world.network.slowed_until = self.world.schedule.now + self._fault_duration()
         return True
 
 

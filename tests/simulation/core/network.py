@@ -25,14 +25,16 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
     from tests.simulation.core.world import World
 
-REMEMBERED_MS = 3001
+DISCOVERY_EXPIRY_MS = 3001
 """How long a disconnected server still counts as discovered (FORM-4)."""
-CONNECT_MS, RETRY_MS = 5000, 400
-"""How long an attempt to connect lasts, and how often it finds out whether the other side answers now."""
+CONNECT_MS = 5000
+"""How long a connection attempt waits for an unreachable host."""
+RETRY_MS = 400
+"""How often a waiting connection attempt checks whether the host has become reachable."""
 REDIAL_MS = 50
 ONE_WAY_MS = 1000
 """How long a process waits for an outbound connection before it uses an inbound one instead (PEER-13)."""
-SAY_MS = 1000
+ADVERTISE_MS = 1000
 DEAD_MS = (1000, 5000)
 """The range of times after which a silent connection is closed (PEER-9)."""
 
@@ -40,14 +42,15 @@ DEAD_MS = (1000, 5000)
 @dataclass(slots=True, eq=False)
 class Connection:
     """A simulated TCP connection between two processes."""
+
     number: int
     dialler: Process
     acceptor: Process
     dial: Dial
     dialler_open: bool = True
     acceptor_open: bool = True
-    there_by: int = 0
-    back_by: int = 0
+    last_arrival_at_acceptor: int = 0
+    last_arrival_at_dialer: int = 0
     """The arrival time of the latest message to the dialer. Later messages must not overtake it."""
     sent: dict[tuple[bool, int], int] = field(default_factory=dict[tuple[bool, int], int])
     """The send time of each request, keyed by whether it went to the acceptor and by its sequence number."""
@@ -58,7 +61,7 @@ class Connection:
     (PEER-20).
     """
 
-    def request_left(self, receiver: Process, seq: int) -> int:
+    def request_sent_at(self, receiver: Process, seq: int) -> int:
         """Return the time at which request `seq` was sent to `receiver`, or 0 if it is unknown."""
         return self.sent.get((receiver is self.acceptor, seq), 0)
 
@@ -71,6 +74,7 @@ class Connection:
 
 class Network:
     """The connections between all simulated processes, and the partitions that affect them."""
+
     def __init__(self, world: World) -> None:
         self.world = world
         self.calm = False
@@ -79,7 +83,7 @@ class Network:
         self.open: list[Connection] = []
         self._made = 0
         self._cut: dict[tuple[Host, Host], int] = {}
-        self._congested: dict[tuple[Host, Host], None] = {}  # ordered, as a set is not
+        self._congested: dict[tuple[Host, Host], None] = {}  # a dict, for deterministic order
         self._contacts: dict[Process, Contacts] = {}
         self._after = world.schedule.after
 
@@ -91,8 +95,8 @@ class Network:
         for connection in self.open:
             if {connection.dialler.host, connection.acceptor.host} == {source, target}:
                 for process in (connection.dialler, connection.acceptor):
-                    self._after(self._failure_timeout(), self._give_up, connection, process)
-        self.world.cut_off.look()
+                    self._after(self._failure_timeout(), self._time_out, connection, process)
+        self.world.isolated_leaders.update()
 
     def heal(self, source: Host, target: Host) -> None:
         left = self._cut.get((source, target), 0) - 1
@@ -100,7 +104,7 @@ class Network:
             self._cut[source, target] = left
             return
         self._cut.pop((source, target), None)
-        self.world.cut_off.look()
+        self.world.isolated_leaders.update()
         for connection in self.open:
             self._release(connection)
 
@@ -129,18 +133,19 @@ class Network:
     def _both_ways(self, one: Host, other: Host) -> bool:
         return self.reaches(one, other) and self.reaches(other, one)
 
-    # --------------------------------------------------------------------------------------------- dialling
+    # ---------------------------------------------------------------------------------------------- dialing
 
-    def joined(self, process: Process) -> None:
+    def on_process_started(self, process: Process) -> None:
         """Attach a newly started process to the network, and dial its seeds and the members that it knows."""
-        seed, first = process.host.seed, self.world.hosts[: self.world.plan.options.expected_size]
+        seed = process.host.seed
+        first = self.world.hosts[: self.world.plan.options.expected_size]
         seeds = first if seed is None else [seed]
         configuration = process.raft.configuration
         members = {server.node_id for server in configuration.servers} if configuration is not None else ()
         seeds += [host for host in self.world.hosts if host.node_id in members]
         self._contacts[process] = Contacts(process, list(dict.fromkeys(seeds)))
         self.discover(process)
-        self._say(process)
+        self._advertise_revision(process)
         self._dial_due(process)
 
     def _dial_due(self, process: Process) -> None:
@@ -200,8 +205,8 @@ class Network:
         """
         peer = self._contacts[process].peers.get(host.node_id)
         if peer is not None and not peer.connections and peer.process.server == process.raft.leader:
-            self.world.tally.add("leaders reported down")
-            process.happen(LeaderDown(peer.process.server))
+            self.world.counters.add("leaders reported down")
+            process.handle(LeaderDown(peer.process.server))
 
     def can_dial(self, source: Host, target: Host) -> bool:
         """Return whether firewalls let `source` dial `target`. At least one direction is always allowed."""
@@ -217,16 +222,16 @@ class Network:
         contacts.book.failed(dial, self._seconds())
         for node_id in list(contacts.peers):
             if contacts.book.address_of(node_id) == dial.address:
-                self._go_reverse(process, node_id)
+                self._use_inbound(process, node_id)
         self._dial_at(process, self.world.schedule.now + REDIAL_MS)
 
-    def _go_reverse(self, process: Process, node_id: NodeId) -> None:
+    def _use_inbound(self, process: Process, node_id: NodeId) -> None:
         """Route requests to a peer over an inbound connection if there is no outbound one (PEER-13)."""
         peer = self._contacts[process].peers.get(node_id)
         if process.alive and peer is not None and peer.best_route() is None:
             peer.reverse = peer.accepted()
             if peer.reverse is not None:
-                self.world.tally.add("requests on accepted connections")
+                self.world.counters.add("requests on accepted connections")
                 self._update_route(process, peer)
 
     def _update_route(self, process: Process, peer: Peer) -> None:
@@ -236,7 +241,7 @@ class Network:
             return
         peer.route = route
         other = peer.process
-        process.happen(Disconnected(other.server) if route is None else Connected(other.server, other.boot_id))
+        process.handle(Disconnected(other.server) if route is None else Connected(other.server, other.boot_id))
 
     def _admits(self, process: Process, newcomer: Process) -> bool:
         """Return whether `process` accepts the handshake of `newcomer` (HELLO-4, HELLO-6, HELLO-7, HELLO-12).
@@ -245,13 +250,15 @@ class Network:
         """
         if newcomer.server.node_id == process.server.node_id:
             return False
-        mine, theirs = process.raft.configuration, newcomer.raft.configuration
+        mine = process.raft.configuration
+        theirs = newcomer.raft.configuration
         if mine is not None and theirs is not None and mine.cluster_id != theirs.cluster_id:
             return False
         peer = self._contacts[process].peers.get(newcomer.server.node_id)
         if peer is None or peer.process is newcomer or not peer.connections:
             return not self._is_stale(process, newcomer)
-        earlier, need = peer.process, process.raft.connection_priority(newcomer.server, newcomer.cluster_id)
+        earlier = peer.process
+        need = process.raft.connection_priority(newcomer.server, newcomer.cluster_id)
         is_other_store = earlier.server != newcomer.server
         is_preferred = is_other_store and need > process.raft.connection_priority(
             earlier.server, peer.cluster_id
@@ -276,48 +283,51 @@ class Network:
         said = newcomer.server, newcomer.boot_id, newcomer.revision, newcomer.boots
         if process.revisions.rejection(*said) is None:
             return False
-        self.world.copies.refused(newcomer)
+        self.world.stale_disks.on_refused(newcomer)
         return True
 
-    def keep_out(self, process: Process, lost: LostData) -> None:
+    def disconnect_stale(self, process: Process, lost: LostData) -> None:
         """Close the connections to a server that has lost entries that it had acknowledged (LEADER-10)."""
         peer = self._contacts[process].peer_at(lost.server)
         if peer is not None:
             for connection in list(peer.connections):
                 self._close(connection, process)
 
-    def _say(self, process: Process) -> None:
+    def _advertise_revision(self, process: Process) -> None:
         """Advertise the process's storage revision to its peers, and repeat every second (PEER-11).
 
         This also updates the members in its address book, and closes its connections to other clusters.
         """
-        revision, configuration = process.revision, process.raft.configuration
+        revision = process.revision
+        configuration = process.raft.configuration
         if not process.alive:
             return
         if configuration is not None:
             self._contacts[process].book.keep(configuration.servers)
-        is_silent = process.paused or process.mute
+        is_silent = process.paused or process.has_disk_error
         if configuration is not None and not is_silent:
             self._close_other_clusters(process)
         if revision is not None and not is_silent and process.revisions.is_new(revision):
             for connection in self.open:
                 if process in (connection.dialler, connection.acceptor):
-                    self._after(self.world.plan.latency[1], self._heard, connection, process, revision)
-        self._after(SAY_MS, self._say, process)
+                    self._after(
+                        self.world.plan.latency[1], self._receive_revision, connection, process, revision
+                    )
+        self._after(ADVERTISE_MS, self._advertise_revision, process)
 
     def _close_other_clusters(self, process: Process) -> None:
         """Close the connections to servers that have joined a different cluster (MEMBERS-15)."""
         for peer in list(self._contacts[process].peers.values()):
             if peer.cluster_id is not None and peer.cluster_id != process.cluster_id:
                 for connection in list(peer.connections):
-                    self.world.tally.add("connections with other clusters")
+                    self.world.counters.add("connections with other clusters")
                     self._close(connection, process)
 
-    def _heard(self, connection: Connection, source: Process, revision: int) -> None:
+    def _receive_revision(self, connection: Connection, source: Process, revision: int) -> None:
         target = connection.other(source)
         if target.alive and connection.is_open_at(target) and self.reaches(source.host, target.host):
             target.revisions.record(source.server, revision, source.boot_id)
-            self.world.copies.told(target, source.server, revision)
+            self.world.stale_disks.record_revision(target, source.server, revision)
 
     def _connect(self, dialler: Process, acceptor: Process, dial: Dial) -> None:
         self._made += 1
@@ -336,17 +346,17 @@ class Network:
             self.discover(process)
             self._update_route(process, self._contacts[process].peers[connection.other(process).server.node_id])
             self._dial_at(process, self.world.schedule.now)
-        self._after(ONE_WAY_MS, self._go_reverse, acceptor, dialler.server.node_id)
+        self._after(ONE_WAY_MS, self._use_inbound, acceptor, dialler.server.node_id)
 
     def _say_hello(self, process: Process, connection: Connection) -> None:
         other = connection.other(process)
         self._contacts[process].greet(other, connection, self._seconds())
         if other.cluster_id is None:
             connection.unannounced.append(other)
-        self.world.copies.came_in(process, other)
+        self.world.stale_disks.on_admitted(process, other)
         if other.revision is not None:
             process.revisions.record(other.server, other.revision, other.boot_id)
-            self.world.copies.told(process, other.server, other.revision)
+            self.world.stale_disks.record_revision(process, other.server, other.revision)
 
     def _gossip(self, source: Process, process: Process) -> None:
         """Give `process` the peer addresses that `source` sends at the start of a connection (PEER-1)."""
@@ -359,7 +369,7 @@ class Network:
         """Report the discovered servers and their announced cluster ids to the Raft core (FORM-4)."""
         if process.alive:
             others = self._contacts[process].book.discovered(self._seconds())
-            process.happen(Discovered(others | {process.server}, self._contacts[process].clusters()))
+            process.handle(Discovered(others | {process.server}, self._contacts[process].clusters()))
 
     def learned_cluster(self, process: Process) -> None:
         """Announce the cluster id of a process that has just received its first entries or snapshot
@@ -374,11 +384,11 @@ class Network:
         if not target.alive or not connection.is_open_at(target):
             return
         if not self.reaches(source.host, target.host):
-            self._after(SAY_MS, self._announced, connection, source)
+            self._after(ADVERTISE_MS, self._announced, connection, source)
             return
-        self._hear_cluster(target, source)
+        self._receive_cluster_id(target, source)
 
-    def _hear_cluster(self, target: Process, source: Process) -> None:
+    def _receive_cluster_id(self, target: Process, source: Process) -> None:
         peer = self._contacts[target].peer_at(source.server)
         if peer is not None and peer.process is source:
             peer.cluster_id = source.cluster_id
@@ -387,17 +397,17 @@ class Network:
     # ---------------------------------------------------------------------------------------------- closing
 
     def reset(self, connection: Connection) -> None:
-        self.world.tally.add("resets")
+        self.world.counters.add("resets")
         for process in (connection.dialler, connection.acceptor):
-            self._after(self._delay(), self._give_up_now, connection, process)
+            self._after(self._delay(), self._close_if_open, connection, process)
 
     def drop(self, one: Process, other: Process) -> None:
         """Close all connections between two processes immediately, discarding the messages in flight."""
         for connection in [c for c in self.open if {c.dialler, c.acceptor} == {one, other}]:
             for process in (one, other):
-                self._give_up_now(connection, process)
+                self._close_if_open(connection, process)
 
-    def left(self, process: Process, *, silently: bool) -> None:
+    def on_process_died(self, process: Process, *, silently: bool) -> None:
         """Close the connections of a process that has died. With `silently`, peers notice only by
         timing out.
         """
@@ -406,13 +416,13 @@ class Network:
             self._close(connection, process)
             reachable = self._both_ways(process.host, other.host)
             timeout = self._failure_timeout() if silently or not reachable else self._delay()
-            self._after(timeout, self._give_up_now, connection, other)
+            self._after(timeout, self._close_if_open, connection, other)
 
-    def _give_up(self, connection: Connection, process: Process) -> None:
+    def _time_out(self, connection: Connection, process: Process) -> None:
         if not self._both_ways(connection.dialler.host, connection.acceptor.host):
-            self._give_up_now(connection, process)
+            self._close_if_open(connection, process)
 
-    def _give_up_now(self, connection: Connection, process: Process) -> None:
+    def _close_if_open(self, connection: Connection, process: Process) -> None:
         if connection.is_open_at(process):
             self._close(connection, process)
 
@@ -430,16 +440,18 @@ class Network:
         if not (connection.dialler_open or connection.acceptor_open):
             self.open.remove(connection)
         elif self.reaches(process.host, other.host):
-            self._after(self._delay(), self._give_up_now, connection, other)
+            self._after(self._delay(), self._close_if_open, connection, other)
         else:
-            self._after(self._failure_timeout(), self._give_up_now, connection, other)
+            self._after(self._failure_timeout(), self._close_if_open, connection, other)
         if process.alive:
             self._forget(process, connection)
 
     def _forget(self, process: Process, connection: Connection) -> None:
         """Remove a closed connection from a running process's routes, and redial if it was outbound."""
-        contacts, other = self._contacts[process], connection.other(process)
-        node_id, now = other.server.node_id, self._seconds()
+        contacts = self._contacts[process]
+        other = connection.other(process)
+        node_id = other.server.node_id
+        now = self._seconds()
         if process is connection.dialler:
             contacts.book.closed(node_id, connection.dial, now)
             self._dial_at(process, self.world.schedule.now + REDIAL_MS)
@@ -449,73 +461,78 @@ class Network:
         peer.connections.remove(connection)
         if not peer.connections:
             contacts.book.departed(other.server, now)
-            self._after(REMEMBERED_MS, self.discover, process)
+            self._after(DISCOVERY_EXPIRY_MS, self.discover, process)
         if peer.reverse is connection:
             peer.reverse = None
-            self._go_reverse(process, node_id)
+            self._use_inbound(process, node_id)
         elif peer.connections:
-            self._after(ONE_WAY_MS, self._go_reverse, process, node_id)
+            self._after(ONE_WAY_MS, self._use_inbound, process, node_id)
         self._update_route(process, peer)
 
-    # ------------------------------------------------------------------------------------------- travelling
+    # --------------------------------------------------------------------------------------------- delivery
 
     def request(self, process: Process, to: ServerId, message: Message) -> None:
         """Send a request on the current route to server `to`, or drop it if there is none."""
         peer = self._contacts[process].peer_at(to)
         connection = peer.route if peer is not None else None
         if connection is not None:
-            there = process is connection.dialler
+            to_acceptor = process is connection.dialler
             if not isinstance(message, TimeoutNow):
-                connection.sent.setdefault((there, message.seq), self.world.schedule.now)
-            self._send(connection, there, message)
+                connection.sent.setdefault((to_acceptor, message.seq), self.world.schedule.now)
+            self._send(connection, to_acceptor, message)
 
     def reply(self, connection: Connection, process: Process, message: Message) -> None:
         if connection.is_open_at(process):
             self._send(connection, process is connection.dialler, message)
 
-    def _send(self, connection: Connection, there: bool, message: Message) -> None:
-        self.world.tally.add("messages")
-        plan, rng = self.world.plan, self.world.rng
+    def _send(self, connection: Connection, to_acceptor: bool, message: Message) -> None:
+        self.world.counters.add("messages")
+        plan = self.world.plan
+        rng = self.world.rng
         if not self.calm:
             if plan.loss and rng.random() < plan.loss:
                 return
             if plan.duplication and rng.random() < plan.duplication:
-                self._after(self._delay(), self._arrive, connection, there, message)
+                self._after(self._delay(), self._arrive, connection, to_acceptor, message)
         now = self.world.schedule.now
         at = now + self._delay()
         if self.calm or not plan.reordering or rng.random() >= plan.reordering:
-            at = max(at, connection.there_by if there else connection.back_by)
-            if there:
-                connection.there_by = at
+            at = max(
+                at, connection.last_arrival_at_acceptor if to_acceptor else connection.last_arrival_at_dialer
+            )
+            if to_acceptor:
+                connection.last_arrival_at_acceptor = at
             else:
-                connection.back_by = at
-        self._after(at - now, self._arrive, connection, there, message)
+                connection.last_arrival_at_dialer = at
+        self._after(at - now, self._arrive, connection, to_acceptor, message)
 
-    def _arrive(self, connection: Connection, there: bool, message: Message) -> None:
-        source, target = connection.dialler, connection.acceptor
-        if not there:
+    def _arrive(self, connection: Connection, to_acceptor: bool, message: Message) -> None:
+        source = connection.dialler
+        target = connection.acceptor
+        if not to_acceptor:
             source, target = target, source
         if not connection.is_open_at(target) or not target.alive:
             return
         way = source.host, target.host
         is_congested = way in self._congested
-        waits = connection.held and any(direction is there for direction, _ in connection.held)
+        waits = connection.held and any(direction is to_acceptor for direction, _ in connection.held)
         if waits or is_congested or way in self._cut:
             if self.world.plan.holds or is_congested:
-                connection.held.append((there, message))
+                connection.held.append((to_acceptor, message))
             return
         if source in connection.unannounced and isinstance(
             message, (AppendEntriesRequest, InstallSnapshotRequest)
         ):
             connection.unannounced.remove(source)
-            self._hear_cluster(target, source)
+            self._receive_cluster_id(target, source)
         target.receive(source.server, message, connection)
 
     def _release(self, connection: Connection) -> None:
         """Retry the delivery of a connection's delayed messages, in their original order."""
-        held, connection.held = connection.held, []
-        for there, message in held:
-            self._arrive(connection, there, message)
+        held = connection.held
+        connection.held = []
+        for to_acceptor, message in held:
+            self._arrive(connection, to_acceptor, message)
 
     # ------------------------------------------------------------------------------------------------- times
 

@@ -42,13 +42,13 @@ READ_FAULTS = ("replaced while paused", "split change")
 """Faults that leave a leader unaware of its successor. Some runs with reads use only these."""
 
 OLD_COPY = "old copy"
-FORGETFUL = (OLD_COPY, "lying disk", "torn sector")
+DATA_LOSS_FAULTS = (OLD_COPY, "lying disk", "torn sector")
 """Faults that make a disk lose synced data. They are rare, because few invariants survive them.
 
 See `stale_disks.py` for what is still checked.
 """
 
-STORMS = {
+FOCUSED_MIXES = {
     "formation": ("ambush", "ambush", "ambush", "crash", "lose disk", "double", "reset", "one way", "pause"),
     "stalls": (
         "full inbox",
@@ -66,7 +66,7 @@ STORMS = {
 }
 """Fault mixes for cases that random mixes rarely reach: crashes during formation, and votes on slow disks."""
 
-TRAPS = (
+MULTI_STEP_FAULTS = (
     "late ack",
     "late ack",
     "late entries",
@@ -129,7 +129,7 @@ class Plan:
     """Whether one more host than the expected cluster size runs from the start."""
     late_starts: int
     """The maximum delay before each host first starts."""
-    says_revisions: bool
+    advertises_revisions: bool
     """Whether servers advertise their storage revision (HELLO-10)."""
     firewalls: bool = False
     """Whether some pairs of hosts can dial each other in only one direction (PEER-13)."""
@@ -185,12 +185,13 @@ def _with_reads(plan: Plan, rng: Random) -> Plan:
 
     Plans with multi-step or data loss faults get no reads, because read traffic could mask missing heartbeats.
     """
-    if plan.faults == TRAPS or set(FORGETFUL) & set(plan.faults) or rng.random() < 0.5:
+    if plan.faults == MULTI_STEP_FAULTS or set(DATA_LOSS_FAULTS) & set(plan.faults) or rng.random() < 0.5:
         return plan
     election = plan.options.election_ms
     if not plan.change_every or rng.random() < 0.6:
         return replace(plan, read_every=election // rng.choice((1, 3, 10)))
-    duration, fault_every = 50 * election, 4 * election
+    duration = 50 * election
+    fault_every = 4 * election
     return replace(
         plan, read_every=election // 10, faults=READ_FAULTS, duration=duration, fault_every=fault_every
     )
@@ -210,7 +211,7 @@ def _with_more(plan: Plan, rng: Random) -> Plan:
     """
     plan = replace(plan, firewalls=rng.random() < 0.15)
     if rng.random() < 0.2:
-        return _traps(plan, rng)
+        return _with_multi_step_faults(plan, rng)
     faults = plan.faults
     if rng.random() < 0.3:
         faults += MORE_FAULTS
@@ -219,7 +220,7 @@ def _with_more(plan: Plan, rng: Random) -> Plan:
     return replace(plan, faults=tuple(sorted(faults)))
 
 
-def _traps(plan: Plan, rng: Random) -> Plan:
+def _with_multi_step_faults(plan: Plan, rng: Random) -> Plan:
     """Turn a plan into a long, quiet run in which each of the `MULTI_STEP_FAULTS` has time to play out."""
     options = replace(
         plan.options,
@@ -238,7 +239,7 @@ def _traps(plan: Plan, rng: Random) -> Plan:
         latency=(1, 10),
         fsync=(1, 5),
         fault_every=4 * ELECTION_MIN,
-        faults=TRAPS,
+        faults=MULTI_STEP_FAULTS,
         lost_disks_max=1,
         snapshot_every=3,
         snapshot_padding=rng.choice((0, 100)),
@@ -254,7 +255,7 @@ def _draw(seed: int) -> Plan:
     fast = rng.random() < 0.3
     beyond_tcp = rng.random() < 0.4
     election = rng.choice((ELECTION_MIN, 600, 1000))
-    storm = rng.choices((None, *STORMS), (75, 10, 15))[0]
+    storm = rng.choices((None, *FOCUSED_MIXES), (75, 10, 15))[0]
     small = Random(f"sizes {seed}")
     kept = (
         small.choice((300, 3000, 8 << 20)),
@@ -263,7 +264,7 @@ def _draw(seed: int) -> Plan:
     )
     slow_iterations, mixed_limits, minority_lost = (small.random() < chance for chance in (0.5, 0.25, 0.15))
     announce = Random(f"announcements {seed}").choice((0, 2, 2, 20, election))
-    kinds = STORMS[storm] if storm else rng.sample(FAULTS, rng.choice((2, 3, 4, 6, 9, len(FAULTS))))
+    kinds = FOCUSED_MIXES[storm] if storm else rng.sample(FAULTS, rng.choice((2, 3, 4, 6, 9, len(FAULTS))))
     plan = Plan(
         seed=seed,
         options=Options(
@@ -307,12 +308,12 @@ def _draw(seed: int) -> Plan:
         minority_lost=minority_lost,
         extra_first=rng.random() < 0.05,
         late_starts=rng.choice((0, 50, 4 * election)),
-        says_revisions=not memory_only,
+        advertises_revisions=not memory_only,
     )
     if memory_only or size < 3 or rng.random() > 0.12:
         return plan
     faults = tuple(sorted((*kinds, *[OLD_COPY] * 3)))
-    return replace(plan, faults=faults, says_revisions=rng.random() < 0.6)
+    return replace(plan, faults=faults, advertises_revisions=rng.random() < 0.6)
 
 
 def host_options(plan: Plan, name: str) -> Options:

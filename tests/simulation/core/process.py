@@ -53,14 +53,14 @@ from casty.raft.types import (
 from tests.simulation.core.cluster_model import ClusterModel
 from tests.simulation.core.fast_random import FastRandom
 from tests.simulation.core.log_hash_chain import LogHashChain
-from tests.simulation.core.machine import StateMachine
 from tests.simulation.core.network import Connection
 from tests.simulation.core.plan import host_options
+from tests.simulation.core.state_machine import StateMachine
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
+    from tests.simulation.core.barriers import Barrier
     from tests.simulation.core.host import Host
-    from tests.simulation.core.readers import Reader
     from tests.simulation.core.world import World
 
 DAMAGED = 5
@@ -86,21 +86,21 @@ class Process:
         self.boot = boot
         self.server = ServerId(host.node_id, recovered.store_id)
         self.boot_id = recovered.boots[0].boot_id
-        self.boots = recovered.boots if world.plan.says_revisions else ()
+        self.boots = recovered.boots if world.plan.advertises_revisions else ()
         self.revisions = StaleDataDetector(recovered.peers)
         self.alive = True
-        self.mute = False
+        self.has_disk_error = False
         """Whether a disk error has stopped Raft while the process keeps running (PERSIST-4)."""
         self.paused = False
         self._inbox: list[Event] = []
         self._wake_at: int | None = None
         self._drain_due = False
         self.machine = StateMachine()
-        self._machine_busy: list[Committed | Restored] = []
+        self._apply_queue: list[Committed | Restored] = []
         self._states: dict[Snapshot, bytes] = {}
         """The data of each snapshot that is queued for the state machine to restore."""
         self._saving = False
-        # What the observer keeps here.
+        # Bookkeeping for the checkers.
         self.asked: dict[tuple[ServerId, int], Request] = {}
         self.asked_at: dict[tuple[ServerId, int], int] = {}
         self.heard: dict[ServerId, int] = {}
@@ -108,25 +108,25 @@ class Process:
         self.granted: dict[int, set[ServerId]] = {}
         self.pre_granted: dict[int, set[ServerId]] = {}
         """The servers that granted a pre-vote, keyed by the sequence number of the round."""
-        self.unseen = 0
+        self.unchecked_events = 0
         """The number of events that the core has handled since its output was last checked."""
         self.resumed_at = 0
-        self.said_term = 0
+        self.highest_sent_term = 0
         """The highest term in any message that this process has sent."""
         self.inherited = 0
         """The index of the last entry from an earlier term when this process became leader."""
         self.discovered: list[frozenset[ServerId]] = [frozenset({self.server})]
         self.fresh_when_asked: dict[tuple[ServerId, Request], set[frozenset[ServerId]]] = {}
         """For each vote request received while FRESH, the sets of discovered servers at each delivery."""
-        self.invitations = 0
+        self.transfers_sent = 0
         """The number of TimeoutNow messages that this process has sent to transfer its leadership."""
-        self.readers: list[Reader] = []
+        self.barriers: list[Barrier] = []
         self.model: ClusterModel | None = None
         self.chain = LogHashChain()
         self.configuration: Configuration | None = None
         """The core's configuration when it was last compared with the model of the log."""
         self.status: Status
-        self.led = 0
+        self.led_term = 0
         self.commit = 0
         self.delivered_index = 0
         rng = FastRandom(f"core {world.plan.seed} {host.name} {boot}")
@@ -152,9 +152,9 @@ class Process:
 
     # -------------------------------------------------------------------------------------------- events in
 
-    def happen(self, event: Event) -> None:
+    def handle(self, event: Event) -> None:
         """Pass an event to the core and perform its output, or queue the event if the process is paused."""
-        if not self.alive or self.mute:
+        if not self.alive or self.has_disk_error:
             return
         if self.paused:
             self._inbox.append(event)
@@ -169,10 +169,10 @@ class Process:
 
     def _step(self, event: Event) -> None:
         self.world.stepped += 1
-        self.unseen += 1
-        self._note(event)
-        if self.readers:
-            self.world.readers.hears(self, event)
+        self.unchecked_events += 1
+        self._record_event(event)
+        if self.barriers:
+            self.world.barriers.on_event(self, event)
         loses_leader = isinstance(event, LeaderDown) and event.server == self.raft.leader
         self.raft.step(event, self.clock())
         if loses_leader:
@@ -189,17 +189,17 @@ class Process:
         if deadline - self.clock() >= self.world.plan.options.election_ms:
             raise Violation("fast failover", f"{self.server} waits for a whole election timeout")
 
-    def _note(self, event: Event) -> None:
+    def _record_event(self, event: Event) -> None:
         """Record what the checkers need to know about an event, before the core handles it."""
         if isinstance(event, Received):
-            self._note_message(event.sender, event.message)
+            self._record_message(event.sender, event.message)
         elif isinstance(event, Discovered):
             self.discovered.append(event.servers)
 
-    def _note_message(self, sender: ServerId, message: Message) -> None:
+    def _record_message(self, sender: ServerId, message: Message) -> None:
         match message:
             case AppendEntriesRequest():
-                pass  # the most frequent ones come first
+                pass  # matched first for speed, as the most frequent message
             case AppendEntriesResponse():
                 asked_at = self.asked_at.get((sender, message.seq), 0)
                 if asked_at > self.heard.get(sender, 0):
@@ -223,8 +223,9 @@ class Process:
             return
         self.paused = False
         self.resumed_at = self.world.schedule.now
-        inbox, self._inbox = self._inbox, []
-        if inbox and self.alive and not self.mute:
+        inbox = self._inbox
+        self._inbox = []
+        if inbox and self.alive and not self.has_disk_error:
             for event in inbox:
                 self._step(event)
             self._settle()
@@ -232,18 +233,18 @@ class Process:
 
     def die(self) -> None:
         self.alive = False
-        self.world.checker.left(self)
-        self.raft_over()
+        self.world.checker.on_step_down(self)
+        self.stop_raft()
 
-    def raft_over(self) -> None:
+    def stop_raft(self) -> None:
         """Tell the invariant checker that this process's Raft core has stopped permanently."""
-        self.world.checker.left(self)
+        self.world.checker.on_step_down(self)
 
     # ------------------------------------------------------------------------------------------ effects out
 
     def _drain(self) -> None:
         self._drain_due = False
-        if self.alive and not self.paused and not self.mute:
+        if self.alive and not self.paused and not self.has_disk_error:
             self._settle()
         elif self.alive and self.paused:
             self._drain_due = True
@@ -255,15 +256,16 @@ class Process:
             ready = self.raft.ready()
             if ready is None:
                 break
-            self._do(ready)
+            self._perform(ready)
         else:
-            raise Violation("ready ends", f"{self.server} is never done: {ready}")
-        self.unseen = 0
-        self._set_alarm()
+            raise Violation("output is finite", f"{self.server} never stops producing output: {ready}")
+        self.unchecked_events = 0
+        self._set_timer()
 
-    def _do(self, ready: Ready) -> None:
+    def _perform(self, ready: Ready) -> None:
         """Check one `Ready` batch, and perform its write, messages and state machine updates."""
-        world, is_new = self.world, self.model is None
+        world = self.world
+        is_new = self.model is None
         if ready.apply:
             ready.apply = list(map(self._read_back, ready.apply))
         world.checker.ready(self, ready)
@@ -274,16 +276,16 @@ class Process:
         if ready.write is not None:
             peers = self.revisions.to_write()
             self.host.disk.submit(self, ready.write if peers is None else ready.write._replace(peers=peers))
-            self._betray(ready.write)
+            self._trigger_faults(ready.write)
         for outgoing in ready.messages:
             self._send(outgoing)
         for effect in ready.apply:
             if not isinstance(effect, Stored):
                 self._queue(effect)
         if not ready.has_only_common_effects:
-            self._answer(ready)
+            self._perform_uncommon(ready)
 
-    def _answer(self, ready: Ready) -> None:
+    def _perform_uncommon(self, ready: Ready) -> None:
         """Handle the less common parts of a `Ready`: client outcomes, disk reads, notices and data loss
         reports.
         """
@@ -292,10 +294,10 @@ class Process:
             world.clients.refused(self, proposal)
         for proposal in ready.lost:
             world.clients.lost(self, proposal)
-        world.readers.passed(self, ready.passed)
+        world.barriers.passed(self, ready.passed)
         world.reads.answered(self, ready.reads)
         for outcome in ready.outcomes:
-            if outcome.key is not None:  # None: the leader itself decided it
+            if outcome.key is not None:  # None marks a change that the leader started itself
                 world.changes.ended(self, outcome)
         for load in ready.loads:
             if isinstance(load, LoadChunk):
@@ -304,17 +306,17 @@ class Process:
                 self._load(load)
         for notice in ready.notices:
             world.notices.append((world.schedule.now, self, notice))
-        world.copies.found(ready.lost_data)
+        world.stale_disks.on_data_loss(ready.lost_data)
         for lost in ready.lost_data:
             self.revisions.record_loss(lost)
-            world.network.keep_out(self, lost)
+            world.network.disconnect_stale(self, lost)
 
     def _read_back(self, effect: Committed | Stored | Restored) -> Committed | Stored | Restored:
         """Convert a `Stored` range to a `Committed` effect by reading it from disk. Return others unchanged."""
         if not isinstance(effect, Stored):
             return effect
         first, last = effect
-        self.world.tally.add("entries read back", last - first + 1)
+        self.world.counters.add("entries read back", last - first + 1)
         entries = self.host.disk.store.read_entries(first, UNLIMITED)
         return Committed(first, entries[: last - first + 1], {})
 
@@ -323,34 +325,37 @@ class Process:
 
         The read happens at either the start or the end of the delay, because the log may change in between.
         """
-        store, plan, rng = self.host.disk.store, self.world.plan, self.world.rng
-        self.world.tally.add("entries loaded")
+        store = self.host.disk.store
+        plan = self.world.plan
+        rng = self.world.rng
+        self.world.counters.add("entries loaded")
         early = store.read_entries(*load) if rng.random() < 0.5 else None
 
         def answer() -> None:
-            if self.alive and not self.mute:
-                self.happen(EntriesLoaded(load.first, store.read_entries(*load) if early is None else early))
+            if self.alive and not self.has_disk_error:
+                self.handle(EntriesLoaded(load.first, store.read_entries(*load) if early is None else early))
 
         lag = 0 if self.world.network.calm else plan.load_lag
         self.world.schedule.after(rng.randint(0, lag), answer)
 
-    def _betray(self, write: Write) -> None:
+    def _trigger_faults(self, write: Write) -> None:
         """Notify the fault injector of writes that its pending faults may be waiting for."""
-        hard, nemesis = write.hard_state, self.world.nemesis
+        hard = write.hard_state
+        nemesis = self.world.nemesis
         locks = hard is not None and bool(hard.lock) and self.chain.last == 0
         if locks:
-            nemesis.locks(self)
+            nemesis.on_lock_write(self)
         if locks or (write.entries and write.entries[0].kind is not EntryKind.COMMAND):
-            nemesis.spring(self)
+            nemesis.on_control_write(self)
         if hard is not None and hard.voted_for == self.server:
-            nemesis.campaigns(self)
+            nemesis.on_campaign(self)
 
     def _send(self, outgoing: Outgoing) -> None:
         if isinstance(outgoing.message, Refusal):
-            self.world.tally.add("refusals")
+            self.world.counters.add("refusals")
             return
         if isinstance(outgoing.message, InstallSnapshotRequest):
-            self.world.nemesis.snapshot_leaves(self, outgoing.to, outgoing.message)
+            self.world.nemesis.on_snapshot_sent(self, outgoing.to, outgoing.message)
         if isinstance(outgoing.via, Connection):
             self.world.network.reply(outgoing.via, self, outgoing.message)
         else:
@@ -359,9 +364,9 @@ class Process:
     def receive(self, sender: ServerId, message: Message, via: Connection) -> None:
         if self.world.trace is not None:
             self.world.trace.received(self, sender, message)
-        self.happen(Received(sender, message, via))
+        self.handle(Received(sender, message, via))
 
-    def question(self, via: object, seq: int) -> Request | None:
+    def find_request(self, via: object, seq: int) -> Request | None:
         """Return the request with sequence number `seq` that the peer on connection `via` sent to
         this server.
         """
@@ -375,14 +380,14 @@ class Process:
 
     def _loaded(self, load: LoadChunk) -> None:
         """Pass a snapshot chunk to the core, or None if the snapshot is damaged or no longer being sent."""
-        if self.alive and not self.mute:
+        if self.alive and not self.has_disk_error:
             leadership = self.raft._state.leadership
             progress = leadership.progress.get(load.to) if leadership is not None else None
             is_needed = progress is not None and progress.transfer and progress.transfer.loading == load
             data = None
             if is_needed and not self._replace_damaged(load.snapshot):
                 data = self._read(load.snapshot, load.offset, load.size)
-            self.happen(ChunkLoaded(load, data))
+            self.handle(ChunkLoaded(load, data))
 
     def _replace_damaged(self, snapshot: Snapshot) -> bool:
         """Treat some snapshots as corrupt when the leader reads them, and return whether this one was replaced.
@@ -390,13 +395,13 @@ class Process:
         The replacement is a snapshot of the current state. It often has the same index, and always has
         different bytes (STORE-28).
         """
-        present = self._present_state()
+        present = self._snapshot_metadata()
         is_damaged = snapshot.checksum % DAMAGED == 0 and snapshot == self.raft.snapshot
         if not is_damaged or present is None or present.last_included_index < snapshot.last_included_index:
             return False
-        self.world.tally.add("damaged snapshots")
-        data = self.machine.serialise(self.world.plan.snapshot_padding).ljust(snapshot.size + 1, b".")
-        self.happen(SnapshotTaken(self.host.disk.store.save_snapshot(present, [data])))
+        self.world.counters.add("damaged snapshots")
+        data = self.machine.serialize(self.world.plan.snapshot_padding).ljust(snapshot.size + 1, b".")
+        self.handle(SnapshotTaken(self.host.disk.store.save_snapshot(present, [data])))
         return True
 
     def _read(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
@@ -406,11 +411,11 @@ class Process:
             raise Violation("snapshots stay while they are needed", f"{self.server}: {error}") from error
 
     def persisted(self, token: int) -> None:
-        self.happen(Persisted(token))
+        self.handle(Persisted(token))
 
     # ------------------------------------------------------------------------------------------------- time
 
-    def _set_alarm(self) -> None:
+    def _set_timer(self) -> None:
         """Schedule a timer for the core's deadline, unless an earlier timer is already pending."""
         deadline = self.raft.deadline
         if deadline is None:
@@ -427,15 +432,15 @@ class Process:
             self.wake()
 
     def wake(self) -> None:
-        if not self.alive or self.paused or self.mute:
+        if not self.alive or self.paused or self.has_disk_error:
             return
         deadline = self.raft.deadline
         if deadline is not None and deadline <= self.clock():
-            self.happen(Ticked())
+            self.handle(Ticked())
             after = self.raft.deadline
             if after is not None and after <= self.clock():
-                raise Violation("the deadline moves on", f"{after} at {self.clock()}, after a tick")
-        self._set_alarm()
+                raise Violation("ticks advance the deadline", f"{after} at {self.clock()}, after a tick")
+        self._set_timer()
 
     # ---------------------------------------------------------------------------------------- state machine
 
@@ -445,53 +450,55 @@ class Process:
         """
         if isinstance(effect, Restored):
             self._states[effect.snapshot] = self._read(effect.snapshot, 0, effect.snapshot.size)
-        self._machine_busy.append(effect)
+        self._apply_queue.append(effect)
         lag = self.world.plan.apply_lag
         if not lag:
             self._apply_next()
-        elif len(self._machine_busy) == 1:
+        elif len(self._apply_queue) == 1:
             self.world.schedule.after(self.world.rng.randint(0, lag), self._apply_next)
 
     def _apply_next(self) -> None:
         if not self.alive:
             return
-        effect = self._machine_busy.pop(0)
+        effect = self._apply_queue.pop(0)
         if isinstance(effect, Restored):
             self.machine.restore(self._states.pop(effect.snapshot))
-            self.world.tally.add("snapshots restored")
+            self.world.counters.add("snapshots restored")
         else:
             for index, entry in enumerate(effect.entries, effect.first_index):
                 self.machine.apply(index, entry)
                 self.world.checker.applied(self)
         self.world.checker.applied(self)
         self._consider_snapshot()
-        if self._machine_busy:
+        if self._apply_queue:
             self.world.schedule.after(self.world.rng.randint(0, self.world.plan.apply_lag), self._apply_next)
 
     def _consider_snapshot(self) -> None:
-        plan, applied = self.world.plan, self.machine.applied
+        plan = self.world.plan
+        applied = self.machine.applied
         behind = applied - self.raft.snapshot_index
-        if not plan.snapshot_every or self._saving or behind < plan.snapshot_every or self.mute:
+        if not plan.snapshot_every or self._saving or behind < plan.snapshot_every or self.has_disk_error:
             return
-        snapshot = self._present_state()
+        snapshot = self._snapshot_metadata()
         if snapshot is None:
             return
         self._saving = True
-        data = self.machine.serialise(plan.snapshot_padding)
+        data = self.machine.serialize(plan.snapshot_padding)
         self.world.schedule.after(self.host.disk.latency(), self._saved, snapshot, data)
 
-    def _present_state(self) -> Snapshot | None:
+    def _snapshot_metadata(self) -> Snapshot | None:
         """Return snapshot metadata for the applied state, or None if a pending restore has superseded it."""
-        index, origin = Index(self.machine.applied), self.raft.origin
+        index = Index(self.machine.applied)
+        origin = self.raft.origin
         term = self.raft.log.term_at(index)
         if term is None or origin is None:
             return None
         return Snapshot(index, term, origin, self.raft.configuration_at(index))
 
     def _saved(self, snapshot: Snapshot, data: bytes) -> None:
-        if not self.alive or self.mute:
+        if not self.alive or self.has_disk_error:
             return
         self._saving = False
         saved = self.host.disk.store.save_snapshot(snapshot, [data])
-        self.world.tally.add("snapshots taken")
-        self.happen(SnapshotTaken(saved))
+        self.world.counters.add("snapshots taken")
+        self.handle(SnapshotTaken(saved))

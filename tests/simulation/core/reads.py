@@ -71,12 +71,12 @@ class Reads:
 
     def ask(self, process: Process) -> Read:
         """Request a read index from `process`, and return the `Read` that tracks the answer."""
-        committed = len(process.model.settled) if process.model is not None else 0
+        committed = len(process.model.committed) if process.model is not None else 0
         read = Read(len(self.reads), process, committed)
         self.reads.append(read)
         if self.world.trace is not None:
             self.world.trace.note(process, f"gets {read}; {committed} is committed")
-        process.happen(ReadRequested(read))
+        process.handle(ReadRequested(read))
         return read
 
     def answered(self, process: Process, answers: Iterable[ReadIndex]) -> None:
@@ -85,8 +85,9 @@ class Reads:
             read = answer.key
             if not isinstance(read, Read) or not read.is_open or read.process is not process:
                 raise Violation("one answer to a read", f"{process.server}: {answer}")
-            read.is_open, read.index = False, answer.index
-            self.world.tally.add("reads failed" if read.has_failed else "reads")
+            read.is_open = False
+            read.index = answer.index
+            self.world.counters.add("reads failed" if read.has_failed else "reads")
             if answer.index is None:
                 continue
             if answer.index < read.committed:
@@ -99,5 +100,5 @@ class Reads:
     def require_answers(self) -> None:
         """Check that every read has an answer, unless its server crashed or its disk failed."""
         for read in self.reads:
-            if read.is_open and read.process.alive and not read.process.mute:
+            if read.is_open and read.process.alive and not read.process.has_disk_error:
                 raise Violation("one answer to a read", f"{read.process.server} has not answered {read}")

@@ -5,21 +5,24 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tests.simulation.core.copies import STRICT
 from tests.simulation.core.liveness import require_liveness
 from tests.simulation.core.plan import draw_plan
+from tests.simulation.core.stale_disks import ALWAYS_ENFORCED
 from tests.simulation.core.states import Situation
 from tests.simulation.core.violation import Violation
 from tests.simulation.core.world import World
 
-COMMANDS_MIN, FAULTS_MIN, LEADER_CHANGES_MIN = 30, 3, 1
-"""Less than this proves nothing: a run goes on until it has had as much."""
+# A run is extended, up to EXTENSIONS_MAX times, until it reaches these minimums.
+COMMANDS_MIN = 30
+FAULTS_MIN = 3
+LEADER_CHANGES_MIN = 1
 EXTENSIONS_MAX = 6
 
 
 @dataclass(slots=True)
 class Outcome:
     """The result of simulating one seed. `failure` is None unless an invariant was violated."""
+
     seed: int
     verdict: str
     """How the run ended, such as "live", "formation wedged", "majority lost" or the violated invariant."""
@@ -36,28 +39,31 @@ def run_seed(seed: int, *, traced: bool = False) -> Outcome:
     world = World(draw_plan(seed), traced=traced)
     failure = None
     try:
-        verdict = _live_through(world)
+        verdict = run_world(world)
     except Violation as violation:
-        verdict, failure = violation.invariant, violation.text
-        if world.copies.let_in and verdict not in STRICT:
-            verdict, failure = world.copies.let_in, None
+        verdict = violation.invariant
+        failure = violation.text
+        if world.stale_disks.admitted_verdict and verdict not in ALWAYS_ENFORCED:
+            verdict = world.stale_disks.admitted_verdict
+            failure = None
     except Exception as error:
         where = _last_line(error)
-        if world.copies.let_in:
-            verdict = world.copies.let_in
+        if world.stale_disks.admitted_verdict:
+            verdict = world.stale_disks.admitted_verdict
         elif "casty" not in where.split("/"):
-            raise  # the simulator's own fault
+            raise  # a bug in the simulator, not in the library
         else:
-            verdict, failure = f"the core raises {type(error).__name__}", f"{error} (in {where})"
+            verdict = f"the core raises {type(error).__name__}"
+            failure = f"{error} (in {where})"
     if world.trace is not None and failure is not None:
         world.trace.world(f"VIOLATION {verdict}: {failure}")
-    world.tally.add("events", world.stepped)
+    world.counters.add("events", world.stepped)
     return Outcome(
         seed,
         verdict,
         failure,
         world.schedule.now,
-        world.tally.counts,
+        world.counters.counts,
         _is_below_floor(world),
         frozenset(world.checker.situations),
         world.trace.lines if world.trace is not None else [],
@@ -76,32 +82,32 @@ def _last_line(error: Exception) -> str:
 
 def _is_below_floor(world: World) -> bool:
     """Return whether the run has had too few commits, faults or leader changes to be a meaningful test."""
-    tally = world.tally
+    counters = world.counters
     return (
-        tally["commands committed"] < COMMANDS_MIN
-        or tally["faults"] < FAULTS_MIN
-        or tally["leader changes"] < LEADER_CHANGES_MIN
+        counters["commands committed"] < COMMANDS_MIN
+        or counters["faults"] < FAULTS_MIN
+        or counters["leader changes"] < LEADER_CHANGES_MIN
     )
 
 
-def _live_through(world: World) -> str:
+def run_world(world: World) -> str:
     """Inject faults for the planned duration, heal them, and return the verdict of the liveness checks."""
     world.begin()
     world.schedule.run(world.plan.duration)
     for _ in range(EXTENSIONS_MAX):
         if not _is_below_floor(world):
             break
-        _insist(world)
+        _extend(world)
     world.heal()
     return require_liveness(world)
 
 
-def _insist(world: World) -> None:
+def _extend(world: World) -> None:
     """Extend a run that has done too little: pause the faults so that it can commit, and then resume them."""
     election = world.plan.options.election_ms
     world.pause_faults()
     world.schedule.run(world.schedule.now + 20 * election)
-    if world.tally["leader changes"] < LEADER_CHANGES_MIN:
+    if world.counters["leader changes"] < LEADER_CHANGES_MIN:
         world.nemesis.depose()
     world.nemesis.start()
     world.schedule.run(world.schedule.now + world.plan.duration // 4)

@@ -21,7 +21,7 @@ from casty.raft.types import ClusterId, Configuration, HardState, Millis, Recove
 from tests.simulation.core.trace import describe
 
 
-class Place(NamedTuple):
+class ProcessId(NamedTuple):
     """The identity of one process: its machine and its boot number on that machine."""
 
     machine: int
@@ -31,14 +31,14 @@ class Place(NamedTuple):
         return f"{self.machine}.{self.boot}"
 
 
-class Mail(NamedTuple):
-    to: Place
+class Envelope(NamedTuple):
+    to: ProcessId
     sender: ServerId
-    origin: Place
+    origin: ProcessId
     message: Message
 
 
-type KnownPeers = tuple[tuple[ServerId, Place], ...]
+type KnownPeers = tuple[tuple[ServerId, ProcessId], ...]
 """The peers that a server is connected to, sorted, with at most one for each node id."""
 
 
@@ -46,10 +46,10 @@ type KnownPeers = tuple[tuple[ServerId, Place], ...]
 class SingleServer:
     """The complete state of one server. `core` is its pickled Raft core, or None while it is down."""
 
-    place: Place
+    place: ProcessId
     me: ServerId
     disk: Recovered
-    met: KnownPeers
+    peers: KnownPeers
     now: int = 0
     core: bytes | None = None
     leads: int = 0
@@ -89,17 +89,17 @@ class StateTable:
         self.options = options
         self._announced = announced
         self.single: list[SingleServer] = []
-        self.mail: list[Mail] = []
+        self.mail: list[Envelope] = []
         self._number_of: dict[object, int] = {}
-        self._mail_number_of: dict[Mail, int] = {}
-        self._told: dict[int, str] = {}
+        self._mail_number_of: dict[Envelope, int] = {}
+        self._descriptions: dict[int, str] = {}
         self._steps: dict[object, tuple[int, frozenset[int]]] = {}
 
-    def boot(self, place: Place, disk: Recovered, me: ServerId, met: KnownPeers) -> int:
+    def boot(self, place: ProcessId, disk: Recovered, me: ServerId, peers: KnownPeers) -> int:
         """Start a server from `disk`, connected to the peers in `met`, and return the number of its state."""
         name = f"cid{place}".encode()
         raft = Raft(me, self.options, disk, FixedRandom(name), Millis(0))
-        single = SingleServer(place, me, disk, met)
+        single = SingleServer(place, me, disk, peers)
         self._greet(raft, single)
         after, _ = self._settle(single, raft, synced=True)
         return after
@@ -110,11 +110,11 @@ class StateTable:
         me = ServerId(single.me.node_id, disk.store_id)
         return self._number(SingleServer(single.place, me, disk, ()))
 
-    def meet(self, number: int, met: KnownPeers) -> int:
-        key = (number, met)
+    def meet(self, number: int, peers: KnownPeers) -> int:
+        key = (number, peers)
         if key not in self._steps:
-            single = replace(self.single[number], met=met)
-            raft = _awake(single)
+            single = replace(self.single[number], peers=peers)
+            raft = _unpickle_core(single)
             self._greet(raft, single)
             self._steps[key] = self._settle(single, raft, synced=True)
         return self._steps[key][0]
@@ -128,7 +128,7 @@ class StateTable:
         key = (number, event, synced, now)
         if key not in self._steps:
             single = replace(self.single[number], now=max(now, self.single[number].now))
-            raft = _awake(single)
+            raft = _unpickle_core(single)
             if isinstance(event, Ticked) and raft.deadline is not None:
                 single = replace(single, now=max(single.now, raft.deadline))
             raft.step(event, Millis(single.now))
@@ -137,17 +137,19 @@ class StateTable:
 
     def _settle(self, single: SingleServer, raft: Raft, *, synced: bool) -> tuple[int, frozenset[int]]:
         """Perform all of the core's output, or stop at the first write if `synced` is false."""
-        where, sent, disk = dict(single.met), set[int](), single.disk
+        where = dict(single.peers)
+        sent = set[int]()
+        disk = single.disk
         while (ready := raft.ready()) is not None:
             for outgoing in ready.messages:
-                to = outgoing.via if isinstance(outgoing.via, Place) else where.get(outgoing.to)
+                to = outgoing.via if isinstance(outgoing.via, ProcessId) else where.get(outgoing.to)
                 if to is not None and not isinstance(outgoing.message, Refusal):
-                    sent.add(self._mail_number(Mail(to, single.me, single.place, outgoing.message)))
+                    sent.add(self._mail_number(Envelope(to, single.me, single.place, outgoing.message)))
             if ready.write is None:
                 continue
             if not synced:
                 break
-            disk = _remember(disk, ready.write)
+            disk = _apply_write(disk, ready.write)
             raft.step(Persisted(ready.write.token), Millis(single.now))
         after = replace(
             single,
@@ -161,19 +163,19 @@ class StateTable:
 
     def _greet(self, raft: Raft, single: SingleServer) -> None:
         """Tell the core that it has discovered and connected to each of the server's known peers."""
-        clusters = {server: self._announced[server] for server, _ in single.met if server in self._announced}
-        raft.step(Discovered(frozenset({single.me, *dict(single.met)}), clusters), Millis(single.now))
-        for server, place in single.met:
+        clusters = {server: self._announced[server] for server, _ in single.peers if server in self._announced}
+        raft.step(Discovered(frozenset({single.me, *dict(single.peers)}), clusters), Millis(single.now))
+        for server, place in single.peers:
             raft.step(Connected(server, bytes(place)), Millis(single.now))
 
-    def told(self, letter: int) -> str:
+    def describe_message(self, message_id: int) -> str:
         """Describe the message with this number, for the history in a failure report."""
-        if letter not in self._told:
-            mail = self.mail[letter]
-            self._told[letter] = f"{mail.origin} -> {mail.to}  {describe(mail.message)}"
-        return self._told[letter]
+        if message_id not in self._descriptions:
+            mail = self.mail[message_id]
+            self._descriptions[message_id] = f"{mail.origin} -> {mail.to}  {describe(mail.message)}"
+        return self._descriptions[message_id]
 
-    def _mail_number(self, mail: Mail) -> int:
+    def _mail_number(self, mail: Envelope) -> int:
         if mail not in self._mail_number_of:
             self._mail_number_of[mail] = len(self.mail)
             self.mail.append(mail)
@@ -186,21 +188,21 @@ class StateTable:
         pickles.
         """
         number = self._number_of.setdefault(
-            (single.place, single.met, single.now, single.disk, core), len(self.single)
+            (single.place, single.peers, single.now, single.disk, core), len(self.single)
         )
         if number == len(self.single):
             self.single.append(single)
         return number
 
 
-def _awake(single: SingleServer) -> Raft:
+def _unpickle_core(single: SingleServer) -> Raft:
     assert single.core is not None
     raft = pickle.loads(single.core)
     assert isinstance(raft, Raft)
     return raft
 
 
-def _remember(disk: Recovered, write: Write) -> Recovered:
+def _apply_write(disk: Recovered, write: Write) -> Recovered:
     """Return the contents of `disk` after `write`, which must not contain a snapshot."""
     assert write.snapshot is None
     hard: HardState = write.hard_state or disk.hard_state

@@ -33,7 +33,8 @@ snapshot.
 
 def situation(process: Process, status: Status) -> Situation:
     """Classify a server's current state, reading the core's private state where `status` is not enough."""
-    state, model = process.raft._state, process.model
+    state = process.raft._state
+    model = process.model
     if state.incoming is not None:
         snapshot = "arriving"
     elif state.restoring is not None:
@@ -44,16 +45,18 @@ def situation(process: Process, status: Status) -> Situation:
             for progress in state.leadership.progress.values():
                 if progress.transfer is not None:
                     snapshot = "sending"
-    behind, log = 0, "none"
+    behind = 0
+    log = "none"
     if model is not None and model.chains:
         latest = next(reversed(model.chains))
         behind = max(-1, min(latest - status.term, 2))
-        log = _beside(process, model, latest)
+        log = _compare_with_leader(process, model, latest)
     return Situation(status.role, behind, log, bool(state.disk.gate), snapshot)
 
 
-def _beside(process: Process, model: ClusterModel, term: int) -> str:
-    mine, theirs = process.chain, model.chains[term]
+def _compare_with_leader(process: Process, model: ClusterModel, term: int) -> str:
+    mine = process.chain
+    theirs = model.chains[term]
     if mine is theirs:
         return "same"
     if mine.last <= theirs.last:

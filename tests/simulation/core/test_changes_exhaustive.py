@@ -17,7 +17,7 @@ MORE = int(SEEDS_FACTOR > 1)
 
 @pytest.mark.slow
 @pytest.mark.seeds
-@pytest.mark.timeout(300)  # ten times what it takes: a loaded machine is no failure
+@pytest.mark.timeout(300)  # ten times the usual duration, to allow for a busy machine
 @pytest.mark.parametrize(
     "bounds",
     [

@@ -26,7 +26,7 @@ DEEPER = (
 
 @pytest.mark.slow
 @pytest.mark.seeds
-@pytest.mark.timeout(300)  # ten times what it takes: a loaded machine is no failure
+@pytest.mark.timeout(300)  # ten times the usual duration, to allow for a busy machine
 @pytest.mark.parametrize("bounds", DEEPER if SEEDS_FACTOR > 1 else BOUNDS, ids=str)
 def test_no_order_of_events_forms_two_clusters(bounds: Bounds) -> None:
     search = Search(bounds)

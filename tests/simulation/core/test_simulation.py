@@ -9,9 +9,9 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation.core.copies import CAME_IN
-from tests.simulation.core.plan import FAULTS, FORGETFUL, MORE_FAULTS, READ_FAULTS, draw_plan
+from tests.simulation.core.plan import DATA_LOSS_FAULTS, FAULTS, MORE_FAULTS, READ_FAULTS, draw_plan
 from tests.simulation.core.run import run_seed
+from tests.simulation.core.stale_disks import STALE_DISK_ADMITTED
 from tests.support import ROOT, SEEDS_FACTOR
 
 SEEDS = range(5, 45)
@@ -34,7 +34,7 @@ def run_or_fail(chosen: range) -> Counter[str]:
             )
         counts += outcome.counts
         if outcome.below_floor:
-            counts[f"below the floor: {outcome.verdict}"] += 1
+            counts[f"too little activity: {outcome.verdict}"] += 1
     return counts
 
 
@@ -47,11 +47,11 @@ def test_every_seed_keeps_every_rule(chunk: int) -> None:
     counts = run_or_fail(range(first, first + SEEDS_PER_CHUNK))
     assert counts["commands committed"] > 30 * SEEDS_PER_CHUNK // 2
     assert counts["elections"] > SEEDS_PER_CHUNK
-    assert counts["below the floor: live"] <= 2, "live runs reach the floor, but for those of one server"
+    assert counts["too little activity: live"] <= 2, "only single-server live runs may do too little"
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # ten times what it takes: a loaded machine is no failure
+@pytest.mark.timeout(300)  # ten times the usual duration, to allow for a busy machine
 def test_seeds_cover_every_kind_of_fault() -> None:
     """The simulator still produces every fault and event, so that it can find the bugs that depend on them."""
     counts = run_or_fail(SEEDS)
@@ -75,17 +75,17 @@ def test_stale_copies_of_disks_are_detected() -> None:
     missing entries.
     """
     chosen = (436, 506)
-    assert all(set(FORGETFUL) & set(draw_plan(seed).faults) for seed in chosen)
+    assert all(set(DATA_LOSS_FAULTS) & set(draw_plan(seed).faults) for seed in chosen)
     counts: Counter[str] = Counter()
     for seed in chosen:
         counts += run_or_fail(range(seed, seed + 1))
-    assert counts["old copies refused"] > 0
-    assert counts["losses found"] > 0
+    assert counts["stale disks refused"] > 0
+    assert counts["data losses detected"] > 0
 
 
 def test_an_old_copy_that_came_in_has_its_own_verdict() -> None:
     """A run in which a stale disk was admitted gets a special verdict instead of failing."""
-    assert run_seed(1011).verdict == CAME_IN
+    assert run_seed(1011).verdict == STALE_DISK_ADMITTED
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None
 @pytest.mark.parametrize("seed", [212734, 294884])
 def test_a_server_with_an_old_configuration_prefers_a_member_to_its_empty_twin(seed: int) -> None:
     """HELLO-12: A server picks the real member without an operator, even if its configuration lists neither."""
-    assert not run_or_fail(range(seed, seed + 1))["twins stopped by the operator"]
+    assert not run_or_fail(range(seed, seed + 1))["duplicates stopped by the operator"]
 
 
 @pytest.mark.parametrize("seed", [272179, 366835])

@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING
 from casty.raft.events import Role
 from casty.raft.notices import Notice
 from casty.raft.types import ClusterId, Configuration, Members, ServerId
+from tests.simulation.core.barriers import Barriers
 from tests.simulation.core.changes import Changes
 from tests.simulation.core.clients import Clients
 from tests.simulation.core.cluster_model import has_quorum
-from tests.simulation.core.copies import Copies
-from tests.simulation.core.cut_off import CutOff
+from tests.simulation.core.counters import Counters
 from tests.simulation.core.fast_random import FastRandom
 from tests.simulation.core.host import Host
 from tests.simulation.core.invariant_checker import InvariantChecker
+from tests.simulation.core.isolated_leaders import IsolatedLeaders
 from tests.simulation.core.nemesis import Nemesis
 from tests.simulation.core.network import Network
 from tests.simulation.core.plan import Plan
-from tests.simulation.core.readers import Readers
 from tests.simulation.core.reads import Reads
 from tests.simulation.core.schedule import Schedule
-from tests.simulation.core.tally import Tally
+from tests.simulation.core.stale_disks import StaleDisks
 from tests.simulation.core.trace import Trace
 
 if TYPE_CHECKING:
@@ -40,16 +40,16 @@ class World:
         self.plan = plan
         self.schedule = Schedule()
         self.rng = FastRandom(f"world {plan.seed}")
-        self.tally = Tally()
+        self.counters = Counters()
         self.trace = Trace(self.schedule) if traced else None
         self.stepped = 0
         self.stalls_allowed = True
-        self.clients = Clients(FastRandom(f"clients {plan.seed}"), self.tally)
-        self.checker = InvariantChecker(self.clients, self.tally)
-        self.copies = Copies(self.tally)
+        self.clients = Clients(FastRandom(f"clients {plan.seed}"), self.counters)
+        self.checker = InvariantChecker(self.clients, self.counters)
+        self.stale_disks = StaleDisks(self.counters)
         self.network = Network(self)
-        self.cut_off = CutOff(self)
-        self.readers = Readers(self, FastRandom(f"readers {plan.seed}"))
+        self.isolated_leaders = IsolatedLeaders(self)
+        self.barriers = Barriers(self, FastRandom(f"readers {plan.seed}"))
         self.reads = Reads(self, FastRandom(f"reads {plan.seed}"))
         self.changes = Changes(self, FastRandom(f"changes {plan.seed}"))
         self.nemesis = Nemesis(self, FastRandom(f"nemesis {plan.seed}"))
@@ -66,7 +66,7 @@ class World:
         self.hosts.append(host)
         return host
 
-    def add_twin(self, host: Host) -> Host:
+    def add_duplicate(self, host: Host) -> Host:
         """Add a host that has the same node id as `host`, but its own empty disk."""
         number = sum(other.node_id == host.node_id for other in self.hosts)
         return self.add_host(f"{host.node_id}{number}", host.node_id)
@@ -81,22 +81,24 @@ class World:
     def up(self) -> list[Process]:
         """Return the processes that are alive and whose disk has not failed, including paused ones."""
         return [
-            host.process for host in self.hosts if host.process and host.process.alive and not host.process.mute
+            host.process
+            for host in self.hosts
+            if host.process and host.process.alive and not host.process.has_disk_error
         ]
 
-    def doubles(self, host: Host) -> bool:
+    def has_duplicate(self, host: Host) -> bool:
         """Return whether more than one host in service has this host's node id."""
         return sum(other.node_id == host.node_id and not other.stopped for other in self.hosts) > 1
 
-    def dismiss(self, twin: Host) -> None:
+    def stop_duplicate(self, twin: Host) -> None:
         """Permanently stop one of the hosts that share a node id, preferring one that no cluster needs."""
         same = [host for host in self.hosts if host.node_id == twin.node_id and not host.stopped]
         if len(same) < 2:
             return
         if any(host.stays for host in same) and sum(self.is_member(host) for host in same) == 1:
             return
-        counted_on = self.counted_on()
-        leaves = next((host for host in reversed(same) if self.server_of(host) not in counted_on), same[-1])
+        needed_servers = self.needed_servers()
+        leaves = next((host for host in reversed(same) if self.server_of(host) not in needed_servers), same[-1])
         leaves.crash(power=False)
         leaves.stopped = True
         for host in same:
@@ -105,8 +107,8 @@ class World:
     def is_member(self, host: Host) -> bool:
         """Return whether the host's server is in the latest committed configuration of any cluster."""
         server = self.server_of(host)
-        models = [model for model in self.checker.models.values() if model.configured]
-        return any(server in model.configured[-1].configuration.servers for model in models)
+        models = [model for model in self.checker.models.values() if model.configurations]
+        return any(server in model.configurations[-1].configuration.servers for model in models)
 
     def server_of(self, host: Host) -> ServerId | None:
         return host.process.server if host.process is not None else None
@@ -115,34 +117,39 @@ class World:
         """Return the founding members of the cluster that the server's disk belongs to, or None if
         it is FRESH.
         """
-        memory = self.checker.remembered.get(server)
-        if memory is None:
+        disk_model = self.checker.disk_models.get(server)
+        if disk_model is None:
             return None
-        if memory.hard_state.lock:
-            return memory.hard_state.lock
-        if memory.chain.last == 0:
+        if disk_model.hard_state.lock:
+            return disk_model.hard_state.lock
+        if disk_model.chain.last == 0:
             return None
-        return next((m for m, model in self.checker.models.items() if model.holds(memory.chain)), None)
+        return next((m for m, model in self.checker.models.items() if model.holds(disk_model.chain)), None)
 
-    def counted_on(self) -> set[ServerId]:
+    def needed_servers(self) -> set[ServerId]:
         """Return every server that is named in the durable configuration or locked member list of
         any server.
         """
         needed: set[ServerId] = set()
-        for memory in self.checker.remembered.values():
-            if memory.chain.configuration is not None:
-                needed |= memory.chain.configuration.servers
+        for disk_model in self.checker.disk_models.values():
+            if disk_model.chain.configuration is not None:
+                needed |= disk_model.chain.configuration.servers
             else:
-                needed |= set(memory.hard_state.lock or ())
+                needed |= set(disk_model.hard_state.lock or ())
         return needed
 
     def can_do_without(self, lost: ServerId | None) -> bool:
         """Return whether every configuration that is or may come into force keeps a quorum without `lost`."""
         present = {host.holds for host in self.hosts if host.holds is not None and not host.stopped} - {lost}
         for model in self.checker.models.values():
-            latest = model.configured[-1:]
-            memories = [self.checker.remembered[server] for server in present]
-            newer = [each for memory in memories if model.holds(memory.chain) for each in memory.configured]
+            latest = model.configurations[-1:]
+            disk_models = [self.checker.disk_models[server] for server in present]
+            newer = [
+                each
+                for disk_model in disk_models
+                if model.holds(disk_model.chain)
+                for each in disk_model.configurations
+            ]
             needed = latest + [each for each in newer if not latest or each.at > latest[0].at]
             if not all(has_quorum(each.configuration, present) for each in needed):
                 return False
@@ -163,17 +170,17 @@ class World:
         """Stop Raft after a disk error, and either keep the process running or crash it (PERSIST-4)."""
         if self.trace is not None:
             self.trace.note(process, "its disk fails")
-        self.tally.add("disk errors")
-        process.raft_over()
+        self.counters.add("disk errors")
+        process.stop_raft()
         if self.rng.random() < 0.5:
-            process.mute = True
+            process.has_disk_error = True
         else:
             process.host.crash(power=self.rng.random() < 0.5)
 
-    def replace_controller(self, host: Host) -> None:
+    def repair_disk(self, host: Host) -> None:
         """Clear a pending disk error, and restart the host's process if it is down or its disk has failed."""
         host.disk.fails_next = False
-        if host.up is None or host.up.mute:
+        if host.up is None or host.up.has_disk_error:
             host.crash(power=False)
             host.start()
 
@@ -186,7 +193,7 @@ class World:
         for host in self.hosts:
             self.schedule.after(self.rng.randint(0, self.plan.late_starts), host.start)
         self.nemesis.start()
-        self.readers.start()
+        self.barriers.start()
         self.reads.start()
         self.changes.start()
         self.schedule.after(self.plan.command_every, self._work)
@@ -199,9 +206,9 @@ class World:
             process = self.clients.choose(up)
             burst = self.plan.burst_max if process.status.role is Role.LEADER else 1
             for _ in range(self.rng.randint(1, burst)):
-                if process.alive and not process.mute:
+                if process.alive and not process.has_disk_error:
                     self.clients.propose(process, self.plan.command_bytes_max)
-        enough = self.tally["commands committed"] > COMMANDS_ENOUGH
+        enough = self.counters["commands committed"] > COMMANDS_ENOUGH
         self.schedule.after(self.rng.randint(1, 2 * self.plan.command_every) * (8 if enough else 1), self._work)
 
     def pause_faults(self) -> None:
@@ -211,7 +218,7 @@ class World:
 
     def heal(self) -> None:
         """Stop all faults and workloads permanently, in preparation for the liveness checks."""
-        self._busy = self.nemesis.active = self.stalls_allowed = self.readers.active = False
+        self._busy = self.nemesis.active = self.stalls_allowed = self.barriers.active = False
         self.reads.active = self.changes.active = False
         self.network.calm = True
         self._remove_copies()
@@ -228,11 +235,11 @@ class World:
             host.disk.stalled_until = 0
             if host.up is not None:
                 host.up.resume()
-            self.replace_controller(host)
+            self.repair_disk(host)
         for host in list(self.hosts):
-            self.dismiss(host)
+            self.stop_duplicate(host)
         for host in self.hosts[self.plan.options.expected_size :]:
-            self.send_away(host)
+            self.stop_surplus(host)
         for host in self.hosts:
             host.start()
 
@@ -245,17 +252,17 @@ class World:
                 continue
             host.crash(power=False)
             host.stopped = True
-            self.tally.fault("lost for good")
+            self.counters.fault("lost for good")
 
     def _remove_copies(self) -> None:
         """Wipe every stale disk, as an operator would, so that its node returns as a new server."""
         for host in self.hosts:
-            if self.server_of(host) in self.copies.restored:
+            if self.server_of(host) in self.stale_disks.restored:
                 host.crash(power=False)
                 host.lose()
 
-    def send_away(self, extra: Host) -> None:
+    def stop_surplus(self, extra: Host) -> None:
         """Permanently stop a surplus host, unless a cluster needs it or it is meant to stay."""
-        if not extra.stays and self.server_of(extra) not in self.counted_on():
+        if not extra.stays and self.server_of(extra) not in self.needed_servers():
             extra.crash(power=False)
             extra.stopped = True

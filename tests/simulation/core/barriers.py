@@ -27,18 +27,19 @@ WAITING_MAX = 3
 
 
 @dataclass(slots=True, eq=False)
-class Reader:
+class Barrier:
     """A client waiting at a read barrier. The object also serves as the barrier's key."""
 
     asked_at: int
-    settled: dict[Members, int]
+    committed: dict[Members, int]
     """The number of entries committed in each cluster when the barrier was set."""
-    told: int | None = None
+    confirmed_term: int | None = None
     """The term of the first leader request that was sent after the barrier was set and has been received."""
 
 
-class Readers:
+class Barriers:
     """A workload that sets read barriers on random servers and checks the index at which each is passed."""
+
     def __init__(self, world: World, rng: Random) -> None:
         self.world = world
         self.rng = rng
@@ -54,61 +55,68 @@ class Readers:
         if up:
             process = self.rng.choice(up)
             models = self.world.checker.models
-            settled = {origin: len(model.settled) for origin, model in models.items()}
-            reader = Reader(self.world.schedule.now, settled)
-            process.readers.append(reader)
-            process.raft.step(BarrierSet(reader), process.clock())
-            if len(process.readers) > WAITING_MAX:
-                process.raft.step(BarrierLifted(process.readers.pop(0)), process.clock())
+            committed = {origin: len(model.committed) for origin, model in models.items()}
+            barrier = Barrier(self.world.schedule.now, committed)
+            process.barriers.append(barrier)
+            process.raft.step(BarrierSet(barrier), process.clock())
+            if len(process.barriers) > WAITING_MAX:
+                process.raft.step(BarrierLifted(process.barriers.pop(0)), process.clock())
         self.start()
 
-    def hears(self, process: Process, event: Event) -> None:
+    def on_event(self, process: Process, event: Event) -> None:
         """Tell the core when an incoming AppendEntries request was sent after a pending barrier was set."""
         match event:
             case Received(sender, AppendEntriesRequest(term=term, seq=seq), Connection() as via):
-                sent_at = via.request_left(process, seq)
+                sent_at = via.request_sent_at(process, seq)
             case _:
                 return
         if process.raft.configuration is None or not accepts_sender(process.raft._state, sender):
             return  # it may be the leader of a cluster that this server never joins
-        for reader in process.readers:
-            if reader.told is None and sent_at > reader.asked_at and term >= process.raft.status().term:
-                reader.told = term
-                process.raft.step(BarrierSet(reader, via), process.clock())
+        for barrier in process.barriers:
+            if (
+                barrier.confirmed_term is None
+                and sent_at > barrier.asked_at
+                and term >= process.raft.status().term
+            ):
+                barrier.confirmed_term = term
+                process.raft.step(BarrierSet(barrier, via), process.clock())
 
     def passed(self, process: Process, passed: Iterable[Passed]) -> None:
         """Check that each passed barrier covers all entries that were committed before it was set.
 
         Entries committed by a later leader than the one that confirmed the barrier are exempt.
         """
-        for reader, index in passed:
-            if not isinstance(reader, Reader) or reader not in process.readers:
-                raise Violation("barriers are passed once", f"{process.server} passes one that was never set")
-            process.readers.remove(reader)
-            status, model = process.raft.status(), process.model
-            term = status.term if status.role is Role.LEADER else reader.told
+        for barrier, index in passed:
+            if not isinstance(barrier, Barrier) or barrier not in process.barriers:
+                raise Violation(
+                    "barriers are passed once", f"{process.server} passed a barrier that is not pending"
+                )
+            process.barriers.remove(barrier)
+            status = process.raft.status()
+            model = process.model
+            term = status.term if status.role is Role.LEADER else barrier.confirmed_term
             if term is None or model is None:
                 raise Violation(
-                    "barriers need a leader's word", f"{process.server} passes one at {index} alone"
+                    "barriers need a leader's confirmation",
+                    f"{process.server} passed a barrier at {index} without a leader",
                 )
             if index > status.commit_index:
                 raise Violation(
-                    "barriers are passed with the commit", f"{index}, while {status.commit_index} is"
+                    "barriers are passed with the commit",
+                    f"passed at {index}, but the commit index is {status.commit_index}",
                 )
             if process.raft._state.options.replace_lost_disks and status.role is not Role.LEADER:
-                _require_place(process, model.configuration_at(index))
-            for missing in range(reader.settled.get(model.origin, 0), index, -1):
-                if model.settled[missing - 1].commit_term <= term:
-                    text = (
-                        f"{process.server} is at {index}; {missing} was committed before, told in term {term}"
-                    )
-                    raise Violation("all that was committed is here", text)
-            self.world.tally.add("barriers passed")
+                _require_disk_replaced(process, model.configuration_at(index))
+            for missing in range(barrier.committed.get(model.origin, 0), index, -1):
+                if model.committed[missing - 1].commit_term <= term:
+                    text = f"{process.server} passed at {index} in term {term}, but {missing} was committed"
+                    raise Violation("barriers cover earlier commits", text)
+            self.world.counters.add("barriers passed")
 
 
-def _require_place(process: Process, committed: Configuration) -> None:
+def _require_disk_replaced(process: Process, committed: Configuration) -> None:
     """Check that the committed configuration no longer lists a lost disk of this server's node (MEMBERS-12)."""
     same = {server for server in committed.servers if server.node_id == process.server.node_id}
     if same - {process.server}:
         text = f"{process.server} passes a barrier, and the members are {describe(committed)}"
-        raise Violation("ready servers have their place", text)
+        raise Violation("barriers wait for disk replacement", text)

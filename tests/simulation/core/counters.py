@@ -7,7 +7,7 @@ from collections import Counter
 from casty.raft.types import Members, ServerId
 
 
-class Tally:
+class Counters:
     """Named event counters, which can be summed over many runs."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tests.simulation.core.world import World
 
 
-class Silence(NamedTuple):
+class Isolation(NamedTuple):
     """A period during which a leader cannot hear from a majority."""
 
     since: int
@@ -27,38 +27,39 @@ class Silence(NamedTuple):
     """The leader's configuration when the period began."""
 
 
-class CutOff:
+class IsolatedLeaders:
     """A checker that tracks leaders cut off from a majority, and requires them to step down in time."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self._silent: dict[Process, Silence] = {}
+        self._isolated: dict[Process, Isolation] = {}
 
-    def look(self) -> None:
+    def update(self) -> None:
         """Update the set of isolated leaders after a partition has started or healed."""
         for process in self.world.up():
             configuration = process.chain.configuration
-            if process.led and configuration is not None:
-                self._look_at(process, configuration)
+            if process.led_term and configuration is not None:
+                self._update_leader(process, configuration)
 
-    def _look_at(self, process: Process, configuration: Configuration) -> None:
-        heard, before = self._heard(process, configuration), self._silent.get(process)
+    def _update_leader(self, process: Process, configuration: Configuration) -> None:
+        heard = self._heard(process, configuration)
+        before = self._isolated.get(process)
         hearing = {server for server in configuration.servers if server.node_id in heard}
         if has_quorum(configuration, {process.server, *hearing}):
-            self._silent.pop(process, None)
+            self._isolated.pop(process, None)
         elif (
             before is None
-            or (before.term, before.configuration) != (process.led, configuration)
+            or (before.term, before.configuration) != (process.led_term, configuration)
             or not heard <= before.heard
         ):
             self._watch(process, heard, configuration)
 
     def _watch(self, process: Process, heard: frozenset[str], configuration: Configuration) -> None:
-        silence = Silence(self.world.schedule.now, process.led, heard, configuration)
-        self._silent[process] = silence
+        isolation = Isolation(self.world.schedule.now, process.led_term, heard, configuration)
+        self._isolated[process] = isolation
         plan = self.world.plan
         timeout = 3 * plan.options.election_ms + plan.drain_lag
-        self.world.schedule.after(timeout, self._check, process, silence)
+        self.world.schedule.after(timeout, self._check, process, isolation)
 
     def _heard(self, process: Process, configuration: Configuration) -> frozenset[str]:
         """Return the node ids of the other members that no partition keeps from reaching `process`."""
@@ -68,17 +69,22 @@ class CutOff:
             host.node_id for host in self.world.hosts if host.node_id in ids and reaches(host, process.host)
         )
 
-    def _check(self, process: Process, silence: Silence) -> None:
-        if self._silent.get(process) is not silence:
+    def _check(self, process: Process, isolation: Isolation) -> None:
+        if self._isolated.get(process) is not isolation:
             return
-        if process.chain.configuration != silence.configuration:
-            self.look()  # it changed the members meanwhile, and needs the answers of others now
+        if process.chain.configuration != isolation.configuration:
+            self.update()  # the membership has changed, so the leader needs a different quorum
             return
-        del self._silent[process]
-        if not process.alive or process.mute or process.paused or process.resumed_at >= silence.since:
+        del self._isolated[process]
+        if (
+            not process.alive
+            or process.has_disk_error
+            or process.paused
+            or process.resumed_at >= isolation.since
+        ):
             return
-        if process.led == silence.term:
-            text = f"{process.server} leads term {process.led}, and has heard no majority since {silence.since}"
-            raise Violation("a leader cut off gives up", text)
-        self.world.clients.require_answers(process, silence.since)
-        self.world.tally.add("leaders cut off")
+        if process.led_term == isolation.term:
+            text = f"{process.server} leads term {process.led_term} with no quorum since {isolation.since}"
+            raise Violation("an isolated leader steps down", text)
+        self.world.clients.require_answers(process, isolation.since)
+        self.world.counters.add("leaders cut off")

@@ -17,44 +17,44 @@ from casty.raft.events import LostData
 from casty.raft.types import ServerId
 from casty.storage.memory import MemoryStorage
 from tests.simulation.core.cluster_model import has_quorum
-from tests.simulation.core.log_hash_chain import Remembered
-from tests.simulation.core.tally import Tally
+from tests.simulation.core.counters import Counters
+from tests.simulation.core.log_hash_chain import DiskModel
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.core.host import Host
     from tests.simulation.core.process import Process
 
-CAME_IN = "an old copy came in"
+STALE_DISK_ADMITTED = "stale disk admitted"
 """The verdict of a run in which a process unknowingly admitted a server restored from a stale copy."""
-LIED = "a disk had lied"
+LOST_WRITES_ADMITTED = "disk with lost writes admitted"
 """The verdict of a run in which a process unknowingly admitted a server whose disk lost synced writes."""
 
-STRICT = frozenset(
+ALWAYS_ENFORCED = frozenset(
     {
-        "old copies are refused",
-        "only old copies are accused",
-        "term durable before it leaves",
+        "stale disks are refused",
+        "intact disks are not refused",
+        "term durable before it is sent",
         "vote durable before the grant",
         "own vote durable",
         "lock durable",
         "first members are locked",
-        "said terms never fall",
-        "terms never fall",
-        "commit never falls",
-        "seq used once",
-        "an answer has a question",
+        "sent terms never decrease",
+        "terms never decrease",
+        "commit index never decreases",
+        "sequence numbers are unique",
+        "responses match a request",
         "match within the request",
         "every change is written",
-        "the disk remembers",
-        "the server remembers",
+        "durable state is recovered",
+        "term and vote are recovered",
         "snapshot monotonic",
         "log continuity",
         "applied in order",
         "applied is durable",
         "leader append-only",
-        "ready ends",
-        "the deadline moves on",
+        "output is finite",
+        "ticks advance the deadline",
     }
 )
 """The invariants that must hold even after a stale disk was admitted.
@@ -64,74 +64,77 @@ All but the first two concern only a single server and its own disk.
 
 
 @dataclass(slots=True)
-class OldCopy:
+class DiskCopy:
     """A point-in-time copy of a disk, with the checker's model of its contents."""
 
     store: MemoryStorage
-    memory: Remembered
+    disk_model: DiskModel
     revision: int
     verdict: str
     """The verdict that the run gets if a server is admitted with this copy."""
 
 
-class Copies:
+class StaleDisks:
     """A record of which servers run on stale disks, and which processes know enough to refuse them."""
 
-    def __init__(self, tally: Tally) -> None:
-        self.tally = tally
-        self.restored: dict[ServerId, OldCopy] = {}
+    def __init__(self, counters: Counters) -> None:
+        self.counters = counters
+        self.restored: dict[ServerId, DiskCopy] = {}
         self.taken: set[ServerId] = set()
-        self.let_in: str | None = None
+        self.admitted_verdict: str | None = None
         """The run's verdict once a process has admitted a stale disk, and None until then."""
-        self._told: dict[tuple[Process, ServerId], int] = {}
+        self._known_revisions: dict[tuple[Process, ServerId], int] = {}
         """The highest storage revision that each process has heard from each server while its disk
         was intact.
         """
 
-    def take(self, host: Host, server: ServerId, memory: Remembered, verdict: str) -> OldCopy:
+    def copy_disk(self, host: Host, server: ServerId, disk_model: DiskModel, verdict: str) -> DiskCopy:
         """Copy the synced contents of a host's disk, so that a fault can restore them later."""
         self.taken.add(server)
-        shared = host.disk.random  # else the copy would draw the ids again that the store has drawn since
+        shared = host.disk.random  # shared, so that the copy does not repeat ids drawn later
         store = deepcopy(host.disk.store, {id(shared): shared})
         store.crash()
-        copied = deepcopy(memory)
-        copied.on_the_way.clear()
-        return OldCopy(store, copied, store.revision, verdict)
+        copied = deepcopy(disk_model)
+        copied.pending.clear()
+        return DiskCopy(store, copied, store.revision, verdict)
 
-    def told(self, process: Process, server: ServerId, revision: int) -> None:
+    def record_revision(self, process: Process, server: ServerId, revision: int) -> None:
         """Record that `process` has heard `server` advertise this storage revision."""
         if server not in self.restored:
-            before = self._told.get((process, server), 0)
-            self._told[process, server] = max(before, revision)
+            before = self._known_revisions.get((process, server), 0)
+            self._known_revisions[process, server] = max(before, revision)
 
-    def came_in(self, process: Process, newcomer: Process) -> None:
+    def on_admitted(self, process: Process, newcomer: Process) -> None:
         """Record that `process` accepted a handshake, and check that it could not have known the disk was
         stale.
         """
         copy = self.restored.get(newcomer.server)
         if copy is None:
             return
-        if self._told.get((process, newcomer.server), 0) > copy.revision:
-            text = f"{process.server} lets {newcomer.server} in, whose disk is of revision {copy.revision}"
-            raise Violation("old copies are refused", text)
-        self.let_in = self.let_in or copy.verdict
-        self.tally.add("old copies let in")
+        if self._known_revisions.get((process, newcomer.server), 0) > copy.revision:
+            text = f"{process.server} admitted {newcomer.server} with stale revision {copy.revision}"
+            raise Violation("stale disks are refused", text)
+        self.admitted_verdict = self.admitted_verdict or copy.verdict
+        self.counters.add("stale disks admitted")
 
-    def leads(self, process: Process) -> None:
+    def on_elected(self, process: Process) -> None:
         """Record that a stale server has in effect been admitted if it leads as the only voter."""
-        copy, configuration = self.restored.get(process.server), process.chain.configuration
+        copy = self.restored.get(process.server)
+        configuration = process.chain.configuration
         if copy is not None and configuration is not None and has_quorum(configuration, {process.server}):
-            self.let_in = self.let_in or copy.verdict
+            self.admitted_verdict = self.admitted_verdict or copy.verdict
 
-    def refused(self, newcomer: Process) -> None:
+    def on_refused(self, newcomer: Process) -> None:
         """Check that a server whose handshake was refused as stale really runs on a stale disk."""
         if newcomer.server not in self.restored:
-            raise Violation("only old copies are accused", f"{newcomer.server} is refused")
-        self.tally.add("old copies refused")
+            raise Violation(
+                "intact disks are not refused", f"{newcomer.server} was refused with an intact disk"
+            )
+        self.counters.add("stale disks refused")
 
-    def found(self, lost: list[LostData]) -> None:
+    def on_data_loss(self, lost: list[LostData]) -> None:
         """Check that each server that a leader reports for data loss really runs on a stale disk."""
         for each in lost:
             if each.server not in self.restored:
-                raise Violation("only old copies are accused", f"{each}")
-            self.tally.add("losses found")
+                raise Violation("intact disks are not refused", f"{each}")
+            self.counters.add("data losses detected")

@@ -23,7 +23,7 @@ class StateMachine:
             self.commands += 1
             self.digest = crc32(entry.data, self.digest)
 
-    def serialise(self, padding: int) -> bytes:
+    def serialize(self, padding: int) -> bytes:
         """Return the state as snapshot data, with up to `padding` extra bytes so that it can span several
         chunks.
 
@@ -34,4 +34,6 @@ class StateMachine:
 
     def restore(self, data: bytes) -> None:
         applied, commands, digest, _ = data.split(b" ")
-        self.applied, self.commands, self.digest = int(applied), int(commands), int(digest)
+        self.applied = int(applied)
+        self.commands = int(commands)
+        self.digest = int(digest)
