@@ -11,7 +11,7 @@ from tests.raft.shorthand import N2, N3, N4, append, no, noop, server, success, 
 
 
 def test_late_acknowledgment_does_not_lower_the_match_index() -> None:
-    """LEADER-6: A follower's match index never decreases, even if acknowledgments arrive out of order."""
+    """[LEADER-6] A follower's match index never decreases, even if acknowledgments arrive out of order."""
     n1 = leader(1, size=5)
     (first,) = n1.appends(N2)
     n1.receives(N2, yes(first))
@@ -23,7 +23,7 @@ def test_late_acknowledgment_does_not_lower_the_match_index() -> None:
 
 
 def test_acknowledgment_of_a_shorter_prefix_does_not_lower_the_match_index() -> None:
-    """LEADER-6, APPEND-8: A follower may acknowledge less than before, for example while it is writing a
+    """[LEADER-6] [APPEND-8] A follower may acknowledge less than before, for example while it is writing a
     snapshot.
     """
     n1 = steady(1, 1)
@@ -36,8 +36,8 @@ def test_acknowledgment_of_a_shorter_prefix_does_not_lower_the_match_index() -> 
 
 
 def test_a_refusal_of_what_is_known_to_be_there_is_not_answered_at_once() -> None:
-    """LEADER-6, LEADER-5: Retrying at once after a rejection of already acknowledged entries would cause a busy
-    loop.
+    """[LEADER-6] [LEADER-5] Retrying at once after a rejection of already acknowledged entries would cause a
+    busy loop.
     """
     n1 = steady(1)
     n1.proposes(b"x")
@@ -49,7 +49,7 @@ def test_a_refusal_of_what_is_known_to_be_there_is_not_answered_at_once() -> Non
 
 
 def test_late_rejection_does_not_lower_the_match_index() -> None:
-    """LEADER-6: After a delayed rejection, the leader neither stalls nor resends acknowledged entries."""
+    """[LEADER-6] After a delayed rejection, the leader neither stalls nor resends acknowledged entries."""
     n1 = leader(1, 1, 1)
     (probe,) = n1.appends(N2)
     n1.tick()
@@ -61,7 +61,7 @@ def test_late_rejection_does_not_lower_the_match_index() -> None:
 
 
 def test_an_acknowledgement_of_more_than_was_sent_is_ignored() -> None:
-    """LEADER-6."""
+    """[LEADER-6]"""
     n1 = leader(1)
     (request,) = n1.appends(N2)
     n1.receives(N2, yes(request, upto=3), yes(request, upto=99))
@@ -69,8 +69,8 @@ def test_an_acknowledgement_of_more_than_was_sent_is_ignored() -> None:
 
 
 def test_an_acknowledgement_counts_only_for_the_request_it_answers() -> None:
-    """TERM-3, LEADER-6: A response with an unknown sequence number is ignored, and so is a
-    duplicate response.
+    """[TERM-3] [LEADER-6] A response with an unknown sequence number is ignored, and so is a duplicate
+    response.
     """
     n1 = leader(1)
     (request,) = n1.appends(N2)
@@ -81,7 +81,7 @@ def test_an_acknowledgement_counts_only_for_the_request_it_answers() -> None:
 
 
 def test_an_acknowledgement_of_an_earlier_leadership_commits_nothing() -> None:
-    """TERM-3: A response to a request of term 2 that arrives in term 4 may describe a different log."""
+    """[TERM-3] A response to a request of term 2 that arrives in term 4 may describe a different log."""
     n1 = leader(1)
     (old,) = n1.appends(N2)
     n1.receives(N2, append(3, noop(3), prev=(1, 1)))
@@ -91,7 +91,7 @@ def test_an_acknowledgement_of_an_earlier_leadership_commits_nothing() -> None:
 
 
 def test_an_acknowledgement_under_the_right_seq_of_the_wrong_term_is_ignored() -> None:
-    """TERM-3."""
+    """[TERM-3]"""
     n1 = leader(1)
     (request,) = n1.appends(N2)
     n1.receives(N2, success(1, 2, seq=request.seq))
@@ -100,7 +100,7 @@ def test_an_acknowledgement_under_the_right_seq_of_the_wrong_term_is_ignored() -
 
 @pytest.mark.parametrize("number", [9, 2])
 def test_the_acknowledgement_of_an_outsider_counts_for_nothing(number: int) -> None:
-    """FORM-7, FORM-1: The leader ignores a response from a server that it sent no request to."""
+    """[FORM-7] [FORM-1] The leader ignores a response from a server that it sent no request to."""
     n1 = leader(1)
     (request,) = n1.appends(N2)
     n1.receives(server(number, store=9), yes(request))
@@ -108,8 +108,8 @@ def test_the_acknowledgement_of_an_outsider_counts_for_nothing(number: int) -> N
 
 
 def test_the_acknowledgement_of_a_copy_counts_for_nothing() -> None:
-    """MEMBERS-3, MEMBERS-6: A node that returns with a new disk receives the log, but is not the voter that the
-    configuration lists.
+    """[MEMBERS-3] [MEMBERS-6] A node that returns with a new disk receives the log, but is not the voter that
+    the configuration lists.
     """
     n1 = steady(1, size=5)
     copy = server(2, store=9)
@@ -122,7 +122,7 @@ def test_the_acknowledgement_of_a_copy_counts_for_nothing() -> None:
 
 
 def test_the_term_of_an_outsider_deposes_no_leader() -> None:
-    """FORM-7: The leader ignores a non-member's whole response, which would otherwise trigger batch after
+    """[FORM-7] The leader ignores a non-member's whole response, which would otherwise trigger batch after
     batch.
     """
     n1 = steady(1)
@@ -133,7 +133,7 @@ def test_the_term_of_an_outsider_deposes_no_leader() -> None:
 
 
 def test_a_partial_acknowledgement_counts_for_its_part() -> None:
-    """APPEND-8, LEADER-6: A follower can acknowledge the durable part of a request first, and the rest after
+    """[APPEND-8] [LEADER-6] A follower can acknowledge the durable part of a request first, and the rest after
     its next sync.
     """
     n1 = leader(1, 1, 1)
@@ -149,7 +149,7 @@ def test_a_partial_acknowledgement_counts_for_its_part() -> None:
 
 
 def test_a_lost_connection_loses_what_was_in_flight() -> None:
-    """LEADER-7: After a reconnect, the leader probes again from the last index that is known to match."""
+    """[LEADER-7] After a reconnect, the leader probes again from the last index that is known to match."""
     n1 = steady(1)
     n1.proposes(b"x", b"y")
     n1.clear_outbox()
@@ -159,7 +159,7 @@ def test_a_lost_connection_loses_what_was_in_flight() -> None:
 
 
 def test_an_answer_does_not_outlive_its_connection() -> None:
-    """LEADER-7: The leader forgets its in-flight requests when a connection closes, and ignores responses to
+    """[LEADER-7] The leader forgets its in-flight requests when a connection closes, and ignores responses to
     them.
     """
     n1 = leader(1)
@@ -171,7 +171,7 @@ def test_an_answer_does_not_outlive_its_connection() -> None:
 
 
 def test_nothing_is_sent_without_a_connection_and_everything_after() -> None:
-    """LEADER-7: Entries appended while a follower is disconnected are sent as soon as it reconnects."""
+    """[LEADER-7] Entries appended while a follower is disconnected are sent as soon as it reconnects."""
     n1 = steady(1)
     n1.disconnects(N2)
     n1.proposes(b"x")
@@ -183,7 +183,7 @@ def test_nothing_is_sent_without_a_connection_and_everything_after() -> None:
 
 @pytest.mark.parametrize(("peer", "hint"), [(N2, None), (server(2, store=9), (1, None))], ids=["boot", "disk"])
 def test_match_index_resets_for_a_new_boot_or_disk(peer: ServerId, hint: tuple[int, int | None] | None) -> None:
-    """LEADER-7."""
+    """[LEADER-7]"""
     n1 = steady(1, size=5)
     n1.connects(peer, boot=b"boot 2")
     (probe,) = n1.appends(peer)
@@ -194,7 +194,7 @@ def test_match_index_resets_for_a_new_boot_or_disk(peer: ServerId, hint: tuple[i
 
 
 def test_closing_an_old_connection_does_not_affect_the_new_one() -> None:
-    """LEADER-7: A node can reconnect with a new disk before its old connection has timed out."""
+    """[LEADER-7] A node can reconnect with a new disk before its old connection has timed out."""
     n1 = steady(1)
     reborn = server(2, store=9)
     n1.connects(reborn)
@@ -205,7 +205,7 @@ def test_closing_an_old_connection_does_not_affect_the_new_one() -> None:
 
 
 def test_closing_an_unknown_connection_is_ignored() -> None:
-    """LEADER-7: The leader ignores the disconnection of a server that it does not track, including a
+    """[LEADER-7] The leader ignores the disconnection of a server that it does not track, including a
     non-member.
     """
     n1 = steady(1)

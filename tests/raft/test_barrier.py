@@ -46,8 +46,8 @@ def would_pass(n: Server) -> bool:
 
 
 def test_a_leader_passes_once_an_entry_of_its_term_is_committed() -> None:
-    """COMMIT-1, LEADER-2; §8: A new leader does not know which entries are committed until it commits one of
-    its own.
+    """[COMMIT-1] A new leader does not know which entries are committed until it commits one of its own
+    (LEADER-2; §8).
     """
     n1 = leader(1, 1, 2)
     asks(n1, "before")
@@ -63,7 +63,7 @@ def test_a_leader_passes_once_an_entry_of_its_term_is_committed() -> None:
 
 
 def test_a_server_that_is_alone_passes_when_it_leads() -> None:
-    """COMMIT-1: A single server is its own majority. After a restart, its commit index starts at
+    """[COMMIT-1] A single server is its own majority. After a restart, its commit index starts at
     its snapshot.
     """
     n1 = member(2, 2, size=1, after=snapshot(5, 1, size=1))
@@ -75,7 +75,7 @@ def test_a_server_that_is_alone_passes_when_it_leads() -> None:
 
 
 def test_a_follower_passes_at_the_commit_index_that_its_leader_tells_it_after_the_question() -> None:
-    """APPEND-5: A follower waits for the leader's commit index, even if that is beyond the end of
+    """[APPEND-5] A follower waits for the leader's commit index, even if that is beyond the end of
     its own log.
     """
     n1 = member(1, 1, 1)
@@ -93,7 +93,7 @@ def test_a_follower_passes_at_the_commit_index_that_its_leader_tells_it_after_th
 
 
 def test_a_request_that_may_have_left_before_the_question_tells_nothing() -> None:
-    """PEER-6: A request that was already in flight cannot report commits that happened after it was sent."""
+    """[PEER-6] A request that was already in flight cannot report commits that happened after it was sent."""
     n1 = member(1, 1)
     asks(n1)
     n1.receives(N2, append(1, prev=(2, 1), commit=2), via=OLD)
@@ -108,7 +108,9 @@ def test_a_request_that_may_have_left_before_the_question_tells_nothing() -> Non
 
 
 def test_a_leader_that_has_not_committed_in_its_term_does_not_know_what_is_committed() -> None:
-    """LEADER-2, §8, Figure 8: A new leader's commit index may be lower than that of its predecessor."""
+    """[LEADER-2] A new leader's commit index may be lower than that of its predecessor (Raft paper, §8, Figure
+    8).
+    """
     n1 = member(1, 1, 1)
     asks(n1, via=NEW)
     n1.receives(N2, append(2, noop(2), prev=(3, 1), commit=1), via=NEW)
@@ -120,8 +122,8 @@ def test_a_leader_that_has_not_committed_in_its_term_does_not_know_what_is_commi
 
 
 def test_the_commit_index_of_a_later_leader_also_passes_a_barrier() -> None:
-    """COMMIT-1, §5.4: Once a later leader commits an entry of its term, its commit index covers all earlier
-    commits.
+    """[COMMIT-1] Once a later leader commits an entry of its term, its commit index covers all earlier commits
+    (Raft paper, §5.4).
     """
     n1 = member(1, 1)
     asks(n1, via=NEW)
@@ -133,7 +135,7 @@ def test_the_commit_index_of_a_later_leader_also_passes_a_barrier() -> None:
 
 
 def test_a_follower_that_is_elected_passes_as_a_leader() -> None:
-    """LEADER-2: A follower that becomes the leader can pass its pending barriers without hearing from another
+    """[LEADER-2] A follower that becomes the leader can pass its pending barriers without hearing from another
     leader.
     """
     n1 = member(1, 1)
@@ -146,7 +148,7 @@ def test_a_follower_that_is_elected_passes_as_a_leader() -> None:
 
 
 def test_a_leader_that_is_deposed_passes_nothing_by_itself() -> None:
-    """TERM-1: A deposed leader must hear from its successor before it passes a barrier, like any other
+    """[TERM-1] A deposed leader must hear from its successor before it passes a barrier, like any other
     follower.
     """
     n1 = leader(1, 1)
@@ -159,7 +161,7 @@ def test_a_leader_that_is_deposed_passes_nothing_by_itself() -> None:
 
 
 def test_a_snapshot_counts_as_what_it_holds() -> None:
-    """SNAP-5, SNAP-6: A barrier is passed even if the entry that it waits for arrives inside a snapshot."""
+    """[SNAP-5] [SNAP-6] A barrier is passed even if the entry that it waits for arrives inside a snapshot."""
     n1 = member(1)
     asks(n1, via=NEW)
     n1.receives(N2, append(2, commit=7), via=NEW)  # a heartbeat during a snapshot transfer
@@ -171,8 +173,8 @@ def test_a_snapshot_counts_as_what_it_holds() -> None:
 
 
 def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
-    """LEADER-2, §8: A snapshot that ends in an earlier term does not show that the leader has committed in its
-    own term.
+    """[LEADER-2] A snapshot that ends in an earlier term does not show that the leader has committed in its own
+    term (Raft paper, §8).
     """
     n1 = member(1)
     asks(n1, via=NEW)
@@ -183,7 +185,7 @@ def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
 
 
 def test_a_compacted_log_still_knows_its_last_term() -> None:
-    """SNAP-9: The snapshot's last term stands in for the term of the discarded entry."""
+    """[SNAP-9] The snapshot's last term stands in for the term of the discarded entry."""
     n1 = member(1, 1, 1)
     n1.receives(N2, append(1, prev=(3, 1), commit=3))
     n1.step(SnapshotTaken(snapshot(3, 1)))
@@ -194,7 +196,7 @@ def test_a_compacted_log_still_knows_its_last_term() -> None:
 
 
 def test_a_learner_is_told_like_any_follower() -> None:
-    """MEMBERS-1: A learner receives the log, so it passes barriers in the same way as a voter."""
+    """[MEMBERS-1] A learner receives the log, so it passes barriers in the same way as a voter."""
     n5 = learner()
     asks(n5, via=NEW)
     n5.receives(N2, append(1, prev=(2, 1), commit=2), via=NEW)
@@ -202,7 +204,7 @@ def test_a_learner_is_told_like_any_follower() -> None:
 
 
 def test_a_server_without_a_cluster_passes_nothing() -> None:
-    """FORM-6: Nothing is committed until the cluster's first entry is."""
+    """[FORM-6] Nothing is committed until the cluster's first entry is."""
     n1 = fresh()
     asks(n1, via=NEW)
     n1.wait(5000)
@@ -211,7 +213,7 @@ def test_a_server_without_a_cluster_passes_nothing() -> None:
 
 @pytest.mark.parametrize("how", ["an outsider", "a lower term", "a second leader", "a broken request"])
 def test_only_a_valid_request_of_the_leader_passes_a_barrier(how: str) -> None:
-    """FORM-7, TERM-2, APPEND-10, APPEND-9."""
+    """[FORM-7] [TERM-2] [APPEND-10] [APPEND-9]"""
     n1 = member(1, 1, term=2)
     n1.receives(N2, append(2, noop(2), prev=(2, 1), commit=3), via=NEW)
     asks(n1, via=NEW)
@@ -228,8 +230,8 @@ def test_only_a_valid_request_of_the_leader_passes_a_barrier(how: str) -> None:
 
 
 def test_a_cancelled_barrier_is_not_passed() -> None:
-    """APPEND-5: A later barrier waits for its own request from the leader, and each key is passed
-    at most once.
+    """[APPEND-5] A later barrier waits for its own request from the leader, and each key is passed at most
+    once.
     """
     n1 = member(1, 1)
     asks(n1, "gone", via=NEW)
@@ -245,8 +247,8 @@ def test_a_cancelled_barrier_is_not_passed() -> None:
 
 @pytest.mark.parametrize("replaces", [True, False])
 def test_a_server_that_will_replace_a_lost_one_waits_for_its_place(replaces: bool) -> None:
-    """MEMBERS-12: With `replace_lost_disks`, a server with a new disk passes barriers only once it has replaced
-    the old one.
+    """[MEMBERS-12] With `replace_lost_disks`, a server with a new disk passes barriers only once it has
+    replaced the old one.
 
     Without that option it does not wait, because the replacement may never happen.
     """

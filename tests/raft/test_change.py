@@ -52,7 +52,7 @@ def history(n: Server) -> list[Configuration]:
 
 
 def test_a_new_voter_first_gets_the_log_then_both_lists_decide_then_the_new_one() -> None:
-    """MEMBERS-8, MEMBERS-9: A new voter first catches up as a newcomer. The leader then commits the joint and
+    """[MEMBERS-8] [MEMBERS-9] A new voter first catches up as a newcomer. The leader then commits the joint and
     the final configuration.
     """
     n1 = steady(1)
@@ -75,7 +75,7 @@ def test_a_new_voter_first_gets_the_log_then_both_lists_decide_then_the_new_one(
 def test_a_change_without_new_voters_needs_fewer_steps(
     learn: list[ServerId], remove: list[ServerId], steps: list[Configuration]
 ) -> None:
-    """MEMBERS-8, MEMBERS-9: Only a change of voters needs a joint configuration, and only new servers need to
+    """[MEMBERS-8] [MEMBERS-9] Only a change of voters needs a joint configuration, and only new servers need to
     catch up.
     """
     n1 = steady(1)
@@ -86,7 +86,7 @@ def test_a_change_without_new_voters_needs_fewer_steps(
 
 
 def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
-    """MEMBERS-9: A promoted learner is not listed as a newcomer, but it must still have caught up."""
+    """[MEMBERS-9] A promoted learner is not listed as a newcomer, but it must still have caught up."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     acknowledge(n1, N2, N3)
     n1.changes(add=[N4])
@@ -96,7 +96,7 @@ def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
 
 
 def test_a_lost_disk_is_replaced_by_adding_its_node_again() -> None:
-    """MEMBERS-8, FORM-1: One change removes n3 with its old storage id and adds n3 with its new one."""
+    """[MEMBERS-8] [FORM-1] One change removes n3 with its old storage id and adds n3 with its new one."""
     n1 = steady(1)
     n1.connects(N3_NEW_DISK)
     n1.changes(add=[N3_NEW_DISK])
@@ -107,7 +107,7 @@ def test_a_lost_disk_is_replaced_by_adding_its_node_again() -> None:
 
 
 def test_each_step_waits_until_the_one_before_is_committed() -> None:
-    """MEMBERS-7."""
+    """[MEMBERS-7]"""
     n1 = steady(1)
     n1.changes(remove=[N3])
     acknowledge(n1, N2)
@@ -118,7 +118,7 @@ def test_each_step_waits_until_the_one_before_is_committed() -> None:
 
 
 def test_no_op_membership_change_takes_one_entry() -> None:
-    """MEMBERS-7: A change with no effect still commits an entry. Callers may retry a change whose outcome they
+    """[MEMBERS-7] A change with no effect still commits an entry. Callers may retry a change whose outcome they
     missed.
     """
     n1 = steady(1)
@@ -129,7 +129,7 @@ def test_no_op_membership_change_takes_one_entry() -> None:
 
 
 def test_a_leader_that_was_replaced_does_not_call_a_change_done() -> None:
-    """MEMBERS-7: A change is done only when its entry commits, because a newer leader may have changed the
+    """[MEMBERS-7] A change is done only when its entry commits, because a newer leader may have changed the
     membership.
     """
     n1 = steady(1)
@@ -184,7 +184,7 @@ NOT_NOW: dict[str, Callable[[], Server]] = {
 
 @pytest.mark.parametrize("why", NOT_NOW)
 def test_a_change_must_wait_for_its_time(why: str) -> None:
-    """MEMBERS-7: A change is rejected until the current configuration is final and committed, and the leader
+    """[MEMBERS-7] A change is rejected until the current configuration is final and committed, and the leader
     has committed an entry of its term. The caller may retry.
     """
     n1 = NOT_NOW[why]()
@@ -194,14 +194,14 @@ def test_a_change_must_wait_for_its_time(why: str) -> None:
 
 
 def test_a_server_that_is_not_connected_cannot_be_added() -> None:
-    """MEMBERS-9: The leader cannot add a disconnected node, because it does not know the node's storage id."""
+    """[MEMBERS-9] The leader cannot add a disconnected node, because it does not know the node's storage id."""
     n1 = steady(1)
     n1.changes(add=[N4])
     assert (n1.results, n1.terms) == (["busy"], (1, 2))
 
 
 def test_a_voter_that_is_away_stays_one_while_others_change() -> None:
-    """MEMBERS-8: A change affects only the nodes that it names.
+    """[MEMBERS-8] A change affects only the nodes that it names.
 
     A disconnected voter cannot be added again, because it may return with a new disk that was not replaced.
     """
@@ -215,7 +215,7 @@ def test_a_voter_that_is_away_stays_one_while_others_change() -> None:
 
 
 def test_a_cluster_keeps_at_least_one_voter() -> None:
-    """MEMBERS-1."""
+    """[MEMBERS-1]"""
     n1 = steady(1)
     n1.changes(remove=THREE)
     assert (n1.results, n1.terms) == (["refused"], (1, 2))
@@ -225,7 +225,7 @@ def test_a_cluster_keeps_at_least_one_voter() -> None:
 
 
 def test_a_newcomer_that_does_not_answer_is_removed_again() -> None:
-    """MEMBERS-9: The leader removes a new server that does not catch up in time, using only the old voters'
+    """[MEMBERS-9] The leader removes a new server that does not catch up in time, using only the old voters'
     quorum.
     """
     n1 = steady(1)
@@ -239,8 +239,8 @@ def test_a_newcomer_that_does_not_answer_is_removed_again() -> None:
 
 
 def test_a_newcomer_that_falls_behind_must_catch_up_first() -> None:
-    """MEMBERS-9, thesis §4.2.1: A catch-up round that takes longer than an election timeout is followed by
-    another round.
+    """[MEMBERS-9] A catch-up round that takes longer than an election timeout is followed by another round
+    (Raft thesis §4.2.1).
     """
     n1 = steady(1)
     n1.connects(N4)
@@ -260,7 +260,7 @@ def test_a_newcomer_that_falls_behind_must_catch_up_first() -> None:
 
 
 def test_the_new_voters_must_be_there_before_they_decide() -> None:
-    """MEMBERS-9: A majority of the new voters must answer a fresh request before the change proceeds.
+    """[MEMBERS-9] A majority of the new voters must answer a fresh request before the change proceeds.
 
     Otherwise n3 could be removed just after n2 lost its disk, leaving n1 unable to commit.
     """
@@ -283,7 +283,7 @@ def test_the_new_voters_must_be_there_before_they_decide() -> None:
 
 
 def test_answers_of_different_times_are_not_a_majority() -> None:
-    """MEMBERS-9: The new voters must answer within one election timeout, because n2 may be gone by the time n3
+    """[MEMBERS-9] The new voters must answer within one election timeout, because n2 may be gone by the time n3
     answers.
     """
     n1 = steady(1, size=5)
@@ -296,7 +296,7 @@ def test_answers_of_different_times_are_not_a_majority() -> None:
 
 
 def test_a_voter_that_is_lost_after_its_answer_does_not_count() -> None:
-    """MEMBERS-9: A response counts only while its sender is connected. Without n4 and n5, the new voters have
+    """[MEMBERS-9] A response counts only while its sender is connected. Without n4 and n5, the new voters have
     no majority.
     """
     n1 = steady(1, size=5)
@@ -310,7 +310,7 @@ def test_a_voter_that_is_lost_after_its_answer_does_not_count() -> None:
 
 
 def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> None:
-    """MEMBERS-9: Every new voter must answer again after catching up, or the cluster could be left with no
+    """[MEMBERS-9] Every new voter must answer again after catching up, or the cluster could be left with no
     fault tolerance.
     """
     n1 = steady(1)
@@ -323,7 +323,7 @@ def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> Non
 
 
 def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None:
-    """MEMBERS-9, FORM-1: The change fails because the server that was joining no longer exists."""
+    """[MEMBERS-9] [FORM-1] The change fails because the server that was joining no longer exists."""
     n1 = steady(1)
     n1.connects(N4)
     n1.changes(add=[N4])
@@ -334,7 +334,9 @@ def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None
 
 
 def test_change_cannot_be_undone_after_the_joint_configuration() -> None:
-    """MEMBERS-9: Once the joint configuration is in the log, the change continues regardless of its timeout."""
+    """[MEMBERS-9] Once the joint configuration is in the log, the change continues regardless of
+    its timeout.
+    """
     n1 = steady(1)
     n1.changes(remove=[N3], timeout=1)
     acknowledge(n1, N2)
@@ -349,7 +351,7 @@ def test_change_cannot_be_undone_after_the_joint_configuration() -> None:
 
 
 def test_a_new_leader_takes_the_second_step() -> None:
-    """MEMBERS-8: A new leader that finds a joint configuration completes the change."""
+    """[MEMBERS-8] A new leader that finds a joint configuration completes the change."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(4, outgoing=THREE))))
     acknowledge(n1, N2, N3)
     run_heartbeats(n1, N2, N3)
@@ -357,7 +359,7 @@ def test_a_new_leader_takes_the_second_step() -> None:
 
 
 def test_a_new_leader_removes_the_newcomers() -> None:
-    """MEMBERS-9: A new leader removes servers that were still catching up. Their caller was told that the
+    """[MEMBERS-9] A new leader removes servers that were still catching up. Their caller was told that the
     outcome is unknown.
     """
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(newcomers=(N4,)))))
@@ -367,7 +369,7 @@ def test_a_new_leader_removes_the_newcomers() -> None:
 
 
 def test_a_new_leader_takes_no_step_before_it_has_committed_one_entry() -> None:
-    """MEMBERS-7: A new leader must commit an entry of its own term first, even if the joint configuration is
+    """[MEMBERS-7] A new leader must commit an entry of its own term first, even if the joint configuration is
     committed.
     """
     n1 = just_elected(entry_one(1), members_entry(1, configuration(4, outgoing=THREE)))
@@ -378,7 +380,7 @@ def test_a_new_leader_takes_no_step_before_it_has_committed_one_entry() -> None:
 
 
 def test_caller_of_a_deposed_leader_gets_an_unknown_outcome() -> None:
-    """MEMBERS-7, MEMBERS-8: The outcome is unknown because the next leader may either complete the change or
+    """[MEMBERS-7] [MEMBERS-8] The outcome is unknown because the next leader may either complete the change or
     undo it.
     """
     n1 = steady(1)
@@ -395,7 +397,7 @@ def automatic() -> Server:
 
 
 def test_a_lost_disk_is_replaced_after_five_election_timeouts() -> None:
-    """MEMBERS-12: The leader replaces a member that stays unreachable while its node is connected with a new
+    """[MEMBERS-12] The leader replaces a member that stays unreachable while its node is connected with a new
     storage id.
     """
     n1 = automatic()
@@ -408,7 +410,7 @@ def test_a_lost_disk_is_replaced_after_five_election_timeouts() -> None:
 
 
 def test_a_learner_is_replaced_likewise() -> None:
-    """MEMBERS-12: A learner's lost disk is replaced automatically too, which changes no quorum."""
+    """[MEMBERS-12] A learner's lost disk is replaced automatically too, which changes no quorum."""
     n1 = automatic()
     copy = server(4, store=9)
     n1.connects(N4)
@@ -420,7 +422,7 @@ def test_a_learner_is_replaced_likewise() -> None:
 
 
 def test_a_voter_that_is_merely_away_is_not_replaced() -> None:
-    """MEMBERS-12: A voter is not replaced if its node has no new disk, or if the old disk returns in time."""
+    """[MEMBERS-12] A voter is not replaced if its node has no new disk, or if the old disk returns in time."""
     n1 = automatic()
     n1.disconnects(N3)
     run_heartbeats(n1, N2, times=40)
@@ -433,7 +435,7 @@ def test_a_voter_that_is_merely_away_is_not_replaced() -> None:
 
 
 def test_a_leader_replaces_no_disk_unless_it_is_told_to() -> None:
-    """MEMBERS-12."""
+    """[MEMBERS-12]"""
     n1 = steady(1)
     n1.connects(N3_NEW_DISK)
     run_heartbeats(n1, N2, N3_NEW_DISK, times=40)
@@ -441,7 +443,7 @@ def test_a_leader_replaces_no_disk_unless_it_is_told_to() -> None:
 
 
 def test_a_replacement_that_fails_is_tried_again() -> None:
-    """MEMBERS-12: The leader retries if the replacement server also loses its disk before it
+    """[MEMBERS-12] The leader retries if the replacement server also loses its disk before it
     becomes a voter.
     """
     n1 = automatic()
@@ -458,7 +460,7 @@ def test_a_replacement_that_fails_is_tried_again() -> None:
 
 
 def test_a_cluster_of_one_grows_and_shrinks() -> None:
-    """MEMBERS-3, MEMBERS-8: A single-server cluster can grow to two servers and shrink back to one."""
+    """[MEMBERS-3] [MEMBERS-8] A single-server cluster can grow to two servers and shrink back to one."""
     n1 = fresh(1)
     n1.tick()
     n1.connects(N2)

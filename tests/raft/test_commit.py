@@ -31,8 +31,8 @@ from tests.support import for_each
 
 @pytest.mark.parametrize(("size", "others"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)])
 def test_commit_requires_a_full_majority(size: int, others: int) -> None:
-    """COMMIT-1, §5.3: An entry commits once the leader that created it has replicated it on a majority of the
-    servers.
+    """[COMMIT-1] An entry commits once the leader that created it has replicated it on a majority of the
+    servers (Raft paper, §5.3).
     """
     n1 = leader(1, size=size) if size > 1 else member(1, size=1)
     if size == 1:
@@ -46,7 +46,7 @@ def test_commit_requires_a_full_majority(size: int, others: int) -> None:
 
 @for_each("acked", product((0, 1, 2), repeat=4))
 def test_every_vector_of_acknowledgements_commits_what_a_majority_has(acked: tuple[int, ...]) -> None:
-    """COMMIT-1: With five servers, the commit index is the third highest match index, counting the leader's
+    """[COMMIT-1] With five servers, the commit index is the third highest match index, counting the leader's
     own.
     """
     n1 = leader(1, size=5)
@@ -62,8 +62,8 @@ def test_every_vector_of_acknowledgements_commits_what_a_majority_has(acked: tup
 
 
 def test_followers_learn_of_a_commit_at_once() -> None:
-    """COMMIT-1, §5.3: The leader sends a new commit index without waiting for a heartbeat, unless a probe is
-    still unanswered.
+    """[COMMIT-1] The leader sends a new commit index without waiting for a heartbeat, unless a probe is still
+    unanswered (Raft paper, §5.3).
     """
     n1 = leader(1)
     acknowledge(n1, N2)
@@ -77,8 +77,8 @@ def test_followers_learn_of_a_commit_at_once() -> None:
 
 
 def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
-    """COMMIT-1, §5.4.2, Figure 8: The paper states: "Raft never commits log entries from previous terms by
-    counting replicas".
+    """[COMMIT-1] The paper states: "Raft never commits log entries from previous terms by counting replicas"
+    (Raft paper, §5.4.2, Figure 8).
     """
     n1 = leader(1, 1, 1, size=5)
     for peer in (N2, N3, N4, N5):
@@ -87,8 +87,8 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
 
 
 def test_committing_a_current_term_entry_commits_all_earlier_ones() -> None:
-    """COMMIT-1, LEADER-2, §5.4.2: Committing the new leader's no-op also commits all earlier entries, without
-    any client request.
+    """[COMMIT-1] [LEADER-2] Committing the new leader's no-op also commits all earlier entries, without any
+    client request (Raft paper, §5.4.2).
     """
     n1 = leader(1, 1, 1, size=5)
     acknowledge(n1, N2, N3)
@@ -96,8 +96,8 @@ def test_committing_a_current_term_entry_commits_all_earlier_ones() -> None:
 
 
 def test_the_commit_index_of_a_leader_never_falls() -> None:
-    """COMMIT-1: The commit index never decreases, even if acknowledgments are reordered or a
-    follower restarts.
+    """[COMMIT-1] The commit index never decreases, even if acknowledgments are reordered or a follower
+    restarts.
     """
     n1 = steady(1, size=5)
     n1.proposes(b"x")
@@ -111,7 +111,7 @@ def test_the_commit_index_of_a_leader_never_falls() -> None:
 
 
 def test_a_follower_that_starts_anew_is_counted_anew() -> None:
-    """COMMIT-1, LEADER-7: Acknowledgments from before a follower's restart do not count toward
+    """[COMMIT-1] [LEADER-7] Acknowledgments from before a follower's restart do not count toward
     later commits.
     """
     n1 = steady(1, size=5)
@@ -125,7 +125,7 @@ def test_a_follower_that_starts_anew_is_counted_anew() -> None:
 
 
 def test_new_leader_does_not_lower_its_commit_index() -> None:
-    """COMMIT-1, APPEND-5: A server keeps its commit index when its role changes."""
+    """[COMMIT-1] [APPEND-5] A server keeps its commit index when its role changes."""
     n1 = member(1, 1, 1)
     n1.receives(N2, append(1, prev=(3, 1), commit=3))
     win(n1, campaign(n1, 3), 3)
@@ -136,8 +136,8 @@ def test_new_leader_does_not_lower_its_commit_index() -> None:
 
 
 def test_a_leader_applies_everything_once_and_in_order() -> None:
-    """COMMIT-3, Figure 3, State Machine Safety: The leader applies each index exactly once, starting at 1 and
-    without gaps.
+    """[COMMIT-3] The leader applies each index exactly once, starting at 1 and without gaps (Raft paper, Figure
+    3, State Machine Safety).
     """
     n1 = steady(1, 1)
     for data in (b"a", b"b", b"c"):
@@ -159,7 +159,9 @@ def proposals(n1: Server) -> dict[int, object]:
 
 
 def test_a_proposal_comes_back_with_its_own_entry() -> None:
-    """COMMIT-4, COMMIT-3, §8: A client learns of success only when its command is committed and applied."""
+    """[COMMIT-4] [COMMIT-3] A client learns of success only when its command is committed and applied (Raft
+    paper, §8).
+    """
     n1 = steady(1)
     n1.proposes(b"a", b"b")
     before = proposals(n1)
@@ -168,7 +170,7 @@ def test_a_proposal_comes_back_with_its_own_entry() -> None:
 
 
 def test_the_proposals_of_a_leader_that_steps_down_have_an_unknown_outcome() -> None:
-    """COMMIT-4: A leader that steps down reports each pending proposal once, with an unknown outcome rather
+    """[COMMIT-4] A leader that steps down reports each pending proposal once, with an unknown outcome rather
     than a failure.
     """
     n1 = steady(1)
@@ -178,7 +180,7 @@ def test_the_proposals_of_a_leader_that_steps_down_have_an_unknown_outcome() -> 
 
 
 def test_a_leader_without_a_majority_gives_its_proposals_up_for_lost() -> None:
-    """COMMIT-4, LEADER-4: An isolated leader reports its proposals as lost, so that callers do not wait
+    """[COMMIT-4] [LEADER-4] An isolated leader reports its proposals as lost, so that callers do not wait
     forever.
     """
     n1 = steady(1)
@@ -188,7 +190,7 @@ def test_a_leader_without_a_majority_gives_its_proposals_up_for_lost() -> None:
 
 
 def test_proposal_committed_before_step_down_still_succeeds() -> None:
-    """COMMIT-4: A proposal that both followers acknowledged succeeds, even though the leader's own disk was
+    """[COMMIT-4] A proposal that both followers acknowledged succeeds, even though the leader's own disk was
     slow.
     """
     n1 = steady(1)
@@ -204,7 +206,7 @@ def test_proposal_committed_before_step_down_still_succeeds() -> None:
 
 
 def test_an_entry_of_another_leader_at_the_same_index_is_not_a_success() -> None:
-    """COMMIT-4: A proposal succeeds only if its own entry commits, not merely an entry at the same index."""
+    """[COMMIT-4] A proposal succeeds only if its own entry commits, not merely an entry at the same index."""
     n1 = steady(1)
     n1.proposes(b"mine")
     n1.receives(N2, append(3, command(3, 3), prev=(2, 2), commit=3))
@@ -212,7 +214,7 @@ def test_an_entry_of_another_leader_at_the_same_index_is_not_a_success() -> None
 
 
 def test_a_later_leadership_answers_only_its_own_proposals() -> None:
-    """COMMIT-4: A proposal that was reported as lost gets no second outcome, even if its entry
+    """[COMMIT-4] A proposal that was reported as lost gets no second outcome, even if its entry
     commits later.
     """
     n1 = steady(1)
@@ -230,7 +232,7 @@ def test_a_later_leadership_answers_only_its_own_proposals() -> None:
 
 
 def test_a_proposal_that_a_snapshot_swallowed_is_not_left_without_an_answer() -> None:
-    """COMMIT-4: A committed proposal is reported as lost if a snapshot replaces its entry before it is applied
+    """[COMMIT-4] A committed proposal is reported as lost if a snapshot replaces its entry before it is applied
     locally.
     """
     n1 = steady(1)
@@ -259,7 +261,7 @@ def commit_updates(n1: Server, peer: ServerId) -> list[tuple[int, int]]:
 
 
 def test_the_next_entries_carry_the_commit_index() -> None:
-    """COMMIT-7: The leader may wait a few milliseconds so that new entries can carry the commit index."""
+    """[COMMIT-7] The leader may wait a few milliseconds so that new entries can carry the commit index."""
     n1 = unhurried()
     n1.proposes(b"a")
     acknowledge(n1, N2)
@@ -270,7 +272,7 @@ def test_the_next_entries_carry_the_commit_index() -> None:
 
 
 def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
-    """COMMIT-7: The leader sends a new commit index to each server once, even if it has no entries to send."""
+    """[COMMIT-7] The leader sends a new commit index to each server once, even if it has no entries to send."""
     n1 = unhurried()
     n1.proposes(b"a")
     acknowledge(n1, N2)
@@ -283,7 +285,7 @@ def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
 
 @pytest.mark.parametrize(("pause", "wait"), [(15, 15), (16, 5)])
 def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> None:
-    """COMMIT-7: A lone command's commit is announced quickly, while a stream of commands needs no extra
+    """[COMMIT-7] A lone command's commit is announced quickly, while a stream of commands needs no extra
     requests.
     """
     n1 = unhurried()
@@ -297,8 +299,8 @@ def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> N
 
 
 def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
-    """COMMIT-1, REQUEST-9: The leader can append a no-op on request, because a snapshot needs a new entry even
-    if commands are refused.
+    """[COMMIT-1] [REQUEST-9] The leader can append a no-op on request, because a snapshot needs a new entry
+    even if commands are refused.
     """
     n1 = unhurried()
     n1.step(Proposed("no-op", b"", EntryKind.NOOP))
@@ -311,7 +313,7 @@ def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
 
 
 def test_commands_come_after_the_no_op() -> None:
-    """LEADER-2: A new leader appends its no-op before any command."""
+    """[LEADER-2] A new leader appends its no-op before any command."""
     n1 = leader(1)
     n1.proposes(b"x")
     n1.receives(N2, yes(n1.appends(N2)[0]))

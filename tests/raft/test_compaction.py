@@ -35,7 +35,7 @@ from tests.raft.shorthand import (
 
 
 def test_a_compaction_changes_no_index_term_or_vote() -> None:
-    """SNAP-9."""
+    """[SNAP-9]"""
     n1 = steady(1, 1)
     before = (n1.raft.status().last_log_index, n1.raft.status().last_log_term, n1.kept.hard_state, n1.commit)
     n1.compacts(snapshot(3, 2))
@@ -44,7 +44,7 @@ def test_a_compaction_changes_no_index_term_or_vote() -> None:
 
 
 def test_the_entries_after_the_snapshot_stay() -> None:
-    """SNAP-9, COMMIT-3: Compaction discards only entries that have been applied."""
+    """[SNAP-9] [COMMIT-3] Compaction discards only entries that have been applied."""
     n1 = steady(1, 1, 1)
     n1.compacts(snapshot(2, 1))
     assert (n1.terms, n1.restarted().terms, n1.restarted().applied) == (
@@ -56,7 +56,7 @@ def test_the_entries_after_the_snapshot_stay() -> None:
 
 @pytest.mark.parametrize("index", [4, 5, 99])
 def test_unapplied_entries_cannot_be_compacted(index: int) -> None:
-    """SNAP-9."""
+    """[SNAP-9]"""
     n1 = steady(1, 1)
     n1.proposes(b"x", b"y")
     n1.compacts(snapshot(index, 2))
@@ -65,21 +65,21 @@ def test_unapplied_entries_cannot_be_compacted(index: int) -> None:
 
 @pytest.mark.parametrize("index", [1, 2])
 def test_older_local_snapshot_is_not_used(index: int) -> None:
-    """SNAP-9: A local snapshot is discarded if a newer one arrived while it was being serialized."""
+    """[SNAP-9] A local snapshot is discarded if a newer one arrived while it was being serialized."""
     n1 = member(1, 1, after=snapshot(3, 1, b"newer"))
     n1.compacts(snapshot(index, 1, b"older"))
     assert n1.kept.snapshot == snapshot(3, 1, b"newer")
 
 
 def test_a_second_snapshot_of_the_same_state_replaces_the_first() -> None:
-    """STORE-28: A snapshot can be replaced by another at the same index, which repairs a damaged one."""
+    """[STORE-28] A snapshot can be replaced by another at the same index, which repairs a damaged one."""
     n1 = member(1, 1, after=snapshot(3, 1, b"damaged"))
     n1.compacts(snapshot(3, 1, b"intact"))
     assert (n1.kept.snapshot, n1.terms) == (snapshot(3, 1, b"intact"), (1, 1))
 
 
 def test_an_own_snapshot_that_a_leaders_overtook_is_forgotten() -> None:
-    """SNAP-9, SNAP-6: A local snapshot is discarded if the leader's snapshot replaced the log while it was
+    """[SNAP-9] [SNAP-6] A local snapshot is discarded if the leader's snapshot replaced the log while it was
     being saved.
     """
     n1 = member(1, 1, 1)
@@ -92,7 +92,7 @@ def test_an_own_snapshot_that_a_leaders_overtook_is_forgotten() -> None:
 
 
 def test_compaction_is_a_single_write() -> None:
-    """SNAP-9: The snapshot is stored and its entries are discarded in one atomic write."""
+    """[SNAP-9] The snapshot is stored and its entries are discarded in one atomic write."""
     n1 = steady(1, 1)
     n1.slow = True
     n1.compacts(snapshot(2, 1))
@@ -101,7 +101,7 @@ def test_compaction_is_a_single_write() -> None:
 
 
 def test_entries_written_before_a_compaction_and_after_it_stay_in_order() -> None:
-    """SNAP-9: Writes reach the disk in order, so entries are discarded only once their snapshot is durable."""
+    """[SNAP-9] Writes reach the disk in order, so entries are discarded only once their snapshot is durable."""
     n1 = steady(1)
     n1.slow = True
     n1.proposes(b"before")
@@ -115,8 +115,8 @@ def test_entries_written_before_a_compaction_and_after_it_stay_in_order() -> Non
 
 
 def test_a_new_entry_after_a_compaction_continues_the_count() -> None:
-    """SNAP-9, LEADER-2: After compaction, the next entry's index follows the last one rather than restarting at
-    1.
+    """[SNAP-9] [LEADER-2] After compaction, the next entry's index follows the last one rather than restarting
+    at 1.
     """
     n1 = steady(1, 1)
     n1.compacts(snapshot(3, 2))
@@ -126,8 +126,8 @@ def test_a_new_entry_after_a_compaction_continues_the_count() -> None:
 
 
 def test_votes_are_compared_with_the_snapshot_after_a_compaction() -> None:
-    """SNAP-9, VOTE-3: A voter with an empty log compares the candidate's log with its snapshot's last index and
-    term.
+    """[SNAP-9] [VOTE-3] A voter with an empty log compares the candidate's log with its snapshot's last index
+    and term.
     """
     n1 = member(1, 2)
     n1.receives(N2, append(2, prev=(2, 2), commit=2))
@@ -172,8 +172,8 @@ def transfer(n1: Server) -> list[InstallSnapshotRequest]:
 
 
 def test_a_follower_whose_entries_are_gone_gets_the_snapshot() -> None:
-    """SNAP-8, §7: The paper states: "the leader must occasionally send snapshots to followers that
-    lag behind".
+    """[SNAP-8] The paper states: "the leader must occasionally send snapshots to followers that lag behind"
+    (Raft paper, §7).
     """
     (first,) = chunks(compacted())
     whole = snapshot(4, 2, b"0123456789")
@@ -181,7 +181,7 @@ def test_a_follower_whose_entries_are_gone_gets_the_snapshot() -> None:
 
 
 def test_snapshot_is_sent_one_chunk_at_a_time() -> None:
-    """SNAP-8, Figure 13: Each chunk carries its offset, and only the last one has `done` set."""
+    """[SNAP-8] Each chunk carries its offset, and only the last one has `done` set (Raft paper, Figure 13)."""
     got = transfer(compacted())
     assert [(c.offset, c.data, c.done) for c in got] == [
         (0, b"0123", False),
@@ -191,14 +191,16 @@ def test_snapshot_is_sent_one_chunk_at_a_time() -> None:
 
 
 def test_every_snapshot_carries_the_list_and_the_cluster_id() -> None:
-    """FORM-6: Every snapshot chunk carries the cluster's founding members and its configuration."""
+    """[FORM-6] Every snapshot chunk carries the cluster's founding members and its configuration."""
     whole = snapshot(4, 2)
     sent_along = {(c.members, c.configuration) for c in transfer(compacted())}
     assert sent_along == {(whole.origin, whole.configuration)}
 
 
 def test_after_the_snapshot_come_the_entries_behind_it() -> None:
-    """SNAP-8: Once a snapshot is installed, the leader sends the following entries at once, without probing."""
+    """[SNAP-8] Once a snapshot is installed, the leader sends the following entries at once,
+    without probing.
+    """
     n1 = compacted(chunk=100)
     (only_chunk,) = chunks(n1)
     n1.proposes(b"x")
@@ -208,7 +210,7 @@ def test_after_the_snapshot_come_the_entries_behind_it() -> None:
 
 
 def test_heartbeats_continue_during_a_transfer() -> None:
-    """SNAP-8: Heartbeats continue during a snapshot transfer, and do not refer to entries that the follower
+    """[SNAP-8] Heartbeats continue during a snapshot transfer, and do not refer to entries that the follower
     lacks.
     """
     n1 = compacted()
@@ -220,7 +222,9 @@ def test_heartbeats_continue_during_a_transfer() -> None:
 
 
 def test_the_answer_to_a_heartbeat_does_not_disturb_a_transfer() -> None:
-    """SNAP-8, LEADER-5: Neither accepting nor rejecting a heartbeat affects a snapshot transfer in progress."""
+    """[SNAP-8] [LEADER-5] Neither accepting nor rejecting a heartbeat affects a snapshot transfer
+    in progress.
+    """
     n1 = compacted()
     n1.clear_outbox()
     for answer in (yes, no):
@@ -232,7 +236,7 @@ def test_the_answer_to_a_heartbeat_does_not_disturb_a_transfer() -> None:
 
 
 def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
-    """SNAP-8: The leader resends an unanswered chunk after two election timeouts, not with every heartbeat."""
+    """[SNAP-8] The leader resends an unanswered chunk after two election timeouts, not with every heartbeat."""
     n1 = compacted()
     (first,) = chunks(n1)
     times: list[int] = []
@@ -246,7 +250,7 @@ def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
 
 
 def test_a_follower_that_lost_its_chunks_gets_them_again_without_haste() -> None:
-    """SNAP-8, SNAP-2: The leader resumes a snapshot transfer from the offset that the follower asks for."""
+    """[SNAP-8] [SNAP-2] The leader resumes a snapshot transfer from the offset that the follower asks for."""
     n1 = compacted()
     n1.receives(N2, yes(chunks(n1)[0]))
     (second,) = chunks(n1)
@@ -272,8 +276,8 @@ NO_ANSWERS: dict[str, Callable[[int], Message]] = {
 
 @pytest.mark.parametrize("answer", NO_ANSWERS.values(), ids=NO_ANSWERS)
 def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int], Message]) -> None:
-    """TERM-3, LEADER-6, SNAP-8: The leader ignores a snapshot response that matches no pending request or makes
-    an impossible claim.
+    """[TERM-3] [LEADER-6] [SNAP-8] The leader ignores a snapshot response that matches no pending request or
+    makes an impossible claim.
     """
     n1 = compacted()
     (first,) = chunks(n1)
@@ -283,7 +287,7 @@ def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int]
 
 
 def test_an_answer_without_a_transfer_is_ignored() -> None:
-    """TERM-3: An unsolicited snapshot response does not make the leader go back to earlier entries."""
+    """[TERM-3] An unsolicited snapshot response does not make the leader go back to earlier entries."""
     n1 = steady(1, 1)
     n1.receives(N2, installed(2, 2, 5), wants(2, 2, 0))
     n1.proposes(b"x")
@@ -291,7 +295,7 @@ def test_an_answer_without_a_transfer_is_ignored() -> None:
 
 
 def test_an_installed_snapshot_counts_as_acknowledged() -> None:
-    """SNAP-8, COMMIT-1: Installing a snapshot acknowledges the log up to its last index, and later entries
+    """[SNAP-8] [COMMIT-1] Installing a snapshot acknowledges the log up to its last index, and later entries
     count as usual.
     """
     n1 = compacted(chunk=100)
@@ -306,7 +310,7 @@ def test_an_installed_snapshot_counts_as_acknowledged() -> None:
 def test_a_transfer_survives_a_newer_compaction(
     kept: int, snapshots: set[int], entries: list[tuple[int, int]]
 ) -> None:
-    """SNAP-8: A transfer continues with its original snapshot after the leader takes a newer one.
+    """[SNAP-8] A transfer continues with its original snapshot after the leader takes a newer one.
 
     The leader retains a bounded number of later entries, so that it need not send the newer snapshot too.
     """
@@ -327,8 +331,8 @@ def test_a_transfer_survives_a_newer_compaction(
 
 
 def test_a_follower_that_gets_a_snapshot_is_caught_up_however_often_the_leader_compacts() -> None:
-    """SNAP-8, SNAP-9: A follower catches up even if a snapshot transfer takes longer than the interval between
-    snapshots.
+    """[SNAP-8] [SNAP-9] A follower catches up even if a snapshot transfer takes longer than the interval
+    between snapshots.
     """
     n1 = compacted()
     for index in range(5, 25):
@@ -345,7 +349,7 @@ def test_a_follower_that_gets_a_snapshot_is_caught_up_however_often_the_leader_c
 
 
 def test_a_transfer_begins_again_on_a_new_connection() -> None:
-    """SNAP-8, LEADER-7: The leader forgets in-flight snapshot chunks when their connection closes."""
+    """[SNAP-8] [LEADER-7] The leader forgets in-flight snapshot chunks when their connection closes."""
     n1 = compacted()
     n1.receives(N2, yes(chunks(n1)[0]))
     n1.clear_outbox()
@@ -356,7 +360,7 @@ def test_a_transfer_begins_again_on_a_new_connection() -> None:
 
 
 def test_a_compacted_leader_finds_a_follower_that_is_not_behind_without_a_snapshot() -> None:
-    """SNAP-8, LEADER-5: The leader can match a follower's log against the last entry of its snapshot."""
+    """[SNAP-8] [LEADER-5] The leader can match a follower's log against the last entry of its snapshot."""
     n1 = leader(1, 1, after=snapshot(4, 1))
     (probe,) = n1.appends(N2)
     n1.receives(N2, no(probe, hint=(5, None)))
@@ -364,7 +368,7 @@ def test_a_compacted_leader_finds_a_follower_that_is_not_behind_without_a_snapsh
 
 
 def test_a_compacted_leader_without_an_entry_sends_its_snapshot_to_an_empty_follower() -> None:
-    """SNAP-8: The leader can send its snapshot without first appending a new entry."""
+    """[SNAP-8] The leader can send its snapshot without first appending a new entry."""
     n1 = steady(1)
     n1.compacts(snapshot(2, 2))
     reborn = server(2, store=9)
@@ -375,7 +379,7 @@ def test_a_compacted_leader_without_an_entry_sends_its_snapshot_to_an_empty_foll
 
 
 def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
-    """SNAP-9: The core does not serialize the state machine. It only receives an event when a snapshot is
+    """[SNAP-9] The core does not serialize the state machine. It only receives an event when a snapshot is
     complete.
     """
     n1 = steady(1)
@@ -385,7 +389,7 @@ def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
 
 
 def test_a_follower_compacts_as_well() -> None:
-    """SNAP-9, §7: Each server takes snapshots independently of the leader."""
+    """[SNAP-9] Each server takes snapshots independently of the leader (Raft paper, §7)."""
     n1 = member(1, 1)
     n1.receives(N2, append(1, prev=(2, 1), commit=2))
     n1.compacts(snapshot(2, 1))
@@ -401,7 +405,7 @@ def keeping(entries: int, kept_bytes: int = 1 << 20) -> Options:
 
 
 def test_a_follower_that_lacks_a_few_entries_gets_them_and_no_snapshot() -> None:
-    """SNAP-13: The leader retains the last few entries that its snapshot covers, even across a restart."""
+    """[SNAP-13] The leader retains the last few entries that its snapshot covers, even across a restart."""
     n1 = steady(1, 1, options=keeping(2))
     n1.disconnects(N2)
     n1.proposes(b"x", b"y")
@@ -435,7 +439,7 @@ def test_a_follower_that_lacks_a_few_entries_gets_them_and_no_snapshot() -> None
     ],
 )
 def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options: Options, kept: int) -> None:
-    """SNAP-13: Entries that are smaller in total than the snapshot are retained, because they are cheaper to
+    """[SNAP-13] Entries that are smaller in total than the snapshot are retained, because they are cheaper to
     send.
     """
     n1 = steady(1, options=options)
@@ -446,8 +450,8 @@ def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options
 
 
 def test_entries_in_the_snapshot_are_not_applied_again_after_a_restart() -> None:
-    """SNAP-13, COMMIT-3: After a restart, the state machine restores the snapshot and applies only the entries
-    after it.
+    """[SNAP-13] [COMMIT-3] After a restart, the state machine restores the snapshot and applies only the
+    entries after it.
     """
     n1 = steady(1, options=keeping(99))
     n1.proposes(b"a", b"b")
@@ -459,7 +463,7 @@ def test_entries_in_the_snapshot_are_not_applied_again_after_a_restart() -> None
 
 
 def test_a_transfer_continues_after_a_lost_connection() -> None:
-    """SNAP-12: After a reconnect, the leader resumes the same snapshot at the offset that the follower asks
+    """[SNAP-12] After a reconnect, the leader resumes the same snapshot at the offset that the follower asks
     for.
     """
     n1 = compacted()
@@ -478,14 +482,14 @@ def test_a_transfer_continues_after_a_lost_connection() -> None:
 
 
 def test_a_snapshot_of_one_chunk_is_sent_without_a_question() -> None:
-    """SNAP-12: The leader does not ask for a resume offset if the snapshot fits in one chunk."""
+    """[SNAP-12] The leader does not ask for a resume offset if the snapshot fits in one chunk."""
     (first,) = chunks(compacted(chunk=100))
     assert (first.data, first.done) == (b"0123456789", True)
 
 
 def test_a_chunk_is_sent_when_the_disk_has_read_it() -> None:
-    """SNAP-8: The leader reads each chunk from disk once rather than keeping it in memory, and sends heartbeats
-    meanwhile.
+    """[SNAP-8] The leader reads each chunk from disk once rather than keeping it in memory, and sends
+    heartbeats meanwhile.
     """
     n1 = compacted()
     n1.reads_slowly = True
@@ -498,7 +502,7 @@ def test_a_chunk_is_sent_when_the_disk_has_read_it() -> None:
 
 
 def test_a_chunk_that_was_read_too_late_is_not_sent() -> None:
-    """SNAP-12: A chunk is dropped if the follower has disconnected or needs a different one by the time it is
+    """[SNAP-12] A chunk is dropped if the follower has disconnected or needs a different one by the time it is
     read.
     """
     n1 = compacted()
@@ -510,7 +514,7 @@ def test_a_chunk_that_was_read_too_late_is_not_sent() -> None:
 
 
 def test_a_snapshot_is_kept_as_long_as_it_is_sent() -> None:
-    """SNAP-12: The write of a newer snapshot tells the storage to keep the one that is still being sent."""
+    """[SNAP-12] The write of a newer snapshot tells the storage to keep the one that is still being sent."""
     n1 = compacted()
     first = snapshot(4, 2, b"0123456789")
     n1.slow = True
@@ -530,7 +534,7 @@ def test_a_snapshot_is_kept_as_long_as_it_is_sent() -> None:
 
 
 def test_a_transfer_begins_again_if_its_snapshot_is_gone() -> None:
-    """SNAP-8: If the snapshot being sent is gone, the transfer restarts with the latest one."""
+    """[SNAP-8] If the snapshot being sent is gone, the transfer restarts with the latest one."""
     n1 = compacted()
     n1.reads_slowly = True
     n1.receives(N2, yes(chunks(n1)[0]))

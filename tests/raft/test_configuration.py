@@ -29,14 +29,14 @@ def value(**changes: Any) -> dict[str, Any]:
 
 
 def test_configuration_round_trips() -> None:
-    """MEMBERS-1: Encoding and decoding a configuration preserves all four member lists."""
+    """[MEMBERS-1] Encoding and decoding a configuration preserves all four member lists."""
     changing = configuration(3, outgoing=members(4), learners=(N5,), newcomers=(N1_NEW_DISK,))
     for each in (configuration(5), changing):
         assert decode_configuration(encode_configuration(each)) == each
 
 
 def test_a_configuration_is_a_map_of_cluster_id_and_four_lists() -> None:
-    """FORM-6, MEMBERS-1: The encoding matches the specification byte for byte, so that other implementations
+    """[FORM-6] [MEMBERS-1] The encoding matches the specification byte for byte, so that other implementations
     can read it.
     """
     data = encode_configuration(configuration(servers=(N1,), learners=(N2,)))
@@ -46,7 +46,7 @@ def test_a_configuration_is_a_map_of_cluster_id_and_four_lists() -> None:
 
 
 def test_a_later_versions_key_is_ignored() -> None:
-    """MEMBERS-1, PAYLOAD-1: The decoder ignores keys that it does not know."""
+    """[MEMBERS-1] [PAYLOAD-1] The decoder ignores keys that it does not know."""
     data = msgpack.packb(value(since=1))
     assert [member.node_id for member in decode_configuration(data).voters] == ["n1", "n2"]
 
@@ -82,8 +82,8 @@ WRONG: list[Any] = [
 
 @pytest.mark.parametrize("wrong", WRONG)
 def test_malformed_configuration_is_rejected(wrong: Any) -> None:
-    """FORM-8, MEMBERS-1: All four lists must be valid member lists, and the list of voters must not
-    be empty.
+    """[FORM-8] [MEMBERS-1] All four lists must be valid member lists, and the list of voters must
+    not be empty.
     """
     with pytest.raises(ValueError, match=r"^a configuration must be|^a member must be|must be sorted"):
         decode_configuration(msgpack.packb(wrong))
@@ -91,31 +91,31 @@ def test_malformed_configuration_is_rejected(wrong: Any) -> None:
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x82", b"\x00\x00", b"\x91" * 5000, b"\xa1\xff"])
 def test_configuration_that_is_not_msgpack_is_rejected(data: bytes) -> None:
-    """FORM-8: Arbitrary bytes cause the usual decoding error, never another kind of exception."""
+    """[FORM-8] Arbitrary bytes cause the usual decoding error, never another kind of exception."""
     with pytest.raises(ValueError, match=r"bytes as a configuration|^a configuration must be"):
         decode_configuration(data)
 
 
 def test_member_list_is_limited_to_64() -> None:
-    """FORM-6, limit members_max: A member list must have between 1 and 64 servers."""
+    """[FORM-6] A member list must have between 1 and 64 servers (limit members_max)."""
     many = [server(1)._replace(node_id=NodeId(f"n{i:03}")) for i in range(65)]
     assert [is_member_list(tuple(many[:size])) for size in (0, 1, 64, 65)] == [False, True, True, False]
 
 
 def test_members_are_sorted_by_the_bytes_of_their_ids() -> None:
-    """FORM-6: Node ids sort as bytes, so n10 comes before n2 and uppercase before lowercase."""
+    """[FORM-6] Node ids sort as bytes, so n10 comes before n2 and uppercase before lowercase."""
     names = ["n2", "n10", "N3", "n1"]
     servers = [ServerId(NodeId(name), StoreId(bytes(16))) for name in names]
     assert [s.node_id for s in sorted_members(servers)] == ["N3", "n1", "n10", "n2"]
 
 
 def test_member_list_rejects_two_storage_ids_for_one_node() -> None:
-    """FORM-4."""
+    """[FORM-4]"""
     assert not is_member_list(sorted_members({N1, N2, N3, server(3, store=9)}))
 
 
 def test_a_configuration_of_a_later_version_is_refused() -> None:
-    """MEMBERS-13: A configuration from a later format version is refused, because its meaning is unknown."""
+    """[MEMBERS-13] A configuration from a later format version is refused, because its meaning is unknown."""
     assert decode_configuration(msgpack.packb(value(version=VERSION))).voters
     with pytest.raises(ValueError, match="uses version 3 of the protocol; this server speaks only 2"):
         decode_configuration(msgpack.packb(value(version=3)))

@@ -38,8 +38,8 @@ class TrackedLog:
 
 
 def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
-    """PERSIST-1, PERSIST-3: The term, the vote and the entries that change in one step go into a
-    single write.
+    """[PERSIST-1] [PERSIST-3] The term, the vote and the entries that change in one step go into a single
+    write.
     """
     book = TrackedLog(1)
     book.durable.hard_state_changed(HardState(Term(2), N2))
@@ -49,7 +49,7 @@ def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
 
 
 def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
-    """PERSIST-2: One fsync can complete several writes, but never a later write without the earlier ones."""
+    """[PERSIST-2] One fsync can complete several writes, but never a later write without the earlier ones."""
     book = TrackedLog()
     tokens: list[int] = []
     for _ in range(3):
@@ -60,7 +60,7 @@ def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
 
 
 def test_a_term_counts_only_when_it_is_durable() -> None:
-    """TERM-4: A later write that has no term and vote does not lower the durable term."""
+    """[TERM-4] A later write that has no term and vote does not lower the durable term."""
     book = TrackedLog()
     book.durable.hard_state_changed(HardState(Term(5)))
     first = book.write().token
@@ -74,7 +74,7 @@ def test_a_term_counts_only_when_it_is_durable() -> None:
 
 
 def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
-    """PERSIST-2: A late write completion does not make different entries at the same indexes durable (an ABA
+    """[PERSIST-2] A late write completion does not make different entries at the same indexes durable (an ABA
     race).
     """
     book = TrackedLog(1)
@@ -89,7 +89,7 @@ def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
 
 
 def test_even_equal_entries_count_only_by_their_last_write() -> None:
-    """PERSIST-2: If entry A is replaced by B and then by A again, the disk holds B until the third write
+    """[PERSIST-2] If entry A is replaced by B and then by A again, the disk holds B until the third write
     completes.
     """
     book = TrackedLog(1)
@@ -105,7 +105,7 @@ def test_even_equal_entries_count_only_by_their_last_write() -> None:
 
 
 def test_append_does_not_scan_all_pending_writes() -> None:
-    """PERSIST-3: Appending stays fast when a stalled disk has accumulated many pending writes."""
+    """[PERSIST-3] Appending stays fast when a stalled disk has accumulated many pending writes."""
     book = TrackedLog()
     for _ in range(3):
         book.appends(1)
@@ -130,7 +130,7 @@ def test_append_does_not_scan_all_pending_writes() -> None:
 
 
 def test_entries_changed_twice_before_a_write_are_written_from_the_lower_index() -> None:
-    """APPEND-3: Any number of in-memory truncations and appends become a single write."""
+    """[APPEND-3] Any number of in-memory truncations and appends become a single write."""
     book = TrackedLog(1, 1, 1)
     book.replaces(2, 2, 2)
     book.appends(2)
@@ -138,7 +138,7 @@ def test_entries_changed_twice_before_a_write_are_written_from_the_lower_index()
 
 
 def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> None:
-    """SNAP-9: Compaction discards the entries that the snapshot covers, in write order, and keeps the later
+    """[SNAP-9] Compaction discards the entries that the snapshot covers, in write order, and keeps the later
     ones.
     """
     book = TrackedLog(1, 1, 1)
@@ -151,7 +151,7 @@ def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> Non
 
 
 def test_entries_after_a_snapshot_accompany_it() -> None:
-    """SNAP-6: The entries written with an installed snapshot start at the index right after it."""
+    """[SNAP-6] The entries written with an installed snapshot start at the index right after it."""
     book = TrackedLog(1, 1)
     book.is_replaced_by(snapshot(9, 2))
     book.appends(3)
@@ -161,7 +161,7 @@ def test_entries_after_a_snapshot_accompany_it() -> None:
 
 
 def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
-    """SNAP-4: A snapshot counts as durable only when its own write has completed."""
+    """[SNAP-4] A snapshot counts as durable only when its own write has completed."""
     book = TrackedLog(1)
     book.appends(1, 1)
     old = book.write().token
@@ -172,7 +172,7 @@ def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
 
 
 def test_idle_means_that_nothing_is_dirty_or_on_its_way() -> None:
-    """PERSIST-2: A reply may be sent immediately only if no change is unwritten and no write is pending."""
+    """[PERSIST-2] A reply may be sent immediately only if no change is unwritten and no write is pending."""
     book = TrackedLog()
     changes: list[Callable[[], None]] = [
         lambda: book.durable.hard_state_changed(HardState(Term(2))),

@@ -27,7 +27,7 @@ from tests.raft.shorthand import (
 
 
 def test_reply_is_sent_immediately_when_no_write_is_pending() -> None:
-    """PERSIST-2: With no pending write, everything that a reply depends on is already durable."""
+    """[PERSIST-2] With no pending write, everything that a reply depends on is already durable."""
     n1 = member(1, 1)
     n1.slow = True
     n1.receives(N2, append(1, prev=(2, 1)))
@@ -35,7 +35,9 @@ def test_reply_is_sent_immediately_when_no_write_is_pending() -> None:
 
 
 def test_leader_sends_entries_while_still_writing_them() -> None:
-    """PERSIST-3, thesis §10.2.1: The leader may send AppendEntries requests before its own write is durable."""
+    """[PERSIST-3] The leader may send AppendEntries requests before its own write is durable (Raft thesis
+    §10.2.1).
+    """
     n1 = leader(1)
     acknowledge(n1, N2, N3)
     n1.clear_outbox()
@@ -46,8 +48,8 @@ def test_leader_sends_entries_while_still_writing_them() -> None:
 
 
 def test_no_request_is_sent_before_its_term_is_durable() -> None:
-    """TERM-4, PERSIST-3: A candidate that wins the other servers' votes sends no entries until its own term is
-    durable.
+    """[TERM-4] [PERSIST-3] A candidate that wins the other servers' votes sends no entries until its own term
+    is durable.
     """
     n1 = member(1, size=5)
     ask = pre_votes(n1)
@@ -62,7 +64,7 @@ def test_no_request_is_sent_before_its_term_is_durable() -> None:
 
 
 def test_a_heartbeat_is_answered_at_once_for_the_durable_part() -> None:
-    """APPEND-8: A follower acknowledges the durable part of its log at once, and the rest when it has been
+    """[APPEND-8] A follower acknowledges the durable part of its log at once, and the rest when it has been
     synced.
     """
     n1 = member(1, 1)
@@ -76,7 +78,7 @@ def test_a_heartbeat_is_answered_at_once_for_the_durable_part() -> None:
 
 
 def test_a_heartbeat_is_answered_at_once_while_a_snapshot_is_written() -> None:
-    """APPEND-8, SNAP-8: A follower answers heartbeats while it writes a large snapshot, without acknowledging
+    """[APPEND-8] [SNAP-8] A follower answers heartbeats while it writes a large snapshot, without acknowledging
     any entries.
     """
     n1 = member(1, term=2)
@@ -90,7 +92,7 @@ def test_a_heartbeat_is_answered_at_once_while_a_snapshot_is_written() -> None:
 
 
 def test_a_follower_that_writes_a_snapshot_for_long_keeps_its_leader() -> None:
-    """APPEND-8, LEADER-4: The leader stays in office when its only remaining follower is slow to write a
+    """[APPEND-8] [LEADER-4] The leader stays in office when its only remaining follower is slow to write a
     snapshot.
     """
     n1 = leader(after=snapshot(9, 1))
@@ -106,7 +108,7 @@ def test_a_follower_that_writes_a_snapshot_for_long_keeps_its_leader() -> None:
 
 
 def test_an_early_answer_never_claims_what_is_not_durable() -> None:
-    """APPEND-8, APPEND-7: After a conflicting suffix is removed, its indexes no longer count as durable."""
+    """[APPEND-8] [APPEND-7] After a conflicting suffix is removed, its indexes no longer count as durable."""
     n1 = member(1, 1, 1, 1)
     n1.slow = True
     n1.receives(N2, append(1, *commands(2, 1, 1), prev=(1, 1)))
@@ -117,7 +119,7 @@ def test_an_early_answer_never_claims_what_is_not_durable() -> None:
 
 
 def test_entries_replaced_before_being_written_are_not_acknowledged() -> None:
-    """APPEND-7: A follower never acknowledges an entry that was replaced before it reached the disk."""
+    """[APPEND-7] A follower never acknowledges an entry that was replaced before it reached the disk."""
     n1 = member(1, 1)
     n1.slow = True
     n1.receives(N2, append(1, *commands(3, 1, 1), prev=(2, 1), seq=1))
@@ -128,7 +130,7 @@ def test_entries_replaced_before_being_written_are_not_acknowledged() -> None:
 
 
 def test_entries_replaced_by_a_snapshot_are_not_acknowledged() -> None:
-    """APPEND-7, SNAP-6: A follower does not acknowledge pending entries that a snapshot has discarded."""
+    """[APPEND-7] [SNAP-6] A follower does not acknowledge pending entries that a snapshot has discarded."""
     n1 = member(1, 1)
     n1.slow = True
     n1.receives(N2, append(1, *commands(3, 1, 1), prev=(2, 1), commit=2, seq=1))
@@ -138,7 +140,7 @@ def test_entries_replaced_by_a_snapshot_are_not_acknowledged() -> None:
 
 
 def test_an_early_answer_does_not_tell_a_term_that_is_not_durable() -> None:
-    """APPEND-8, TERM-4: A follower whose disk stalls just after an election still answers, using its last
+    """[APPEND-8] [TERM-4] A follower whose disk stalls just after an election still answers, using its last
     durable term.
     """
     n1 = member(1)
@@ -151,8 +153,8 @@ def test_an_early_answer_does_not_tell_a_term_that_is_not_durable() -> None:
 
 
 def test_a_leader_takes_an_early_answer_of_an_older_term_for_a_sign_of_life() -> None:
-    """APPEND-8, LEADER-4, TERM-3: A response with an older term shows that the follower is alive if it answers
-    a request of the current term.
+    """[APPEND-8] [LEADER-4] [TERM-3] A response with an older term shows that the follower is alive if it
+    answers a request of the current term.
     """
     n1 = leader(1)
     for _ in range(20):
@@ -163,7 +165,7 @@ def test_a_leader_takes_an_early_answer_of_an_older_term_for_a_sign_of_life() ->
 
 
 def test_a_slow_disk_stops_no_heartbeat() -> None:
-    """PERSIST-3, APPEND-8: A leader whose disk stalls keeps sending heartbeats for as long as it leads."""
+    """[PERSIST-3] [APPEND-8] A leader whose disk stalls keeps sending heartbeats for as long as it leads."""
     n1 = leader(1)
     acknowledge(n1, N2, N3)
     n1.slow = True

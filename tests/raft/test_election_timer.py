@@ -31,8 +31,8 @@ def time_to_deadline(n1: Server) -> int:
 
 
 def test_election_timeouts_are_drawn_anew_from_the_whole_range() -> None:
-    """ELECT-1, LEADER-1, §5.2: Each election timeout is drawn at random from between one and two times the
-    configured value.
+    """[ELECT-1] [LEADER-1] Each election timeout is drawn at random from between one and two times the
+    configured value (Raft paper, §5.2).
     """
     n1 = member(1)
     timeouts: set[int] = set()
@@ -46,7 +46,9 @@ def test_election_timeouts_are_drawn_anew_from_the_whole_range() -> None:
 
 
 def test_two_servers_draw_different_timeouts() -> None:
-    """ELECT-1, §5.2: Different timeouts make it likely that only one server campaigns at a time."""
+    """[ELECT-1] Different timeouts make it likely that only one server campaigns at a time (Raft
+    paper, §5.2).
+    """
     recovered = member(1).kept
     options = member(1).options
     timeouts = {time_to_deadline(Server(recovered, options=options, seed=seed)) for seed in range(50)}
@@ -54,7 +56,7 @@ def test_two_servers_draw_different_timeouts() -> None:
 
 
 def test_a_candidates_timer_starts_when_its_requests_leave() -> None:
-    """ELECT-5, PERSIST-2, PREVOTE-1: A candidate gets a full election timeout after its vote is durable,
+    """[ELECT-5] [PERSIST-2] [PREVOTE-1] A candidate gets a full election timeout after its vote is durable,
     however long the write takes.
     """
     n1 = member(1)
@@ -72,8 +74,8 @@ def test_a_candidates_timer_starts_when_its_requests_leave() -> None:
 
 
 def test_a_voters_timer_starts_when_its_grant_leaves() -> None:
-    """ELECT-5: A voter's timer restarts when its grant is sent, because the candidate cannot act on
-    it earlier.
+    """[ELECT-5] A voter's timer restarts when its grant is sent, because the candidate cannot act on it
+    earlier.
     """
     n1 = member(1)
     n1.slow = True
@@ -85,7 +87,7 @@ def test_a_voters_timer_starts_when_its_grant_leaves() -> None:
 
 
 def test_a_timer_that_a_leader_restarted_is_left_alone_by_the_disk() -> None:
-    """ELECT-5, ELECT-2: A vote that becomes durable after a leader is known does not restart the election
+    """[ELECT-5] [ELECT-2] A vote that becomes durable after a leader is known does not restart the election
     timer.
     """
     n1 = member(1)
@@ -114,7 +116,7 @@ RESTARTS: list[tuple[str, Message, bool]] = [
 
 @pytest.mark.parametrize(("message", "restarts"), [case[1:] for case in RESTARTS], ids=[c[0] for c in RESTARTS])
 def test_only_a_leader_or_a_granted_vote_restarts_the_timer(message: Message, restarts: bool) -> None:
-    """ELECT-2: Only a granted vote or a request from the current leader, even a rejected one, restarts the
+    """[ELECT-2] Only a granted vote or a request from the current leader, even a rejected one, restarts the
     election timer.
     """
     n1 = member(1, 2)
@@ -125,7 +127,7 @@ def test_only_a_leader_or_a_granted_vote_restarts_the_timer(message: Message, re
 
 
 def test_a_second_leader_of_the_term_does_not_restart_the_timer() -> None:
-    """ELECT-2, APPEND-10: A request from a second leader of the same term is refused and does not restart the
+    """[ELECT-2] [APPEND-10] A request from a second leader of the same term is refused and does not restart the
     election timer.
     """
     n1 = member(1)
@@ -137,7 +139,7 @@ def test_a_second_leader_of_the_term_does_not_restart_the_timer() -> None:
 
 
 def test_a_timer_that_fires_early_or_again_changes_nothing() -> None:
-    """ELECT-1: Only elapsed time triggers an election, not the number of ticks."""
+    """[ELECT-1] Only elapsed time triggers an election, not the number of ticks."""
     n1 = member(1)
     n1.step(Ticked())
     early = (n1.role, n1.outbox)
@@ -148,7 +150,7 @@ def test_a_timer_that_fires_early_or_again_changes_nothing() -> None:
 
 
 def test_a_leader_that_fell_silent_is_named_no_longer() -> None:
-    """ELECT-1: A follower stops reporting a silent leader, so that clients are not sent to it, until it hears
+    """[ELECT-1] A follower stops reporting a silent leader, so that clients are not sent to it, until it hears
     from it again.
     """
     n1 = member(1)
@@ -161,7 +163,7 @@ def test_a_leader_that_fell_silent_is_named_no_longer() -> None:
 
 
 def test_a_fresh_server_alone_is_not_a_follower_for_ever() -> None:
-    """ELECT-1, FORM-4: A fresh single-server cluster has no peers to discover, so it campaigns when its timer
+    """[ELECT-1] [FORM-4] A fresh single-server cluster has no peers to discover, so it campaigns when its timer
     fires.
     """
     n1 = fresh(size=1)

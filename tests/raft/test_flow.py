@@ -13,7 +13,7 @@ from tests.raft.shorthand import ELECTION, N2, N3, append, no, snapshot, yes
 
 
 def test_no_seq_is_used_twice() -> None:
-    """LEADER-8: A process never reuses a sequence number, for any receiver or kind of request."""
+    """[LEADER-8] A process never reuses a sequence number, for any receiver or kind of request."""
     n1 = steady(1)
     n1.proposes(*[b"x"] * 10)
     n1.wait(ELECTION)
@@ -27,14 +27,16 @@ def test_no_seq_is_used_twice() -> None:
 
 
 def test_entries_flow_without_waiting_for_answers() -> None:
-    """LEADER-8, PERSIST-3: Once a follower's log is known to match, the leader pipelines new entries to it."""
+    """[LEADER-8] [PERSIST-3] Once a follower's log is known to match, the leader pipelines new
+    entries to it.
+    """
     n1 = steady(1)
     n1.proposes(b"a", b"b", b"c")
     assert sent(n1) == [(2, 1), (3, 1), (4, 1)]
 
 
 def test_leader_probes_for_divergence_one_request_at_a_time() -> None:
-    """LEADER-5, LEADER-8: Until the logs are known to match, additional requests would only be rejected as
+    """[LEADER-5] [LEADER-8] Until the logs are known to match, additional requests would only be rejected as
     well.
     """
     n1 = leader(1)
@@ -45,7 +47,7 @@ def test_leader_probes_for_divergence_one_request_at_a_time() -> None:
 
 
 def test_a_batch_stays_within_its_limit() -> None:
-    """LEADER-8: A request with more than one entry stays within `batch_bytes_max`."""
+    """[LEADER-8] A request with more than one entry stays within `batch_bytes_max`."""
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=3 * (100 + ENTRY_OVERHEAD)))
     n1.disconnects(N2)
     n1.proposes(*[bytes(100)] * 8)
@@ -56,7 +58,7 @@ def test_a_batch_stays_within_its_limit() -> None:
 
 
 def test_command_larger_than_a_batch_is_sent_alone() -> None:
-    """LEADER-8, limit batch_bytes_max."""
+    """[LEADER-8] An entry that exceeds `batch_bytes_max` is sent in a request of its own."""
     n1 = steady(1, options=Options(expected_size=3, batch_bytes_max=1000))
     n1.disconnects(N2)
     n1.proposes(b"small", bytes(5000), b"small")
@@ -66,7 +68,7 @@ def test_command_larger_than_a_batch_is_sent_alone() -> None:
 
 
 def test_no_more_bytes_are_on_the_way_than_a_connection_takes() -> None:
-    """LEADER-12: The leader limits the bytes in flight to a follower, and each acknowledgment frees its share
+    """[LEADER-12] The leader limits the bytes in flight to a follower, and each acknowledgment frees its share
     of the window.
     """
     entry = 100 + ENTRY_OVERHEAD
@@ -79,7 +81,7 @@ def test_no_more_bytes_are_on_the_way_than_a_connection_takes() -> None:
 
 
 def test_heartbeats_are_sent_while_the_window_is_full() -> None:
-    """LEADER-12, LEADER-1: A slow follower must keep receiving heartbeats, or it would start an election."""
+    """[LEADER-12] [LEADER-1] A slow follower must keep receiving heartbeats, or it would start an election."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(bytes(100), bytes(100))
     before = sent(n1)
@@ -88,7 +90,7 @@ def test_heartbeats_are_sent_while_the_window_is_full() -> None:
 
 
 def test_entry_larger_than_the_window_is_sent_alone() -> None:
-    """LEADER-12: An entry that is larger than the in-flight window is sent on its own."""
+    """[LEADER-12] An entry that is larger than the in-flight window is sent on its own."""
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
     n1.proposes(b"small", bytes(500), b"small")
     first = n1.appends(N2)
@@ -103,7 +105,7 @@ def test_entry_larger_than_the_window_is_sent_alone() -> None:
 
 
 def test_a_lost_connection_empties_the_window() -> None:
-    """LEADER-12, LEADER-7: After a reconnect, the leader forgets the requests that were in flight and sends
+    """[LEADER-12] [LEADER-7] After a reconnect, the leader forgets the requests that were in flight and sends
     their entries again.
     """
     n1 = steady(1, options=Options(expected_size=3, inflight_bytes_max=100))
@@ -115,7 +117,7 @@ def test_a_lost_connection_empties_the_window() -> None:
 
 
 def test_leader_limits_inflight_appends_to_unresponsive_follower() -> None:
-    """LEADER-8: The leader limits the number of requests in flight, and each response allows one more."""
+    """[LEADER-8] The leader limits the number of requests in flight, and each response allows one more."""
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=4))
     n1.proposes(*[b"x"] * 10)
     requests = n1.appends(N2)
@@ -124,7 +126,7 @@ def test_leader_limits_inflight_appends_to_unresponsive_follower() -> None:
 
 
 def test_a_full_pipeline_stops_no_heartbeat() -> None:
-    """LEADER-1, LEADER-8: When the request window is full, heartbeats are still sent, without entries."""
+    """[LEADER-1] [LEADER-8] When the request window is full, heartbeats are still sent, without entries."""
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=2))
     n1.proposes(*[b"x"] * 5)
     n1.clear_outbox()
@@ -133,7 +135,7 @@ def test_a_full_pipeline_stops_no_heartbeat() -> None:
 
 
 def test_a_follower_without_room_is_not_sent_every_commit() -> None:
-    """LEADER-8, COMMIT-1: A follower with a full window gets one commit update when the window opens, rather
+    """[LEADER-8] [COMMIT-1] A follower with a full window gets one commit update when the window opens, rather
     than one for each commit.
     """
     n1 = steady(1, options=Options(expected_size=3, inflight_requests_max=4))
@@ -148,8 +150,8 @@ def test_a_follower_without_room_is_not_sent_every_commit() -> None:
 
 
 def test_a_follower_that_is_probed_is_not_sent_every_commit() -> None:
-    """LEADER-5, LEADER-8: A follower that is being probed gets one request at a time, however often the others
-    commit.
+    """[LEADER-5] [LEADER-8] A follower that is being probed gets one request at a time, however often the
+    others commit.
     """
     n1 = leader(1)
     n1.receives(N2, yes(n1.appends(N2)[0]))
@@ -160,8 +162,8 @@ def test_a_follower_that_is_probed_is_not_sent_every_commit() -> None:
 
 
 def test_a_follower_that_gets_the_snapshot_is_not_sent_every_commit() -> None:
-    """LEADER-1, SNAP-8: A follower that is receiving a snapshot gets heartbeats, but no commit updates that it
-    could not use.
+    """[LEADER-1] [SNAP-8] A follower that is receiving a snapshot gets heartbeats, but no commit updates that
+    it could not use.
     """
     n1 = leader(1, 1, after=snapshot(9, 1))
     n1.receives(N2, yes(n1.appends(N2)[0]))
@@ -177,7 +179,7 @@ def test_a_follower_that_gets_the_snapshot_is_not_sent_every_commit() -> None:
 
 @pytest.mark.parametrize("hint", [None, (3, None), (1, None), (1, 1)])
 def test_a_lost_request_is_noticed_by_the_next_heartbeat(hint: tuple[int, int | None] | None) -> None:
-    """LEADER-5, LEADER-6: The follower rejects the heartbeat after a lost request, and the leader resends the
+    """[LEADER-5] [LEADER-6] The follower rejects the heartbeat after a lost request, and the leader resends the
     unacknowledged entries.
     """
     n1 = steady(1)
@@ -190,7 +192,7 @@ def test_a_lost_request_is_noticed_by_the_next_heartbeat(hint: tuple[int, int | 
 
 
 def test_silent_follower_does_not_leak_memory() -> None:
-    """LEADER-1, LEADER-8: The leader keeps sending heartbeats to a silent follower, but tracks only a bounded
+    """[LEADER-1] [LEADER-8] The leader keeps sending heartbeats to a silent follower, but tracks only a bounded
     number of them.
     """
     n1 = steady(1)
@@ -206,7 +208,7 @@ def test_silent_follower_does_not_leak_memory() -> None:
 
 
 def test_a_leader_that_commits_nothing_takes_no_more_than_its_limit() -> None:
-    """LEADER-8: An isolated leader stops accepting commands at `uncommitted_bytes_max`, so that its memory
+    """[LEADER-8] An isolated leader stops accepting commands at `uncommitted_bytes_max`, so that its memory
     stays bounded.
     """
     n1 = steady(1, options=Options(expected_size=3, uncommitted_bytes_max=2 * ENTRY_OVERHEAD + 10))
@@ -219,7 +221,7 @@ def test_a_leader_that_commits_nothing_takes_no_more_than_its_limit() -> None:
 
 
 def test_entries_of_earlier_leaders_do_not_count_against_the_limit() -> None:
-    """LEADER-8: Entries inherited from earlier leaders neither use up nor free the quota of
+    """[LEADER-8] Entries inherited from earlier leaders neither use up nor free the quota of
     uncommitted bytes.
     """
     n1 = leader(1, 1, 1, options=Options(expected_size=3, uncommitted_bytes_max=2 * ENTRY_OVERHEAD + 10))
@@ -230,7 +232,9 @@ def test_entries_of_earlier_leaders_do_not_count_against_the_limit() -> None:
 
 
 def test_a_server_that_does_not_lead_takes_no_proposals() -> None:
-    """COMMIT-4, §8: A non-leader refuses a proposal, which guarantees that it was not appended."""
+    """[COMMIT-4] A non-leader refuses a proposal, which guarantees that it was not appended (Raft
+    paper, §8).
+    """
     n1 = member(1)
     n1.proposes(b"x")
     assert (n1.refused, n1.lost, n1.terms) == ([b"x"], [], (1,))

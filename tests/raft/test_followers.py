@@ -52,7 +52,7 @@ def without_n3() -> Server:
 
 
 def test_all_servers_of_the_configuration_get_the_log() -> None:
-    """MEMBERS-6: The leader replicates to voters, outgoing voters, learners and newcomers."""
+    """[MEMBERS-6] The leader replicates to voters, outgoing voters, learners and newcomers."""
     changing = configuration(servers=(N1, N2), outgoing=(N1, N3), learners=(N4,), newcomers=(N5,))
     n1 = elect(with_log(entry_one(1), members_entry(1, changing)))
     acknowledge(n1, N2, N3)
@@ -60,7 +60,7 @@ def test_all_servers_of_the_configuration_get_the_log() -> None:
 
 
 def test_a_server_outside_the_cluster_gets_nothing() -> None:
-    """MEMBERS-6: A connected server receives no entries until it is added to the cluster."""
+    """[MEMBERS-6] A connected server receives no entries until it is added to the cluster."""
     n1 = steady(1)
     n1.discovers(*members(4))
     n1.connects(N4)
@@ -68,7 +68,7 @@ def test_a_server_outside_the_cluster_gets_nothing() -> None:
 
 
 def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
-    """MEMBERS-6: The leader replicates to a removed server until it knows that its removal is committed, so
+    """[MEMBERS-6] The leader replicates to a removed server until it knows that its removal is committed, so
     that it stops campaigning.
     """
     n1 = without_n3()
@@ -81,7 +81,7 @@ def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
 
 
 def test_a_removed_server_is_told_that_all_it_got_is_committed() -> None:
-    """MEMBERS-6, MEMBERS-5: A removed server with uncommitted entries would campaign forever, so the leader
+    """[MEMBERS-6] [MEMBERS-5] A removed server with uncommitted entries would campaign forever, so the leader
     sends it the commit index.
     """
     n1 = without_n3()
@@ -94,7 +94,7 @@ def test_a_removed_server_is_told_that_all_it_got_is_committed() -> None:
 
 
 def test_a_removed_server_is_told_that_what_it_got_again_is_committed() -> None:
-    """MEMBERS-6: A removed server also learns of the commit of entries that were resent or added after a
+    """[MEMBERS-6] A removed server also learns of the commit of entries that were resent or added after a
     reconnect.
     """
     n1 = without_n3()
@@ -117,7 +117,7 @@ def test_a_removed_server_is_told_that_what_it_got_again_is_committed() -> None:
 
 
 def test_a_removed_server_gets_the_entry_again_that_it_has_not_acknowledged() -> None:
-    """MEMBERS-6: The leader resends entries that a removed server may have received just before its connection
+    """[MEMBERS-6] The leader resends entries that a removed server may have received just before its connection
     was lost.
     """
     n2 = with_log(entry_one(1), members_entry(1, configuration(2)), me=N2)
@@ -133,7 +133,7 @@ def test_a_removed_server_gets_the_entry_again_that_it_has_not_acknowledged() ->
 
 
 def test_a_removed_server_that_was_down_is_told_when_it_returns() -> None:
-    """MEMBERS-6: A returning server learns of its removal even after later changes and compaction, because it
+    """[MEMBERS-6] A returning server learns of its removal even after later changes and compaction, because it
     announces its cluster id.
     """
     n1 = without_n3()
@@ -146,7 +146,7 @@ def test_a_removed_server_that_was_down_is_told_when_it_returns() -> None:
 
 
 def test_a_new_leader_tells_a_removed_server_too() -> None:
-    """MEMBERS-6: Any leader informs a removed server, not only the leader that removed it."""
+    """[MEMBERS-6] Any leader informs a removed server, not only the leader that removed it."""
     n2 = with_log(entry_one(1), members_entry(1, configuration(2)), me=N2)
     n2.discovers(*THREE, formed=[N1, N3])
     n2.connects(N3)
@@ -155,7 +155,7 @@ def test_a_new_leader_tells_a_removed_server_too() -> None:
 
 
 def test_a_removed_learner_is_told_too() -> None:
-    """MEMBERS-6: A removed learner receives the entry that removes it."""
+    """[MEMBERS-6] A removed learner receives the entry that removes it."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     for _ in range(3):
         beat(n1)
@@ -166,8 +166,8 @@ def test_a_removed_learner_is_told_too() -> None:
 
 @pytest.mark.parametrize("beats", [0, 3], ids=["at once", "later"])
 def test_a_removed_server_that_restarts_is_told_again(beats: int) -> None:
-    """MEMBERS-6: A restarted server has forgotten its commit index, and would campaign unless it is
-    told again.
+    """[MEMBERS-6] A restarted server has forgotten its commit index, and would campaign unless it is told
+    again.
     """
     n1 = without_n3()
     beat(n1)
@@ -180,7 +180,7 @@ def test_a_removed_server_that_restarts_is_told_again(beats: int) -> None:
 
 
 def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
-    """MEMBERS-6: A server's acknowledgment of its first removal does not count for its second."""
+    """[MEMBERS-6] A server's acknowledgment of its first removal does not count for its second."""
     n1 = without_n3()
     for _ in range(3):
         beat(n1)
@@ -199,7 +199,7 @@ def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
 
 
 def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
-    """MEMBERS-6: The leader replicates to a server that has a member's node id but a different storage id."""
+    """[MEMBERS-6] The leader replicates to a server that has a member's node id but a different storage id."""
     n1 = steady(1)
     n1.connects(N3_NEW_DISK)
     (probe,) = n1.appends(N3_NEW_DISK)
@@ -209,7 +209,7 @@ def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
 
 
 def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
-    """MEMBERS-6, FORM-13: A member's new disk gets no entries until entry 1 is committed, because the cluster
+    """[MEMBERS-6] [FORM-13] A member's new disk gets no entries until entry 1 is committed, because the cluster
     may never form.
     """
     n1 = leader(1)
@@ -220,7 +220,7 @@ def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
 
 
 def test_a_copy_that_is_gone_gets_nothing() -> None:
-    """MEMBERS-6, LEADER-7: The leader stops replicating to a node's new disk when the node returns with its
+    """[MEMBERS-6] [LEADER-7] The leader stops replicating to a node's new disk when the node returns with its
     original one.
     """
     n1 = steady(1)
@@ -231,7 +231,7 @@ def test_a_copy_that_is_gone_gets_nothing() -> None:
 
 
 def test_a_follower_sends_its_log_to_no_server() -> None:
-    """MEMBERS-6: Only a leader replicates its log."""
+    """[MEMBERS-6] Only a leader replicates its log."""
     n5 = learner()
     n5.connects(N4)
     n5.wait(HEARTBEAT)
@@ -239,7 +239,7 @@ def test_a_follower_sends_its_log_to_no_server() -> None:
 
 
 def test_a_removed_server_gets_no_more_entries_once_it_has_the_one_that_removed_it() -> None:
-    """MEMBERS-6: The leader stops sending new entries to a removed server, or under load it would always have
+    """[MEMBERS-6] The leader stops sending new entries to a removed server, or under load it would always have
     uncommitted ones.
     """
     n1 = without_n3()
@@ -260,7 +260,7 @@ def test_a_removed_server_gets_no_more_entries_once_it_has_the_one_that_removed_
 
 
 def test_only_voters_get_the_log_before_anything_is_known_to_be_committed() -> None:
-    """FORM-13, MEMBERS-6: A new server without a log would refuse entries from a leader whose commit index is
+    """[FORM-13] [MEMBERS-6] A new server without a log would refuse entries from a leader whose commit index is
     0.
     """
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))

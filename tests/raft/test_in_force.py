@@ -38,8 +38,8 @@ def follower() -> Server:
 
 
 def test_configuration_takes_effect_before_it_is_durable() -> None:
-    """MEMBERS-2, §6: A server uses the latest configuration in its in-memory log, even before the entry is
-    durable.
+    """[MEMBERS-2] A server uses the latest configuration in its in-memory log, even before the entry is durable
+    (Raft paper, §6).
     """
     n1 = member(1)
     n1.slow = True
@@ -51,7 +51,7 @@ def test_configuration_takes_effect_before_it_is_durable() -> None:
     "entry", [command(3, 2), members_entry(2, configuration(5))], ids=["command", "members"]
 )
 def test_previous_configuration_is_restored_if_the_entry_is_removed(entry: Entry) -> None:
-    """MEMBERS-2."""
+    """[MEMBERS-2]"""
     n1 = follower()
     n1.receives(N3, append(2, entry, prev=(2, 1)))
     expected = JOINT if entry.kind is EntryKind.COMMAND else configuration(5)
@@ -59,7 +59,7 @@ def test_previous_configuration_is_restored_if_the_entry_is_removed(entry: Entry
 
 
 def test_several_uncommitted_ones_can_be_removed_together() -> None:
-    """MEMBERS-2: Truncating the log rolls back every uncommitted configuration in the removed suffix."""
+    """[MEMBERS-2] Truncating the log rolls back every uncommitted configuration in the removed suffix."""
     n1 = member(1)
     changes = [members_entry(1, configuration(newcomers=(each,))) for each in (N4, N5)]
     n1.receives(N2, append(1, *changes, prev=(1, 1)))
@@ -68,21 +68,23 @@ def test_several_uncommitted_ones_can_be_removed_together() -> None:
 
 
 def test_entries_that_arrive_again_change_nothing() -> None:
-    """MEMBERS-2, APPEND-3: Receiving the same configuration entries twice does not change the configuration."""
+    """[MEMBERS-2] [APPEND-3] Receiving the same configuration entries twice does not change the
+    configuration.
+    """
     n1 = follower()
     n1.receives(N2, append(1, members_entry(1, JOINT), prev=(1, 1), commit=2))
     assert n1.configuration == FOUR
 
 
 def test_a_snapshot_carries_the_configuration_of_its_last_entry() -> None:
-    """MEMBERS-2: A snapshot holds the configuration in force at its last index, not the newest one."""
+    """[MEMBERS-2] A snapshot holds the configuration in force at its last index, not the newest one."""
     n1 = follower()
     at = [n1.raft.configuration_at(Index(index)) for index in (1, 2, 3)]
     assert at == [configuration(), JOINT, FOUR]
 
 
 def test_the_configuration_of_a_snapshot_stays_known_when_its_entries_are_gone() -> None:
-    """MEMBERS-2: A server can fall back to its snapshot's configuration if a later configuration entry is
+    """[MEMBERS-2] A server can fall back to its snapshot's configuration if a later configuration entry is
     removed.
     """
     n1 = follower()
@@ -93,7 +95,7 @@ def test_the_configuration_of_a_snapshot_stays_known_when_its_entries_are_gone()
 
 
 def test_a_snapshot_that_is_installed_brings_its_configuration() -> None:
-    """MEMBERS-2, SNAP-6: Installing a snapshot replaces the configurations of the discarded log with the
+    """[MEMBERS-2] [SNAP-6] Installing a snapshot replaces the configurations of the discarded log with the
     snapshot's own.
     """
     n1 = follower()
@@ -102,7 +104,7 @@ def test_a_snapshot_that_is_installed_brings_its_configuration() -> None:
 
 
 def test_kept_entries_before_the_snapshot_say_nothing_about_the_present() -> None:
-    """MEMBERS-2, SNAP-13: After a restart, retained entries that the snapshot covers do not override the
+    """[MEMBERS-2] [SNAP-13] After a restart, retained entries that the snapshot covers do not override the
     snapshot's configuration.
     """
     kept = Options(expected_size=3, kept_entries=10)
@@ -115,7 +117,7 @@ def test_kept_entries_before_the_snapshot_say_nothing_about_the_present() -> Non
 
 
 def test_a_log_that_begins_before_its_snapshot_ends_is_read_from_there_on() -> None:
-    """MEMBERS-2: The recovered configuration is correct wherever the snapshot ends within the retained log."""
+    """[MEMBERS-2] The recovered configuration is correct wherever the snapshot ends within the retained log."""
     changes = [configuration(size) for size in (3, 4, 5)]
     entries = tuple(members_entry(1, each) for each in changes)
     for end in (1, 2, 3):
@@ -127,7 +129,7 @@ def test_a_log_that_begins_before_its_snapshot_ends_is_read_from_there_on() -> N
 
 
 def test_the_origin_never_changes() -> None:
-    """FORM-6: A cluster's origin is the member list in entry 1, regardless of later membership changes."""
+    """[FORM-6] A cluster's origin is the member list in entry 1, regardless of later membership changes."""
     n1 = follower()
     n1.receives(N2, append(1, prev=(3, 1), commit=3))
     n1.compacts(snapshot(3, 1, now=FOUR))
@@ -135,7 +137,7 @@ def test_the_origin_never_changes() -> None:
 
 
 def test_a_leader_sends_the_snapshots_own_configuration() -> None:
-    """MEMBERS-2, FORM-6: An InstallSnapshot request carries the snapshot's configuration, even if the leader
+    """[MEMBERS-2] [FORM-6] An InstallSnapshot request carries the snapshot's configuration, even if the leader
     has a newer one.
     """
     n1 = leader(1)

@@ -25,7 +25,7 @@ def assert_still_follows(n1: Server) -> None:
 
 @pytest.mark.parametrize(("me", "turn"), [(N1, 1), (N3, 2)])
 def test_remaining_voters_request_pre_votes_in_turns(me: ServerId, turn: int) -> None:
-    """ELECT-1, PREVOTE-1."""
+    """[ELECT-1] [PREVOTE-1]"""
     follower = follower_of_n2(me)
     follower.step(LeaderDown(N2))
     follower.tick()
@@ -33,7 +33,7 @@ def test_remaining_voters_request_pre_votes_in_turns(me: ServerId, turn: int) ->
 
 
 def test_pre_vote_is_granted_as_soon_as_the_leader_is_down() -> None:
-    """PREVOTE-2."""
+    """[PREVOTE-2]"""
     n1 = follower_of_n2()
     n1.step(LeaderDown(N2))
     n1.receives(N3, pre_vote(1, last=(1, 1)))
@@ -41,7 +41,7 @@ def test_pre_vote_is_granted_as_soon_as_the_leader_is_down() -> None:
 
 
 def test_request_from_the_leader_cancels_fast_failover() -> None:
-    """ELECT-2, PREVOTE-2."""
+    """[ELECT-2] [PREVOTE-2]"""
     n1 = follower_of_n2()
     n1.step(LeaderDown(N2))
     n1.receives(N2, append(1, prev=(1, 1)))
@@ -49,7 +49,7 @@ def test_request_from_the_leader_cancels_fast_failover() -> None:
 
 
 def test_report_about_another_server_is_ignored() -> None:
-    """ELECT-1: A follower ignores the report, because its leader may have changed while it was redialing."""
+    """[ELECT-1] A follower ignores the report, because its leader may have changed while it was redialing."""
     n1 = follower_of_n2()
     n1.step(LeaderDown(N3))
     assert_still_follows(n1)

@@ -26,8 +26,8 @@ def make(terms: tuple[int, ...], base: int = 0) -> Log:
 @pytest.mark.parametrize("base", [0, 5])
 @for_each("terms", TERMS)
 def test_every_index_has_its_term_and_no_other(terms: tuple[int, ...], base: int) -> None:
-    """APPEND-2, ELECT-3, VOTE-3: The log returns the right term, or none, for indexes before, at and after its
-    base and beyond its end.
+    """[APPEND-2] [ELECT-3] [VOTE-3] The log returns the right term, or none, for indexes before, at and after
+    its base and beyond its end.
     """
     model = {base: 1 if base else 0} | {base + 1 + place: term for place, term in enumerate(terms)}
     log = make(terms, base)
@@ -37,8 +37,8 @@ def test_every_index_has_its_term_and_no_other(terms: tuple[int, ...], base: int
 
 @for_each("terms", TERMS)
 def test_up_to_date_compares_the_last_term_and_then_the_length(terms: tuple[int, ...]) -> None:
-    """VOTE-3, §5.4.1: The log with the later last term is more up to date. If the terms are equal, the longer
-    log is.
+    """[VOTE-3] The log with the later last term is more up to date. If the terms are equal, the longer log is
+    (Raft paper, §5.4.1).
     """
     mine = (terms[-1] if terms else 0, len(terms))
     theirs = [(index, term) for index in range(7) for term in range(5)]
@@ -48,7 +48,7 @@ def test_up_to_date_compares_the_last_term_and_then_the_length(terms: tuple[int,
 
 @for_each("have", TERMS)
 def test_the_first_difference_is_a_missing_entry_or_another_term(have: tuple[int, ...]) -> None:
-    """APPEND-3, APPEND-4: Incoming entries are new from the first index at which the log has no entry or a
+    """[APPEND-3] [APPEND-4] Incoming entries are new from the first index at which the log has no entry or a
     different term.
     """
     for new, first in product(TERMS, range(1, len(have) + 2)):
@@ -60,7 +60,7 @@ def test_the_first_difference_is_a_missing_entry_or_another_term(have: tuple[int
 
 @for_each("terms", TERMS)
 def test_the_run_of_a_term_is_found_from_both_ends(terms: tuple[int, ...]) -> None:
-    """LEADER-5: The log finds both the first and the last index of a term, which conflict hints need."""
+    """[LEADER-5] The log finds both the first and the last index of a term, which conflict hints need."""
     log = make(terms, base=5)
     for place, term in enumerate(terms):
         assert log.first_index_of_term_at(Index(6 + place)) == 6 + terms.index(term)
@@ -70,7 +70,7 @@ def test_the_run_of_a_term_is_found_from_both_ends(terms: tuple[int, ...]) -> No
 
 @pytest.mark.parametrize("index", [5, 6, 7, 8])
 def test_compaction_changes_no_index_and_no_term(index: int) -> None:
-    """SNAP-9."""
+    """[SNAP-9]"""
     log = make((1, 2, 3), base=5)
     before = [log.term_at(Index(i)) for i in range(index, 10)]
     log.compact(Index(index))
@@ -79,7 +79,7 @@ def test_compaction_changes_no_index_and_no_term(index: int) -> None:
 
 @pytest.mark.parametrize("index", [4, 9])
 def test_a_log_cannot_be_compacted_to_where_it_has_nothing(index: int) -> None:
-    """SNAP-9: Compacting to an index that the log does not contain is a programming error."""
+    """[SNAP-9] Compacting to an index that the log does not contain is a programming error."""
     with pytest.raises(AssertionError, match=f"cannot compact to {index}, outside 5..8"):
         make((1, 2, 3), base=5).compact(Index(index))
 
@@ -89,7 +89,7 @@ def sized(*sizes: int) -> Log:
 
 
 def test_batch_holds_exactly_the_entries_that_fit() -> None:
-    """LEADER-8: A batch of several entries stays within `batch_bytes_max`, including the overhead of each
+    """[LEADER-8] A batch of several entries stays within `batch_bytes_max`, including the overhead of each
     entry.
     """
     room = 100 + 200 + 2 * ENTRY_OVERHEAD
@@ -98,7 +98,7 @@ def test_batch_holds_exactly_the_entries_that_fit() -> None:
 
 
 def test_a_batch_from_the_end_is_empty() -> None:
-    """LEADER-1: A batch that starts after the last entry is empty, which makes the request a heartbeat."""
+    """[LEADER-1] A batch that starts after the last entry is empty, which makes the request a heartbeat."""
     assert make((1, 1)).batch(Index(3), 1000) == ()
 
 
@@ -106,7 +106,7 @@ def test_a_batch_from_the_end_is_empty() -> None:
 def test_a_log_with_little_memory_answers_like_one_that_has_everything(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LEADER-5, SNAP-13: A log with evicted entries reports exact terms, and estimates sizes so that it never
+    """[LEADER-5] [SNAP-13] A log with evicted entries reports exact terms, and estimates sizes so that it never
     retains too much.
     """
     monkeypatch.setattr("casty.raft.log.SIZE_STEP", 200)
@@ -171,7 +171,7 @@ class CountingList(list[Entry]):
 
 
 def test_a_batch_costs_no_more_in_a_long_log() -> None:
-    """LEADER-8: Building a request reads only the entries in the batch, however long the log is."""
+    """[LEADER-8] Building a request reads only the entries in the batch, however long the log is."""
     log = make((1,) * 1000)
     entries = log._entries = CountingList(commands(1, *[1] * 1000))
     batch = log.batch(Index(998), 1 << 20)

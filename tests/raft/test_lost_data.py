@@ -31,7 +31,7 @@ def extent(request: AppendEntriesRequest) -> tuple[int, int]:
 
 @pytest.mark.parametrize("hint", [(1, None), (3, None), (2, 1)], ids=["empty", "shorter", "another entry"])
 def test_a_refusal_of_what_was_acknowledged_before_is_a_loss(hint: tuple[int, int | None]) -> None:
-    """LEADER-10: The leader reports data loss once, with the acknowledged index, whatever the follower's log
+    """[LEADER-10] The leader reports data loss once, with the acknowledged index, whatever the follower's log
     now contains.
     """
     n1 = steady(1, 1)
@@ -45,7 +45,7 @@ def test_a_refusal_of_what_was_acknowledged_before_is_a_loss(hint: tuple[int, in
 
 
 def test_the_first_request_to_a_new_boot_asks_for_what_was_acknowledged() -> None:
-    """LEADER-7, LEADER-10: The leader probes a restarted follower at its acknowledged index, since
+    """[LEADER-7] [LEADER-10] The leader probes a restarted follower at its acknowledged index, since
     unacknowledged entries may be lost.
     """
     n1 = steady(1, 1)
@@ -54,7 +54,7 @@ def test_the_first_request_to_a_new_boot_asks_for_what_was_acknowledged() -> Non
 
 
 def test_acknowledgments_are_remembered_across_several_restarts() -> None:
-    """LEADER-10: The leader remembers an acknowledgment even if the follower restarts again without
+    """[LEADER-10] The leader remembers an acknowledgment even if the follower restarts again without
     acknowledging anything.
     """
     n1 = steady(1, 1)
@@ -63,8 +63,8 @@ def test_acknowledgments_are_remembered_across_several_restarts() -> None:
 
 
 def test_a_server_that_lost_data_does_not_count() -> None:
-    """LEADER-10, COMMIT-1: A server that lost data counts neither toward commits nor toward the leader's quorum
-    check.
+    """[LEADER-10] [COMMIT-1] A server that lost data counts neither toward commits nor toward the leader's
+    quorum check.
     """
     n1 = steady(1, 1)
     n1.disconnects(N3)
@@ -79,7 +79,7 @@ def test_a_server_that_lost_data_does_not_count() -> None:
 
 
 def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
-    """LEADER-10: A server that lost data counts again once it restarts with the correct data directory."""
+    """[LEADER-10] A server that lost data counts again once it restarts with the correct data directory."""
     n1 = steady(1, 1)
     probe = reconnect(n1)
     n1.receives(N2, no(probe, hint=SHORT))
@@ -97,7 +97,7 @@ def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
 
 
 def test_a_late_refusal_is_not_a_loss() -> None:
-    """LEADER-10, LEADER-6: A rejection that was sent before an acknowledgment, but arrives after it, is not
+    """[LEADER-10] [LEADER-6] A rejection that was sent before an acknowledgment, but arrives after it, is not
     evidence of data loss.
     """
     n1 = steady(1)
@@ -112,8 +112,8 @@ def test_a_late_refusal_is_not_a_loss() -> None:
 
 @pytest.mark.parametrize("hint", [None, (4, None)], ids=["none", "beyond what was asked"])
 def test_a_refusal_without_a_useful_hint_is_not_a_loss(hint: tuple[int, int | None] | None) -> None:
-    """LEADER-10: A rejection can have other causes than data loss, such as a second leader or a conflict with a
-    committed entry.
+    """[LEADER-10] A rejection can have other causes than data loss, such as a second leader or a conflict with
+    a committed entry.
     """
     n1 = steady(1, 1)
     n1.receives(N2, no(reconnect(n1), hint=hint))
@@ -121,7 +121,7 @@ def test_a_refusal_without_a_useful_hint_is_not_a_loss(hint: tuple[int, int | No
 
 
 def test_another_disk_has_lost_nothing() -> None:
-    """LEADER-10, FORM-1: A node with a new disk is a new server, which has never acknowledged anything."""
+    """[LEADER-10] [FORM-1] A node with a new disk is a new server, which has never acknowledged anything."""
     n1 = steady(1, 1)
     reborn = server(2, store=9)
     n1.connects(reborn)
@@ -132,7 +132,7 @@ def test_another_disk_has_lost_nothing() -> None:
 
 
 def test_a_learner_in_between_hides_no_loss() -> None:
-    """LEADER-10: Data loss is detected even if a server with the same node id and another disk connected in
+    """[LEADER-10] Data loss is detected even if a server with the same node id and another disk connected in
     between.
     """
     n1 = steady(1, 1)
@@ -148,7 +148,7 @@ def test_a_learner_in_between_hides_no_loss() -> None:
 
 
 def test_a_snapshot_that_was_installed_is_acknowledged() -> None:
-    """LEADER-10, SNAP-8: Losing an installed snapshot is detected in the same way as losing acknowledged
+    """[LEADER-10] [SNAP-8] Losing an installed snapshot is detected in the same way as losing acknowledged
     entries.
     """
     n1 = leader(1, after=snapshot(5, 1))
@@ -164,7 +164,7 @@ def test_a_snapshot_that_was_installed_is_acknowledged() -> None:
 
 
 def test_the_next_term_knows_nothing_of_it() -> None:
-    """LEADER-10: A leader can detect only the loss of entries that were acknowledged in its own term."""
+    """[LEADER-10] A leader can detect only the loss of entries that were acknowledged in its own term."""
     n1 = leader(1, 1)
     n1.step(Connected(N2, b"boot 2"))
     (probe,) = n1.appends(N2)[-1:]

@@ -69,7 +69,7 @@ def steps(cluster: Cluster) -> list[str]:
     ],
 )
 def test_changes_go_as_the_specification_shows(title: str, happens: Callable[[], Cluster]) -> None:
-    """MEMBERS-7, MEMBERS-8, MEMBERS-9, MEMBERS-10, TRANSFER-1, TRANSFER-2."""
+    """[MEMBERS-7] [MEMBERS-8] [MEMBERS-9] [MEMBERS-10] [TRANSFER-1] [TRANSFER-2]"""
     assert steps(happens()) == [line for line in squeezed(shown(title)) if line]
 
 
@@ -93,7 +93,7 @@ def transfers_leadership(cluster: Cluster, to: ServerId) -> Cluster:
 
 
 def test_a_cluster_grows_to_five_and_shrinks_to_one() -> None:
-    """MEMBERS-8: No command is lost while servers are added and removed one at a time."""
+    """[MEMBERS-8] No command is lost while servers are added and removed one at a time."""
     cluster = cluster_with(N4, N5)
     for change in ("add", "add", "remove", "remove", "remove", "remove"):
         voters = cluster[N1].configuration.voters
@@ -106,8 +106,8 @@ def test_a_cluster_grows_to_five_and_shrinks_to_one() -> None:
 
 
 def test_a_replaced_disk_counts() -> None:
-    """FORM-1, MEMBERS-8: After a lost disk is replaced, the cluster can tolerate the failure of another server
-    again.
+    """[FORM-1] [MEMBERS-8] After a lost disk is replaced, the cluster can tolerate the failure of another
+    server again.
     """
     cluster = adds(cluster_with(N3_NEW_DISK), N3_NEW_DISK)
     cluster.cut_off(N2)
@@ -119,8 +119,8 @@ def test_a_replaced_disk_counts() -> None:
 
 
 def test_two_servers_are_replaced_at_once() -> None:
-    """MEMBERS-8: The joint configuration makes the change safe although {n1 n2 n3} and {n1 n4 n5} have disjoint
-    majorities.
+    """[MEMBERS-8] The joint configuration makes the change safe although {n1 n2 n3} and {n1 n4 n5} have
+    disjoint majorities.
     """
     cluster = cluster_with(N4, N5)
     cluster.changes(N1, add=(N4, N5), remove=(N2, N3))
@@ -131,7 +131,7 @@ def test_two_servers_are_replaced_at_once() -> None:
 
 
 def test_removed_servers_stay_quiet() -> None:
-    """MEMBERS-6, MEMBERS-11: Servers that know they were removed do not campaign."""
+    """[MEMBERS-6] [MEMBERS-11] Servers that know they were removed do not campaign."""
     cluster = cluster_with()
     cluster.changes(N1, remove=(N1,))
     cluster.wait(10 * ELECTION)
@@ -142,7 +142,7 @@ def test_removed_servers_stay_quiet() -> None:
 
 
 def test_a_leader_is_replaced_without_an_election_timeout() -> None:
-    """TRANSFER-1, TRANSFER-2: A leadership transfer completes without any time passing."""
+    """[TRANSFER-1] [TRANSFER-2] A leadership transfer completes without any time passing."""
     cluster = cluster_with()
     before = cluster[N3].now
     cluster.transfers_leadership(N1, N3)
@@ -161,7 +161,7 @@ def test_a_leader_is_replaced_without_an_election_timeout() -> None:
 def test_the_next_leader_ends_what_a_failed_one_began(
     step: str, expected: set[str], successor: ServerId
 ) -> None:
-    """MEMBERS-8, MEMBERS-9: A new leader undoes a change that was still catching up, and completes one whose
+    """[MEMBERS-8] [MEMBERS-9] A new leader undoes a change that was still catching up, and completes one whose
     joint configuration it has.
     """
     cluster = cluster_with(N4)
@@ -179,7 +179,7 @@ def test_the_next_leader_ends_what_a_failed_one_began(
 
 
 def test_a_newcomer_that_disappears_does_not_harm_the_cluster() -> None:
-    """MEMBERS-9: The old voters alone form the quorum until a new server has caught up."""
+    """[MEMBERS-9] The old voters alone form the quorum until a new server has caught up."""
     cluster = cluster_with(N4)
     cluster.cut_off(N4)
     cluster[N1].connects(N4)  # the leader does not know it yet
@@ -192,8 +192,8 @@ def test_a_newcomer_that_disappears_does_not_harm_the_cluster() -> None:
 
 
 def test_a_follower_that_was_down_during_two_changes_finds_the_cluster() -> None:
-    """FORM-7, MEMBERS-4: n3 knows only n1 and n2, which are gone, yet it follows and votes for the new members
-    n4 and n5.
+    """[FORM-7] [MEMBERS-4] n3 knows only n1 and n2, which are gone, yet it follows and votes for the new
+    members n4 and n5.
     """
     cluster = cluster_with(N4, N5)
     cluster.cut_off(N3)
@@ -212,8 +212,8 @@ def test_a_follower_that_was_down_during_two_changes_finds_the_cluster() -> None
 
 
 def test_a_server_that_was_removed_while_it_was_down_learns_it() -> None:
-    """MEMBERS-6, MEMBERS-11: A server learns of its removal even when no remaining log entry shows that it was
-    ever a member.
+    """[MEMBERS-6] [MEMBERS-11] A server learns of its removal even when no remaining log entry shows that it
+    was ever a member.
     """
     cluster = cluster_with(N4, size=5)
     cluster.cut_off(N5)
@@ -233,7 +233,7 @@ def test_a_server_that_was_removed_while_it_was_down_learns_it() -> None:
 
 
 def test_a_locked_server_joins_a_cluster_whose_members_have_all_changed() -> None:
-    """FORM-7, FORM-8: A server that has been down since it voted to form the cluster accepts a leader that
+    """[FORM-7] [FORM-8] A server that has been down since it voted to form the cluster accepts a leader that
     joined later.
     """
     cluster = Cluster(member(1), member(1, me=N2), fresh(3, me=N4, discovered=False))
@@ -250,8 +250,8 @@ def test_a_locked_server_joins_a_cluster_whose_members_have_all_changed() -> Non
 
 
 def test_a_snapshot_between_two_steps_brings_the_joint_list() -> None:
-    """MEMBERS-2, MEMBERS-8: A server that learns the joint configuration only from a snapshot can complete the
-    change.
+    """[MEMBERS-2] [MEMBERS-8] A server that learns the joint configuration only from a snapshot can complete
+    the change.
     """
     cluster = cluster_with(N4)
     cluster.cut_off(N2)

@@ -47,8 +47,8 @@ STATES: list[tuple[Callable[[], Server], str]] = [
 
 @pytest.mark.parametrize(("make", "expected"), STATES)
 def test_the_disk_says_how_far_a_server_belongs_to_a_cluster(make: Callable[[], Server], expected: str) -> None:
-    """FORM-2: A server is FRESH with an empty disk, LOCKED with a member list but no log, and MEMBER with a log
-    or snapshot.
+    """[FORM-2] A server is FRESH with an empty disk, LOCKED with a member list but no log, and MEMBER with a
+    log or snapshot.
 
     A restart does not change this state.
     """
@@ -57,7 +57,7 @@ def test_the_disk_says_how_far_a_server_belongs_to_a_cluster(make: Callable[[], 
 
 
 def test_a_server_that_lost_its_disk_is_another_server() -> None:
-    """FORM-1: A server is identified by its node id and storage id, so n1 with a new disk is not the n1 that
+    """[FORM-1] A server is identified by its node id and storage id, so n1 with a new disk is not the n1 that
     voted.
     """
     n2 = member(1, me=N2)
@@ -76,7 +76,7 @@ def test_a_server_that_lost_its_disk_is_another_server() -> None:
 def test_a_fresh_server_waits_until_it_has_discovered_exactly_its_cluster(
     discovered: tuple[ServerId, ...],
 ) -> None:
-    """FORM-4: A fresh server campaigns only when it has discovered exactly the expected number of nodes,
+    """[FORM-4] A fresh server campaigns only when it has discovered exactly the expected number of nodes,
     including itself.
     """
     n1 = fresh(3)
@@ -85,7 +85,7 @@ def test_a_fresh_server_waits_until_it_has_discovered_exactly_its_cluster(
 
 
 def test_a_fresh_server_asks_for_the_list_it_discovered() -> None:
-    """FORM-4, FORM-3: A fresh server starts a formation election with the sorted list of the servers that it
+    """[FORM-4] [FORM-3] A fresh server starts a formation election with the sorted list of the servers that it
     discovered.
     """
     n1 = fresh(3, discovered=False)
@@ -94,7 +94,7 @@ def test_a_fresh_server_asks_for_the_list_it_discovered() -> None:
 
 
 def test_rediscovery_does_not_postpone_the_election() -> None:
-    """FORM-4, ELECT-2: Discovering the same servers again does not restart the election timer."""
+    """[FORM-4] [ELECT-2] Discovering the same servers again does not restart the election timer."""
     n1 = fresh(3)
     before = n1.raft.deadline
     n1.later(900)
@@ -104,7 +104,7 @@ def test_rediscovery_does_not_postpone_the_election() -> None:
 
 @pytest.mark.parametrize("others", [(N1, N2), (N1, N2, N3, N4), (N1, N2, N4)])
 def test_a_question_about_a_list_that_is_no_longer_there_is_withdrawn(others: tuple[ServerId, ...]) -> None:
-    """FORM-4: Late pre-votes do not lock a member list once the set of discovered servers has changed."""
+    """[FORM-4] Late pre-votes do not lock a member list once the set of discovered servers has changed."""
     n1 = fresh(3)
     ask = pre_votes(n1)
     n1.receives(N2, yes(ask))
@@ -117,8 +117,8 @@ def test_a_question_about_a_list_that_is_no_longer_there_is_withdrawn(others: tu
 
 
 def test_formation_needs_every_single_vote() -> None:
-    """FORM-3: Forming a cluster needs every vote, because two different member lists could each win
-    a majority.
+    """[FORM-3] Forming a cluster needs every vote, because two different member lists could each win a
+    majority.
     """
     n1 = fresh(3)
     ask = pre_votes(n1)
@@ -132,7 +132,7 @@ def test_formation_needs_every_single_vote() -> None:
 
 
 def test_no_list_is_locked_before_a_unanimous_pre_vote() -> None:
-    """FORM-3: A surplus server that appears before the pre-vote is unanimous only delays formation."""
+    """[FORM-3] A surplus server that appears before the pre-vote is unanimous only delays formation."""
     n1 = fresh(3)
     ask = pre_votes(n1)
     n1.receives(N2, yes(ask))
@@ -142,7 +142,7 @@ def test_no_list_is_locked_before_a_unanimous_pre_vote() -> None:
 
 
 def test_a_locked_server_campaigns_for_its_own_list_whatever_it_discovers() -> None:
-    """FORM-2, FORM-3: A locked member list never changes, and the election still needs every server on it."""
+    """[FORM-2] [FORM-3] A locked member list never changes, and the election still needs every server on it."""
     n1 = locked(3, term=4)
     n1.discovers(N1, N2, N4)
     ask = pre_votes(n1)
@@ -157,7 +157,7 @@ def test_a_locked_server_campaigns_for_its_own_list_whatever_it_discovers() -> N
 
 
 def test_list_term_and_vote_are_durable_before_the_grant_leaves() -> None:
-    """FORM-5, FORM-4."""
+    """[FORM-5] [FORM-4]"""
     n1 = fresh(3)
     n1.slow = True
     n1.receives(N2, vote(1, formation=True))
@@ -169,8 +169,8 @@ def test_list_term_and_vote_are_durable_before_the_grant_leaves() -> None:
 
 
 def test_a_fresh_server_keeps_its_store_id_before_it_grants_a_pre_vote() -> None:
-    """FORM-15, FORM-3, PREVOTE-1: A pre-vote lets the candidate lock a list that names this storage id, so the
-    id must survive a restart.
+    """[FORM-15] [FORM-3] [PREVOTE-1] A pre-vote lets the candidate lock a list that names this storage id, so
+    the id must survive a restart.
     """
     n1 = fresh(3)
     n1.slow = True
@@ -195,7 +195,7 @@ NOT_FOR_FRESH = [
 
 @pytest.mark.parametrize("request_", NOT_FOR_FRESH, ids=["no formation", "longer", "shorter", "another store"])
 def test_a_fresh_server_answers_for_no_other_list_and_no_other_kind(request_: VoteRequest) -> None:
-    """FORM-4: A fresh server answers only formation requests whose member list equals the one that it
+    """[FORM-4] A fresh server answers only formation requests whose member list equals the one that it
     discovered.
     """
     n1 = fresh(3)
@@ -205,7 +205,7 @@ def test_a_fresh_server_answers_for_no_other_list_and_no_other_kind(request_: Vo
 
 
 def test_a_fresh_server_answers_only_servers_on_the_list() -> None:
-    """FORM-4, FORM-7: The candidate must itself be on the member list that it proposes."""
+    """[FORM-4] [FORM-7] The candidate must itself be on the member list that it proposes."""
     n1 = fresh(3)
     n1.receives(N4, vote(1, formation=True))
     assert (n1.sent_to(N4), n1.term) == ([], 0)
@@ -213,7 +213,7 @@ def test_a_fresh_server_answers_only_servers_on_the_list() -> None:
 
 @pytest.mark.parametrize("formation", [True, False])
 def test_a_locked_server_votes_in_either_kind_of_election_for_its_own_list(formation: bool) -> None:
-    """FORM-5: A candidate that already has entry 1 holds a regular election, and may need the votes of locked
+    """[FORM-5] A candidate that already has entry 1 holds a regular election, and may need the votes of locked
     servers.
     """
     n1 = locked(3)
@@ -222,7 +222,7 @@ def test_a_locked_server_votes_in_either_kind_of_election_for_its_own_list(forma
 
 
 def test_a_locked_server_votes_for_no_other_list() -> None:
-    """FORM-5."""
+    """[FORM-5]"""
     n1 = locked(3)
     n1.receives(N2, vote(2, last=(2, 2), members=members(4)), pre_vote(2, last=(2, 2), members=(N1, N2)))
     assert n1.sent_to(N2) == [denied(2), pre_denied(2)]
@@ -230,7 +230,7 @@ def test_a_locked_server_votes_for_no_other_list() -> None:
 
 
 def test_a_lock_outlives_votes_terms_and_the_first_entry() -> None:
-    """FORM-2."""
+    """[FORM-2]"""
     n1 = locked(3)
     n1.receives(N2, vote(2, formation=True), append(3, entry_one(3)), append(4))
     n1.receives(N3, vote(9, last=(9, 9)))
@@ -251,8 +251,8 @@ INCOMPATIBLE: list[tuple[str, Callable[[], Server], Message, Message]] = [
 def test_a_listed_candidate_that_cannot_have_the_vote_is_told_so(
     make: Callable[[], Server], request_: Message, answer: Message
 ) -> None:
-    """TERM-2, PREVOTE-2, FORM-5: A candidate on the receiver's member list always gets a response, even if it
-    proposes a different list.
+    """[TERM-2] [PREVOTE-2] [FORM-5] A candidate on the receiver's member list always gets a response, even if
+    it proposes a different list.
     """
     n1 = make()
     n1.receives(N2, request_)

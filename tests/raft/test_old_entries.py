@@ -48,7 +48,7 @@ def with_evicted_entries(recovered: Recovered, log_bytes_max: int = 1) -> Recove
 
 
 def test_entries_are_evicted_once_durable_and_applied() -> None:
-    """COMMIT-3: An entry leaves memory only when it is durable and applied, and only if the memory limit
+    """[COMMIT-3] An entry leaves memory only when it is durable and applied, and only if the memory limit
     requires it.
     """
     n1 = steady(1, options=SMALL)
@@ -63,7 +63,7 @@ def test_entries_are_evicted_once_durable_and_applied() -> None:
 
 
 def test_a_follower_that_is_far_behind_gets_entries_from_the_disk() -> None:
-    """LEADER-5: The leader probes with an empty request before it reads from disk, since the follower may need
+    """[LEADER-5] The leader probes with an empty request before it reads from disk, since the follower may need
     other entries.
     """
     n1 = far_behind()
@@ -79,7 +79,7 @@ def test_a_follower_that_is_far_behind_gets_entries_from_the_disk() -> None:
 
 
 def test_a_leader_continues_while_the_disk_reads() -> None:
-    """LEADER-1: The leader keeps sending heartbeats during a disk read, and does not request the same read
+    """[LEADER-1] The leader keeps sending heartbeats during a disk read, and does not request the same read
     twice.
     """
     n1 = far_behind()
@@ -93,8 +93,8 @@ def test_a_leader_continues_while_the_disk_reads() -> None:
 
 
 def test_entries_read_from_disk_are_sent_in_batches() -> None:
-    """LEADER-8: The leader splits loaded entries into batches, because storage may return more than fits in one
-    request.
+    """[LEADER-8] The leader splits loaded entries into batches, because storage may return more than fits in
+    one request.
     """
     n1 = far_behind()
     acknowledge(n1, N2)
@@ -105,7 +105,7 @@ def test_entries_read_from_disk_are_sent_in_batches() -> None:
 
 
 def test_entries_read_from_disk_are_sent_first() -> None:
-    """LEADER-5: Loaded entries may overlap those in memory, but no entry is sent twice."""
+    """[LEADER-5] Loaded entries may overlap those in memory, but no entry is sent twice."""
     n1 = far_behind()
     acknowledge(n1, N2)
     n1.raft._state.options = Options(
@@ -128,7 +128,7 @@ def test_entries_read_from_disk_are_sent_first() -> None:
 
 
 def test_entries_that_the_log_no_longer_has_are_not_sent() -> None:
-    """LEADER-5: Loaded entries are dropped if another leader replaced them during the read."""
+    """[LEADER-5] Loaded entries are dropped if another leader replaced them during the read."""
     disk = with_log_of(1, 1, 1, 1, 1)
     n1 = Server(with_evicted_entries(disk), me=N1, options=SMALL)
     n1.connects(N2, N3)
@@ -151,7 +151,7 @@ def leads_with_n2_behind(n: Server) -> None:
 
 
 def test_a_follower_gets_a_snapshot_if_its_entries_were_discarded_meanwhile() -> None:
-    """SNAP-8: Entries that were compacted during a disk read are neither sent nor requested again."""
+    """[SNAP-8] Entries that were compacted during a disk read are neither sent nor requested again."""
     n1 = far_behind()
     acknowledge(n1, N2)
     n1.clear_outbox()
@@ -168,7 +168,7 @@ def with_log_of(*terms: int) -> Recovered:
 
 @pytest.mark.parametrize("commit", [1, 3, 5, 6])
 def test_after_a_restart_the_application_reads_old_entries_from_the_store(commit: int) -> None:
-    """COMMIT-3: Entries are applied in order and exactly once, wherever the in-memory part of the
+    """[COMMIT-3] Entries are applied in order and exactly once, wherever the in-memory part of the
     log begins.
     """
     disk = with_evicted_entries(with_log_of(1, 1, 1, 1, 1, 1), 120)
@@ -187,13 +187,13 @@ def test_after_a_restart_the_application_reads_old_entries_from_the_store(commit
 
 
 def test_the_members_are_known_although_entry_1_is_on_the_disk() -> None:
-    """MEMBERS-2."""
+    """[MEMBERS-2]"""
     n1 = Server(with_evicted_entries(with_log_of(1, 1, 1)), me=N1, options=SMALL)
     assert n1.configuration == Server(with_log_of(1, 1, 1), me=N1, options=SMALL).configuration
 
 
 def test_a_new_leader_commits_a_log_that_it_has_not_in_memory() -> None:
-    """COMMIT-2: Committing needs only match indexes and terms, not the entries themselves."""
+    """[COMMIT-2] Committing needs only match indexes and terms, not the entries themselves."""
     n1 = elect(Server(with_evicted_entries(with_log_of(1, 1, 1, 1)), me=N1, options=SMALL))
     n1.connects(N2, N3)
     n1.proposes(b"own")
@@ -203,7 +203,7 @@ def test_a_new_leader_commits_a_log_that_it_has_not_in_memory() -> None:
 
 
 def test_a_log_that_begins_before_its_snapshot_is_summarised_too() -> None:
-    """SNAP-13."""
+    """[SNAP-13]"""
     base = LogBase(Index(2), 1)  # type: ignore[arg-type]
     disk = with_evicted_entries(
         Recovered(N1.store_id, snapshot=snapshot(4, 1), entries=commands(3, 1, 1, 1, 2), kept_from=base)

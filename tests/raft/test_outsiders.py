@@ -60,7 +60,7 @@ RESPONSES: list[Message] = [
 @pytest.mark.parametrize("message", REQUESTS + RESPONSES, ids=lambda m: type(m).__name__)
 @pytest.mark.parametrize("membership_state", STANDINGS)
 def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, outsider: ServerId) -> None:
-    """FORM-7: A server drops Raft messages from non-members before it looks at their term."""
+    """[FORM-7] A server drops Raft messages from non-members before it looks at their term."""
     n1 = STANDINGS[membership_state]()
     n1.clear_outbox()
     before = (n1.raft.status(), n1.raft.deadline, n1.kept)
@@ -70,8 +70,8 @@ def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, 
 
 @pytest.mark.parametrize("message", REQUESTS, ids=lambda m: type(m).__name__)
 def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
-    """FORM-7, PREVOTE-2, NOT_A_MEMBER: The error tells the non-member's operator why the server is being
-    ignored.
+    """[FORM-7] [PREVOTE-2] The error tells the non-member's operator why the server is being ignored
+    (NOT_A_MEMBER).
     """
     n1 = member(1)
     n1.receives(N4, message)
@@ -80,7 +80,9 @@ def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
 
 
 def test_an_outsiders_leadership_is_not_followed() -> None:
-    """FORM-7, ELECT-2: Requests from a non-member that claims to lead do not stop a server from campaigning."""
+    """[FORM-7] [ELECT-2] Requests from a non-member that claims to lead do not stop a server from
+    campaigning.
+    """
     n1 = member(1)
     for _ in range(10):
         n1.receives(N4, append(1, prev=(1, 1)))
@@ -93,7 +95,7 @@ FROM_CLIENTS: list[Message] = [append(9, prev=(7, 9)), append(9, *log(1)), insta
 
 @pytest.mark.parametrize("message", FROM_CLIENTS, ids=["heartbeat", "entry 1", "snapshot"])
 def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(message: Message) -> None:
-    """FORM-12: A client cannot disable a fresh server by claiming to lead in the highest possible term."""
+    """[FORM-12] A client cannot disable a fresh server by claiming to lead in the highest possible term."""
     n1 = fresh(me=N1_NEW_DISK)
     n1.receives(N4, message)
     assert (n1.sent_to(N4), n1.sent_errors(), n1.kept.hard_state) == (
@@ -106,7 +108,7 @@ def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(messag
 
 @pytest.mark.parametrize("response", RESPONSES, ids=lambda m: type(m).__name__)
 def test_a_fresh_server_reads_no_term_in_an_outsiders_response(response: Message) -> None:
-    """FORM-12: A fresh server ignores an unsolicited response, including its term."""
+    """[FORM-12] A fresh server ignores an unsolicited response, including its term."""
     n1 = fresh()
     n1.receives(N4, response)
     assert n1.kept.hard_state == HardState(Term(0))
@@ -122,7 +124,7 @@ OTHER_ELECTIONS: list[Message] = [
 
 @pytest.mark.parametrize("question", OTHER_ELECTIONS, ids=lambda m: type(m).__name__)
 def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question: Message) -> None:
-    """FORM-12: A fresh server neither answers a vote request for another member list nor adopts its term."""
+    """[FORM-12] A fresh server neither answers a vote request for another member list nor adopts its term."""
     n1 = fresh()
     n1.receives(N2, question)
     assert (n1.outbox, n1.kept.hard_state) == ([], HardState(Term(0)))
@@ -133,8 +135,8 @@ def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question:
 
 @pytest.mark.parametrize("make", [lambda: member(1), locked], ids=["member", "locked"])
 def test_a_leader_that_a_change_brought_is_heard(make: Callable[[], Server]) -> None:
-    """FORM-7, MEMBERS-10, ELECT-2: A server follows a leader that joined while it was down, if that leader has
-    announced the same cluster id.
+    """[FORM-7] [MEMBERS-10] [ELECT-2] A server follows a leader that joined while it was down, if that leader
+    has announced the same cluster id.
     """
     n1 = make()
     n1.discovers(*members(4), formed=[N4])
@@ -143,7 +145,7 @@ def test_a_leader_that_a_change_brought_is_heard(make: Callable[[], Server]) -> 
 
 
 def test_a_member_does_not_hear_the_leader_of_another_cluster() -> None:
-    """FORM-7: A member ignores an unknown leader that has announced a different cluster id."""
+    """[FORM-7] A member ignores an unknown leader that has announced a different cluster id."""
     n1 = member(1)
     n1.step(Discovered(frozenset(members(4)), {N4: ClusterId(b"d" * 16)}))
     n1.receives(N4, append(5, prev=(1, 1)))
@@ -164,15 +166,15 @@ def joining(*, formed: Iterable[ServerId] = (N2,)) -> Server:
 
 
 def test_a_fresh_server_joins_by_the_log_of_a_cluster_that_has_formed() -> None:
-    """FORM-13: A fresh server accepts a cluster's log even before the configuration lists it."""
+    """[FORM-13] A fresh server accepts a cluster's log even before the configuration lists it."""
     n4 = joining()
     n4.receives(N2, append(3, *log(1, 1, 2), commit=2))
     assert (n4.sent_to(N2), n4.membership_state, n4.commit) == ([success(3, 3)], "member", 2)
 
 
 def test_a_fresh_server_joins_by_a_snapshot() -> None:
-    """FORM-13, SNAP-6: A fresh server can join from a snapshot, because the leader may have
-    compacted entry 1.
+    """[FORM-13] [SNAP-6] A fresh server can join from a snapshot, because the leader may have compacted entry
+    1.
     """
     n4 = joining()
     now = configuration(newcomers=(N4,))
@@ -181,7 +183,7 @@ def test_a_fresh_server_joins_by_a_snapshot() -> None:
 
 
 def test_a_fresh_server_takes_no_log_before_something_is_committed() -> None:
-    """FORM-13: A fresh server accepts entries only from a request whose commit index is at least 1."""
+    """[FORM-13] A fresh server accepts entries only from a request whose commit index is at least 1."""
     n4 = joining()
     n4.receives(N2, append(3, *log(1, 1)))
     assert (n4.sent_to(N2), n4.sent_errors()) == ([refusal(3)], [("BAD_FORMATION", "FORM-8")])
@@ -190,7 +192,7 @@ def test_a_fresh_server_takes_no_log_before_something_is_committed() -> None:
 
 @pytest.mark.parametrize("formed", [(), (N3,)], ids=["no server", "another server"])
 def test_a_fresh_server_takes_a_log_only_from_a_server_of_that_cluster(formed: tuple[ServerId, ...]) -> None:
-    """FORM-13: A fresh server accepts entries only if their sender has announced the cluster id that they
+    """[FORM-13] A fresh server accepts entries only if their sender has announced the cluster id that they
     contain.
     """
     n4 = joining(formed=formed)
@@ -199,7 +201,7 @@ def test_a_fresh_server_takes_a_log_only_from_a_server_of_that_cluster(formed: t
 
 
 def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
-    """FORM-13: A founding member with an empty log must have lost data, so it refuses to join rather than risk
+    """[FORM-13] A founding member with an empty log must have lost data, so it refuses to join rather than risk
     voting twice.
     """
     n1 = fresh()
@@ -210,7 +212,7 @@ def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
 
 
 def test_a_fresh_server_that_meets_a_formed_cluster_forms_none() -> None:
-    """FORM-4, FORM-11: A fresh server that discovers an existing cluster waits, and logs how to add it."""
+    """[FORM-4] [FORM-11] A fresh server that discovers an existing cluster waits, and logs how to add it."""
     n1 = fresh()
     n1.tick()
     n1.discovers(*THREE, formed=[N2])
@@ -221,7 +223,7 @@ def test_a_fresh_server_that_meets_a_formed_cluster_forms_none() -> None:
 
 
 def test_a_server_with_an_old_term_and_no_list_keeps_its_term() -> None:
-    """FORM-2, TERM-1: A FRESH server can have a term, which it may have learned from a leader whose log it
+    """[FORM-2] [TERM-1] A FRESH server can have a term, which it may have learned from a leader whose log it
     refused.
     """
     n1 = fresh()
@@ -233,7 +235,7 @@ def test_a_server_with_an_old_term_and_no_list_keeps_its_term() -> None:
 
 
 def test_too_many_servers_are_named() -> None:
-    """FORM-11: A server that discovers more nodes than expected logs their ids."""
+    """[FORM-11] A server that discovers more nodes than expected logs their ids."""
     n1 = fresh(3)
     n1.discovers(*THREE, N4)
     assert n1.notices == [CannotForm(3, (*THREE, N4))]
@@ -241,7 +243,7 @@ def test_too_many_servers_are_named() -> None:
 
 
 def test_a_locked_list_whose_member_came_back_with_another_disk_says_what_to_do() -> None:
-    """FORM-11: The log line names the member with the new disk and the remedy, and warns if data may have been
+    """[FORM-11] The log line names the member with the new disk and the remedy, and warns if data may have been
     committed.
     """
     n1 = locked(3)
@@ -251,21 +253,21 @@ def test_a_locked_list_whose_member_came_back_with_another_disk_says_what_to_do(
 
 
 def test_a_locked_member_that_is_merely_away_is_not_called_lost() -> None:
-    """FORM-11: A disconnected member is not reported as lost, because it may return with the same disk."""
+    """[FORM-11] A disconnected member is not reported as lost, because it may return with the same disk."""
     n1 = locked(3)
     n1.discovers(N1, N2)
     assert n1.notices == []
 
 
 def test_a_member_says_nothing_about_discovery() -> None:
-    """FORM-11: Once a cluster has formed, its members do not warn about the servers that they discover."""
+    """[FORM-11] Once a cluster has formed, its members do not warn about the servers that they discover."""
     n1 = member(1)
     n1.discovers(*THREE, N4)
     assert n1.notices == []
 
 
 def test_a_node_that_came_back_with_another_store_is_not_too_many() -> None:
-    """FORM-4, FORM-11: No warning is needed, because the node's previous storage id is forgotten after three
+    """[FORM-4] [FORM-11] No warning is needed, because the node's previous storage id is forgotten after three
     seconds.
     """
     n1 = fresh(3)

@@ -49,7 +49,7 @@ PROMISES: list[tuple[str, Message, Message]] = [
 
 @pytest.mark.parametrize(("request_", "answer"), [p[1:] for p in PROMISES], ids=[p[0] for p in PROMISES])
 def test_reply_waits_until_its_state_is_durable(request_: Message, answer: Message) -> None:
-    """PERSIST-1, PERSIST-2, VOTE-4, TERM-4, SNAP-4, APPEND-8."""
+    """[PERSIST-1] [PERSIST-2] [VOTE-4] [TERM-4] [SNAP-4] [APPEND-8]"""
     n1 = member(1, 1)
     n1.slow = True
     n1.receives(N2, request_)
@@ -62,7 +62,7 @@ def test_reply_waits_until_its_state_is_durable(request_: Message, answer: Messa
 
 
 def test_a_vote_survives_a_crash() -> None:
-    """PERSIST-1, VOTE-2: A restarted server does not vote for a second candidate in the same term."""
+    """[PERSIST-1] [VOTE-2] A restarted server does not vote for a second candidate in the same term."""
     n1 = member(1)
     n1.receives(N2, vote(2, last=(1, 1)))
     again = n1.restarted()
@@ -72,7 +72,7 @@ def test_a_vote_survives_a_crash() -> None:
 
 
 def test_term_sent_in_any_reply_survives_a_crash() -> None:
-    """PERSIST-1, TERM-4: A server that forgot its term could vote or lead twice in the same term."""
+    """[PERSIST-1] [TERM-4] A server that forgot its term could vote or lead twice in the same term."""
     n1 = member(1)
     n1.receives(N2, append(50, prev=(9, 9)))
     again = n1.restarted()
@@ -81,14 +81,14 @@ def test_term_sent_in_any_reply_survives_a_crash() -> None:
 
 
 def test_a_term_learned_from_a_response_is_written_down_too() -> None:
-    """PERSIST-1, TERM-1: A higher term is persisted whether it arrives in a request or in a response."""
+    """[PERSIST-1] [TERM-1] A higher term is persisted whether it arrives in a request or in a response."""
     n1, request = candidate(1)
     n1.receives(N2, no(request, term=50))
     assert n1.restarted().term == 50
 
 
 def test_a_crash_before_the_disk_was_done_leaves_a_prefix() -> None:
-    """PERSIST-1, PERSIST-2: A crash may lose pending writes, because none of them has been acknowledged."""
+    """[PERSIST-1] [PERSIST-2] A crash may lose pending writes, because none of them has been acknowledged."""
     n1 = member(1)
     n1.slow = True
     n1.receives(N2, append(1, command(2, 1), prev=(1, 1)), append(1, command(3, 1), prev=(2, 1)))
@@ -97,7 +97,7 @@ def test_a_crash_before_the_disk_was_done_leaves_a_prefix() -> None:
 
 
 def test_term_and_vote_are_one_write() -> None:
-    """PERSIST-1: The term and the vote are written atomically, so that a crash cannot separate them."""
+    """[PERSIST-1] The term and the vote are written atomically, so that a crash cannot separate them."""
     n1 = member(1)
     n1.slow = True
     n1.receives(N2, vote(5, last=(1, 1)))
@@ -105,7 +105,7 @@ def test_term_and_vote_are_one_write() -> None:
 
 
 def test_removal_and_entries_are_one_write() -> None:
-    """APPEND-3: Truncating the log, appending the new entries and updating the term are one atomic write."""
+    """[APPEND-3] Truncating the log, appending the new entries and updating the term are one atomic write."""
     n1 = member(1, 1, 1)
     n1.slow = True
     n1.receives(N2, append(2, command(2, 2), prev=(1, 1)))
@@ -114,7 +114,7 @@ def test_removal_and_entries_are_one_write() -> None:
 
 
 def test_request_vote_waits_for_the_candidates_own_vote() -> None:
-    """VOTE-4: A candidate requests votes only once its term and its own vote are durable, so that a crash
+    """[VOTE-4] A candidate requests votes only once its term and its own vote are durable, so that a crash
     cannot undo them.
     """
     n1 = member(1)
@@ -128,7 +128,9 @@ def test_request_vote_waits_for_the_candidates_own_vote() -> None:
 
 
 def test_a_refusal_waits_even_when_it_changes_nothing_itself() -> None:
-    """PERSIST-2, TERM-3: Every response, including a rejection, waits until all earlier writes are durable."""
+    """[PERSIST-2] [TERM-3] Every response, including a rejection, waits until all earlier writes
+    are durable.
+    """
     n1 = member(1, 1)
     n1.slow = True
     n1.receives(N2, append(1, command(3, 1), prev=(2, 1), seq=1), append(1, prev=(9, 1), seq=2))
@@ -146,7 +148,7 @@ def test_a_refusal_waits_even_when_it_changes_nothing_itself() -> None:
 
 @pytest.mark.parametrize("request_", [vote(2, last=(1, 1)), pre_vote(1, last=(1, 1))], ids=["vote", "pre-vote"])
 def test_entries_that_are_still_being_written_count_in_votes(request_: VoteRequest | PreVoteRequest) -> None:
-    """VOTE-3: A voter compares against its in-memory log, because it may be about to acknowledge entries not
+    """[VOTE-3] A voter compares against its in-memory log, because it may be about to acknowledge entries not
     yet durable.
     """
     n1 = member(1)
@@ -159,7 +161,7 @@ def test_entries_that_are_still_being_written_count_in_votes(request_: VoteReque
 
 
 def test_a_pre_vote_reply_waits_like_any_other() -> None:
-    """PERSIST-2, TERM-4: A pre-vote response carries a term, so it must wait until that term is durable."""
+    """[PERSIST-2] [TERM-4] A pre-vote response carries a term, so it must wait until that term is durable."""
     n1 = member(1, 1)
     n1.slow = True
     n1.receives(N2, vote(5, last=(0, 0)), pre_vote(5, last=(0, 0)))
@@ -169,7 +171,7 @@ def test_a_pre_vote_reply_waits_like_any_other() -> None:
 
 
 def test_replies_are_sent_in_request_order_as_writes_complete() -> None:
-    """PERSIST-2: Each reply waits for the writes before it, but not for later ones."""
+    """[PERSIST-2] Each reply waits for the writes before it, but not for later ones."""
     n1 = member(1)
     n1.slow = True
     for index in (2, 3, 4):
@@ -182,7 +184,7 @@ def test_replies_are_sent_in_request_order_as_writes_complete() -> None:
 
 
 def test_one_fsync_may_free_many_replies() -> None:
-    """PERSIST-2: Writes that arrive while the disk is busy become durable together (group commit)."""
+    """[PERSIST-2] Writes that arrive while the disk is busy become durable together (group commit)."""
     n1 = member(1)
     n1.slow = True
     for index in (2, 3, 4):
@@ -195,8 +197,8 @@ def test_one_fsync_may_free_many_replies() -> None:
 
 
 def test_the_leader_counts_itself_only_for_what_is_on_its_disk() -> None:
-    """COMMIT-2, thesis §10.2.1: If only one of two followers has acknowledged an entry, the commit waits for
-    the leader's own fsync.
+    """[COMMIT-2] If only one of two followers has acknowledged an entry, the commit waits for the leader's own
+    fsync (Raft thesis §10.2.1).
     """
     n1 = leader(1)
     acknowledge(n1, N2, N3)
@@ -209,8 +211,8 @@ def test_the_leader_counts_itself_only_for_what_is_on_its_disk() -> None:
 
 
 def test_nothing_is_applied_that_is_not_durable_here() -> None:
-    """COMMIT-1, COMMIT-2, COMMIT-3, thesis §10.2.1: A leader may commit an entry before its own write
-    completes, but must not apply it yet.
+    """[COMMIT-1] [COMMIT-2] [COMMIT-3] A leader may commit an entry before its own write completes, but must
+    not apply it yet (Raft thesis §10.2.1).
 
     A state machine that is ahead of its own log could not recover after a crash.
     """
@@ -225,7 +227,7 @@ def test_nothing_is_applied_that_is_not_durable_here() -> None:
 
 
 def test_a_server_alone_commits_when_its_disk_is_done_and_no_earlier() -> None:
-    """COMMIT-2: A single server commits an entry exactly when its own write is durable."""
+    """[COMMIT-2] A single server commits an entry exactly when its own write is durable."""
     n1 = member(1, size=1)
     n1.tick()
     n1.slow = True
@@ -236,7 +238,9 @@ def test_a_server_alone_commits_when_its_disk_is_done_and_no_earlier() -> None:
 
 
 def test_a_first_entry_that_was_accepted_binds_after_a_crash() -> None:
-    """PERSIST-1, FORM-8: A server that has accepted entry 1 is still a member of that cluster after a crash."""
+    """[PERSIST-1] [FORM-8] A server that has accepted entry 1 is still a member of that cluster
+    after a crash.
+    """
     n1 = locked()
     n1.receives(N2, append(1, *log(1)))
     assert n1.restarted().membership_state == "member"
@@ -244,7 +248,7 @@ def test_a_first_entry_that_was_accepted_binds_after_a_crash() -> None:
 
 @pytest.mark.parametrize("at", [1, 2])
 def test_a_restart_applies_everything_again_from_its_snapshot_on(at: int) -> None:
-    """COMMIT-3: After a restart, each entry after the snapshot is applied again, exactly once."""
+    """[COMMIT-3] After a restart, each entry after the snapshot is applied again, exactly once."""
     n1 = member(1, 1, 1, after=snapshot(at, 1))
     n1.receives(N2, append(1, prev=(at + 2, 1), commit=at + 2))
     again = n1.restarted()

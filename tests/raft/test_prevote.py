@@ -42,8 +42,8 @@ def pre_candidate(*terms: int, size: int = 3, term: int | None = None) -> tuple[
 
 
 def test_an_election_begins_with_a_question_that_changes_nothing() -> None:
-    """PREVOTE-1, FORM-3, thesis §9.6: A server increments its term only after a majority has indicated that it
-    would vote for it.
+    """[PREVOTE-1] [FORM-3] A server increments its term only after a majority has indicated that it would vote
+    for it (Raft thesis §9.6).
     """
     n1 = member(1, 2, 2, term=4)
     n1.tick()
@@ -55,7 +55,7 @@ def test_an_election_begins_with_a_question_that_changes_nothing() -> None:
 
 @pytest.mark.parametrize(("size", "grants"), [(2, 1), (3, 1), (4, 2), (5, 2)])
 def test_a_majority_of_pre_votes_starts_the_election_and_not_one_less(size: int, grants: int) -> None:
-    """PREVOTE-1, FORM-3: An election starts when a majority, including the server itself, has granted the
+    """[PREVOTE-1] [FORM-3] An election starts when a majority, including the server itself, has granted the
     pre-vote.
     """
     n1, request = pre_candidate(1, size=size)
@@ -67,14 +67,14 @@ def test_a_majority_of_pre_votes_starts_the_election_and_not_one_less(size: int,
 
 
 def test_one_pre_voter_counts_once() -> None:
-    """PREVOTE-1, VOTE-6: Duplicate grants from one server count as a single pre-vote."""
+    """[PREVOTE-1] [VOTE-6] Duplicate grants from one server count as a single pre-vote."""
     n1, request = pre_candidate(1, size=5)
     n1.receives(N2, *[yes(request)] * 5)
     assert (n1.role, n1.term) == (Role.PRE_CANDIDATE, 1)
 
 
 def test_denied_pre_votes_leave_the_term_as_it_is() -> None:
-    """PREVOTE-1, MEMBERS-11: A server that cannot win does not disrupt the others, however often it tries."""
+    """[PREVOTE-1] [MEMBERS-11] A server that cannot win does not disrupt the others, however often it tries."""
     n1, request = pre_candidate(1)
     for _ in range(20):
         n1.receives(N2, no(request))
@@ -85,7 +85,7 @@ def test_denied_pre_votes_leave_the_term_as_it_is() -> None:
 
 
 def test_a_grant_counts_only_for_its_own_round() -> None:
-    """PREVOTE-1: A pre-vote grant counts only if it has the sequence number of the current round."""
+    """[PREVOTE-1] A pre-vote grant counts only if it has the sequence number of the current round."""
     n1, first = pre_candidate(1)
     second = pre_votes(n1)
     n1.receives(N2, yes(first))
@@ -93,7 +93,7 @@ def test_a_grant_counts_only_for_its_own_round() -> None:
 
 
 def test_a_grant_of_an_earlier_term_starts_no_election() -> None:
-    """PREVOTE-1, TERM-3: A pre-vote that was granted for an earlier term is ignored."""
+    """[PREVOTE-1] [TERM-3] A pre-vote that was granted for an earlier term is ignored."""
     n1, first = pre_candidate(1)
     n1.receives(N3, no(first, term=2))
     n1.tick()
@@ -103,8 +103,8 @@ def test_a_grant_of_an_earlier_term_starts_no_election() -> None:
 
 @pytest.mark.parametrize("number", [9, 2])
 def test_the_pre_vote_of_an_outsider_counts_for_nothing(number: int) -> None:
-    """PREVOTE-1, FORM-7: Pre-votes count neither from a non-member nor from a member's node id with a different
-    disk.
+    """[PREVOTE-1] [FORM-7] Pre-votes count neither from a non-member nor from a member's node id with a
+    different disk.
     """
     n1, request = pre_candidate(1)
     n1.receives(server(number, store=9), yes(request))
@@ -112,15 +112,15 @@ def test_the_pre_vote_of_an_outsider_counts_for_nothing(number: int) -> None:
 
 
 def test_a_vote_is_not_a_pre_vote() -> None:
-    """PREVOTE-1: A vote response does not count as a pre-vote, even if its sequence number matches."""
+    """[PREVOTE-1] A vote response does not count as a pre-vote, even if its sequence number matches."""
     n1, request = pre_candidate(1)
     n1.receives(N2, yes(vote(1, seq=request.seq)))
     assert n1.role is Role.PRE_CANDIDATE
 
 
 def test_a_pre_candidate_follows_a_leader_that_appears() -> None:
-    """PREVOTE-1, §5.2: A pre-candidate has not changed its term, so it can follow the leader like any other
-    follower.
+    """[PREVOTE-1] A pre-candidate has not changed its term, so it can follow the leader like any other follower
+    (Raft paper, §5.2).
     """
     n1, request = pre_candidate(1)
     n1.receives(N3, append(1, prev=(1, 1)))
@@ -129,7 +129,7 @@ def test_a_pre_candidate_follows_a_leader_that_appears() -> None:
 
 
 def test_a_pre_candidate_that_grants_a_vote_asks_no_longer() -> None:
-    """PREVOTE-1, VOTE-2: A pre-candidate abandons its own round when it votes for another candidate."""
+    """[PREVOTE-1] [VOTE-2] A pre-candidate abandons its own round when it votes for another candidate."""
     n1, request = pre_candidate(1, term=1)
     n1.receives(N3, vote(1, last=(1, 1)))
     n1.receives(N2, yes(request))
@@ -140,7 +140,7 @@ def test_a_pre_candidate_that_grants_a_vote_asks_no_longer() -> None:
 
 
 def test_a_pre_vote_changes_nothing_at_the_receiver() -> None:
-    """PREVOTE-1, PREVOTE-2: Answering a pre-vote does not change the receiver's term, vote or
+    """[PREVOTE-1] [PREVOTE-2] Answering a pre-vote does not change the receiver's term, vote or
     election timer.
     """
     n1 = member(1, term=3, voted_for=N3)
@@ -155,7 +155,7 @@ def test_a_pre_vote_changes_nothing_at_the_receiver() -> None:
 
 
 def test_any_number_of_pre_votes_may_be_granted() -> None:
-    """PREVOTE-1: A pre-vote is not binding, so a server may grant it to several candidates."""
+    """[PREVOTE-1] A pre-vote is not binding, so a server may grant it to several candidates."""
     n1 = member(1)
     n1.receives(N2, pre_vote(1, last=(1, 1)))
     n1.receives(N3, pre_vote(1, last=(1, 1)))
@@ -167,7 +167,7 @@ def test_any_number_of_pre_votes_may_be_granted() -> None:
     [((9, 1), False), ((1, 2), False), ((2, 2), True), ((3, 2), True), ((1, 3), True)],
 )
 def test_a_pre_vote_is_denied_to_an_older_log(last: tuple[int, int], expected: bool) -> None:
-    """PREVOTE-2: A pre-vote requires an up-to-date log, just like a vote."""
+    """[PREVOTE-2] A pre-vote requires an up-to-date log, just like a vote."""
     n1 = member(1, 2)
     n1.receives(N2, pre_vote(5, last=last))
     assert n1.sent_to(N2) == [pre_granted(2, asked=5) if expected else pre_denied(2, asked=5)]
@@ -177,7 +177,7 @@ def test_a_pre_vote_is_denied_to_an_older_log(last: tuple[int, int], expected: b
 def test_a_pre_vote_compares_with_the_snapshot_where_the_log_is_empty(
     last: tuple[int, int], expected: bool
 ) -> None:
-    """PREVOTE-2, VOTE-3: The check for an up-to-date log still applies after compaction."""
+    """[PREVOTE-2] [VOTE-3] The check for an up-to-date log still applies after compaction."""
     n1 = member(after=snapshot(7, 3))
     n1.receives(N2, pre_vote(3, last=last))
     assert n1.sent_to(N2) == [pre_granted(3) if expected else pre_denied(3)]
@@ -185,8 +185,8 @@ def test_a_pre_vote_compares_with_the_snapshot_where_the_log_is_empty(
 
 @pytest.mark.parametrize(("silence", "expected"), [(0, False), (ELECTION - 1, False), (ELECTION, True)])
 def test_a_pre_vote_is_denied_while_a_leader_is_heard(silence: int, expected: bool) -> None:
-    """PREVOTE-2, thesis §4.2.3: A server denies pre-votes if it has heard from a leader within the election
-    timeout.
+    """[PREVOTE-2] A server denies pre-votes if it has heard from a leader within the election timeout (Raft
+    thesis §4.2.3).
     """
     n1 = member(1)
     n1.receives(N3, append(1, prev=(1, 1)))
@@ -196,7 +196,7 @@ def test_a_pre_vote_is_denied_while_a_leader_is_heard(silence: int, expected: bo
 
 
 def test_a_leader_denies_pre_votes() -> None:
-    """PREVOTE-2."""
+    """[PREVOTE-2]"""
     n1 = leader(1)
     n1.clear_outbox()
     n1.receives(N2, pre_vote(2, last=(9, 9)))
@@ -204,7 +204,7 @@ def test_a_leader_denies_pre_votes() -> None:
 
 
 def test_a_candidate_may_grant_a_pre_vote() -> None:
-    """PREVOTE-2: A candidate can grant a pre-vote, because it is free to vote for another server in the next
+    """[PREVOTE-2] A candidate can grant a pre-vote, because it is free to vote for another server in the next
     term.
     """
     n1, _ = candidate(1)
@@ -216,14 +216,14 @@ def test_a_candidate_may_grant_a_pre_vote() -> None:
 
 
 def test_a_denied_pre_vote_tells_the_term_and_it_is_adopted() -> None:
-    """PREVOTE-3: A pre-vote denial carries the receiver's term, which the sender adopts if it is higher."""
+    """[PREVOTE-3] A pre-vote denial carries the receiver's term, which the sender adopts if it is higher."""
     n1, request = pre_candidate(1, 1)
     n1.receives(N2, no(request, term=50))
     assert (n1.role, n1.term) == (Role.FOLLOWER, 50)
 
 
 def test_a_long_log_of_an_old_term_beats_a_short_log_of_a_new_term_in_two_rounds() -> None:
-    """PREVOTE-3: The server with the longer log adopts the newer term from a denial. Otherwise the election
+    """[PREVOTE-3] The server with the longer log adopts the newer term from a denial. Otherwise the election
     would deadlock.
     """
     n1 = member(1, 1, 1, term=2)
@@ -237,8 +237,8 @@ def test_a_long_log_of_an_old_term_beats_a_short_log_of_a_new_term_in_two_rounds
 
 
 def test_a_rejoining_server_does_not_disrupt_the_cluster() -> None:
-    """PREVOTE-1, PREVOTE-2, thesis §9.6: A server that was isolated for a minute returns with its term
-    unchanged.
+    """[PREVOTE-1] [PREVOTE-2] A server that was isolated for a minute returns with its term unchanged (Raft
+    thesis §9.6).
     """
     lone = member(1, 1, me=N3)
     n2 = member(1, 1, me=N2)
@@ -251,7 +251,7 @@ def test_a_rejoining_server_does_not_disrupt_the_cluster() -> None:
 
 @pytest.mark.parametrize("make", [fresh, locked])
 def test_before_formation_every_single_pre_vote_is_needed(make: Callable[[int], Server]) -> None:
-    """PREVOTE-1, FORM-3: A formation election needs the pre-vote of every server on the member list."""
+    """[PREVOTE-1] [FORM-3] A formation election needs the pre-vote of every server on the member list."""
     n1 = make(5)
     request = pre_votes(n1)
     for peer in (N2, N3, N4):

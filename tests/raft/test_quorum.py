@@ -13,14 +13,16 @@ from tests.raft.shorthand import N1, N2, N3, N4, N5, configuration, members
 
 @pytest.mark.parametrize("size", range(1, 10))
 def test_any_two_majorities_share_a_server(size: int) -> None:
-    """COMMIT-1, VOTE-6, §5.2: At most one candidate can win an election, because any two majorities overlap."""
+    """[COMMIT-1] [VOTE-6] At most one candidate can win an election, because any two majorities overlap (Raft
+    paper, §5.2).
+    """
     groups = list(combinations(range(size), majority(size)))
     assert all(set(one) & set(other) for one in groups for other in groups)
 
 
 @pytest.mark.parametrize("size", range(2, 10))
 def test_a_majority_is_the_fewest_for_which_that_holds(size: int) -> None:
-    """COMMIT-1: Two groups that are each one server short of a majority can be disjoint."""
+    """[COMMIT-1] Two groups that are each one server short of a majority can be disjoint."""
     groups = list(combinations(range(size), majority(size) - 1))
     assert any(not set(one) & set(other) for one in groups for other in groups)
 
@@ -32,8 +34,8 @@ def reached_by_counting(values: tuple[int, ...]) -> int:
 
 @pytest.mark.parametrize("size", range(1, 7))
 def test_the_index_that_a_majority_has_is_found_in_every_small_case(size: int) -> None:
-    """COMMIT-1, Figure 2, Leaders: The quorum index is the highest N for which a majority of the match indexes
-    is at least N.
+    """[COMMIT-1] The quorum index is the highest N for which a majority of the match indexes is at least N
+    (Raft paper, Figure 2, Leaders).
     """
     cases = list(product(range(4), repeat=size))
     quorum = quorum_of(configuration(size))
@@ -44,7 +46,7 @@ def test_the_index_that_a_majority_has_is_found_in_every_small_case(size: int) -
 
 @pytest.mark.parametrize("size", range(1, 7))
 def test_a_quorum_is_reached_by_exactly_as_many_voters_as_it_needs(size: int) -> None:
-    """VOTE-6, FORM-3: A quorum is a majority of the voters, or all of them during cluster formation."""
+    """[VOTE-6] [FORM-3] A quorum is a majority of the voters, or all of them during cluster formation."""
     voters = members(size)
     for count in range(size + 1):
         granted = set(voters[:count])
@@ -53,7 +55,7 @@ def test_a_quorum_is_reached_by_exactly_as_many_voters_as_it_needs(size: int) ->
 
 
 def test_only_voters_count() -> None:
-    """MEMBERS-3: The votes and acknowledgments of learners and newcomers do not count toward a quorum."""
+    """[MEMBERS-3] The votes and acknowledgments of learners and newcomers do not count toward a quorum."""
     quorum = quorum_of(configuration(3, learners=(N4,), newcomers=(N5,)))
     assert not quorum.reached({N1, N4, N5})
     assert quorum.committed({N1: Index(5), N4: Index(5), N5: Index(5)}) == 0
@@ -67,8 +69,8 @@ def test_only_voters_count() -> None:
 def test_a_joint_quorum_is_a_majority_of_both_lists(
     voters: tuple[ServerId, ...], outgoing: tuple[ServerId, ...]
 ) -> None:
-    """MEMBERS-3, §6: Elections and commits under a joint configuration need separate majorities of the old and
-    new voters.
+    """[MEMBERS-3] Elections and commits under a joint configuration need separate majorities of the old and new
+    voters (Raft paper, §6).
     """
     quorum = quorum_of(configuration(servers=voters, outgoing=outgoing))
     for granted in (set(some) for size in range(6) for some in combinations(members(5), size)):
@@ -78,5 +80,5 @@ def test_a_joint_quorum_is_a_majority_of_both_lists(
 
 
 def test_formation_requires_every_server() -> None:
-    """FORM-3."""
+    """[FORM-3]"""
     assert not all_of(members(3)).reached({N1, N2, N4, N5})

@@ -40,7 +40,7 @@ def answer(n1: Server, request: AppendEntriesRequest) -> object:
 
 
 def test_the_first_heartbeat_finds_an_empty_log_equal() -> None:
-    """APPEND-2: Every log matches at index 0, so the heartbeat succeeds and its sender becomes the known
+    """[APPEND-2] Every log matches at index 0, so the heartbeat succeeds and its sender becomes the known
     leader.
     """
     n1 = locked()
@@ -55,8 +55,8 @@ def test_the_first_heartbeat_finds_an_empty_log_equal() -> None:
 def test_entries_that_follow_an_unknown_one_are_refused(
     prev: tuple[int, int], hint: tuple[int, int | None]
 ) -> None:
-    """APPEND-2, APPEND-5, Figure 2, AppendEntries 2: A follower rejects a request whose previous entry it
-    lacks, with the conflict hint of LEADER-5.
+    """[APPEND-2] [APPEND-5] A follower rejects a request whose previous entry it lacks, with the conflict hint
+    of LEADER-5 (Raft paper, Figure 2, AppendEntries 2).
     """
     n1 = member(1, 2, 2, term=3)
     said = answer(n1, append(3, command(prev[0] + 1, 3), prev=prev, commit=9))
@@ -64,15 +64,15 @@ def test_entries_that_follow_an_unknown_one_are_refused(
 
 
 def test_the_hint_names_where_the_conflicting_term_begins() -> None:
-    """LEADER-5, §5.3: The hint gives the term of the conflicting entry and the follower's first index in that
-    term.
+    """[LEADER-5] The hint gives the term of the conflicting entry and the follower's first index in that term
+    (Raft paper, §5.3).
     """
     n1 = member(1, 2, 2, 2, 3, term=5)
     assert answer(n1, append(5, prev=(4, 4))) == refusal(5, hint=(2, 2))
 
 
 def test_index_0_has_term_0_and_no_other() -> None:
-    """APPEND-2, APPEND-9: A request that gives index 0 a non-zero term is malformed, and does not even update
+    """[APPEND-2] [APPEND-9] A request that gives index 0 a non-zero term is malformed, and does not even update
     the receiver's term.
     """
     n1 = member(1)
@@ -82,13 +82,15 @@ def test_index_0_has_term_0_and_no_other() -> None:
 
 @pytest.mark.parametrize("prev", [(5, 2), (4, 9), (1, 1), (0, 0)])
 def test_entries_covered_by_the_snapshot_count_as_present(prev: tuple[int, int]) -> None:
-    """APPEND-2, §7: Entries covered by the follower's snapshot are committed, so they always match."""
+    """[APPEND-2] Entries covered by the follower's snapshot are committed, so they always match (Raft paper,
+    §7).
+    """
     n1 = member(2, after=snapshot(5, 2))
     assert answer(n1, append(2, prev=prev)) == success(2, prev[0])
 
 
 def test_the_snapshots_last_entry_is_compared_by_its_term() -> None:
-    """APPEND-2, APPEND-6: The last entry of a snapshot is committed, and its term must match the request."""
+    """[APPEND-2] [APPEND-6] The last entry of a snapshot is committed, and its term must match the request."""
     n1 = member(2, after=snapshot(5, 2))
     assert answer(n1, append(3, prev=(5, 1))) == refusal(3)
     assert n1.sent_errors() == [("COMMITTED_CONFLICT", "APPEND-6")]
@@ -109,7 +111,7 @@ def test_the_snapshots_last_entry_is_compared_by_its_term() -> None:
     ids=["heartbeat", "one entry", "two entries", "from the beginning", "nothing at all"],
 )
 def test_an_old_or_short_request_removes_nothing(request_: AppendEntriesRequest) -> None:
-    """APPEND-3: A follower truncates its log only on a conflict, because a delayed request must not undo
+    """[APPEND-3] A follower truncates its log only on a conflict, because a delayed request must not undo
     acknowledgments.
     """
     n1 = member(1, 1, 1, 1, 1)
@@ -119,7 +121,7 @@ def test_an_old_or_short_request_removes_nothing(request_: AppendEntriesRequest)
 
 
 def test_entries_within_the_snapshot_are_skipped() -> None:
-    """APPEND-4: A follower skips the entries that its snapshot covers, and appends the rest at their own
+    """[APPEND-4] A follower skips the entries that its snapshot covers, and appends the rest at their own
     indexes.
     """
     n1 = member(after=snapshot(5, 1))
@@ -128,7 +130,7 @@ def test_entries_within_the_snapshot_are_skipped() -> None:
 
 
 def test_a_request_that_ends_within_the_snapshot_is_agreed_to_up_to_its_end() -> None:
-    """APPEND-4, APPEND-7: The follower appends nothing, and acknowledges no more than the request covers."""
+    """[APPEND-4] [APPEND-7] The follower appends nothing, and acknowledges no more than the request covers."""
     n1 = member(1, after=snapshot(5, 1))
     assert (answer(n1, append(1, *commands(2, 1, 1), prev=(1, 1))), n1.terms) == (success(1, 3), (1,))
 
@@ -152,7 +154,7 @@ def figure_2(have: tuple[int, ...], prev: int, theirs: tuple[int, ...]) -> tuple
 
 @pytest.mark.parametrize("have", all_logs())
 def test_every_small_request_leaves_the_log_that_figure_2_describes(have: tuple[int, ...]) -> None:
-    """APPEND-2, APPEND-3, APPEND-4, PERSIST-1, FORM-8: The follower agrees with a naive implementation of
+    """[APPEND-2] [APPEND-3] [APPEND-4] [PERSIST-1] [FORM-8] The follower agrees with a naive implementation of
     Figure 2 on every small request from a term 3 leader.
     """
     for theirs in all_logs():
@@ -169,8 +171,8 @@ def test_every_small_request_leaves_the_log_that_figure_2_describes(have: tuple[
 
 
 def test_the_commit_index_follows_the_leaders_up_to_the_last_new_entry() -> None:
-    """APPEND-5, Figure 2, AppendEntries 5: The follower's commit index is the lower of the leader's commit
-    index and the request's last index.
+    """[APPEND-5] The follower's commit index is the lower of the leader's commit index and the request's last
+    index (Raft paper, Figure 2, AppendEntries 5).
     """
     n1 = member(1)
     commits: list[int] = []
@@ -185,7 +187,7 @@ def test_the_commit_index_follows_the_leaders_up_to_the_last_new_entry() -> None
 
 
 def test_a_stale_tail_is_not_committed_by_a_heartbeat_that_does_not_cover_it() -> None:
-    """APPEND-5: A follower commits only up to the end of the request, because its later entries may be from
+    """[APPEND-5] A follower commits only up to the end of the request, because its later entries may be from
     another leader.
     """
     n1 = member(1, 1, 1, 1, 1)
@@ -194,7 +196,7 @@ def test_a_stale_tail_is_not_committed_by_a_heartbeat_that_does_not_cover_it() -
 
 
 def test_the_commit_index_never_falls() -> None:
-    """APPEND-5: A lower commit index in a request is ignored, and no entry is applied twice."""
+    """[APPEND-5] A lower commit index in a request is ignored, and no entry is applied twice."""
     n1 = member(1, 1, 1)
     n1.receives(N2, append(1, prev=(3, 1), commit=3), append(1, prev=(3, 1), commit=1), append(1, prev=(1, 1)))
     assert (n1.commit, n1.applied_data[1:]) == (3, [b"2@1", b"3@1"])
@@ -212,8 +214,8 @@ def committed() -> Server:
 
 
 def test_a_new_entry_in_place_of_a_committed_one_is_refused() -> None:
-    """APPEND-6, §5.4.3: The follower answers COMMITTED_CONFLICT and keeps its log, because the sender violated
-    Leader Completeness.
+    """[APPEND-6] The follower answers COMMITTED_CONFLICT and keeps its log, because the sender violated Leader
+    Completeness (Raft paper, §5.4.3).
     """
     n1 = committed()
     said = answer(n1, append(2, *commands(2, 2, 2), prev=(1, 1)))
@@ -223,8 +225,8 @@ def test_a_new_entry_in_place_of_a_committed_one_is_refused() -> None:
 
 
 def test_another_term_for_a_committed_entry_is_refused() -> None:
-    """APPEND-6: A request that contradicts a committed entry is an error, which no conflict hint
-    could resolve.
+    """[APPEND-6] A request that contradicts a committed entry is an error, which no conflict hint could
+    resolve.
     """
     n1 = committed()
     said = answer(n1, append(3, command(3, 3), prev=(2, 2)))
@@ -232,7 +234,9 @@ def test_another_term_for_a_committed_entry_is_refused() -> None:
 
 
 def test_the_entry_after_the_committed_ones_may_be_replaced() -> None:
-    """APPEND-6, APPEND-3: Only entries up to and including the commit index are protected from replacement."""
+    """[APPEND-6] [APPEND-3] Only entries up to and including the commit index are protected from
+    replacement.
+    """
     n1 = committed()
     assert (answer(n1, append(2, command(3, 2), prev=(2, 1))), n1.terms) == (success(2, 3), (1, 1, 2))
 
@@ -248,7 +252,7 @@ def test_the_entry_after_the_committed_ones_may_be_replaced() -> None:
     ids=["terms fall", "below prev_log_term", "above the request's term", "below, in a lower term"],
 )
 def test_entries_whose_terms_no_log_can_have_are_malformed(request_: AppendEntriesRequest) -> None:
-    """APPEND-9: Entry terms that decrease, start below `prev_log_term` or exceed the request's term are
+    """[APPEND-9] Entry terms that decrease, start below `prev_log_term` or exceed the request's term are
     BAD_PAYLOAD, and the request has no effect.
     """
     n1 = member(1, 2, term=2)
@@ -259,8 +263,8 @@ def test_entries_whose_terms_no_log_can_have_are_malformed(request_: AppendEntri
 
 
 def test_a_second_leader_of_a_term_is_refused() -> None:
-    """APPEND-10, Figure 3: At most one leader can be elected in a term, so a second server that claims to lead
-    it is refused.
+    """[APPEND-10] At most one leader can be elected in a term, so a second server that claims to lead it is
+    refused (Raft paper, Figure 3).
     """
     n1 = member(1, 1)
     n1.receives(N2, append(1, prev=(2, 1)))
@@ -271,7 +275,7 @@ def test_a_second_leader_of_a_term_is_refused() -> None:
 
 
 def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
-    """APPEND-10: A leader knows that it won its term, so it does not step down for another claimant."""
+    """[APPEND-10] A leader knows that it won its term, so it does not step down for another claimant."""
     n1 = leader(1)
     n1.clear_outbox()
     n1.receives(N3, append(2, prev=(1, 1)))
@@ -283,7 +287,7 @@ def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
 
 
 def test_a_term_has_one_leader_even_when_it_fell_silent() -> None:
-    """APPEND-10: A follower refuses a second leader of its term even after an election timeout."""
+    """[APPEND-10] A follower refuses a second leader of its term even after an election timeout."""
     n1 = member(1)
     n1.receives(N2, append(1, prev=(1, 1)))
     n1.tick()
@@ -293,7 +297,7 @@ def test_a_term_has_one_leader_even_when_it_fell_silent() -> None:
 
 @pytest.mark.parametrize("is_locked", [False, True])
 def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None:
-    """MEMBERS-14: A server without a log forgets a silent leader, which may have led another cluster that is
+    """[MEMBERS-14] A server without a log forgets a silent leader, which may have led another cluster that is
     now gone.
     """
     n1 = locked() if is_locked else fresh()
@@ -307,7 +311,7 @@ def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None
 
 
 def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
-    """APPEND-10, LEADER-4: A leader that has stepped down still refuses any other leader of the same term."""
+    """[APPEND-10] [LEADER-4] A leader that has stepped down still refuses any other leader of the same term."""
     n1 = leader(1)
     n1.wait(3 * ELECTION)
     n1.receives(N3, append(2, prev=(1, 1)))
@@ -315,7 +319,7 @@ def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
 
 
 def test_a_listed_server_of_another_cluster_is_not_followed() -> None:
-    """MEMBERS-15: Matching indexes and terms do not imply matching entries if the logs belong to different
+    """[MEMBERS-15] Matching indexes and terms do not imply matching entries if the logs belong to different
     clusters.
     """
     n1 = member(1)
@@ -325,7 +329,7 @@ def test_a_listed_server_of_another_cluster_is_not_followed() -> None:
 
 
 def test_a_new_term_may_have_a_new_leader() -> None:
-    """APPEND-10, TERM-1."""
+    """[APPEND-10] [TERM-1]"""
     n1 = member(1)
     n1.receives(N2, append(1, prev=(1, 1)))
     n1.receives(N3, append(2, prev=(1, 1)))
@@ -336,15 +340,17 @@ def test_a_new_term_may_have_a_new_leader() -> None:
 
 
 def test_a_success_claims_no_more_than_the_request_covers() -> None:
-    """APPEND-7, Figure 2: A follower acknowledges only up to the end of the request, since its later entries
-    may be from another leader.
+    """[APPEND-7] A follower acknowledges only up to the end of the request, since its later entries may be from
+    another leader (Raft paper, Figure 2).
     """
     n1 = member(1, 1, 1, 1, 1)
     assert answer(n1, append(2, prev=(2, 1))) == success(2, 2)
 
 
 def test_a_reply_goes_back_the_way_its_request_came() -> None:
-    """PEER-6, APPEND-7: A reply uses the connection of its request, so it is lost if that connection closes."""
+    """[PEER-6] [APPEND-7] A reply uses the connection of its request, so it is lost if that
+    connection closes.
+    """
     n1 = member(1)
     n1.receives(N2, append(1, prev=(1, 1)), via="the connection")
     n1.receives(N3, append(1, prev=(1, 1)), via="another")
@@ -352,16 +358,16 @@ def test_a_reply_goes_back_the_way_its_request_came() -> None:
 
 
 def test_a_fresh_server_answers_a_heartbeat_and_learns_the_term() -> None:
-    """TERM-1, FORM-12: A fresh server answers heartbeats, so that the leader discovers that it must send entry
-    1.
+    """[TERM-1] [FORM-12] A fresh server answers heartbeats, so that the leader discovers that it must send
+    entry 1.
     """
     n1 = fresh()
     assert (answer(n1, append(4, prev=(7, 4))), n1.term) == (refusal(4, hint=(1, None)), 4)
 
 
 def test_committed_entries_are_handed_over_once_and_in_order() -> None:
-    """COMMIT-3, Figure 2, All Servers: A follower passes each committed entry to the state machine exactly
-    once, in log order.
+    """[COMMIT-3] A follower passes each committed entry to the state machine exactly once, in log order (Raft
+    paper, Figure 2, All Servers).
     """
     n1 = member(1)
     n1.receives(N2, append(1, *commands(2, 1, 1), prev=(1, 1), commit=2))
@@ -372,7 +378,7 @@ def test_committed_entries_are_handed_over_once_and_in_order() -> None:
 
 
 def test_a_candidate_takes_the_entries_of_the_leader_that_beat_it() -> None:
-    """VOTE-7, APPEND-4: A candidate becomes a follower and accepts the entries in the winner's very first
+    """[VOTE-7] [APPEND-4] A candidate becomes a follower and accepts the entries in the winner's very first
     request.
     """
     n1, _ = candidate(1)
@@ -380,7 +386,7 @@ def test_a_candidate_takes_the_entries_of_the_leader_that_beat_it() -> None:
 
 
 def test_a_follower_answers_vote_requests_and_entries_in_their_order() -> None:
-    """PERSIST-2: Responses on one connection are sent in the order of their requests."""
+    """[PERSIST-2] Responses on one connection are sent in the order of their requests."""
     n1 = member(1)
     n1.receives(N2, append(1, prev=(9, 1), seq=1), vote(1, last=(0, 0), seq=2), append(1, prev=(1, 1), seq=3))
     assert [getattr(message, "seq", 0) for message in n1.sent_to(N2)] == [1, 2, 3]

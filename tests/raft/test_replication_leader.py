@@ -33,8 +33,8 @@ from tests.raft.shorthand import (
 
 
 def test_a_new_leader_at_once_sends_its_no_op_to_all_followers() -> None:
-    """LEADER-1, LEADER-2, FORM-6, FORM-8, Figure 2, Leaders: A new leader's first AppendEntries request carries
-    its no-op instead of being an empty heartbeat.
+    """[LEADER-1] [LEADER-2] [FORM-6] [FORM-8] A new leader's first AppendEntries request carries its no-op
+    instead of being an empty heartbeat (Raft paper, Figure 2, Leaders).
     """
     n1 = leader(1, 1, size=5)
     said = [(m.to, m.message) for m in n1.outbox]
@@ -44,7 +44,9 @@ def test_a_new_leader_at_once_sends_its_no_op_to_all_followers() -> None:
 
 
 def test_heartbeats_go_to_all_followers_in_each_interval() -> None:
-    """LEADER-1, §5.3: The leader sends heartbeats in every interval, whether or not they are answered."""
+    """[LEADER-1] The leader sends heartbeats in every interval, whether or not they are answered (Raft paper,
+    §5.3).
+    """
     n1 = steady(1)
     beats: list[tuple[int, int, int]] = []
     start = n1.now
@@ -56,22 +58,24 @@ def test_heartbeats_go_to_all_followers_in_each_interval() -> None:
 
 
 def test_a_leaders_timer_that_fires_early_sends_nothing() -> None:
-    """LEADER-1: Only elapsed time triggers a heartbeat, not the number of ticks."""
+    """[LEADER-1] Only elapsed time triggers a heartbeat, not the number of ticks."""
     n1 = steady(1)
     n1.step(Ticked())
     assert n1.outbox == []
 
 
 def test_a_compacted_leader_appends_after_its_snapshot() -> None:
-    """LEADER-2, §7: A leader with an empty log appends its no-op directly after the snapshot's last entry."""
+    """[LEADER-2] A leader with an empty log appends its no-op directly after the snapshot's last entry (Raft
+    paper, §7).
+    """
     n1 = leader(after=snapshot(7, 3))
     (first,) = n1.appends(N2)
     assert (first.prev_log_index, first.prev_log_term, first.entries) == (7, 3, (noop(4),))
 
 
 def test_a_leader_never_changes_its_own_log() -> None:
-    """LEADER-3, Figure 3, Leader Append-Only: The paper states: "a leader never overwrites or deletes entries
-    in its log".
+    """[LEADER-3] The paper states: "a leader never overwrites or deletes entries in its log" (Raft paper,
+    Figure 3, Leader Append-Only).
     """
     n1 = steady(1, 1)
     n1.proposes(b"a", b"b")
@@ -85,8 +89,8 @@ def test_a_leader_never_changes_its_own_log() -> None:
 
 
 def test_a_leader_that_hears_from_no_majority_steps_down() -> None:
-    """LEADER-4, thesis §6.2: A leader steps down, keeping its term, after two election timeouts without
-    responses from a majority.
+    """[LEADER-4] A leader steps down, keeping its term, after two election timeouts without responses from a
+    majority (Raft thesis §6.2).
     """
     n1 = leader(1, size=5)
     n1.later(500)
@@ -99,7 +103,7 @@ def test_a_leader_that_hears_from_no_majority_steps_down() -> None:
 
 
 def test_a_leader_that_hears_from_a_bare_majority_stays() -> None:
-    """LEADER-4: Responses from two of four followers keep a leader in office indefinitely."""
+    """[LEADER-4] Responses from two of four followers keep a leader in office indefinitely."""
     n1 = steady(1, size=5)
     for _ in range(50):
         n1.tick()
@@ -108,7 +112,7 @@ def test_a_leader_that_hears_from_a_bare_majority_stays() -> None:
 
 
 def test_a_leader_whose_disk_hangs_steps_down() -> None:
-    """LEADER-9: A leader whose disk hangs must step down, because it could send heartbeats but never answer a
+    """[LEADER-9] A leader whose disk hangs must step down, because it could send heartbeats but never answer a
     client.
     """
     n1 = steady(1)
@@ -127,7 +131,7 @@ def test_a_leader_whose_disk_hangs_steps_down() -> None:
 
 
 def test_a_leader_whose_disk_is_slower_than_a_majority_of_the_others_steps_down() -> None:
-    """LEADER-11: A leader steps down if its disk lacks entries that a majority has had for two election
+    """[LEADER-11] A leader steps down if its disk lacks entries that a majority has had for two election
     timeouts.
     """
     n1 = steady(1)
@@ -147,7 +151,7 @@ def test_a_leader_whose_disk_is_slower_than_a_majority_of_the_others_steps_down(
 
 @pytest.mark.parametrize(("size", "ahead"), [(3, [N2]), (5, [N2, N3])])
 def test_a_leader_that_is_needed_for_the_majority_stays(size: int, ahead: list[ServerId]) -> None:
-    """LEADER-11: A slow leader stays if no majority exists without it, because no other leader could commit
+    """[LEADER-11] A slow leader stays if no majority exists without it, because no other leader could commit
     faster.
     """
     n1 = steady(1, size=size, options=Options(expected_size=size, stalled_ms_max=60_000))
@@ -160,7 +164,7 @@ def test_a_leader_that_is_needed_for_the_majority_stays(size: int, ahead: list[S
 
 
 def test_a_leader_whose_disk_always_lags_by_the_last_writes_stays() -> None:
-    """LEADER-11: A leader is judged by the age of its oldest unsynced entry, not by whether it has any."""
+    """[LEADER-11] A leader is judged by the age of its oldest unsynced entry, not by whether it has any."""
     n1 = steady(1)
     n1.slow = True
     n1.proposes(b"x")
@@ -173,7 +177,7 @@ def test_a_leader_whose_disk_always_lags_by_the_last_writes_stays() -> None:
 
 
 def test_a_leader_whose_disk_is_slow_but_gets_on_stays() -> None:
-    """LEADER-9: A disk counts as stalled only if its oldest write takes too long, not if some write is always
+    """[LEADER-9] A disk counts as stalled only if its oldest write takes too long, not if some write is always
     pending.
     """
     n1 = steady(1)
@@ -187,7 +191,7 @@ def test_a_leader_whose_disk_is_slow_but_gets_on_stays() -> None:
 
 
 def test_a_refusal_is_a_sign_of_life() -> None:
-    """LEADER-4: A follower that rejects entries still counts toward the leader's quorum check."""
+    """[LEADER-4] A follower that rejects entries still counts toward the leader's quorum check."""
     n1 = leader(1, 1)
     for _ in range(20):
         n1.tick()
@@ -197,7 +201,9 @@ def test_a_refusal_is_a_sign_of_life() -> None:
 
 
 def test_the_answers_of_a_copy_do_not_maintain_leadership() -> None:
-    """LEADER-4, MEMBERS-3: A member's node with a new disk does not count toward the leader's quorum check."""
+    """[LEADER-4] [MEMBERS-3] A member's node with a new disk does not count toward the leader's
+    quorum check.
+    """
     n1 = steady(1)
     n1.disconnects(N3)
     learner = server(2, store=9)
@@ -209,7 +215,7 @@ def test_the_answers_of_a_copy_do_not_maintain_leadership() -> None:
 
 
 def test_a_new_leader_gets_its_two_election_timeouts_even_if_the_connections_just_broke() -> None:
-    """LEADER-4: The votes that elected a leader count as recent contact with a majority."""
+    """[LEADER-4] The votes that elected a leader count as recent contact with a majority."""
     n1 = member(1)
     request = campaign(n1, 3)
     n1.disconnects(N2)
@@ -220,7 +226,7 @@ def test_a_new_leader_gets_its_two_election_timeouts_even_if_the_connections_jus
 
 
 def test_a_learner_in_a_members_place_does_not_end_a_leadership_at_once() -> None:
-    """LEADER-4: A member's last response still counts for two election timeouts after its node returns with a
+    """[LEADER-4] A member's last response still counts for two election timeouts after its node returns with a
     new disk.
     """
     n1 = steady(1)
@@ -233,7 +239,7 @@ def test_a_learner_in_a_members_place_does_not_end_a_leadership_at_once() -> Non
 
 
 def test_answers_of_a_learner_do_not_count_for_the_member_it_replaces() -> None:
-    """LEADER-4: Neither responses from a node's new disk nor a mere reconnect count as contact with the listed
+    """[LEADER-4] Neither responses from a node's new disk nor a mere reconnect count as contact with the listed
     member.
     """
     n1 = leader(1)
@@ -251,7 +257,9 @@ def test_answers_of_a_learner_do_not_count_for_the_member_it_replaces() -> None:
 
 
 def test_without_hints_the_leader_goes_back_one_entry_at_a_time() -> None:
-    """LEADER-5, §5.3: The paper states: "After a rejection, the leader decrements nextIndex and retries"."""
+    """[LEADER-5] The paper states: "After a rejection, the leader decrements nextIndex and retries" (Raft
+    paper, §5.3).
+    """
     n1 = leader(1, 1, 1, 1)
     tried: list[int] = []
     while request := next(iter(n1.appends(N2)), None):
@@ -269,8 +277,8 @@ def test_without_hints_the_leader_goes_back_one_entry_at_a_time() -> None:
 def test_conflict_hint_backtracks_in_one_step(
     terms: tuple[int, ...], hint: tuple[int, int | None], prev: int
 ) -> None:
-    """LEADER-5, §5.3: Conflict hints let the leader skip a whole term of conflicting entries with
-    each request.
+    """[LEADER-5] Conflict hints let the leader skip a whole term of conflicting entries with each request (Raft
+    paper, §5.3).
     """
     n1 = leader(*terms)
     (request,) = n1.appends(N2)
@@ -280,7 +288,7 @@ def test_conflict_hint_backtracks_in_one_step(
 
 @pytest.mark.parametrize("hint", [(99, None), (7, None), (99, 1), (0, None), (0, 9)])
 def test_no_hint_makes_the_leader_try_the_same_again_or_leave_its_log(hint: tuple[int, int | None]) -> None:
-    """LEADER-5: After a rejection, the leader always tries an earlier index within its log, whatever the hint
+    """[LEADER-5] After a rejection, the leader always tries an earlier index within its log, whatever the hint
     says.
     """
     n1 = leader(1, 1, 1, 1)
@@ -291,7 +299,7 @@ def test_no_hint_makes_the_leader_try_the_same_again_or_leave_its_log(hint: tupl
 
 
 def test_a_thousand_conflicting_entries_cost_a_few_requests() -> None:
-    """LEADER-5: The number of round trips depends on the number of conflicting terms, not on the number of
+    """[LEADER-5] The number of round trips depends on the number of conflicting terms, not on the number of
     entries.
     """
     n1 = leader(1, *[4] * 1000)

@@ -19,7 +19,7 @@ def is_preferred(raft: Raft, one: ServerId, other: ServerId) -> bool:
 
 
 def test_a_server_that_votes_is_preferred_to_one_that_does_not() -> None:
-    """HELLO-12: Of two servers with one node id, the receiver prefers the one that is a voter in its
+    """[HELLO-12] Of two servers with one node id, the receiver prefers the one that is a voter in its
     configuration.
     """
     now = configuration()._replace(newcomers=(NEW,))
@@ -33,7 +33,7 @@ def test_a_server_that_votes_is_preferred_to_one_that_does_not() -> None:
 
 
 def test_during_a_change_neither_voter_displaces_the_other() -> None:
-    """HELLO-12: Two voters with one node id have equal priority, or they would keep displacing each other
+    """[HELLO-12] Two voters with one node id have equal priority, or they would keep displacing each other
     during the change.
     """
     now = configuration(servers=(N1, N2, NEW))._replace(outgoing=(N1, N2, OLD))
@@ -44,14 +44,14 @@ def test_during_a_change_neither_voter_displaces_the_other() -> None:
 
 
 def test_before_a_cluster_has_formed_the_locked_list_decides() -> None:
-    """HELLO-12: A server without a log prefers the duplicate that is on its locked member list."""
+    """[HELLO-12] A server without a log prefers the duplicate that is on its locked member list."""
     assert is_preferred(locked().raft, OLD, NEW)
     assert not is_preferred(locked().raft, NEW, OLD)
     assert not is_preferred(fresh().raft, OLD, NEW)
 
 
 def test_an_announced_cluster_id_decides_only_if_the_configuration_does_not() -> None:
-    """HELLO-12: The cluster id breaks ties, so that a server with an old configuration can reach a leader that
+    """[HELLO-12] The cluster id breaks ties, so that a server with an old configuration can reach a leader that
     it does not know.
     """
     for raft in (fresh().raft, locked().raft, member(1).raft):

@@ -45,8 +45,8 @@ def squeezed(lines: list[str]) -> list[str]:
 
 
 def test_formation_goes_as_the_specification_shows() -> None:
-    """FORM-3, FORM-5, FORM-6, PREVOTE-1, VOTE-4: Formation consists of a pre-vote round, a vote round, and the
-    replication and commit of entry 1.
+    """[FORM-3] [FORM-5] [FORM-6] [PREVOTE-1] [VOTE-4] Formation consists of a pre-vote round, a vote round, and
+    the replication and commit of entry 1.
     """
     cluster = fresh_cluster()
     cluster.times_out(N1)
@@ -55,7 +55,7 @@ def test_formation_goes_as_the_specification_shows() -> None:
 
 
 def test_a_command_goes_as_the_specification_shows() -> None:
-    """PERSIST-2, PERSIST-3, APPEND-7, COMMIT-1: The leader writes a command to its disk and replicates it
+    """[PERSIST-2] [PERSIST-3] [APPEND-7] [COMMIT-1] The leader writes a command to its disk and replicates it
     concurrently.
     """
     cluster = formed_cluster()
@@ -68,7 +68,7 @@ def test_a_command_goes_as_the_specification_shows() -> None:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 def test_outsiders_become_a_cluster(size: int) -> None:
-    """FORM-3, FORM-6: Fresh servers elect one leader and all commit the same first entry."""
+    """[FORM-3] [FORM-6] Fresh servers elect one leader and all commit the same first entry."""
     cluster = formed_cluster(size)
     assert (cluster.leaders, cluster.terms, cluster.commits) == ([N1], {(1,)}, [1] * size)
     assert {n.membership_state for n in cluster.servers.values()} == {"member"}
@@ -76,7 +76,7 @@ def test_outsiders_become_a_cluster(size: int) -> None:
 
 
 def test_formation_binds_nobody_while_a_server_is_missing() -> None:
-    """FORM-3: Two of three servers do not lock a member list, because a mere majority could form
+    """[FORM-3] Two of three servers do not lock a member list, because a mere majority could form
     two clusters.
     """
     cluster = fresh_cluster()
@@ -87,7 +87,7 @@ def test_formation_binds_nobody_while_a_server_is_missing() -> None:
 
 
 def test_a_locked_server_that_restarts_can_still_be_won() -> None:
-    """FORM-2, FORM-5: A server keeps its locked member list across a restart, and votes in the repeated
+    """[FORM-2] [FORM-5] A server keeps its locked member list across a restart, and votes in the repeated
     election.
     """
     cluster = Cluster(locked(me=N1, voted_for=N1), locked(me=N2, voted_for=N1), fresh(3, me=N3))
@@ -97,8 +97,8 @@ def test_a_locked_server_that_restarts_can_still_be_won() -> None:
 
 
 def test_the_first_entry_that_reached_one_follower_only_wins() -> None:
-    """FORM-3, FORM-5, LEADER-5: If only n2 has entry 1 after the first leader crashes, the cluster still ends
-    up with that single entry 1.
+    """[FORM-3] [FORM-5] [LEADER-5] If only n2 has entry 1 after the first leader crashes, the cluster still
+    ends up with that single entry 1.
     """
     cluster = Cluster(locked(me=N1, voted_for=N1), member(1, me=N2), locked(me=N3, voted_for=N1))
     cluster.times_out(N1)
@@ -109,7 +109,7 @@ def test_the_first_entry_that_reached_one_follower_only_wins() -> None:
 
 
 def test_a_cluster_whose_servers_all_restart_continues() -> None:
-    """FORM-2, PERSIST-1: A restarted cluster continues with its log instead of forming again."""
+    """[FORM-2] [PERSIST-1] A restarted cluster continues with its log instead of forming again."""
     cluster = formed_cluster()
     before = cluster[N1].raft.configuration
     for who in members(3):
@@ -134,8 +134,8 @@ FIGURE_7 = {
 
 
 def test_all_logs_of_figure_7_become_the_leaders() -> None:
-    """LEADER-5, APPEND-3, §5.3, Figure 7: The leader of term 8 repairs followers with missing or extra entries.
-    Only a, b, e and f may vote for it.
+    """[LEADER-5] [APPEND-3] The leader of term 8 repairs followers with missing or extra entries. Only a, b, e
+    and f may vote for it (Raft paper, §5.3, Figure 7).
     """
     others = [
         member(*terms, size=7, term=7, me=who)
@@ -151,7 +151,9 @@ def test_all_logs_of_figure_7_become_the_leaders() -> None:
 
 @pytest.mark.parametrize("terms", FIGURE_7.values(), ids=FIGURE_7)
 def test_each_log_of_figure_7_takes_a_few_requests(terms: tuple[int, ...]) -> None:
-    """LEADER-5, §5.3: Repairing a log takes one rejection for each conflicting term, not one for each entry."""
+    """[LEADER-5] Repairing a log takes one rejection for each conflicting term, not one for each entry (Raft
+    paper, §5.3).
+    """
     cluster = Cluster(
         member(*LEADER_OF_FIGURE_7, term=7), member(*terms, term=7, me=N2), member(1, 1, 1, term=7, me=N3)
     )
@@ -183,8 +185,8 @@ def figure_8() -> Cluster:
 
 
 def test_figure_8_an_entry_of_an_earlier_term_on_a_majority_can_still_be_lost() -> None:
-    """COMMIT-1, §5.4.2, Figure 8 (c), (d): S5 can still overwrite entry 2 although a majority has it, so the
-    entry must not count as committed.
+    """[COMMIT-1] S5 can still overwrite entry 2 although a majority has it, so the entry must not count as
+    committed (Raft paper, §5.4.2, Figure 8 (c), (d)).
     """
     cluster = figure_8()
     assert [cluster[who].terms for who in (N1, N2, N3)] == [(1, 2, 4), (1, 2, 4), (1, 2)]
@@ -197,8 +199,8 @@ def test_figure_8_an_entry_of_an_earlier_term_on_a_majority_can_still_be_lost() 
 
 
 def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
-    """COMMIT-1, LEADER-2, §5.4.2, Figure 8 (e): Once an entry of the leader's term is on a majority, S5 cannot
-    win and all earlier entries are committed.
+    """[COMMIT-1] [LEADER-2] Once an entry of the leader's term is on a majority, S5 cannot win and all earlier
+    entries are committed (Raft paper, §5.4.2, Figure 8 (e)).
     """
     cluster = figure_8()
     cluster.settle()
@@ -217,8 +219,8 @@ def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
 
 
 def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_heal() -> None:
-    """COMMIT-1, COMMIT-4, APPEND-3, TERM-2, §5.3: Entries that a leader accepts while in a minority are never
-    reported as committed, and are later overwritten.
+    """[COMMIT-1] [COMMIT-4] [APPEND-3] [TERM-2] Entries that a leader accepts while in a minority are never
+    reported as committed, and are later overwritten (Raft paper, §5.3).
     """
     cluster = formed_cluster(5)
     cluster.cut_off(N1)
@@ -234,7 +236,9 @@ def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_h
 
 
 def test_a_returning_follower_does_not_disrupt_the_cluster() -> None:
-    """PREVOTE-1, thesis §9.6: A returning follower catches up without causing a change of leader or term."""
+    """[PREVOTE-1] A returning follower catches up without causing a change of leader or term (Raft thesis
+    §9.6).
+    """
     cluster = formed_cluster()
     cluster.cut_off(N3)
     for _ in range(20):
@@ -247,7 +251,7 @@ def test_a_returning_follower_does_not_disrupt_the_cluster() -> None:
 
 
 def test_a_majority_that_is_away_stops_everything_and_then_nothing_is_lost() -> None:
-    """COMMIT-1, LEADER-4: Two of five servers can neither commit nor elect a leader, but three can."""
+    """[COMMIT-1] [LEADER-4] Two of five servers can neither commit nor elect a leader, but three can."""
     cluster = formed_cluster(5)
     cluster.cut_off(N3, N4, N5)
     cluster.proposes(N1, b"x")
@@ -262,8 +266,8 @@ def test_a_majority_that_is_away_stops_everything_and_then_nothing_is_lost() -> 
 
 
 def test_a_crashed_leaders_acknowledged_commands_are_in_the_next_leaders_log() -> None:
-    """COMMIT-1, VOTE-3, Figure 3, Leader Completeness: A server that lacks committed entries cannot win an
-    election, so every later leader has them.
+    """[COMMIT-1] [VOTE-3] A server that lacks committed entries cannot win an election, so every later leader
+    has them (Raft paper, Figure 3, Leader Completeness).
     """
     cluster = formed_cluster()
     cluster.cut_off(N3)
@@ -278,8 +282,8 @@ def test_a_crashed_leaders_acknowledged_commands_are_in_the_next_leaders_log() -
 
 
 def test_a_follower_far_behind_is_brought_up_by_a_snapshot() -> None:
-    """SNAP-8, SNAP-6, §7: A lagging follower receives a snapshot and then the later entries, while the cluster
-    keeps committing.
+    """[SNAP-8] [SNAP-6] A lagging follower receives a snapshot and then the later entries, while the cluster
+    keeps committing (Raft paper, §7).
     """
     cluster = formed_cluster()
     cluster.cut_off(N3)
@@ -297,8 +301,8 @@ def test_a_follower_far_behind_is_brought_up_by_a_snapshot() -> None:
 
 
 def test_all_servers_apply_the_same_commands_in_the_same_order() -> None:
-    """COMMIT-3, Figure 3, State Machine Safety: All servers apply the same sequence of commands across a crash
-    and a change of leader.
+    """[COMMIT-3] All servers apply the same sequence of commands across a crash and a change of leader (Raft
+    paper, Figure 3, State Machine Safety).
     """
     cluster = formed_cluster()
     cluster.proposes(N1, b"a")

@@ -35,7 +35,7 @@ def timeout_now_messages(n: Server, peer: ServerId) -> list[TimeoutNow]:
 
 
 def test_a_server_that_has_the_whole_log_is_asked_at_once() -> None:
-    """TRANSFER-1: The leader sends an up-to-date target exactly one TIMEOUT_NOW, which carries its term."""
+    """[TRANSFER-1] The leader sends an up-to-date target exactly one TIMEOUT_NOW, which carries its term."""
     n1 = steady(1)
     n1.transfers_leadership(N3)
     first = timeout_now_messages(n1, N3)
@@ -49,7 +49,7 @@ def test_a_server_that_has_the_whole_log_is_asked_at_once() -> None:
 
 
 def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
-    """TRANSFER-1: The target needs the leader's whole log, or it could not win the election."""
+    """[TRANSFER-1] The target needs the leader's whole log, or it could not win the election."""
     n1 = steady(1)
     n1.proposes(b"x")
     (request,) = n1.appends(N3)
@@ -60,7 +60,7 @@ def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
 
 
 def test_the_leader_waits_until_its_log_is_committed() -> None:
-    """TRANSFER-1: The leader commits its log before a transfer, so that it can report the outcome of every
+    """[TRANSFER-1] The leader commits its log before a transfer, so that it can report the outcome of every
     command.
     """
     n1 = steady(1, size=5)
@@ -73,7 +73,7 @@ def test_the_leader_waits_until_its_log_is_committed() -> None:
 
 
 def test_meanwhile_the_leader_takes_no_commands() -> None:
-    """TRANSFER-1: The leader refuses commands during a transfer, which guarantees that they were
+    """[TRANSFER-1] The leader refuses commands during a transfer, which guarantees that they were
     not appended.
     """
     n1 = steady(1)
@@ -83,7 +83,7 @@ def test_meanwhile_the_leader_takes_no_commands() -> None:
 
 
 def test_the_voter_with_the_longest_log_is_chosen() -> None:
-    """TRANSFER-1: Without a named target, the leader picks the voter that needs the least catching up, and
+    """[TRANSFER-1] Without a named target, the leader picks the voter that needs the least catching up, and
     never a learner.
     """
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
@@ -94,7 +94,7 @@ def test_the_voter_with_the_longest_log_is_chosen() -> None:
 
 
 def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
-    """TRANSFER-1: The leader resumes if it sees no higher term within an election timeout, although the target
+    """[TRANSFER-1] The leader resumes if it sees no higher term within an election timeout, although the target
     may still win.
 
     It then accepts commands again (LEADER-13).
@@ -109,7 +109,7 @@ def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
 
 
 def test_the_caller_learns_that_another_server_leads() -> None:
-    """TRANSFER-1: The transfer completes when the target's vote request brings a higher term."""
+    """[TRANSFER-1] The transfer completes when the target's vote request brings a higher term."""
     n1 = steady(1)
     n1.transfers_leadership(N3)
     n1.receives(N3, vote(3, last=(2, 2)))
@@ -117,7 +117,7 @@ def test_the_caller_learns_that_another_server_leads() -> None:
 
 
 def test_a_leader_that_is_cut_off_does_not_claim_that_it_has_handed_over() -> None:
-    """TRANSFER-1, LEADER-4: A leader that steps down for lack of a majority cannot know whether the transfer
+    """[TRANSFER-1] [LEADER-4] A leader that steps down for lack of a majority cannot know whether the transfer
     succeeded.
     """
     n1 = steady(1)
@@ -143,14 +143,16 @@ def refusing(how: str) -> Server:
 
 @pytest.mark.parametrize("how", ["no leader", "disconnected", "under way", "a learner"])
 def test_a_transfer_that_cannot_succeed_is_refused_at_once(how: str) -> None:
-    """TRANSFER-1: A transfer needs a reachable voter as its target, and only one transfer can run at a time."""
+    """[TRANSFER-1] A transfer needs a reachable voter as its target, and only one transfer can run
+    at a time.
+    """
     n1 = refusing(how)
     n1.transfers_leadership(N3)
     assert (n1.results, timeout_now_messages(n1, N3)) == (["busy"], [])
 
 
 def test_leadership_transfer_to_self_succeeds() -> None:
-    """TRANSFER-1: A transfer to the current leader is already complete."""
+    """[TRANSFER-1] A transfer to the current leader is already complete."""
     n1 = steady(1)
     n1.transfers_leadership(N1)
     n1.proposes(b"x")
@@ -158,7 +160,7 @@ def test_leadership_transfer_to_self_succeeds() -> None:
 
 
 def test_no_membership_change_step_runs_during_a_transfer() -> None:
-    """TRANSFER-1, MEMBERS-7: A new entry during a transfer would leave the target's log too short to win the
+    """[TRANSFER-1] [MEMBERS-7] A new entry during a transfer would leave the target's log too short to win the
     election.
     """
     n1 = steady(1)
@@ -177,7 +179,7 @@ def test_no_membership_change_step_runs_during_a_transfer() -> None:
 
 
 def test_the_other_server_starts_an_election_at_once() -> None:
-    """TRANSFER-2: The target skips the pre-vote, which servers that still hear the old leader would deny."""
+    """[TRANSFER-2] The target skips the pre-vote, which servers that still hear the old leader would deny."""
     n2 = member(1, me=N2)
     n2.receives(N1, append(1, prev=(1, 1)), TimeoutNow(Term(1)))
     said = n2.sent_to(N3)
@@ -189,7 +191,9 @@ def test_the_other_server_starts_an_election_at_once() -> None:
     ("sender", "term"), [(N3, 1), (N1, 0), (N1, 2)], ids=["no leader", "an old term", "a later term"]
 )
 def test_any_other_timeout_now_is_ignored(sender: ServerId, term: int) -> None:
-    """TRANSFER-2: A TIMEOUT_NOW that is not from the current leader and term is ignored, including its term."""
+    """[TRANSFER-2] A TIMEOUT_NOW that is not from the current leader and term is ignored, including
+    its term.
+    """
     n2 = member(1, me=N2)
     n2.receives(N1, append(1, prev=(1, 1)))
     n2.receives(sender, TimeoutNow(Term(term)))
@@ -197,14 +201,14 @@ def test_any_other_timeout_now_is_ignored(sender: ServerId, term: int) -> None:
 
 
 def test_a_server_that_may_not_campaign_ignores_it() -> None:
-    """TRANSFER-2: A server ignores TIMEOUT_NOW unless MEMBERS-5 allows it to campaign."""
+    """[TRANSFER-2] A server ignores TIMEOUT_NOW unless MEMBERS-5 allows it to campaign."""
     n5 = learner()
     n5.receives(N1, append(1, prev=(2, 1), commit=2), TimeoutNow(Term(1)))
     assert (n5.role, n5.sent_to(N2)) == (Role.FOLLOWER, [])
 
 
 def test_the_other_voters_grant_although_they_hear_a_leader() -> None:
-    """TRANSFER-2, VOTE-2: Hearing from a leader makes a server deny pre-votes (PREVOTE-2), but not votes."""
+    """[TRANSFER-2] [VOTE-2] Hearing from a leader makes a server deny pre-votes (PREVOTE-2), but not votes."""
     n2 = member(1, me=N2)
     n2.receives(N1, append(1, prev=(1, 1)))
     n2.receives(N3, vote(2, last=(1, 1)))
@@ -215,7 +219,7 @@ def test_the_other_voters_grant_although_they_hear_a_leader() -> None:
 
 
 def test_a_leader_that_was_removed_transfers_leadership() -> None:
-    """MEMBERS-10: A removed leader transfers leadership only once its removal is committed, so that the others
+    """[MEMBERS-10] A removed leader transfers leadership only once its removal is committed, so that the others
     have the entry.
     """
     n1 = steady(1)
@@ -233,7 +237,7 @@ def test_a_leader_that_was_removed_transfers_leadership() -> None:
 
 
 def test_a_leader_that_was_removed_steps_down_if_no_server_takes_over() -> None:
-    """MEMBERS-10: The removed leader becomes a follower in the same term, sends nothing more and does not
+    """[MEMBERS-10] The removed leader becomes a follower in the same term, sends nothing more and does not
     campaign.
     """
     n1 = steady(1)
@@ -248,8 +252,8 @@ def test_a_leader_that_was_removed_steps_down_if_no_server_takes_over() -> None:
 
 
 def test_a_learner_that_had_to_lead_transfers_leadership() -> None:
-    """MEMBERS-10, MEMBERS-5: A learner that was elected because it had the newest log transfers leadership once
-    that log is committed.
+    """[MEMBERS-10] [MEMBERS-5] A learner that was elected because it had the newest log transfers leadership
+    once that log is committed.
     """
     n5 = elect(learner())
     acknowledge(n5, N2, N3)

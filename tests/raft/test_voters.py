@@ -51,7 +51,7 @@ def asked(n: Server, kind: type[PreVoteRequest | VoteRequest]) -> set[ServerId]:
 
 @pytest.mark.parametrize("votes", [(N2, N3), (N4, N5)], ids=["old voters only", "new voters only"])
 def test_a_candidate_needs_both_majorities(votes: tuple[ServerId, ...]) -> None:
-    """MEMBERS-3, VOTE-6: Under a joint configuration, both pre-votes and votes need a majority of the old and
+    """[MEMBERS-3] [VOTE-6] Under a joint configuration, both pre-votes and votes need a majority of the old and
     of the new voters.
     """
     n1 = joint()
@@ -72,7 +72,7 @@ def test_a_candidate_needs_both_majorities(votes: tuple[ServerId, ...]) -> None:
 
 
 def test_a_candidate_asks_the_servers_of_both_lists() -> None:
-    """MEMBERS-5: A candidate requests votes from all voters and outgoing voters, but not from learners."""
+    """[MEMBERS-5] A candidate requests votes from all voters and outgoing voters, but not from learners."""
     changing = configuration(servers=(N1, N4), outgoing=(N1, N2), learners=(N3,), newcomers=(N5,))
     n1 = with_log(entry_one(1), members_entry(1, changing))
     n1.tick()
@@ -80,7 +80,7 @@ def test_a_candidate_asks_the_servers_of_both_lists() -> None:
 
 
 def test_the_votes_of_learners_and_newcomers_do_not_count() -> None:
-    """MEMBERS-3."""
+    """[MEMBERS-3]"""
     n1 = with_log(entry_one(1), members_entry(1, configuration(learners=(N4,), newcomers=(N5,))))
     n1.tick()
     ask = only(n1.sent_to(N2), PreVoteRequest)
@@ -90,7 +90,7 @@ def test_the_votes_of_learners_and_newcomers_do_not_count() -> None:
 
 
 def test_a_candidate_without_a_vote_does_not_count_itself() -> None:
-    """MEMBERS-3: A candidate that is in neither voter list does not count its own vote."""
+    """[MEMBERS-3] A candidate that is in neither voter list does not count its own vote."""
     n5 = learner()
     n5.tick()
     ask = only(n5.sent_to(N2), PreVoteRequest)
@@ -109,8 +109,8 @@ def test_a_candidate_without_a_vote_does_not_count_itself() -> None:
 
 @pytest.mark.parametrize("one_side", [(N2, N3), (N4, N5)], ids=["old voters only", "new voters only"])
 def test_a_leader_commits_with_both_majorities(one_side: tuple[ServerId, ...]) -> None:
-    """MEMBERS-3, COMMIT-1, §6: Commits need both majorities from the joint entry on, until the final
-    configuration is committed.
+    """[MEMBERS-3] [COMMIT-1] Commits need both majorities from the joint entry on, until the final
+    configuration is committed (Raft paper, §6).
     """
     n1 = elect(joint())
     acknowledge(n1, *one_side)
@@ -123,7 +123,7 @@ def test_a_leader_commits_with_both_majorities(one_side: tuple[ServerId, ...]) -
 def test_a_leader_that_one_majority_does_not_answer_is_cut_off(
     answering: tuple[ServerId, ...], expected: bool
 ) -> None:
-    """MEMBERS-3, LEADER-4: A leader steps down if either majority of a joint configuration is silent, because
+    """[MEMBERS-3] [LEADER-4] A leader steps down if either majority of a joint configuration is silent, because
     it could not commit.
     """
     n1 = elect(joint())
@@ -136,7 +136,7 @@ def test_a_leader_that_one_majority_does_not_answer_is_cut_off(
 
 
 def test_a_leader_outside_the_list_does_not_count_itself() -> None:
-    """MEMBERS-3: A leader that is only a learner needs two of the three voters to commit an entry."""
+    """[MEMBERS-3] A leader that is only a learner needs two of the three voters to commit an entry."""
     n5 = elect(learner())
     acknowledge(n5, N2)
     before = n5.commit
@@ -148,7 +148,7 @@ def test_a_leader_outside_the_list_does_not_count_itself() -> None:
 
 
 def test_an_outgoing_server_campaigns() -> None:
-    """MEMBERS-5: An outgoing voter may campaign even when its whole log is committed."""
+    """[MEMBERS-5] An outgoing voter may campaign even when its whole log is committed."""
     n2 = joint(N2)
     n2.receives(N1, append(1, prev=(2, 1), commit=2))
     n2.clear_outbox()
@@ -158,7 +158,7 @@ def test_an_outgoing_server_campaigns() -> None:
 
 @pytest.mark.parametrize("now", [configuration(learners=(N4,)), configuration()], ids=["learner", "removed"])
 def test_a_server_without_a_vote_campaigns_only_while_its_log_is_not_committed(now: Configuration) -> None:
-    """MEMBERS-5: A non-voter with uncommitted entries may campaign, because it may have the only log that can
+    """[MEMBERS-5] A non-voter with uncommitted entries may campaign, because it may have the only log that can
     win.
     """
     n4 = with_log(entry_one(1), members_entry(1, configuration(4)), members_entry(1, now), me=N4)
@@ -171,8 +171,8 @@ def test_a_server_without_a_vote_campaigns_only_while_its_log_is_not_committed(n
 
 
 def test_non_voter_forgets_a_silent_leader() -> None:
-    """MEMBERS-5, MEMBERS-11: A non-voter does not campaign, but must still stop reporting a leader that may be
-    long gone.
+    """[MEMBERS-5] [MEMBERS-11] A non-voter does not campaign, but must still stop reporting a leader that may
+    be long gone.
     """
     n5 = learner()
     n5.receives(N1, append(1, prev=(2, 1), commit=2))
@@ -185,7 +185,7 @@ def test_non_voter_forgets_a_silent_leader() -> None:
 
 
 def test_a_request_names_the_origin_however_the_members_have_changed() -> None:
-    """MEMBERS-4: A vote request identifies its cluster by the founding members, not by the current ones."""
+    """[MEMBERS-4] A vote request identifies its cluster by the founding members, not by the current ones."""
     n1 = joint()
     n1.tick()
     ask = only(n1.sent_to(N2), PreVoteRequest)
@@ -196,7 +196,7 @@ def test_a_request_names_the_origin_however_the_members_have_changed() -> None:
 
 
 def test_non_voter_grants_votes() -> None:
-    """MEMBERS-4: A server votes even if its own configuration does not list it, because that configuration may
+    """[MEMBERS-4] A server votes even if its own configuration does not list it, because that configuration may
     be outdated.
     """
     n5 = learner()
@@ -205,7 +205,7 @@ def test_non_voter_grants_votes() -> None:
 
 
 def test_a_candidate_that_the_voter_does_not_know_gets_the_vote() -> None:
-    """MEMBERS-4, FORM-7: A server votes for a candidate outside its configuration if the candidate has
+    """[MEMBERS-4] [FORM-7] A server votes for a candidate outside its configuration if the candidate has
     announced the same cluster id.
     """
     n1 = member(1)
@@ -215,7 +215,7 @@ def test_a_candidate_that_the_voter_does_not_know_gets_the_vote() -> None:
 
 
 def test_a_locked_server_votes_for_a_member_that_a_change_brought() -> None:
-    """FORM-5, MEMBERS-4: A server that has been down since formation votes for newer members, which may need
+    """[FORM-5] [MEMBERS-4] A server that has been down since formation votes for newer members, which may need
     its vote to win.
     """
     n1 = locked()
@@ -225,7 +225,7 @@ def test_a_locked_server_votes_for_a_member_that_a_change_brought() -> None:
 
 
 def test_a_server_of_another_origin_gets_no_vote() -> None:
-    """MEMBERS-4: A voter compares a request's member list with the cluster's founding members, not with the
+    """[MEMBERS-4] A voter compares a request's member list with the cluster's founding members, not with the
     current ones.
     """
     n1 = joint()
@@ -234,7 +234,7 @@ def test_a_server_of_another_origin_gets_no_vote() -> None:
 
 
 def test_another_store_of_a_voter_is_another_server() -> None:
-    """FORM-1, MEMBERS-3: Votes are counted by node id and storage id together, not by node id alone."""
+    """[FORM-1] [MEMBERS-3] Votes are counted by node id and storage id together, not by node id alone."""
     n1 = joint()
     n1.tick()
     ask = only(n1.sent_to(N2), PreVoteRequest)
@@ -244,7 +244,7 @@ def test_another_store_of_a_voter_is_another_server() -> None:
 
 
 def test_a_server_is_removed_when_its_own_log_says_so() -> None:
-    """MEMBERS-11: A server counts as removed only once a committed configuration in its own log omits it."""
+    """[MEMBERS-11] A server counts as removed only once a committed configuration in its own log omits it."""
     n3 = with_log(entry_one(1), me=N3)
     n3.receives(N1, append(1, members_entry(1, configuration(2)), prev=(1, 1), commit=1))
     before = list(n3.notices)
@@ -254,7 +254,7 @@ def test_a_server_is_removed_when_its_own_log_says_so() -> None:
 
 
 def test_a_removed_server_keeps_its_vote() -> None:
-    """MEMBERS-11: A removed server keeps its term, vote and log, because another server may still request its
+    """[MEMBERS-11] A removed server keeps its term, vote and log, because another server may still request its
     vote.
     """
     n3 = with_log(entry_one(1), members_entry(1, configuration(2)), command(3, 1), me=N3)

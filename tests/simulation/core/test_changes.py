@@ -31,8 +31,8 @@ def leader_of(world: World) -> Process:
 
 
 def test_a_repeated_request_is_not_blamed_for_the_first() -> None:
-    """MEMBERS-7: A duplicate request is BUSY, and the checker attributes the new entry to the
-    original request.
+    """[MEMBERS-7] A duplicate request is BUSY, and the checker attributes the new entry to the original
+    request.
     """
     results = set[Result | None]()
     for seed in range(5):

@@ -28,7 +28,9 @@ MORE = int(SEEDS_FACTOR > 1)
     ids=str,
 )
 def test_no_partition_during_a_change_loses_an_entry(bounds: Bounds) -> None:
-    """MEMBERS-3, MEMBERS-8: Each term has at most one leader, and later leaders have every committed entry."""
+    """[MEMBERS-3] [MEMBERS-8] Each term has at most one leader, and later leaders have every
+    committed entry.
+    """
     search = Search(bounds)
     search.run()
     assert search.states > 100

@@ -71,8 +71,8 @@ def test_seeds_cover_every_kind_of_fault() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_stale_copies_of_disks_are_detected() -> None:
-    """HELLO-11, LEADER-10: Stale disks are detected by their advertised revision, or by their
-    missing entries.
+    """[HELLO-11] [LEADER-10] Stale disks are detected by their advertised revision, or by their missing
+    entries.
     """
     chosen = (436, 506)
     assert all(set(DATA_LOSS_FAULTS) & set(draw_plan(seed).faults) for seed in chosen)
@@ -103,7 +103,7 @@ def test_same_seed_gives_the_same_history(seed: int) -> None:
 
 @pytest.mark.extended
 def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
-    """MEMBERS-5, MEMBERS-6: A removed server learns that the entries it received in probes are committed.
+    """[MEMBERS-5] [MEMBERS-6] A removed server learns that the entries it received in probes are committed.
 
     Otherwise, it would campaign forever.
     """
@@ -111,13 +111,13 @@ def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
 
 
 def test_a_leader_may_hand_over_to_a_server_whose_disk_has_just_become_an_old_copy() -> None:
-    """TRANSFER-1: The transfer is valid, because the target acknowledged the whole log before it lost data."""
+    """[TRANSFER-1] The transfer is valid, because the target acknowledged the whole log before it lost data."""
     run_or_fail(range(107447, 107448))
 
 
 def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None:
-    """MEMBERS-14: A fresh server can join a second cluster after the first is gone, though both
-    were in term 1.
+    """[MEMBERS-14] A fresh server can join a second cluster after the first is gone, though both were in term
+    1.
     """
     run_or_fail(range(110063, 110064))
 
@@ -125,13 +125,15 @@ def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", [212734, 294884])
 def test_a_server_with_an_old_configuration_prefers_a_member_to_its_empty_twin(seed: int) -> None:
-    """HELLO-12: A server picks the real member without an operator, even if its configuration lists neither."""
+    """[HELLO-12] A server picks the real member without an operator, even if its configuration
+    lists neither.
+    """
     assert not run_or_fail(range(seed, seed + 1))["duplicates stopped by the operator"]
 
 
 @pytest.mark.parametrize("seed", [272179, 366835])
 def test_two_clusters_that_add_each_others_leader_keep_their_logs_apart(seed: int) -> None:
-    """MEMBERS-15: Two clusters stay separate even if they connected before HELLO-4 had cluster ids
+    """[MEMBERS-15] Two clusters stay separate even if they connected before HELLO-4 had cluster ids
     to compare.
     """
     assert run_or_fail(range(seed, seed + 1))["connections with other clusters"]

@@ -28,6 +28,8 @@ def seconds_to_the_first_commit(seed: int, fsync: int) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize(("fsync", "median_max", "most"), [(1, 3, 10), (900, 15, 60), (1100, 30, 120)])
 def test_a_cluster_forms_on_slow_disks(fsync: int, median_max: float, most: float) -> None:
-    """ELECT-5: Elections finish on slow disks, because a candidate does not time out while writing its vote."""
+    """[ELECT-5] Elections finish on slow disks, because a candidate does not time out while writing
+    its vote.
+    """
     times = sorted(seconds_to_the_first_commit(seed, fsync) for seed in SEEDS)
     assert (median(times) <= median_max, times[-1] <= most) == (True, True), times
