@@ -1,8 +1,8 @@
-"""A singleton on three nodes, while they are cut off, killed, stopped for a while and shut down.
+"""Simulate a singleton on three nodes that are partitioned, killed, paused and shut down.
 
-Two things are checked at every step: at most one node believes that it holds the lease, and the actor does
-nothing on a node that does not. There is one exception, which no clock can prevent: a process that was stopped
-for longer than its lease acts once more before it notices.
+Two invariants are checked at every step: at most one node believes that it holds the lease, and the actor does
+no work on any other node. There is one exception, which no clock can prevent: a process that was paused for
+longer than its lease acts once more before it notices.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ ELECTION_SECONDS = 0.4
 DURATION = 4.0
 WORK_SECONDS = 0.05
 NOTICE_SECONDS = 0.005
-"""After a pause, until a node has stopped its actor."""
+"""The time that a node has to stop its actor after resuming from a pause."""
 
 RATES = (0.9, 1.1)
 FAULTS = 25 if SEEDS_FACTOR > 1 else 10
 
 
 class Worker(Actor[str]):
-    """Works all the time, and does not look at its lease."""
+    """A singleton that works continuously and never checks its lease."""
 
     def __init__(self, lease: Lease, world: World, process: Process) -> None:
         self._lease = lease
@@ -58,7 +58,7 @@ class Worker(Actor[str]):
 
 
 class World:
-    """Three nodes that may all run the worker."""
+    """Three simulated nodes that compete to run the `Worker` singleton."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(f"leases {seed}")
@@ -69,10 +69,10 @@ class World:
         """The last lease of each process."""
         self.acts = 0
         self.acting: Process | None = None
-        """The process that has acted last."""
+        """The process in which the worker last acted."""
         self.last_act = 0.0
         self.gaps: list[float] = []
-        """For how long none acted, each time that another process began."""
+        """The seconds without any work before each change of the acting process."""
         self.violation = ""
         self.tokens: list[int] = []
         self._leave: dict[str, asyncio.Event] = {}
@@ -91,7 +91,7 @@ class World:
             self.violation = f"{process.host.address} acts at {self.clock.now:.4f} without the lease"
 
     def is_broken(self) -> bool:
-        """Looked at after every step of the simulation."""
+        """Check that at most one node holds the lease, and return whether any invariant has been violated."""
         holders = [
             each.host.address for each, lease in self.leases.items() if lease.is_held and not each.is_over
         ]
@@ -100,7 +100,7 @@ class World:
         return bool(self.violation)
 
     def passes(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
-        """Lets time pass until the condition holds, and returns whether it does in time."""
+        """Advance time by `seconds` or until the condition holds, and return whether it holds."""
         self.clock.run(self.clock.now + seconds, lambda: self.is_broken() or until())
         assert not self.violation, self.violation
         return until()
@@ -149,7 +149,7 @@ class World:
             process.pause(seconds)
 
     def restart(self, address: str, seconds: float) -> None:
-        """In order."""
+        """Shut a node down gracefully, and start it again after `seconds`."""
         host = self.hosts[address]
         if host.process is not None:
             self._leave[address].set()
@@ -164,7 +164,7 @@ class World:
 
 @contextlib.contextmanager
 def running(seed: int) -> Iterator[World]:
-    """The nodes, as soon as one of them runs the worker."""
+    """Start a cluster, and yield it once one of its nodes runs the worker."""
     world = World(seed)
     try:
         for address in NODES:
@@ -178,7 +178,7 @@ def running(seed: int) -> Iterator[World]:
 @pytest.mark.slow
 @seeds(4)
 def test_at_most_one_node_acts(seed: int) -> None:
-    """[ACTOR-53], LEASE-3: with random faults, and clocks that run at different rates."""
+    """[ACTOR-53], LEASE-3: The lease stays exclusive under random faults and clock drift."""
     with running(seed) as world:
         for _ in range(FAULTS):
             fault = world.rng.choice((world.cut_off, world.kill, world.pause, world.restart))
@@ -194,7 +194,7 @@ def test_at_most_one_node_acts(seed: int) -> None:
 
 @pytest.mark.extended
 def test_how_long_no_node_acts() -> None:
-    """[ACTOR-52], [ACTOR-53]: after a shutdown, a crash and a partition."""
+    """[ACTOR-52], [ACTOR-53] The singleton moves in bounded time after a shutdown, a crash or a partition."""
     gaps: dict[str, float] = {}
     with running(0) as world:
         for host in world.hosts.values():
@@ -209,5 +209,5 @@ def test_how_long_no_node_acts() -> None:
             world.passes(2 * DURATION)
     assert gaps["restart"] < ELECTION_SECONDS
     for gap in (gaps["kill"], gaps["cut_off"]):
-        assert gap < 1.25 * DURATION + 2 * ELECTION_SECONDS  # each of them leads when it fails, too
+        assert gap < 1.25 * DURATION + 2 * ELECTION_SECONDS  # the failed node is also the leader
     assert gaps["cut_off"] > DURATION / 4

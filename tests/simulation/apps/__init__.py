@@ -1,22 +1,25 @@
 """Simulate an application on full nodes during operator actions, and check what its clients observe.
 
 `plan` generates a scenario from a seed. `world` holds the simulated machines and the ground truth.
-`node` is the program on each machine, and `work` is its workload. `events` contains operator actions
+`node` is the program on each machine, and `workloads` makes its calls. `events` contains operator actions
 and incidents, and `health` checks the cluster after each one. `run` ties these together.
 
-- Replicated actors: `accounts` has them, `tellers` their users, `books` the truth about them, and `bank` their
-  events and final checks. `engine` tells the books what the leader of a node has run. `jobs` has their workers
-  and the truth about their jobs, and `readers` reads their changes.
+- Replicated actors: `accounts` defines bank accounts, `bank_clients` calls them, `bank_model` is their
+  reference model, and `bank_events` has their events and final checks. `engine` reports each leader's
+  transactions to the model. `jobs` runs and checks the accounts' jobs, and `feed_readers` consumes their
+  change feed.
 - Job keys, limits, heartbeats and progress: `deliveries` has the workload and its reference model, and
   `delivery_events` has the scenarios.
-- Progress: `load` has floods, full disks and leases whose holder is gone. `hostile` is an actor that loops or
-  ends the process, and `hostile_actors` has its events. `hostile_clients` attacks the admission layer.
+- Liveness: `load` has floods, full disks and frozen lease holders, and `overload` has open-loop clients. Both
+  use the actor in `crowd`. `hostile` is an actor that loops or crashes the process, and `hostile_actors` has
+  its events. `hostile_clients` attacks admission control.
 - Data larger than memory: `paging` has growth, crashes during snapshots and damaged files, and `store_model`
   compares each member's store with one that stays in memory.
 - `application` has the apply callback, a singleton and ordinary actors.
 
-The even seeds also have clients. `casty.testing.history` checks messages, commands and reads, as it does
-for `run_with_faults`.
+Every seed has members and non-member nodes. Even seeds also have clients made by `casty.connect`, which are
+called light clients here. `casty.testing.history` checks messages, commands and reads, as it does for
+`run_with_faults`.
 
 Three kinds of loss are allowed. A restore loses everything after its backup, including client leases.
 An in-memory cluster loses everything when all members stop, and its fencing tokens restart. A client

@@ -1,4 +1,7 @@
-"""The replicated actors of the application, in all their versions. Each run tells the `Books` what it saw."""
+"""Bank accounts, the application's main replicated actors, in every version that can be deployed.
+
+Each call of `receive` is recorded as a `Run`, which `BankModel` checks if its transaction commits.
+"""
 
 from __future__ import annotations
 
@@ -33,66 +36,73 @@ if TYPE_CHECKING:
 
 ACCOUNTS = ("account/main", "account/b", "account/c", "account/brief")
 MAIN, BRIEF = ACCOUNTS[0], ACCOUNTS[-1]
-"""The first gets the money of an account that closes. The last closes around each credit."""
+"""`MAIN` receives the balance of any account that closes. `BRIEF` is closed before and after each transfer."""
 
 CHANGES = ("visits", "funds", "memo", "cents")
-"""What a new version may change (ACTOR-61): it adds an attribute, renames one, adds a field with a default to
-the rows, or renames a field of the rows."""
+"""The schema changes that a deploy can make (ACTOR-61).
+
+In order: add an attribute, rename an attribute, add a row field with a default, and rename a row field.
+"""
 
 RUN_ID = re.compile(r"run-[0-9a-f]{32}")
 
 OVERDRAFT = 40
 UNLUCKY = 13
-"""A credit of this amount fails, and becomes a dead letter."""
+"""A credit of this amount raises an exception and becomes a dead letter."""
 KEY_SECONDS = 20.0
-"""So idempotency keys also expire during a seed."""
+"""The lifetime of an idempotency key, short enough that keys expire during a simulation."""
 ZONE = timezone(timedelta(hours=-3))
 
 
 @dataclass(frozen=True)
 class Order:
+    """A message that tells an account to perform the operation `kind`, such as "transfer" or "hold"."""
+
     kind: str
     source: int | str
-    """The number of a client's call, its idempotency key, or the id of the run that has caused it."""
+    """The order's origin: the number of a client's call, an idempotency key, or the id of the sending run."""
     amount: int = 0
     to: str = ""
     seconds: float = 0.0
-    """How long a hold lasts."""
+    """The time until a hold expires."""
     is_dated: bool = False
-    """Whether its end is a time of the calendar."""
+    """Whether the hold's expiry is scheduled with `send_at` rather than `send_after`."""
     interval: float = 0.0
-    """Between the ticks of a hold; 0 for none."""
+    """The period of the hold's repeating timer in seconds, or 0 for no such timer."""
     padding: int = 0
     """Bytes of padding that make the reply large."""
     wants_receipt: bool = False
     asks: tuple[Ask, ...] = ()
-    """The run makes them after its own work. So do its credit and the end of its hold."""
+    """Asks that the account makes after its own work. The resulting credit or hold expiry repeats them."""
     error: str = ""
-    """The run raises "Declined" or "Refused" at its end."""
+    """The exception to raise after doing the work: "Declined", "Refused", or "" for none."""
     jobs: int = 0
-    """Unless it is 0, the run enqueues a job. Its result, its credit and its timers have one less."""
+    """If positive, the account enqueues a job. The job's result, credits and timers inherit `jobs - 1`."""
 
 
 @dataclass(frozen=True)
 class Notice(Order, Internal):
-    """The order of a timer, or of another account."""
+    """An internal order, which only a timer or another account may send."""
 
 
 @dataclass(frozen=True)
 class Ask:
+    """An ask that one account makes to another inside its transaction."""
+
     account: str
     order: Order | None
     """None asks for the `Statement`."""
     catches: bool
+    """The order to send, or None to send a `Statement` query."""
 
 
 @dataclass(frozen=True)
 class Charge(Job[float]):
-    """Its result is the time at which the attempt has begun."""
+    """A job with two attempts, whose result is the time at which the successful attempt began."""
 
     run: str
     jobs: int
-    """For the order that its result becomes."""
+    """The value of `Order.jobs` with which the account handles this job's result."""
     timeout: ClassVar[float] = 0.9
     max_attempts: ClassVar[int | None] = 2
     retry_delay: ClassVar[float] = 0.2
@@ -101,20 +111,22 @@ class Charge(Job[float]):
 
 @dataclass(frozen=True)
 class Shipment(Charge):
+    """A job that is retried without limit."""
+
     max_attempts: ClassVar[int | None] = None
     max_crashes: ClassVar[int | None] = None
 
 
 @dataclass(frozen=True)
 class Receipt:
-    """A reply that only members can read."""
+    """A reply whose class is registered only on members, so that clients cannot decode it."""
 
     run: str
 
 
 @dataclass(frozen=True)
 class Statement(Query[list[str]]):
-    """Asks for `State.run` of the account, and of these others."""
+    """A query for the id of the last run that changed the account, followed by those of `others`."""
 
     others: tuple[str, ...] = ()
 
@@ -123,29 +135,29 @@ type Message = Order | Statement | Done[Charge] | Failed[Charge]
 
 
 class State(NamedTuple):
-    """An account, in the same shape for all versions."""
+    """An account's state, in a form that does not depend on the application version."""
 
     run: str = ""
-    """The id of the last run that has changed it; empty if it does not exist."""
+    """The id of the last run that changed the account, or "" if the account does not exist."""
     balance: int = 0
     holds: tuple[tuple[str, int, str], ...] = ()
-    """The key, the amount and the memo of each row."""
+    """The key, amount and memo of each row in the `holds` table."""
     visits: int | None = 0
-    """None in a version without this attribute."""
+    """The number of runs that changed the account, or None if its version lacks this attribute."""
 
 
 class Answer(NamedTuple):
-    """What an asker has got."""
+    """The outcome of an ask, as the caller saw it."""
 
     error: str
-    """The name of its class; empty for a reply."""
+    """The name of the exception's class, or "" for a reply."""
     run: str
-    """The id in it, if there is one."""
+    """The run id found in the reply or exception, or "" if it has none."""
 
 
 @dataclass
 class Run:
-    """One run of `receive`. It may never take effect."""
+    """A record of one call of `Account.receive`, whose transaction may or may not commit."""
 
     id: str
     account: str
@@ -153,32 +165,32 @@ class Run:
     time: float
     before: State
     result: Done[Charge] | Failed[Charge] | None
-    """The message, if it is not the order."""
+    """The job result that was received, or None if the message was an order."""
     after: State | None = None
-    """None if it has raised."""
+    """The account's state afterward, or None if `receive` raised."""
     error: str = ""
-    """Then the class of the error that its asker must get."""
+    """The name of the exception that the caller must get, if `receive` raised."""
     asked: list[tuple[Run | None, Answer]] = field(default_factory=list[tuple["Run | None", Answer]])
-    """For each `Ask` that it has made: the run of the other account, and the answer."""
+    """For each `Ask` made, the run that it caused in the other account and the answer."""
     sent: list[tuple[str, Order]] = field(default_factory=list[tuple[str, Order]])
     job: tuple[Charge, str] | None = None
-    """With its id."""
+    """The job that this run enqueued, and the job's id."""
     cancelled: str = ""
-    """The run whose job it has cancelled."""
+    """The id of the run whose job this run cancelled."""
     position: int = 0
-    """Among `Books.moments`, after its transaction has taken effect."""
+    """The index in `BankModel.states` just after this run's transaction, once it has committed."""
 
 
 class Refused(Exception):
-    """Its text is the id of the run."""
+    """An unexpected exception in an account. Its message is the run id."""
 
 
 class Declined(ApplicationError):
-    """Its text is the id of the run."""
+    """An application error with which an account or a worker rejects its input. Its message is the run id."""
 
 
 def answer_in(outcome: object) -> Answer:
-    """That of a reply or an error."""
+    """Convert a reply or an exception to an `Answer`."""
     found = RUN_ID.search(str(outcome))
     return Answer(type(outcome).__name__ if isinstance(outcome, Exception) else "", found[0] if found else "")
 
@@ -200,7 +212,7 @@ def _hold_class(*, has_memo: bool, has_cents: bool) -> type:
 
 
 def add_accounts(system: DistributedActorSystem | Client, node: Node) -> None:
-    """Declares the version of this node."""
+    """Register the message types and, on a member, the version of `Account` that `node.features` selects."""
     for kind in (Order, Notice, Ask, Statement, Charge, Shipment):
         system.register_type(kind)
     if isinstance(system, Client) or not node.is_member:
@@ -215,13 +227,13 @@ def add_accounts(system: DistributedActorSystem | Client, node: Node) -> None:
 
 
 class Account(ReplicatedActor[Message]):
-    """`add_accounts` derives each version from it."""
+    """A bank account. `add_accounts` creates a subclass for each application version."""
 
     idempotency_seconds = KEY_SECONDS
     node: Node
     Hold: Any
     money = "balance"
-    """The name of an attribute."""
+    """The name of the attribute that stores the balance. One deploy renames it."""
 
     def __init__(self) -> None:
         self.run = ""
@@ -276,7 +288,7 @@ class Account(ReplicatedActor[Message]):
             raise Refused
 
     async def _ask(self, run: Run, ask: Ask) -> None:
-        """It also catches what must end the whole transaction."""
+        """Ask another account and record the answer, catching even errors that must abort the transaction."""
         engine = self.node.engine
         engine.last_asked = None
         try:
@@ -289,7 +301,7 @@ class Account(ReplicatedActor[Message]):
             run.asked.append((engine.last_asked, answer_in(reply)))
 
     def _check_handles(self, run: Run) -> None:
-        """Only the job or the timer that sends this message is over."""
+        """Check that `is_done` is true only for the job or timer that sent the current message."""
         ends = {key: hold.timers[0] for key, hold in self.holds.items()}
         for kinds, handles in ((("Done", "Failed"), self.jobs), (("expire",), ends)):
             for key, handle in handles.items():
@@ -300,7 +312,7 @@ class Account(ReplicatedActor[Message]):
         setattr(self, self.money, getattr(self, self.money) + amount)
 
     def _handle(self, run: Run) -> None:
-        """Changes the state, and notes what must be sent."""
+        """Apply the order to the account, and append the messages to send to `run.sent`."""
         order = run.order
         match order.kind:
             case "credit":
@@ -358,5 +370,5 @@ def _amount_of(hold: Any) -> int:
 
 
 def worth(state: State) -> int:
-    """All money of an account."""
+    """Return an account's balance plus the amounts that it has on hold."""
     return state.balance + sum(amount for _, amount, _ in state.holds)

@@ -1,5 +1,7 @@
-"""The application besides its replicated actors: commands in two versions, their apply callback, and ordinary
-actors. They report to the world."""
+"""The application's log commands, apply callback, singleton and ordinary actors.
+
+Each of them reports what it does to the `World`, which checks it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
 POISON = -1
-"""The number of a command that no member can apply."""
+"""The number of a command that raises `MemoryError` on every member."""
 
 LEASE_SECONDS = 2.0
 TICK_SECONDS = 0.5
@@ -25,15 +27,17 @@ TICK_SECONDS = 0.5
 
 @dataclass(frozen=True)
 class Put:
+    """A log command that adds its number to the `Ledger`."""
+
     number: int
-    """That of its call in the history."""
+    """The number of the call in `World.commands` that appended this command."""
     is_refused: bool
     """Whether the callback raises after it has counted the command."""
 
 
 @dataclass(frozen=True)
 class NewPut(Put):
-    """`Put` in a version with the feature "field". It has the same name on the wire."""
+    """The class that replaces `Put`, under the same wire name, in versions with the feature "field"."""
 
     note: str = ""
 
@@ -44,14 +48,14 @@ class Tag(Put):
 
 
 class Ledger:
-    """The state of the apply callback: the numbers of all its commands, in order."""
+    """A member's state machine for the apply callback: the numbers of all applied commands, in order."""
 
     def __init__(self, node: Node) -> None:
         self.numbers: list[int] = []
         self.index = 0
-        """Of the last command."""
+        """The log index of the last applied command."""
         self.error: Exception | None = None
-        """What the next command raises, on this member only."""
+        """An exception to raise for the next command, on this member only."""
         self._node = node
         self._world = node.world
 
@@ -86,7 +90,10 @@ class Ledger:
 
 
 class Echo(Actor[list[Any]]):
-    """Each node has one. A message is its sender, a number that rises, and padding. The reply is the number."""
+    """An actor on each node that checks message order.
+
+    A message is `[sender, sequence number, padding]`, and the reply is the sequence number.
+    """
 
     def __init__(self, node: Node) -> None:
         self._world = node.world
@@ -102,7 +109,7 @@ class Echo(Actor[list[Any]]):
 
 
 class Scheduler(Actor[str]):
-    """The singleton. Its children do the work, and its start may outlast its lease."""
+    """The singleton actor. A child does its work, and `on_start` may take longer than the lease duration."""
 
     def __init__(self, node: Node, lease: Lease, start_seconds: float) -> None:
         self._node = node
@@ -115,11 +122,11 @@ class Scheduler(Actor[str]):
         await asyncio.sleep(self._start_seconds)
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
-        """It gets no messages."""
+        """Ignore the message."""
 
 
 class Flusher(Actor[str]):
-    """A child of the singleton. It works all the time, also for a while after it was told to stop."""
+    """A child of the singleton that reports work periodically, and keeps doing so during a slow `on_stop`."""
 
     def __init__(self, node: Node, lease: Lease) -> None:
         self._node = node
@@ -140,7 +147,7 @@ class Flusher(Actor[str]):
 
 
 class Worker(Actor[str]):
-    """A member of a group. It answers with its name."""
+    """A member of an actor group that replies with its own name."""
 
     def __init__(self, node: Node, label: str) -> None:
         self._node = node

@@ -1,7 +1,7 @@
-"""Events that involve the accounts, and the invariants checked afterwards.
+"""Events that involve the accounts, and the invariants checked afterward.
 
-A batch has no effect only if an earlier one of the same leader has had none. That is rare, so `conflicts` and
-`rush` cause it.
+A committed batch is skipped only if an earlier batch of the same leader was lost. That rarely happens by
+chance, so `conflicts` and `refused_batch` provoke it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.simulation.apps.node import ENOUGH_SECONDS, Node
 from tests.simulation.apps.world import PATIENCE_SECONDS, World
 
 BUSY = ("account/x", "account/y")
-"""Only the events use them, so no random order closes them."""
+"""Accounts that only events use, so that no random order closes them."""
 
 
 def _leaders(world: World) -> list[Node]:
@@ -34,8 +34,10 @@ def _leaders(world: World) -> list[Node]:
 
 
 def conflicts(world: World) -> None:
-    """All nodes make calls at once. Meanwhile answers are lost, sessions end, batches are refused or wait for
-    the disks, and the leader changes."""
+    """Make concurrent calls on all nodes while disrupting the leader's pipeline.
+
+    Responses are lost, sessions expire, batches are refused or wait for stalled disks, and leadership moves.
+    """
     world.forgets_until = math.inf
     world.loses_answers = True
     rng = world.rng
@@ -66,8 +68,10 @@ def conflicts(world: World) -> None:
 
 
 async def _reopen(node: Node) -> None:
-    """An account closes and opens again in one batch. Its observer must notice that, also through another
-    one."""
+    """Close and recreate an account in one batch, and require that an observer sees the change.
+
+    The observer queries the account either directly or through another account.
+    """
     books, account = node.world.books, f"{BRIEF}-{len(node.world.history.calls)}"
     order = partial(tellers.order, node, account, timeout=ENOUGH_SECONDS)
     accounts = (f"{account}-first", account)[node.world.rng.randrange(2) :]
@@ -80,8 +84,10 @@ async def _reopen(node: Node) -> None:
 
 
 def rush(world: World) -> None:
-    """Fast timers keep many runs in flight. When the leader knows that a batch has failed, all its later
-    runs must take effect."""
+    """Refuse a batch while fast timers keep many transactions in flight.
+
+    Once the leader has learned of the refusal, all of its later transactions must commit.
+    """
     require_service(world)
     health.become_healthy(world)
     books, commit_seconds = world.books, world.commit_seconds
@@ -107,8 +113,10 @@ def rush(world: World) -> None:
 
 
 def upgrade(world: World) -> None:
-    """Deploys a version with other shapes, and may roll it back. If the old version cannot read the new
-    shapes, messages fail or wait until the new one is back."""
+    """Deploy a schema change to the accounts, and sometimes roll it back.
+
+    If the old version cannot read the new data, messages fail or wait until the new version returns.
+    """
     old = world.features[world.members[0]]
     change = world.rng.choice([each for each in CHANGES if each not in old] or CHANGES)
     if change in old:
@@ -117,7 +125,7 @@ def upgrade(world: World) -> None:
         world.used_features.add(change)
     is_one_way = change in ("funds", "cents") or change in world.used_features
     if is_one_way and world.faults is not None:
-        world.unreadable_until = math.inf  # the members with the new version may be away
+        world.unreadable_until = math.inf  # the members with the new version may be down
     world.roll_out(old | {change}, world.members)
     require_service(world)
     world.counts[f"upgrade: {change}"] += 1
@@ -136,7 +144,10 @@ def upgrade(world: World) -> None:
 
 
 async def _write(node: Node) -> None:
-    """The usual accounts may close, which hides a loss. Each version can run an account that does not exist."""
+    """Write to a long-lived account, through an ask from an account that is not stored.
+
+    The usual accounts may close, which would hide lost data. Every version can run a nonexistent account.
+    """
     ask = Ask(BUSY[0], Order("release", "ask"), catches=True)
     await tellers.order(node, f"{BRIEF}-first", "close", 5.0, asks=(ask,))
 
@@ -148,7 +159,10 @@ async def _order_many(node: Node, kind: str, jobs: int) -> None:
 
 
 def lost_workers(world: World) -> None:
-    """A worker has just taken jobs, or works on them. Then it ends, or is away until after their deadlines."""
+    """Kill, restart, pause or partition a worker that has just taken jobs.
+
+    A pause or partition lasts beyond the jobs' deadlines.
+    """
     rng, seconds = world.rng, Charge.timeout + MARGIN_SECONDS + 0.5
     host, fate = rng.choice(world.worker_hosts), rng.choice(("pause", "cut", "kill", "restart"))
     others = [each for each in world.hosts if each is not host]
@@ -161,7 +175,7 @@ def lost_workers(world: World) -> None:
     if host.process is None:
         return
     world.note(f"lost worker: {fate}", host)
-    ways = [(other.address, host.address) for other in others if fate == "cut"]  # its take still arrives
+    ways = [(other.address, host.address) for other in others if fate == "cut"]  # its request still arrives
     for source, target in ways:
         world.network.cut(source, target)
     if fate == "restart" and (world.plan.has_disks or host in world.clients):
@@ -178,8 +192,11 @@ def lost_workers(world: World) -> None:
 
 
 def start_causes(world: World) -> Callable[[], None]:
-    """Before a backup: starts timers and jobs that will enqueue jobs. Returns a function for after the backup
-    and after the restore. It sends the same orders with keys each time."""
+    """Start timers and jobs that will enqueue more jobs, in preparation for a backup.
+
+    Returns a function that sends the same orders with the same idempotency keys on every call. Calling it
+    before and after the restore checks that the same cause yields the same job id.
+    """
     jobs, key = 3 * ("jobs" in world.plan.work), f"key-of-{len(world.books.runs)}"
 
     async def start(node: Node) -> None:
@@ -200,7 +217,7 @@ def start_causes(world: World) -> Callable[[], None]:
 
 
 def require_service(world: World) -> None:
-    """Ends the faults. Then each account must take an order."""
+    """Stop the faults, and require that the cluster and every account serve requests."""
     health.require_service(world)
 
     async def probe(node: Node) -> None:
@@ -210,8 +227,7 @@ def require_service(world: World) -> None:
 
 
 def require_settled(world: World) -> None:
-    """After the last call, all messages arrive, all timers fire, all jobs end, and all nodes see the same
-    accounts."""
+    """Require that all messages, timers and jobs finish, and that all nodes then see the same accounts."""
     books = world.books
     stores = [store_of(node.started) for node in world.running(world.members)]
     _until_done(world, "sent messages, timers and results arrive", lambda: books.waiting)
@@ -240,7 +256,7 @@ def require_settled(world: World) -> None:
 
 
 def _until_done(world: World, guarantee: str, find_work: Callable[[], object]) -> None:
-    """Like `World.until`, for a condition that is too slow for each step of the clock."""
+    """Wait until `find_work` returns nothing, polling because it is too slow to call at every clock step."""
     deadline = world.clock.now + PATIENCE_SECONDS
     while work := find_work():
         if world.clock.now > deadline:
@@ -254,7 +270,7 @@ def _has_latest_copy(node: Node) -> bool:
 
 
 def _work_in(store: Store) -> list[object]:
-    """A job that has failed may keep a timer for a late report."""
+    """Return the store's unfinished work, allowing each failed job one timer for a late report."""
     data, queues = store.data, store.data.with_prefix(store_keys.actor_key(PREFIX))
     counts = [
         cast("dict[str, int]", unpack(cast("bytes", store_keys.attributes_of(row)["counts"])))

@@ -1,7 +1,7 @@
-"""`Books`: a serial reference model of the accounts and their transactions.
+"""A serial reference model of the accounts and their transactions.
 
-`engine` says which transactions each batch has, and each `Run` says what `receive` saw and did. When a batch
-takes effect, the books go through its runs one after the other. They compare each with their own accounts,
+`engine` reports which transactions each batch contains, and each `Run` records what `receive` saw and did. When
+a batch is applied, the model replays its runs in order, and checks each against the model's own accounts,
 outbox, timers, idempotency keys and jobs.
 """
 
@@ -22,45 +22,47 @@ from tests.simulation.apps.accounts import KEY_SECONDS, Answer, Notice, Order, R
 from tests.simulation.apps.jobs import Jobs
 
 type Moment = dict[str, State]
-"""All accounts between two transactions."""
+"""The state of every account between two transactions, by address."""
 
 type Cause = tuple[Hashable, ...]
-"""All that an id may depend on (ACTOR-82). It begins with its kind."""
+"""Everything that a message or job id may depend on (ACTOR-82). The first item is the kind of cause."""
 
 NEW = State()
 
 
 class Alarm(NamedTuple):
-    """A timer."""
+    """A pending timer in the model."""
 
     due: int
-    """In milliseconds."""
+    """The deadline, in milliseconds of store time."""
     cause: Cause
     may_wait: bool
-    """Whether it asks other accounts, which this version may be unable to read."""
+    """Whether the timer may be delayed, because it asks accounts that the leader may be unable to read."""
 
 
 class Books:
+    """The expected state of the accounts, built from the committed runs."""
+
     def __init__(self, history: History) -> None:
         self.runs: dict[str, Run] = {}
-        """All that have begun a transaction, by id."""
+        """Every run that began a transaction, committed or not, by id."""
         self.effects: dict[tuple[int, int], Run] = {}
-        """Those that took effect, by the stamp of their batch and their place in it."""
+        """The committed runs, by the revision of their batch and their position in it."""
         self.keyed: dict[tuple[str, int | str], list[Run]] = defaultdict(list)
-        """Those with an idempotency key, by account and key. A restore takes none back."""
+        """The committed runs that had an idempotency key, by account and key. A restore removes none."""
         self.jobs = Jobs(history)
         self.proposed: dict[bytes, list[Run]] = {}
-        """The runs of each batch that a leader has made, by its stamp."""
+        """The runs in each batch that a leader proposed, by revision."""
         self.revisions: list[bytes] = [b""]
-        """Of the batches that took effect, in order."""
+        """The revisions of the applied batches, in order."""
         self.sessions: set[bytes] = set()
-        """Those that are open in the latest store. After a restore it lacks the older ones."""
+        """The ids of the open sessions, except those opened before the last restore."""
         self._tokens: dict[bytes, int] = {}
-        """The last token of any lease, by the stamps of the batches that have changed it."""
+        """The highest fencing token granted so far, at each revision that changed it."""
         self.timers_may_wait = False
-        """Whether disks were full. A timer that waits for room holds up no other."""
+        """Whether timers may fire out of order, because one that waits for free space blocks no others."""
         self._is_paused = False
-        """Whether the latest batch that has written the pause of all actors has begun it."""
+        """Whether all actors are paused, as of the latest batch."""
         self.restores = 0
         self.counts: Counter[str] = Counter()
         self._history = history
@@ -68,23 +70,26 @@ class Books:
 
     def _clear(self) -> None:
         self.moments: list[Moment] = [{}]
-        """All states of the accounts, in order."""
+        """The history of the accounts' states, oldest first."""
         self.outbox: dict[tuple[str, str], deque[tuple[Order, Cause]]] = defaultdict(deque)
-        """By sender and receiver."""
+        """The undelivered messages, by sender and receiver."""
         self.timers: dict[str, dict[tuple[str, str], Alarm]] = defaultdict(dict)
-        """For each account, by their holds and their kinds."""
+        """The pending timers of each account, by hold key and timer kind."""
         self.dead_letters: list[Order] = []
         self.time = 0.0
-        """Of the last transaction."""
+        """The store time of the last transaction, in seconds."""
         self._kept: dict[str, Run] = {}
-        """The runs whose changes have taken effect, by id."""
+        """The committed runs that did not raise and were not rolled back, by id."""
         self._job_causes: dict[str, Cause] = {}
         self._answers: dict[tuple[str, int | str], Run] = {}
-        """The runs whose answers are stored, by account and idempotency key."""
+        """The runs whose replies are stored for retries, by account and idempotency key."""
         self.jobs.clear()
 
     def note_batch(self, revision: bytes, writes: Writes, member: str) -> None:
-        """Each member reports each batch that takes effect, also again after a restart."""
+        """Check and replay a batch the first time any member applies it.
+
+        Every member reports every batch, and reports it again when it replays its log after a restart.
+        """
         if revision <= self.revisions[-1]:
             if self.revisions[bisect_left(self.revisions, revision)] != revision:
                 self._history.violate("all members have one log", f"only {member} applies {revision.hex()}")
@@ -109,7 +114,7 @@ class Books:
             self._enter(run)
 
     def go_back(self, revision: bytes) -> None:
-        """Takes back the effects after this batch."""
+        """Discard everything after `revision`, as a restore does."""
         index = int.from_bytes(revision)
         self._history.go_back(index)
         self.effects = {at: run for at, run in self.effects.items() if at[0] <= index}
@@ -123,13 +128,13 @@ class Books:
 
     @property
     def last_token(self) -> int:
-        """The store has granted no lease with a higher one."""
+        """The highest fencing token that the store has granted."""
         return max(self._tokens.values(), default=0)
 
     # --------------------------------------------------------------------------------------------- transactions
 
     def _enter(self, first: Run) -> None:
-        """Checks the transaction that this run has begun, and lets it take effect."""
+        """Check the transaction that began with the run `first`, and apply it to the model."""
         if first.time < self.time:
             self._history.violate("the time of the store never decreases", f"{first} follows {self.time}")
         self.time = first.time
@@ -142,12 +147,15 @@ class Books:
             self._keep(run, cause, numbers)
 
     def _replay(self, run: Run, before: Moment, chain: tuple[str, ...]) -> tuple[Moment, list[Run]]:
-        """The accounts after this run, and the runs whose changes stay. `chain` has the accounts that wait."""
+        """Check a run and its nested asks, and return the resulting states and the runs not rolled back.
+
+        `chain` lists the accounts that are waiting for this run's reply.
+        """
         state, moment, kept = before.get(run.account, NEW), before, list[Run]()
         if run.before not in (state, state._replace(visits=None)):
             self._history.violate("a run has read the true state", f"{run}; expected {state}")
         chain = (*chain, run.account)
-        for ask, (other, answer) in zip(run.order.asks, run.asked, strict=False):  # an error ends them
+        for ask, (other, answer) in zip(run.order.asks, run.asked, strict=False):  # an error skips the rest
             expected: Answer | None = None
             if ask.account in chain:
                 expected = Answer("ReentrancyError", "")
@@ -167,7 +175,10 @@ class Books:
         return moment | {run.account: after}, [*kept, run]
 
     def _keep(self, run: Run, cause: Cause, numbers: Counter[Hashable]) -> None:
-        """Notes the messages, the timers and the jobs of a run. `numbers` counts those of its transaction."""
+        """Add the messages, timers and jobs that a committed run created to the model.
+
+        `numbers` counts these within the transaction, so that each gets a distinct causation id.
+        """
 
         def derive(kind: str, detail: Hashable) -> Cause:
             numbers[run.account, kind, detail] += 1
@@ -196,10 +207,10 @@ class Books:
         if order.kind == "close":
             self.jobs.close(run.account)
 
-    # -------------------------------------------------------------------------------- what begins a transaction
+    # ---------------------------------------------------------------------------------------- incoming messages
 
     def _consume(self, run: Run) -> Cause:
-        """Checks that this message may come now, and returns its id."""
+        """Check that the run's message was deliverable, mark it as delivered, and return its causation id."""
         order = run.order
         if run.result is not None:
             self.jobs.end(run.account, run.result)
@@ -246,7 +257,7 @@ class Books:
         timers[hold, "tick"] = timer._replace(due=now + interval - (now - timer.due) % interval)
         return *timer.cause, timer.due
 
-    # ------------------------------------------------------------------------------------------------ questions
+    # -------------------------------------------------------------------------------------------------- queries
 
     @property
     def waiting(self) -> list[object]:
@@ -260,16 +271,19 @@ class Books:
 
     @property
     def total(self) -> int:
-        """The money in accounts, on its way, and in dead letters. It begins at 0."""
+        """The sum of the money in accounts, undelivered messages and dead letters, which must stay 0."""
         orders = [*self.dead_letters, *self._on_their_way]
         return sum(order.amount for order in orders) + sum(map(worth, self.moments[-1].values()))
 
     def runs_of(self, accounts: Sequence[str], position: int = -1) -> list[str]:
-        """The true answer to a `Statement` about these accounts."""
+        """Return the correct reply to a `Statement` about `accounts`, at an index in `states`."""
         return [self.moments[position].get(account, NEW).run for account in accounts]
 
     def position(self, accounts: Sequence[str], runs: list[str], least: int, guarantee: str) -> int:
-        """Which moment an answer shows. It must be that at `least`, or a later one."""
+        """Return the first index in `states`, from `least` on, at which `runs` is the correct reply.
+
+        If there is none, report a violation of `guarantee`.
+        """
         for position in range(least, len(self.moments)):
             if self.runs_of(accounts, position) == runs:
                 return position
@@ -278,14 +292,17 @@ class Books:
         return least
 
     def position_of_all(self, runs: Mapping[str, str | None], least: int) -> int:
-        """The same for a copy of all accounts. None stands for any answer."""
+        """Return the first index in `states`, from `least` on, that matches a copy of all accounts.
+
+        A value of None in `runs` matches any state of that account.
+        """
         copy = {account: runs.get(account, "") for account in self.moments[-1] | dict(runs)}
         known = {account: run for account, run in copy.items() if run is not None}
         return self.position(list(known), list(known.values()), least, "UpToDate shows one committed state")
 
 
 def has_expired(first: Run, time: float) -> bool:
-    """Whether the idempotency key of this run is new again at that time of the store."""
+    """Return whether the idempotency key of the run `first` has expired at the store time `time`."""
     return _millis(time) >= _millis(first.time) + _millis(KEY_SECONDS)
 
 

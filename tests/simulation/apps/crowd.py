@@ -1,4 +1,4 @@
-"""`Crowd`: the replicated actors of floods and full disks. Their work takes virtual time."""
+"""A replicated actor for generating load and filling disks. Its work consumes virtual time."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ if TYPE_CHECKING:
     from tests.simulation.apps.world import World
 
 WORK_SECONDS = 0.002
-"""Of one message, timer or query of a flood."""
+"""The virtual CPU time of one step of work in a message, timer or query."""
 
 
 @dataclass(frozen=True)
 class Count(Query[int]):
-    """Asks for the sum of the additions and the rows."""
+    """A query for the actor's counter plus its number of rows."""
 
 
 @dataclass(frozen=True)
 class Report(Query[bytes]):
-    """A query of a flood."""
+    """A query that takes `steps` steps of work and returns `size` bytes. `number` makes it distinct."""
 
     number: int
     size: int = 0
@@ -33,7 +33,10 @@ type Message = list[Any] | Count | Report
 
 
 class Crowd(ReplicatedActor[Message]):
-    """`add_crowd` derives the class of each member from it. The reply to a message is the count."""
+    """An actor with a counter and a table, which replies with the counter plus the number of rows.
+
+    `add_crowd` creates a subclass for each member.
+    """
 
     world: World
     process: Process
@@ -76,7 +79,7 @@ class Crowd(ReplicatedActor[Message]):
         ctx.reply(self.count + len(self.rows))
 
     def _count_zeros(self) -> int:
-        """Read all rows. Like careless user code, it turns a failed read into an answer."""
+        """Count the zero bytes in all rows. Like careless user code, return -1 if a read fails."""
         try:
             return sum(row.count(0) for row in self.rows.values())
         except Exception:

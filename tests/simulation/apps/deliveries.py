@@ -174,7 +174,7 @@ class Deliveries:
         """Where the workers run."""
         self._world = world
         self._survivors: list[Node] = []
-        """The nodes that outlived a cluster. They may still begin and report the attempts that it gave them."""
+        """The nodes that outlived a cluster, and may still start and report attempts that they took from it."""
 
     def note_backup(self) -> None:
         """Let the jobs run ahead of the backup, so that the restore has something to undo."""
@@ -222,7 +222,7 @@ class Deliveries:
                 self._world.violate("attempts keep to the rate limit", evidence)
 
     def check_turns(self, store: Store) -> None:
-        """Check the order in which jobs were taken. Handlers cannot tell, because faults delay them."""
+        """Check in the store that jobs were taken in a fair order. Faults can reorder the handlers."""
         if not self.batches:
             return
         batch = self.batches[-1]

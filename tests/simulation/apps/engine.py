@@ -29,30 +29,32 @@ if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
 FUTILE_MAX = 100
-"""No faults explain more batches in a row without an effect."""
+"""The number of consecutive skipped batches above which no fault can be the explanation."""
 
 TAKE = pack("take")
 """What follows the array header in a worker's request for jobs."""
 
 REFUSAL_SECONDS = 0.0004
-"""Until the leader learns that the core has refused a batch. It is less than any commit takes."""
+"""The delay before the leader learns that Raft refused a batch. It is shorter than any commit."""
 
 
 class Engine(PipelineObserver):
+    """Hooks in one node's engine that report its batches to the `BankModel` and inject faults."""
+
     def __init__(self, node: Node, parts: Parts) -> None:
         self.last_asked: Run | None = None
-        """The run that has ended last inside another one."""
+        """The run that finished most recently, which tells an asking account which run answered it."""
         self._last_run: Run | None = None
-        """The first run of the latest transaction, until the pending state has it."""
+        """The outermost run of the latest transaction, until it is assigned to a batch."""
         self._depth = 0
         self._node = node
         self._world = node.world
         self._pipeline = parts.engine.pipeline
         self._store = parts.engine.store
         self._runs: list[Run] = []
-        """Those of the next batch."""
+        """The runs in the batch that is being built."""
         self._open: deque[bytes] = deque()
-        """The stamps of the batches with runs that are not applied yet."""
+        """The revisions of the batches that contain runs and are proposed but not yet applied."""
         self._futile = 0
         self._on_refusal: Callable[[], object] | None = None
         self._model: StoreModel | None = None
@@ -101,7 +103,7 @@ class Engine(PipelineObserver):
 
     @contextmanager
     def running(self, run: Run) -> Generator[None]:
-        """Around each run of an account."""
+        """Track a call of `Account.receive` for the duration of the block."""
         if self._depth == 0:
             self._last_run = self._world.books.runs[run.id] = run
         self._depth += 1
@@ -123,7 +125,7 @@ class Engine(PipelineObserver):
         record(session, serial, status, data)
 
     def _take_run(self, written: bytes) -> None:
-        """A run has its id in its state, its messages, its dead letter or its reply."""
+        """Add the latest run to the next batch if its id occurs in the written state, messages or reply."""
         if self._last_run is not None and self._last_run.id.encode() in written:
             self._runs.append(self._last_run)
             self._last_run = None
@@ -160,12 +162,14 @@ class Engine(PipelineObserver):
     # ------------------------------------------------------------------------------------------------ faults
 
     def refuse_next_batch(self, meanwhile: Callable[[], object] = lambda: None) -> None:
-        """As the core does while too many bytes are not committed. It takes the next batch again, with the
-        calls that begin `meanwhile`."""
+        """Refuse the next batch, as Raft does when too many bytes are uncommitted.
+
+        `meanwhile` is called before the leader learns of the refusal. Later batches are accepted again.
+        """
         self._on_refusal = meanwhile
 
     async def end_sessions(self, kept: int) -> None:
-        """Ends all sessions but `kept` ones, as an idle hour does."""
+        """Close all but `kept` sessions, as if their clients had been idle for an hour."""
 
         def end(pending: PendingState) -> None:
             sessions = self._pipeline.sessions
@@ -181,7 +185,7 @@ class Engine(PipelineObserver):
         def evict(pending: PendingState) -> None:
             sessions = self._pipeline.sessions
             for number in range(SESSIONS_MAX):
-                sessions.open("", f"host {number}")  # of equal parties, the oldest loses its session
+                sessions.open("", f"host {number}")  # among equal clients, the oldest session is evicted
             for session in list(sessions._open.values()):
                 sessions.close(session)
 
@@ -189,10 +193,10 @@ class Engine(PipelineObserver):
 
 
 def watch_requests(node: Node, route: Route) -> None:
-    """Checks the answers that a client gets. While the world says so, it loses some, as a connection does."""
+    """Check a node's use of sessions, and drop some responses while `World.drops_responses` is set."""
     world = node.world
     homes: dict[bytes, ClusterId | None] = {}
-    """The cluster that got the first message of each session."""
+    """The id of the cluster that received the first message of each session."""
 
     def check(request: OutgoingRequest, done: OutcomeCallback, outcome: Response | CastyError) -> None:
         if outcome == Response(EXPIRED) and request.session in world.books.sessions:

@@ -1,6 +1,6 @@
-"""Simulated operator actions and operator mistakes.
+"""Simulated operator actions, operator mistakes and incidents.
 
-Faults may strike during an event, until it calls `require_service`. Each event leaves a cluster that can heal.
+Faults may occur during an event until it calls `require_service`. Each event leaves a cluster that can heal.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ from tests.simulation.apps.world import EPOCH, World
 YEAR_SECONDS = 365 * 86_400.0
 FROZEN_SECONDS = 8.0
 SEARCH_SECONDS = 3.5
-"""A light client pings a silent leader, waits for the answer, and dials the other members within this time."""
+"""The time a light client needs to ping a silent leader, give up, and connect to the other members."""
 REDIAL_SECONDS = 0.4
-"""A node dials at once when it loses a connection that was stable (spec PEER-5)."""
+"""The time allowed for reconnecting, which is immediate if the lost connection was stable (spec PEER-5)."""
 ONE_WAY_SECONDS = 2.0
-"""After this, a node that cannot dial another one uses the connections of that one (spec PEER-13)."""
+"""The time after which a node that cannot dial a peer uses that peer's inbound connection (spec PEER-13)."""
 READY_SECONDS = 5.0
 
 CHANGES = "a healed cluster changes its members"
 
 
 def _start_burst(world: World, hosts: list[Host]) -> None:
-    """Returns while one of these nodes has calls on their way."""
+    """Start a burst of calls on one of `hosts`, and return while they are in flight."""
     for node in world.running([world.rng.choice(hosts)]):
         node.start_user(burst, "burst")
     world.wait(world.rng.uniform(0, 3 * world.plan.latency[1]))
@@ -69,7 +69,7 @@ def _take_snapshots(world: World) -> None:
 
 
 def clock(world: World) -> None:
-    """The wall clocks of one or all members jump, and are set right again."""
+    """Make the wall clock of one or all members jump, check the log's time, and correct the clocks."""
     world.forgets_until = math.inf
     is_calm = world.healthy_since < math.inf
     ahead = health.log_time(world) - world.clock.now - EPOCH if is_calm else math.inf
@@ -97,7 +97,7 @@ def clock(world: World) -> None:
 
 
 def evict(world: World) -> None:
-    """All sessions end, as if a thousand other clients had come."""
+    """Evict all sessions three times, while calls are in flight."""
     world.forgets_until = math.inf
     for _ in range(3):
         _start_burst(world, world.hosts)
@@ -110,7 +110,7 @@ def evict(world: World) -> None:
 
 
 def slow_apply(world: World) -> None:
-    """The apply callback hangs for longer than a lease lasts. Replicated actors do not wait for it."""
+    """Block the apply callback for longer than a lease lasts. Replicated actors must not wait for it."""
     is_calm = world.healthy_since < math.inf
     world.slow_until = math.inf
     world.hangs_until = world.clock.now + 2 * LEASE_SECONDS
@@ -122,6 +122,7 @@ def slow_apply(world: World) -> None:
 
 
 def slow_snapshot(world: World) -> None:
+    """Take a snapshot whose callback runs for longer than a lease lasts."""
     world.slow_until, world.snapshot_seconds = math.inf, 2 * LEASE_SECONDS
     world.attempt(_leader_or_any(world), lambda node: node.started.create_snapshot())
     world.snapshot_seconds = 0.0
@@ -129,7 +130,7 @@ def slow_snapshot(world: World) -> None:
 
 
 def wrong_actor(world: World) -> None:
-    """A message for a class that does not exist is refused at once."""
+    """Require that a message to an unknown actor type is rejected immediately."""
 
     async def call(node: Node) -> None:
         began = world.clock.now
@@ -147,7 +148,7 @@ def wrong_actor(world: World) -> None:
 
 
 def local_error(world: World) -> None:
-    """`apply` fails on one member, for a reason that the others do not have."""
+    """Make the apply callback fail on one member with a local error, such as a full disk."""
     errors = [OSError(errno.ENOSPC, "no space left"), MemoryError(), sqlite3.OperationalError("disk is full")]
     for node in world.running([_leader_or_any(world)]):
         if node.ledger is not None:
@@ -158,7 +159,7 @@ def local_error(world: World) -> None:
 
 
 def poison(world: World) -> None:
-    """A command stops all members. The operator skips the entry that their errors name."""
+    """Append a command that stops every member, then skip the log entry that their errors name."""
     require_service(world)
     world.failures.clear()
     if "callback" not in world.used_features:
@@ -174,7 +175,7 @@ def poison(world: World) -> None:
             world.fail(
                 "an error of the computer is no result", f"no member has stopped; the call has ended: {outcome}"
             )
-        return  # no leader took it
+        return  # no leader accepted the command
     if (name := re.search(r"\d+:\d+:[0-9a-f]{8}", world.failures[0])) is None:
         world.fail("the error names the entry to skip", world.failures[0])
     world.skips.append(name[0])
@@ -190,7 +191,7 @@ def poison(world: World) -> None:
 
 
 def deploy(world: World) -> None:
-    """Adds the apply callback if it is missing, and then changes its commands."""
+    """Deploy the apply callback if it is not in use yet, and then a change to its commands."""
     if "callback" not in world.used_features:
         _deploy(world, "callback", is_used=world.rng.random() < 0.5)
     if "callback" in world.used_features:
@@ -201,13 +202,13 @@ def deploy(world: World) -> None:
 
 
 def _deploy(world: World, feature: str, *, is_used: bool) -> None:
-    """Gives a new version to one node after the other. If its feature stays unused, rolls it back."""
+    """Roll out `feature` to all hosts. Unless the application uses the feature, roll it back afterward."""
     old = world.features[world.members[0]]
     if feature in old:
         return
     if is_used:
         world.used_features.add(feature)
-        # A leader appends anything if it has not heard of an old member since its own start (spec REQUEST-6).
+        # A leader checks commands only against members that it has seen since it started (spec REQUEST-6).
         world.may_lack_types = world.faults is not None
     world.roll_out(old | {feature}, world.hosts)
     world.may_lack_types = False
@@ -221,7 +222,10 @@ def _deploy(world: World, feature: str, *, is_used: bool) -> None:
 
 
 def _roll_back_by_mistake(world: World, old: frozenset[str]) -> None:
-    """One member loses the callback that is in use, and is then asked to lead. It must hand over again."""
+    """Deploy a version without the apply callback to one member, and make that member the leader.
+
+    It cannot apply the log, so it must transfer leadership away.
+    """
     host, others = world.rng.choice(world.members), world.clients
     world.roll_out(old, [host])
     require_service(world, others)
@@ -233,11 +237,11 @@ def _roll_back_by_mistake(world: World, old: frozenset[str]) -> None:
     world.roll_out(old | {"callback"}, [host])
 
 
-# ---------------------------------------------------------------------------------------- members that are away
+# ------------------------------------------------------------------------------------------ unavailable members
 
 
 def _ends(host: Host) -> list[End]:
-    """Those of its connections; an attempt to make one has no other end."""
+    """Return the host's ends of its established connections."""
     return [end for end in host.interface.ends if hasattr(end, "peer")]
 
 
@@ -248,12 +252,12 @@ def _reset_connections(host: Host) -> None:
 
 
 def _any_follower(world: World) -> Host:
-    """Or the only member."""
+    """Return a random follower, or the leader if it is the only member."""
     return world.rng.choice([host for host in world.members if host is not world.leader] or world.members)
 
 
 def failover(world: World) -> None:
-    """The leader commits messages, and dies before its answers arrive."""
+    """Kill the leader after it commits a client's messages but before its responses arrive."""
     leader, client = world.leader, world.rng.choice(world.clients)
     if leader is not None:
         world.network.cut(leader.address, client.address)
@@ -266,7 +270,7 @@ def failover(world: World) -> None:
 
 
 def deaf_leader(world: World) -> None:
-    """The leader hears no other member, while they still get its entries. So its successor commits them."""
+    """Drop all traffic from the followers to the leader, so that its successor commits its entries."""
     leader = world.leader or world.members[0]
     ways = [(host.address, leader.address) for host in world.members if host is not leader]
     for way in ways:
@@ -283,7 +287,7 @@ async def _append_if_possible(node: Node) -> None:
 
 
 def fall_behind(world: World) -> None:
-    """A follower is heard, but hears nothing. What it has missed comes in a snapshot."""
+    """Drop traffic from the other members to one follower, so that it must catch up from a snapshot."""
     followers = [host for host in world.members if host is not world.leader]
     if not followers:
         return
@@ -300,7 +304,7 @@ def fall_behind(world: World) -> None:
 
 
 def remove(world: World) -> None:
-    """Removes a member that keeps running, preferably that with the singleton, and adds it again."""
+    """Remove a running member, preferably the one that runs the singleton, and add it again."""
     if world.plan.size == 1:
         return
     host = world.singleton_work[0].host if world.singleton_work else world.rng.choice(world.members)
@@ -313,7 +317,7 @@ def remove(world: World) -> None:
 
 
 def reshuffle(world: World) -> None:
-    """All nodes remove and add members at once, and let others lead."""
+    """Request concurrent membership changes and leadership transfers from random nodes."""
     names = [world.name_of(host) for host in world.members]
 
     async def change(node: Node, rng: Random) -> None:
@@ -338,13 +342,13 @@ def reshuffle(world: World) -> None:
             node.do(change(node, world.rng))
         world.wait(world.rng.uniform(0, 1))
     world.end_faults()
-    for _ in range(2):  # a request to remove a member may have been on its way since before a partition
+    for _ in range(2):  # a removal may still be in flight from before a partition
         world.wait(health.NOTICE_SECONDS / 2)
         world.insist(CHANGES, world.nodes[-1], lambda node: node.started.change_members(names, timeout=5.0))
 
 
 def lost_disk(world: World) -> None:
-    """A member returns with an empty disk. A call on any other node adds it again."""
+    """Restart a follower with an empty disk, and add it back through any other node."""
     require_service(world)
     health.become_healthy(world)
     world.healthy_since = math.inf
@@ -361,7 +365,7 @@ def lost_disk(world: World) -> None:
 
 
 def power_cuts(world: World) -> None:
-    """All members lose their power again and again, while they write. Some have just saved a snapshot."""
+    """Cut the power of all members repeatedly during writes, sometimes just after a snapshot."""
     for _ in range(4):
         if world.rng.random() < 0.5:
             _take_snapshots(world)
@@ -377,8 +381,11 @@ def power_cuts(world: World) -> None:
 
 
 def quiet(world: World) -> None:
-    """No user calls, so the nodes alone repair what breaks. Work hides some bugs: the next command completes
-    what a snapshot left open, and the next list of peers makes a node dial."""
+    """Stop the workload, and require that the nodes recover from lost connections and a restart unaided.
+
+    Traffic hides some bugs: the next command completes what a snapshot left unfinished, and the next peer list
+    makes a node reconnect.
+    """
     health.become_healthy(world)
     world.healthy_since = math.inf
     world.is_working = False
@@ -387,7 +394,7 @@ def quiet(world: World) -> None:
     nodes = {host.address for host in world.nodes}
 
     def connections() -> Counter[tuple[str, str]]:
-        """How many each node has dialled to each other one."""
+        """Count the connections between nodes, by dialing and accepting address."""
         ends = [end for host in world.nodes for end in _ends(host) if end.there.port == PORT]
         return Counter((end.here.host, end.there.host) for end in ends if end.there.host in nodes)
 
@@ -401,13 +408,13 @@ def quiet(world: World) -> None:
     world.is_quiet = False
     _return_after_snapshot(world)
     world.is_working = True
-    for host in world.hosts:  # so that their users begin again
+    for host in world.hosts:  # a restart also restarts the workloads
         world.restart(host)
         world.wait(1.0)
 
 
 def _return_after_snapshot(world: World) -> None:
-    """The power of a member fails. It gets ready although no command follows, and it reaches all nodes."""
+    """Cut a member's power after a snapshot. It must become ready and reach all nodes without new commands."""
     host = _any_follower(world)
     world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
     lines = len(world.trace)
@@ -423,7 +430,7 @@ def _return_after_snapshot(world: World) -> None:
 
 
 def outage(world: World) -> None:
-    """Some members are down, and the operator asks for the status."""
+    """Take some members down, and check what `casty status` reports."""
     require_service(world)
     health.become_healthy(world)
     world.healthy_since = math.inf
@@ -438,7 +445,7 @@ def outage(world: World) -> None:
 
 
 def cut_off(world: World) -> None:
-    """A light client and the leader lose each other, in one direction or both. All others notice nothing."""
+    """Partition a light client from the leader, in one or both directions."""
     light, leader = world.rng.choice(world.lights), world.leader or world.members[0]
     ways = [(light.address, leader.address), (leader.address, light.address)]
     _start_burst(world, [light])
@@ -451,7 +458,7 @@ def cut_off(world: World) -> None:
 
 
 def silent_leader(world: World) -> None:
-    """The leader freezes. The light clients must find its successor before they give up its connection."""
+    """Freeze the leader. A light client must find the new leader before its old connection times out."""
     require_service(world)
     health.become_healthy(world)
     world.healthy_since = math.inf

@@ -23,7 +23,7 @@ from tests.simulation.apps.work import GROUP
 from tests.simulation.apps.world import PATIENCE_SECONDS, World
 
 NOTICE_SECONDS = 8.0
-"""After the last fault, until all nodes have replaced the connections that it broke (spec PEER-9)."""
+"""The time within which all nodes replace the connections that a fault broke (spec PEER-9)."""
 
 SLACK = 4
 """Growth in tasks or table rows that does not count as a leak. The singleton may have moved here."""
@@ -49,11 +49,11 @@ EXPECTED_ERRORS = (
     "s, at " + hostile.__file__,
     "it was cancelled from outside",
 )
-"""Parts of the errors that the application and the events cause."""
+"""Substrings of the error messages that the application and the events provoke on purpose."""
 
 
 class Listener(TraceHandler):
-    """Hears what the nodes log. Some lines are violations."""
+    """A log handler that reports unexpected errors, warnings and forged lines as violations."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -77,13 +77,13 @@ class Listener(TraceHandler):
 
 
 def _is_about_others(record: logging.LogRecord) -> bool:
-    """Whether a node warns of other nodes: not of what a power cut left on its disk, nor of missing TLS."""
+    """Return whether a log record concerns other nodes, rather than local storage or the lack of TLS."""
     is_of_cluster = record.name.startswith(("casty.network", "casty.remote", "casty.log", "casty.cluster"))
     return is_of_cluster and "without TLS" not in record.getMessage()
 
 
 def require_service(world: World, hosts: list[Host] | None = None) -> None:
-    """Ends the faults. Then each node must get a reply, each member must read, and the leader must append."""
+    """Stop the faults, and require that every host gets a reply, members can read, and the leader appends."""
     world.end_faults()
     for host in hosts or world.clients + world.members:
         world.insist("a healed cluster serves", host, Node.probe)
@@ -92,7 +92,7 @@ def require_service(world: World, hosts: list[Host] | None = None) -> None:
 
 
 def require_singleton(world: World, hosts: list[Host]) -> None:
-    """The singleton comes to work on one of these computers."""
+    """Require that the singleton does work on one of `hosts`, if the workload includes it."""
     began = world.clock.now
 
     def works() -> bool:
@@ -104,7 +104,7 @@ def require_singleton(world: World, hosts: list[Host]) -> None:
 
 
 def become_healthy(world: World) -> None:
-    """Waits until failures have no excuse any more."""
+    """Wait for the cluster to recover fully, and mark it healthy so that any later failure is a violation."""
     if world.healthy_since == math.inf:
         _finish_shutdowns(world)
         world.wait(NOTICE_SECONDS)
@@ -125,7 +125,7 @@ def _finish_shutdowns(world: World) -> None:
 
 
 def log_time(world: World) -> float:
-    """The time that a new message gets."""
+    """Send a message, and return the `ctx.time` that it saw."""
     world.insist("a healthy cluster serves", world.clients[0], Node.probe)
     return next(each.time for each in reversed(world.books.effects.values()) if each.account == MAIN)
 
@@ -138,11 +138,11 @@ def require_time_passes(world: World) -> None:
 
 
 def require_status(world: World, down: list[Host]) -> None:
-    """`casty status` names the members that are down, and says whether the cluster works."""
+    """Require that `casty status` names the members in `down` and has the matching exit status."""
     names = sorted(map(world.name_of, down))
     expected = 2 if 2 * len(down) >= world.plan.size else int(bool(down))
     report = world.operate(fetch_report)
-    if report is not None and "has a slow disk" in report.problems.values():  # it has stalled not long ago
+    if report is not None and "has a slow disk" in report.problems.values():  # the disk stalled recently
         world.wait(SLOW_TICKS)
         report = world.operate(fetch_report)
     if report is None or report.exit_status != expected:
@@ -153,10 +153,11 @@ def require_status(world: World, down: list[Host]) -> None:
         world.fail("the status is true", f"{leader} leads and {names} are down; got {report.summary()}")
 
 
-# ------------------------------------------------------------------------------------------------------ the end
+# ------------------------------------------------------------------------------------------------- final checks
 
 
 def require_calls_end(world: World) -> None:
+    """Stop the workload, and require that every call finishes while the observers keep running."""
     world.is_working = False
     nodes = world.running(world.hosts)
     if not world.wait(PATIENCE_SECONDS, lambda: all(node.users == node.observers for node in nodes)):
@@ -175,7 +176,7 @@ def require_calls_end(world: World) -> None:
 
 
 def require_equal_states(world: World) -> None:
-    """Each member has each command that took effect, once."""
+    """Require that every member has applied every committed command exactly once, in order."""
     expected = [world.commands.applied[index, 0].number for index in world.positions]
     for node in world.running(world.members):
         world.insist("a healthy cluster serves", node.host, lambda node: node.read(5.0))
@@ -186,6 +187,7 @@ def require_equal_states(world: World) -> None:
 
 
 def require_true_groups(world: World) -> None:
+    """Require that every node lists exactly the running actors as members of the group."""
     for node in world.running(world.nodes) if "groups" in world.plan.work else ():
         names: list[str] = []
 
@@ -199,7 +201,7 @@ def require_true_groups(world: World) -> None:
 
 
 def require_one_connection(world: World) -> None:
-    """Each light client has one, to the leader. No member keeps another one, or the requests of one."""
+    """Require that each light client has one connection, to the leader, and that members keep no stale ones."""
     expected = [(world.name_of(host), world.name_of(world.leader or host)) for host in world.lights]
     names = {host.address: world.name_of(host) for host in world.hosts}
 
@@ -237,7 +239,7 @@ def _parts_with_tables(node: Node) -> list[object]:
 
 
 def sizes(world: World) -> Counter[str]:
-    """The most tasks that a node has, and the most rows in each table of the parts that serve calls."""
+    """Return the number of tasks and the size of each internal collection, maximized over all nodes."""
     most: Counter[str] = Counter()
     for node in world.running(world.hosts):
         found = Counter({"tasks": len(node.process.loop.tasks())})
@@ -250,8 +252,10 @@ def sizes(world: World) -> Counter[str]:
 
 
 def require_no_leaks(world: World, before: Counter[str]) -> None:
-    """Tasks and tables return to their size. A group costs a task and an ask for each other node. An observer
-    costs the same."""
+    """Require that task counts and collection sizes return to about their values in `before`.
+
+    The allowance covers the task and the ask that a group or an observer needs for each other node.
+    """
     allowed = SLACK + 3 * len(world.hosts) * (1 + ("groups" in world.plan.work))
     deadline = world.clock.now + PATIENCE_SECONDS
     while grown := [(name, size) for name, size in sizes(world).items() if size > before[name] + allowed]:
@@ -261,7 +265,7 @@ def require_no_leaks(world: World, before: Counter[str]) -> None:
 
 
 def require_clean_end(world: World) -> None:
-    """All nodes end in order, one after the other. Each leaves nothing behind."""
+    """Shut down all nodes gracefully, one at a time. `World.inspect_end` checks that nothing leaks."""
     world.healthy_since = math.inf
     world.kept_down += world.hosts
     for host in reversed(world.hosts) if world.rng.random() < 0.5 else world.hosts:

@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
 LIMIT_SECONDS = 0.25
-"""The time limit of a transaction: half the election timeout of the nodes."""
+"""The transaction time limit, which is half the nodes' election timeout."""
 
 FORGED = "x\nINFO forged"
 
 
 @dataclass(frozen=True)
 class Peek(Query[int]):
-    """Does the act, and asks how many acts have taken effect."""
+    """A query that performs `act` and returns the number of acts that messages have committed."""
 
     act: str = "nothing"
 
@@ -30,7 +30,7 @@ type Message = list[Any] | Peek
 
 
 class Hostile(ReplicatedActor[Message]):
-    """`add_hostile` derives the class of each member from it."""
+    """An actor that misbehaves on request. `add_hostile` creates a subclass for each member."""
 
     node: Node
 
@@ -80,18 +80,23 @@ class Hostile(ReplicatedActor[Message]):
                 pass
 
     def _loop(self) -> None:
-        """Virtual time has no signal, so this does what the handler of the signal does."""
+        """Simulate an endless loop by invoking the time limit's interrupt, since virtual time has
+        no signals.
+        """
         self._block(LIMIT_SECONDS)
         engine_of(self.node.started).time_limit.interrupt(sys._getframe())
         self.node.world.violate("a loop is interrupted", f"it goes on for ever on {self.node.name}")
 
     def _block(self, seconds: float) -> None:
         self.node.process.loop.work(seconds)
-        self.node.process.pause(seconds)  # so the calls of its own users may end later
+        self.node.process.pause(seconds)  # excuses late calls from this node's own workloads
 
 
 def _crash(node: Node) -> None:
-    """Ends the process here. Python must finish this iteration of its loop, but nothing of that gets out."""
+    """Simulate a crash of the node's process at this point.
+
+    Python must finish the current event loop iteration, so its network and mapped-file writes are discarded.
+    """
     world, process = node.world, node.process
     if node.has_crashed:
         return

@@ -1,4 +1,4 @@
-"""The events with a hostile replicated actor (ACTOR-85, ACTOR-86, ACTOR-91). No faults strike meanwhile."""
+"""Events in which a replicated actor misbehaves (ACTOR-85, ACTOR-86, ACTOR-91). They run without faults."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.simulation.apps.world import PATIENCE_SECONDS, World
 
 ASKED = ("message", "query")
 WAYS = (*ASKED, "timer", "repeating timer", "sent message")
-"""How a message gets to the actor."""
+"""The ways in which a message can reach the actor."""
 
 FLOOD = 16
 """The number of looping messages that takes twice as long as the longest bound."""
@@ -32,17 +32,22 @@ STEP_LIMITS = 3
 
 RECOVERY_SECONDS = 30.0
 CRASHES_OF_MEMBER = 2
-"""The others learn of a crash only when its member is back, and each may lead before that. So the bound grows
-with the cluster. That of three members also holds for fewer."""
+"""The number of crashes per member that one poison message may cause.
+
+Members learn of a crash only when the crashed member returns, and each may lead before then, so the bound grows
+with the cluster. Smaller clusters get the bound for three members.
+"""
 
 ROOM_BYTES = 200_000
-"""The limit of the store is so much above its size."""
+"""The free space that `full_store` leaves below the store's size limit."""
 
 
 @contextlib.contextmanager
 def _attack(world: World, act: str, way: str, times: int, failure: str | None) -> Generator[int]:
-    """A client makes actors do the act so many times, while the block runs. Then each must have failed
-    with that type, or without one have taken effect. Yields the number of the actors."""
+    """Send `times` messages that perform `act` during the block, and yield the number of receiving actors.
+
+    Afterward, each message must have failed with the error type `failure`, or have committed if that is None.
+    """
     names = [f"hostile/{world.rng.getrandbits(32)}" for _ in range(world.rng.choice((1, times)))]
     what = f"{times} of '{act}' as {way}, for {len(names)} actors"
     world.note(f"hostile actors do {what}")
@@ -83,7 +88,7 @@ def _attack(world: World, act: str, way: str, times: int, failure: str | None) -
 def _require_outcome(
     world: World, names: list[str], effects: int, letters: list[str | None], *, repeats: bool
 ) -> None:
-    """Waits for the given number of effects, and for dead letters of these types. Then it stops the actors."""
+    """Wait for `effects` committed acts and dead letters of the types `letters`, then stop the actors."""
 
     async def check(client: Client) -> None:
         deadline = world.clock.now + PATIENCE_SECONDS - 5.0
@@ -102,7 +107,7 @@ def _require_outcome(
 
 
 def _dead_letters(world: World, name: str) -> list[str]:
-    """The types of their errors."""
+    """Return the error type of each dead letter of the actor `name`."""
     stores = [store_of(node.started) for node in world.running(world.members)]
     letters = max(stores, key=lambda store: store.revision).data.with_prefix(
         store_keys.prefix_of(store_keys.DEAD, name)
@@ -111,11 +116,11 @@ def _dead_letters(world: World, name: str) -> list[str]:
 
 
 def loops(world: World) -> None:
-    """Messages loop, or end just before the time limit. All other work is served, and keeps its leases."""
+    """Send messages that loop or nearly reach the time limit. Other work must proceed and keep its leases."""
     act, way = world.rng.choice(("loop", "loop and catch", "be slow")), world.rng.choice(WAYS)
     times = 1 if way == "repeating timer" else world.rng.choice((2, FLOOD, FLOOD))
     with _attack(world, act, way, times, None if act == "be slow" else TIME_LIMIT) as actors:
-        # The receivers of sent messages take turns, and a message within the limit loses none.
+        # Receivers of sent messages take turns, and one that stays within the limit is not throttled.
         turns = actors - 1 if (act, way) == ("be slow", "sent message") else 0
         load.require_progress(
             world,
@@ -126,7 +131,10 @@ def loops(world: World) -> None:
 
 
 def crashes(world: World) -> None:
-    """A message ends each process that runs it. A supervisor starts them again, at once or after a while."""
+    """Send a message that crashes every process that runs it, and require that it is quarantined.
+
+    A supervisor restarts the crashed processes, immediately or after a delay.
+    """
     health.become_healthy(world)
     world.healthy_since = math.inf
     before, restarts_after = world.counts["crashes in a message"], world.restarts_after
@@ -144,8 +152,10 @@ def crashes(world: World) -> None:
 
 
 def unlucky_kills(world: World) -> None:
-    """`kill -9` strikes again and again while the same harmless message runs. Other faults strike between two
-    messages, because code takes no virtual time."""
+    """Kill members repeatedly while they handle the same harmless message, which must not be quarantined.
+
+    Ordinary faults never occur in the middle of a message, because code takes no virtual time.
+    """
     health.become_healthy(world)
     world.healthy_since = math.inf
     with _attack(world, "be unlucky", "repeating timer", 1, None):
@@ -176,7 +186,7 @@ def _kill_during_unlucky_messages(world: World) -> None:
 
 
 def full_store(world: World) -> None:
-    """An actor fills the store up to the limit of one member. All that adds nothing goes on."""
+    """Fill the store to one member's size limit. Requests that add no data must still be served."""
     health.become_healthy(world)
     world.healthy_since = math.inf
     world.books.timers_may_wait = True
@@ -203,7 +213,7 @@ def full_store(world: World) -> None:
     limit = world.store_limits[host] = size() + ROOM_BYTES
     world.restart(host)
     health.require_service(world)
-    world.wait(2.0)  # until it has told the leader
+    world.wait(2.0)  # until it has advertised its limit to the leader
     load.visit(world, "a full store refuses only what grows", fill)
     del world.store_limits[host]
     world.restart(host)

@@ -1,8 +1,7 @@
-"""The event in which a client is hostile (ACTOR-87, ACTOR-88). No faults strike meanwhile.
+"""An event in which a client attacks the leader (ACTOR-87, ACTOR-88). It runs without faults.
 
-The client runs on its own machine, writes raw frames to the leader and never reads. The leader's limits
-are lowered so that little data is needed to reach them. Roles are not exercised, because the simulation
-has no TLS.
+The client runs on its own machine, writes raw frames to the leader and never reads. The leader's limits are
+lowered so that little data is needed to reach them. Roles are not exercised, because the simulation has no TLS.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ CONNECTIONS = 20
 POOL_BYTES = 500_000
 BUFFER_BYTES = 2 << 20
 LARGE_BYTES = 300_000
-"""Twelve frames or replies of this size are more than the buffers take."""
+"""A size at which twelve frames or replies exceed `BUFFER_BYTES`."""
 
 
 class Intruder:
-    """Each act ends with a refusal, and goes on or keeps what it has got."""
+    """A hostile client. Each attack provokes a refusal, and then continues or holds on to its resources."""
 
     def __init__(self, leader: Node) -> None:
         self._address = leader.host.address
@@ -73,16 +72,18 @@ class Intruder:
         await self._dial(_requests(OPEN, SESSIONS_MAX + 20))
 
     async def observers(self) -> None:
-        """They claim to know the present answer, so they wait."""
+        """Fill the observer pool with observers that stay registered, waiting for a change."""
         await self._fill_pool(OBSERVE, "crowd/none", self._encode(Count()), None, b"")
 
     async def requests(self) -> None:
-        """They wait, because the first answers are unread."""
+        """Fill the request pool with queries, which queue up behind large replies that are never read."""
         await self._fill_pool(QUERY, "crowd", self._encode(Report(0, LARGE_BYTES)), None)
 
     async def _fill_pool(self, kind: str, *fields: object) -> None:
-        """Ever smaller frames take the last room. The leader may stop reading them, so another connection
-        gets the refusal."""
+        """Exhaust a pool with ever smaller frames of requests, and then send more on a second connection.
+
+        The leader may stop reading the first connection, so the second is the one that gets the refusal.
+        """
         await self._dial(*(_requests(kind, times, *fields) for times in [1450] + [10] * 12 + [1] * 10))
         await asyncio.sleep(0.1)
         await self._dial(_requests(kind, 1450, *fields))
@@ -96,13 +97,13 @@ class Intruder:
             await self._dial(frame(p.ACTOR_MSG, "hostile", bytes(LARGE_BYTES))[:-1])
 
     async def huge_values(self) -> None:
-        """A frame beyond the limit, a deep value, and a value with too many parts."""
+        """Send an oversized frame, a deeply nested value, and a value that is too expensive to decode."""
         await self._dial(encode_frame(p.ACTOR_MSG, "hostile", bytes(p.FRAME_BYTES_MAX))[:LARGE_BYTES])
         await self._dial(encode_frame(p.ACTOR_MSG, "hostile", b"\x91" * 50_000 + b"\x90"))
         await self._dial(_ask("hostile", [list[int]()] * (p.WEIGHT_MAX // 3 + 1)))
 
     async def bad_names(self) -> None:
-        """The first message is valid, and its text gets into the log."""
+        """Try to forge a log line, first through an exception's text and then through actor names."""
         name = f"hostile/{FORGED}"
         await self._dial(
             _ask("hostile", ["raise", FORGED]),
@@ -131,7 +132,7 @@ ACTS: dict[Callable[[Intruder], Awaitable[None]], str] = {
     Intruder.huge_values: "decoding",
     Intruder.bad_names: "name",
 }
-"""With the reason of the refusal."""
+"""The refusal reason that each attack must provoke."""
 
 
 @contextlib.contextmanager
@@ -146,7 +147,7 @@ def _small_limits(leader: Node) -> Generator[None]:
 
 
 def intruder(world: World) -> None:
-    """A client does some acts, one after the other."""
+    """Run three random attacks on the leader in turn, and then try to impersonate the singleton."""
     for act in world.rng.sample(list(ACTS), 3):
         world.until("a healthy cluster has a leader", lambda: world.leader, "no member leads")
         [leader] = world.running([world.leader or world.members[0]])
@@ -161,7 +162,7 @@ def intruder(world: World) -> None:
 
 
 def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[None]]) -> None:
-    """The leader refuses the act. The others keep their connections and sessions, and a new client gets in."""
+    """Require that the leader refuses an attack, keeps its other clients, and admits a new one."""
     what, reason = act.__name__.replace("_", " "), ACTS[act]
     world.note(f"the intruder does: {what}")
     world.counts[f"intruder: {what}"] += 1
@@ -180,7 +181,7 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
 
     world.intruder.start(main)
     world.until("a node refuses a hostile client", lambda: refused[reason] > refusals, what)
-    world.wait(8 * world.plan.latency[1])  # until the rest of the act has arrived
+    world.wait(8 * world.plan.latency[1])  # until the rest of the attack has arrived
     load.require_progress(world, what)
     load.visit(world, f"a new client gets in beside {what}", come_in)
     if lost := [end.there for end in ends if end.is_closed] + sorted(sessions - _sessions(leader)):
@@ -191,7 +192,7 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
 
 
 def _sessions(leader: Node) -> set[bytes]:
-    """The open sessions of all but the intruder."""
+    """Return the ids of the open sessions that do not belong to the intruder."""
     sessions = engine_of(leader.started).pipeline.sessions._open.values()
     return {each.id for each in sessions if each.identity != leader.world.intruder.address}
 
@@ -205,7 +206,7 @@ class Impostor(Actor[str]):
 
 
 def _impersonate(world: World) -> None:
-    """A node with the lowest id gives the name of the singleton to an actor of its own."""
+    """Spawn an actor with the singleton's name on a non-member with the lowest id. It must get no messages."""
 
     async def main(process: Process) -> None:
         address = world.intruder.address

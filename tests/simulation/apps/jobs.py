@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 type Outcome = Literal["done", "declined", "unsendable", "error", "no end"]
 
 FINAL: tuple[Outcome, ...] = ("done", "declined", "unsendable")
-"""These end the job."""
+"""The outcomes after which a job is not retried."""
 ACTING: tuple[Outcome, ...] = ("done", "unsendable", "error", "no end")
 OUTCOMES: tuple[Outcome, ...] = (*FINAL, "done", "done", "declined", "error", "error", "no end")
 CONCURRENCY = 4
 STEP_SECONDS = 0.25
-"""Between two acts of a handler."""
+"""The time between two side effects of a handler."""
 
 
 @dataclass
@@ -39,50 +39,52 @@ class Attempt:
 
 @dataclass
 class Record:
-    """A job whose transaction has taken effect."""
+    """The model's state for a job that a committed transaction enqueued."""
 
     job: Charge
     id: str
     account: str
     is_exact: bool
-    """Whether its queue knows all attempts, and their deadlines hold. A restore ends that, and so does a jump
-    of most clocks."""
+    """Whether attempt counts and deadlines can be checked, which a restore or a clock jump prevents."""
     attempts_max: float = math.inf
-    """A cancellation lowers it, and each attempt that a shutdown stops raises it."""
+    """The attempt limit. Cancellation lowers it, and each attempt that a shutdown stops raises it."""
     is_cancelled: bool = False
     result: Done[Charge] | Failed[Charge] | None = None
     is_orphan: bool = False
-    """Its account has closed before the result came."""
+    """Whether the job's account closed before the result arrived."""
 
 
 class Jobs:
-    """It names each job by the run that has enqueued it, because the id of a job may repeat."""
+    """A reference model of the accounts' jobs.
+
+    Jobs are named by the id of the run that enqueued them, because job ids can repeat after a restore.
+    """
 
     def __init__(self, history: History) -> None:
         self.records: dict[str, Record] = {}
-        """Without the jobs that a restore has taken back."""
+        """The jobs by name, except those that a restore has undone."""
         self.attempts: dict[str, list[Attempt]] = defaultdict(list)
         self.repeated: Counter[str] = Counter()
         """How many jobs were enqueued again after a restore, by the kind of their cause."""
         self._violate = history.violate
         self._committed: dict[str, Record] = {}
-        """All records that have ever existed."""
+        """Every job that was ever committed, by name."""
         self._ids: dict[Hashable, str] = {}
-        """By cause, also from before a restore."""
+        """The job id that each cause produced, including those from before a restore."""
         self._causes: dict[str, Hashable] = {}
-        """By id, for `records`."""
+        """The cause of each job in `records`, by job id."""
         self._open: dict[str, list[Record]] = defaultdict(list)
-        """By account: those that it has enqueued since it has last closed."""
+        """The jobs that each account has enqueued since it last closed."""
         self._clocks_jump = False
 
     def clear(self) -> None:
-        """A restore begins. The books then report the runs that remain."""
+        """Forget the current jobs for a restore. `BankModel` then replays the runs that survive."""
         self.records.clear()
         self._causes.clear()
         self._open.clear()
 
     def note_jump(self, *, is_over: bool) -> None:
-        """The time of the store may pass any deadline at once, until this is over."""
+        """Record the start or end of a clock jump, during which the store's time may skip past any deadline."""
         self._clocks_jump = not is_over
         for record in self.records.values():
             record.is_exact = False
@@ -103,7 +105,7 @@ class Jobs:
         self._open[run.account].append(record)
 
     def cancel(self, name: str) -> None:
-        """A worker may have taken one more attempt, and not begun it yet."""
+        """Record a cancellation, allowing for one attempt that a worker has taken but not yet started."""
         record = self.records[name]
         record.is_cancelled = True
         record.attempts_max = min(record.attempts_max, len(self.attempts[name]) + 1)
@@ -148,18 +150,18 @@ class Jobs:
         return attempt
 
     def note_stopped(self, job: Charge) -> None:
-        """An attempt that its worker stops does not count toward `max_attempts`."""
+        """Record that a worker stopped an attempt, which does not count toward `max_attempts`."""
         record = self.records.get(job.run)
         if record is not None and not record.is_cancelled:
             record.attempts_max += 1
 
     def act(self, node: Node, job: Charge) -> None:
-        """A handler acts on the outside."""
+        """Check that a handler's side effect does not come after the job's result was delivered."""
         record = self.records.get(job.run)
         if record is not None and record.is_exact and record.result is not None:
             self._violate("no attempt acts after the result", f"{node.name} works on {record}")
 
-    # ------------------------------------------------------------------------------------------------- the end
+    # --------------------------------------------------------------------------------------------- final checks
 
     @property
     def waiting(self) -> list[Record]:
@@ -172,7 +174,7 @@ class Jobs:
         ]
 
     def check_dead_letters(self, names: Collection[str]) -> None:
-        """Gets the jobs that have one, when all have ended."""
+        """Check, after all jobs have finished, that `names` are the jobs that should have a dead letter."""
         for name, record in self.records.items():
             is_harmless = self._had(name, "done") or (record.is_cancelled and not self._had(name, *ACTING))
             if record.is_orphan and not is_harmless and name not in names:
@@ -194,14 +196,14 @@ def _has_reason(record: Record, result: Done[Charge] | Failed[Charge], attempts:
 
 
 def add_workers(system: DistributedActorSystem | Client, node: Node) -> None:
-    """A shutdown may wait for the attempts, or cancel them."""
+    """Start workers for the accounts' jobs. At shutdown they either wait for attempts or cancel them."""
     stop_timeout = node.process.random.choice((0.0, 5.0))
     for kind in (Charge, Shipment):
         system.worker(kind, partial(_work, node), concurrency=CONCURRENCY, stop_timeout=stop_timeout)
 
 
 async def _work(node: Node, job: Charge, ctx: JobContext) -> float:
-    """An error comes after the acts, as if the answer of a provider was lost."""
+    """Run an attempt with a random outcome. Errors follow the side effects, as if a response were lost."""
     world, random, jobs = node.world, node.process.random, node.world.books.jobs
     attempt, outcome = jobs.begin(node, job, ctx), random.choice(OUTCOMES)
     world.counts[f"attempt: {outcome}"] += 1

@@ -1,7 +1,7 @@
-"""The events that check progress: without faults, all work is served within a bound, whatever others do.
+"""Events that check liveness: without faults, all work is served within a bound, whatever other clients do.
 
-The bound does not grow with the load, except that timers run in the order of their times. The load comes from
-one more client, so the users of the other nodes go on with their own checks.
+The bound does not grow with the load, except that timers fire in deadline order. The load comes from an
+additional client, so the workloads on the other nodes keep running their own checks.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.simulation.apps.node import Node
 from tests.simulation.apps.world import PATIENCE_SECONDS, World
 
 FLOOD = 600
-"""The steps of one flood. They take three times as long as the longest bound."""
+"""The number of work steps in one flood, which takes three times as long as the longest latency bound."""
 
 STEP_SECONDS = 0.1
 STEP_COMMITS = 6
@@ -39,9 +39,9 @@ LARGE_BYTES = 100_000
 ROW_BYTES = 20_000
 DISK_BYTES = 4 << 20
 MARGIN_BYTES = DISK_BYTES // 8
-"""As on a real disk, the margin holds eight segments of the log."""
+"""The disk's reserve, which holds eight log segments as it does on a real disk."""
 ROOM_BYTES = 900_000
-"""Another program leaves so much room."""
+"""The free space that remains for Casty after another program has filled the disk."""
 
 
 @contextlib.asynccontextmanager
@@ -53,7 +53,7 @@ async def _visitor(world: World) -> AsyncGenerator[Client]:
 
 
 def visit[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]) -> T:
-    """Runs a job that must succeed on a new light client."""
+    """Run `job` on a new light client and return its result. A failure violates `guarantee`."""
 
     async def run() -> T:
         async with _visitor(world) as client:
@@ -66,7 +66,7 @@ def visit[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]
 
 
 def start_visitor(world: World, job: Callable[[Client], Awaitable[object]]) -> Process:
-    """The caller ends it with `world.spare.leave()`."""
+    """Start `job` on a new light client in the background. Stop it with `world.spare.leave()`."""
 
     async def main(process: Process) -> None:
         async with _visitor(world) as client:
@@ -83,11 +83,15 @@ def new_name(world: World) -> str:
 
 
 def step_seconds(world: World) -> float:
+    """Return the latency bound for one request in a healthy cluster."""
     return STEP_SECONDS + STEP_COMMITS * world.commit_seconds
 
 
 def require_progress(world: World, load: str, *, timers_are_late: bool = False, delay: float = 0.0) -> None:
-    """Some node uses each kind of work once. The load may add `delay` seconds to each step."""
+    """Require that a random node's messages, queries, observers and timers are served in time.
+
+    `load` describes the competing load, which may add `delay` seconds to each step.
+    """
     bound = step_seconds(world) + delay
     first, second = new_name(world), new_name(world)
 
@@ -126,7 +130,7 @@ async def _queries(client: Client, name: str) -> None:
 
 
 async def _observers(client: Client, name: str) -> None:
-    """Half of them share their answers."""
+    """Flood an actor with observers, half of which share the same query."""
 
     async def observe(number: int) -> None:
         async with aclosing(client.ref(name).observe(Report(max(number, 0)))) as answers:
@@ -159,7 +163,7 @@ FLOODS: list[Callable[[Client, str], Coroutine[Any, Any, None]]] = [
 
 
 def flood(world: World) -> None:
-    """Two kinds of work come much faster than they can be done. Then a client may not read its answers."""
+    """Flood the leader with two kinds of work, and sometimes follow with a client that stops reading."""
     floods, began = world.rng.sample(FLOODS, 2), world.clock.now
     names = [new_name(world) for _ in floods]
     steps = _steps_done(world)
@@ -189,7 +193,7 @@ def _steps_done(world: World) -> int:
 
 
 def _stop_reading(world: World) -> None:
-    """The client must delay no other, and its answers must not fill the leader's memory."""
+    """Freeze a client that awaits large replies. It must neither delay others nor fill the leader's memory."""
     steps, asked = _steps_done(world), 60
 
     async def ask(client: Client) -> None:
@@ -214,7 +218,7 @@ def _stop_reading(world: World) -> None:
 
 
 def full_disks(world: World) -> None:
-    """An actor fills all disks. Timers, new sessions, leases and deletions go on, and the cluster recovers."""
+    """Fill all disks. Timers, new sessions, leases and deletions must keep working until space is freed."""
     world.slow_until = world.forgets_until = math.inf
     world.books.timers_may_wait = True
     hoard, alarms = new_name(world), new_name(world)
@@ -233,7 +237,7 @@ def full_disks(world: World) -> None:
     for host in world.members:
         host.disk.capacity = DISK_BYTES
         wrap(host.disk.files, "space", partial(space, host))
-    world.wait(2.0)  # until all have measured it, and told the leader
+    world.wait(2.0)  # until every member has measured its disk and reported to the leader
     rows = visit(world, "full disks refuse what grows", partial(_fill, name=hoard))
     if has_no_margin := world.rng.random() < 0.3:
         world.note("the other program takes the margin, too")
@@ -266,7 +270,7 @@ def full_disks(world: World) -> None:
 
 
 async def _fill(client: Client, name: str) -> int:
-    """Adds ever smaller rows until no compaction makes room for one. Returns their number."""
+    """Add large and then small rows until compaction frees no more space, and return the number of rows."""
     rows = 0
     for size in (ROW_BYTES, ROW_BYTES // 10):
         refusals = 0
@@ -295,8 +299,10 @@ def _wait_for_room(world: World, name: str) -> None:
 
 
 def orphan(world: World) -> None:
-    """The holder of a lease freezes, and its clock is slow. Another node gets the lease in time, and not before
-    it has ended. Meanwhile a member may take over that knows the lease only from a snapshot."""
+    """Freeze a lease holder whose clock is slow. Another node must get the lease promptly, but not early.
+
+    Sometimes all members restart in between, so that the new leader knows the lease only from a snapshot.
+    """
     name, leases = f"orphan-{world.rng.getrandbits(32)}", list[Lease]()
 
     async def hold(client: Client) -> None:

@@ -27,11 +27,11 @@ from tests.simulation.apps.world import World
 DIRECTORY = Path("/data")
 
 type Remains = tuple[Term, Snapshot | None, bytes, list[Entry]]
-"""What a new cluster begins with: a term, a snapshot with its data, and the log after it."""
+"""The initial state of a new cluster: a term, a snapshot, the snapshot's data, and the log after it."""
 
 
 def restore(world: World) -> None:
-    """Takes a backup, loses all members a little later, and restores it. Sometimes it does so twice."""
+    """Take a backup, lose all members a little later, and restore the backup once or twice."""
     repeat_orders = bank.start_causes(world)
     needed, needed_batch = world.last_command, world.history.last_index
     if (backup := world.operate(_back_up)) is None:
@@ -66,12 +66,12 @@ def restore(world: World) -> None:
 
 
 async def resume(node: Node) -> None:
-    """As `casty actors resume`."""
+    """Resume all actors, as `casty actors resume` does."""
     await ask(node.started, {"op": "resume", "name": ""}, 5.0)
 
 
 def _revision_in(data: bytes) -> bytes:
-    """That of the store in the data of a snapshot."""
+    """Return the revision of the store in a snapshot's data."""
 
     def read(offset: int, size: int) -> bytes:
         return data[offset : offset + size]
@@ -82,7 +82,7 @@ def _revision_in(data: bytes) -> bytes:
 
 
 async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
-    """As `casty backup`."""
+    """Download a snapshot and its data from a member, as `casty backup` does."""
     if not (sources := _sources(await fetch_cluster_report(system))):
         raise ChangeRefusedError("no member can give a backup")
     number, data = None, b""
@@ -98,7 +98,7 @@ async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
 
 
 def recover(world: World) -> None:
-    """Loses all disks but one, and makes a new cluster of that one."""
+    """Lose all disks but one, and recover a new cluster from the survivor."""
     world.wait(world.rng.uniform(0, 3))
     _lose_all_members(world)
     host = world.rng.choice(world.members)
@@ -115,7 +115,7 @@ def recover(world: World) -> None:
 
 
 def _read_directory() -> Remains:
-    """As `casty recover`."""
+    """Read the data directory of a stopped member, as `casty recover` does."""
     store = FileStorage.open(DIRECTORY, None)
     try:
         found = store.load()
@@ -128,7 +128,7 @@ def _read_directory() -> Remains:
 
 
 def _lose_all_members(world: World) -> None:
-    """While the clients have open calls. One of them may sleep until the next cluster has sessions."""
+    """Kill all members while calls are in flight. One client may freeze until the next cluster is running."""
     for client in world.running(world.clients):
         client.start_user(burst, "burst")
     world.wait(world.rng.uniform(0, 6 * world.plan.latency[1]))
@@ -139,7 +139,7 @@ def _lose_all_members(world: World) -> None:
 
 
 def _begin_again(world: World, first: Host, remains: Remains) -> None:
-    """Starts one member with these remains, and adds the others with empty disks."""
+    """Start a new cluster on `first` from `initial`, and add the other members with empty disks."""
     term, snapshot, data, log = remains
     for host in world.members:
         host.disk.replace()
@@ -155,7 +155,7 @@ def _begin_again(world: World, first: Host, remains: Remains) -> None:
 
 
 def restart_all(world: World) -> None:
-    """A cluster without disks ends, and a new one forms at its addresses."""
+    """Kill all members of an in-memory cluster, and let a new cluster form at the same addresses."""
     world.wait(world.rng.uniform(0, 3))
     _lose_all_members(world)
     world.go_back(0, b"")
@@ -164,7 +164,7 @@ def restart_all(world: World) -> None:
 
 
 def stranger(world: World) -> None:
-    """A test cluster with the same name gets the address of a member for a while."""
+    """Run an unrelated cluster with the same name at a member's address for a while."""
     spare = world.stranger = world.spare
     world.start(spare)
     world.insist("a cluster forms", spare, lambda node: node.started.wait_ready(5.0))

@@ -1,4 +1,4 @@
-"""`Node`: the program of one computer, a node or a client. It makes calls, and checks their outcomes."""
+"""The program that runs on each simulated machine, which makes calls and checks their outcomes."""
 
 from __future__ import annotations
 
@@ -30,14 +30,16 @@ if TYPE_CHECKING:
 PORT = 4000
 
 ENOUGH_SECONDS = 2.0
-"""A healthy cluster answers a call with this timeout."""
+"""A timeout within which a healthy cluster must answer any call."""
 LATE_SECONDS = 0.25
-"""From its timeout until a call has ended."""
+"""How long after its timeout a call may still be running."""
 
 
 class Node(Program):
+    """One process of the application: a member, a non-member node or a light client."""
+
     engine: Engine
-    """Only a light client has none."""
+    """The hooks in this node's engine. A light client does not have this attribute."""
 
     def __init__(self, world: World, process: Process) -> None:
         super().__init__(process)
@@ -45,33 +47,33 @@ class Node(Program):
         self.host = host = process.host
         self.name = world.name_of(host)
         self.is_stranger = host is world.stranger
-        """Whether it is the only member of another cluster with the same name."""
+        """Whether this is the only member of an unrelated cluster with the same name."""
         self.is_member = host not in world.clients
         self.is_light = host in world.lights
         self.client: Client | None = None
-        """A light client has this instead of a system."""
+        """The connection of a light client, which has no actor system."""
         self.features = world.features[host]
         self.ledger = Ledger(self) if self.is_member and "callback" in self.features else None
         self.singleton: ActorRef[str] | None = None
         self.workers: list[str] = []
-        """The names of its actors in the group."""
+        """The names of this node's actors in the group."""
         self.users: list[asyncio.Task[None]] = []
         self.observers: list[asyncio.Task[None]] = []
-        """Those users that never end."""
+        """The tasks in `users` that run until the node stops."""
         self.observed: dict[tuple[str, ...], list[str]] = {}
-        """Their latest answers, by the accounts of their queries."""
+        """The latest reply that each observer received, by the accounts in its query."""
         self.copied: Mapping[str, str | None] | None = None
-        """What its reader of changes had at the last `UpToDate`."""
+        """The change feed consumer's copy of the accounts at its last `UpToDate`."""
         self.orders: dict[str, list[Call]] = {}
-        """Its calls to each account since its last query there."""
+        """This node's calls to each account since it last queried that account."""
         self.dead_orders: set[int | str] = set()
-        """The calls whose sent orders became dead letters."""
+        """The sources of the orders that this node sent and that became dead letters."""
         self.is_served = False
-        """Whether one of its calls has succeeded. Then it knows its cluster."""
+        """Whether a call has succeeded, which means that this node is bound to its cluster."""
         self.may_fail = host is world.damaged
-        """Whether Raft has a reason to end here, besides the disk."""
+        """Whether the simulation gave this node a reason to stop, other than a disk failure."""
         self.has_crashed = False
-        """Whether its process has ended in this iteration of its loop."""
+        """Whether a simulated crash occurred in the current event loop iteration."""
 
     # ---------------------------------------------------------------------------------------------- the program
 
@@ -166,7 +168,7 @@ class Node(Program):
         self.do(user(self, rng))
 
     def do(self, job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Runs a job of a user in a task. It may raise only the errors of Casty."""
+        """Run `job` in a task on this node. Any exception but a Casty error or a timeout is a violation."""
         name, context = getattr(job, "__name__", None), self.process.context.copy()
         task = self.process.loop.create_task(job, name=name, context=context)
         task.add_done_callback(self._inspect_job)
@@ -187,14 +189,14 @@ class Node(Program):
             )
 
     def require_unhealthy(self, promise: str, failure: str, seconds: float) -> None:
-        """Reports a failure if the cluster was healthy for the last `seconds`, and so has no excuse."""
+        """Report `failure` as a violation if the cluster has been healthy for the last `seconds`."""
         if self.world.healthy_since + seconds <= self.world.clock.now and not self.process.is_over:
             self.world.violate(f"a healthy cluster {promise}", f"{self.name}: {failure}")
 
     # ---------------------------------------------------------------------------------------------------- calls
 
     async def append(self, timeout: float, feature: str = "", *, is_refused: bool = False) -> None:
-        """Appends a command for the ledger. Raises NotExecutedError if this member does not lead."""
+        """Append a command for the ledger and check the outcome. Raise `NotExecutedError` on a follower."""
         world, began = self.world, self.world.clock.now
         call = world.commands.begin(self.process, f"on {self.name} at {began:.4f}")
         command = self.command(call.number, feature, is_refused=is_refused)
@@ -227,14 +229,16 @@ class Node(Program):
 
     @property
     def may_append(self) -> bool:
-        """Whether it leads, and the application has begun to use commands."""
+        """Whether this node is the leader and the application has started to use commands."""
         return self.ledger is not None and "callback" in self.world.used_features and self.started.is_leader
 
     def inspect_delay(
         self, call: str, error: CastyError, began: float, timeout: float, *, is_plain: bool
     ) -> str:
-        """Checks that a call had a reason to fail, and describes the failure. `is_plain`: every version of the
-        application can make it."""
+        """Check that a failed call ended in time and had a reason to fail, and return a description of it.
+
+        `is_plain` means that every application version supports the call, so a healthy cluster must serve it.
+        """
         world, took = self.world, self.world.clock.now - began
         failure = f"{call} has raised {error!r} after {took:.3f} of {timeout:g} s"
         if took - self.process.paused_since(began) > timeout + LATE_SECONDS:
@@ -244,7 +248,7 @@ class Node(Program):
         return failure
 
     def inspect_error(self, call: str, error: CastyError, began: float, timeout: float) -> None:
-        """For a message or a query. Also checks that it has not given up early."""
+        """Check a failed message or query like `check_failure`, and also that it did not give up early."""
         world, took = self.world, self.world.clock.now - began
         failure = self.inspect_delay(call, error, began, timeout, is_plain=True)
         is_ending = self.may_fail or self.host.disk.has_failed or self.told_to_leave.done()
@@ -253,7 +257,7 @@ class Node(Program):
             world.violate("a result is kept while its caller waits", failure)
 
     async def read(self, timeout: float) -> None:
-        """Reads the state of the apply callback on this member."""
+        """Wait for a read barrier on this member, and check that its ledger is then up to date."""
         world, began, needed = self.world, self.world.clock.now, self.world.last_command
         try:
             await self.started.read_barrier(timeout=timeout)
@@ -266,7 +270,7 @@ class Node(Program):
             world.commands.read(needed, self.ledger.index, self.name)
 
     async def become_ready(self, timeout: float) -> None:
-        """In a healthy cluster, a member that is ready has all commands."""
+        """Wait until this member is ready, and check that in a healthy cluster it then has all commands."""
         began, needed = self.world.clock.now, self.world.last_command
         await self.in_time("wait_ready", self.started.wait_ready(timeout), timeout)
         if self.ledger is not None and self.ledger.index < needed:
@@ -274,7 +278,7 @@ class Node(Program):
             self.require_unhealthy("has all commands on a ready node", text, self.world.clock.now - began)
 
     async def in_time[T](self, name: str, call: Awaitable[T], timeout: float) -> T:
-        """Checks that a call ends within its timeout, whatever its outcome is."""
+        """Await `call`, and report a violation if it is still running well after `timeout` seconds."""
         began, clock = self.world.clock.now, self.world.clock
         is_over = False
 
@@ -294,7 +298,7 @@ class Node(Program):
             is_over = True
 
     async def probe(self) -> None:
-        """Asks an account, and reads on a member."""
+        """Send an order to the main account and, on a member, also perform a linearizable read."""
         await tellers.order(self, MAIN, "look", ENOUGH_SECONDS)
         if self.is_member:
             await self.read(ENOUGH_SECONDS)

@@ -119,7 +119,7 @@ def _churn(world: World, node: Node) -> None:
 
 
 def outgrow(world: World) -> None:
-    """The data grows far beyond the memory limit. No write is refused, and memory stays bounded."""
+    """Grow the data far beyond the memory limit. No write may be refused, and memory must stay bounded."""
     limit = _sizes(world).memory_bytes
     is_growing = True
     large_results = 4 * tellers.LARGE_BYTES * ("large results" in world.plan.work)
@@ -182,7 +182,7 @@ class CrashPoint:
 
 
 def torn_snapshots(world: World) -> None:
-    """A member crashes at the first step of a snapshot, then at the second, and so on until one completes."""
+    """Crash a member at the first step of a snapshot, then at the second, and so on until one completes."""
     with _cold_rows(world):
         host = _paged_member(world)
         is_install = world.plan.size > 1 and not world.plan.kept_entries and world.rng.random() < 0.5
@@ -227,7 +227,7 @@ def _crashes_at(world: World, host: Host, step: int) -> bool:
 
 
 def bad_index(world: World) -> None:
-    """A member starts with an index that is corrupt, truncated, missing, or that of an earlier snapshot."""
+    """Restart a member with a snapshot index that is corrupt, truncated, missing or outdated."""
     with _cold_rows(world):
         host = _paged_member(world)
         earlier = _newest(host, ".idx")[1].cached
@@ -251,7 +251,7 @@ def bad_index(world: World) -> None:
 
 
 def bad_block(world: World) -> None:
-    """A bit flips in a cold row. That member stops and says why, the others carry on, and it is replaced."""
+    """Flip a bit in a cold row. The member must stop with a clear error, and is then replaced."""
     with _cold_rows(world) as actor:
         host = _paged_member(world)
         others = [each for each in world.hosts if each is not host]

@@ -11,24 +11,24 @@ from casty.testing.sim.faults import FAULTS
 from casty.testing.sim.network import Quality
 
 USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "groups", "echoes", "changes")
-"""Each is a function in `work`."""
+"""The names of the workloads in `workloads.USERS`."""
 CALLS = ("cancels", "large results", "unreadable results", "refusals", "transactions", "keys", "jobs")
-"""What users do besides calls with small results."""
+"""Optional features that vary the calls that the workloads make."""
 FREQUENT = ("changes", "transactions", "keys", "jobs")
-"""Most seeds have each of these."""
+"""The workloads and features that most seeds include."""
 
 HOSTILE = ("loops", "loops", "intruder", "intruder")
 HOSTILE_WITH_DISKS = ("crashes", "crashes", "unlucky kills", "full store")
-"""Half of the seeds end with one event of these two lists."""
+"""Half of the seeds include one event from `HOSTILE` or `HOSTILE_WITH_DISKS` near their end."""
 
 HARMLESS = (
     *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "orphan"),
     "overload",
     *HOSTILE,
 )
-"""Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
+"""The events during which a cluster without faults must stay healthy and keep its leases."""
 CALM = ("flood", "overload", "full disks", "orphan", "quiet", "interruptions", *HOSTILE, *HOSTILE_WITH_DISKS)
-"""They check what holds only without faults."""
+"""The events that never run with faults, because their checks hold only in a healthy cluster."""
 ANY_CLUSTER = (
     "clock",
     "evict",
@@ -46,15 +46,15 @@ WITH_DISKS = (
 WITHOUT_DISKS = ("restart all",)
 OF_ENGINE = ("conflicts", "conflicts", "rush", "flood", "flood")
 OF_ENGINE_WITH_DISKS = ("upgrade", "upgrade", "full disks")
-"""Each seed has two events of these two lists."""
+"""Each seed draws two events from this tuple and `ENGINE_EVENTS`."""
 OF_LIGHTS = ("cut off", "silent leader")
 """The events for light clients."""
 OF_DELIVERIES = ("backlog", "interruptions")
 OF_DELIVERIES_WITH_DISKS = ("new limits", "held slots")
-"""Some seeds have one event of these two lists."""
+"""Some seeds draw one event from this tuple and `DELIVERY_EVENTS`."""
 
 OF_PAGING = ("outgrow", "torn snapshots", "bad index", "bad block")
-"""A paged seed begins with one of these. No faults strike meanwhile."""
+"""The events with which a paged seed can begin. They run without faults."""
 PAGED_ROUNDS = 2
 """A paged seed keeps only this many of its other events, because its many snapshots are slow to simulate."""
 HOLD_SNAPSHOTS = ("slow apply", "slow snapshot")
@@ -62,7 +62,7 @@ AMPLE_BYTES = 4 << 20
 """The memory limit of seeds in which a callback holds up snapshots, so that no write is refused."""
 
 KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
-"""The faults that end no process. Others could take the data of a cluster without disks."""
+"""The faults that kill no process, and so cannot destroy the data of an in-memory cluster."""
 
 EVENTS = (
     *ANY_CLUSTER,
@@ -81,13 +81,15 @@ EVENTS = (
 )
 SETUPS = ("light clients", "walls", "late callback", "paging")
 PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, *SETUPS)))
-"""What `--without` can leave out, and `--only-with` can ask for."""
+"""The names that `--without` and `--only-with` accept."""
 
 
 class Round(NamedTuple):
+    """One event of a scenario, with the faults that accompany it."""
+
     event: str
     faults: tuple[str, ...]
-    """The kinds of faults that strike meanwhile."""
+    """The kinds of faults to inject during the event."""
 
 
 class Paging(NamedTuple):
@@ -104,15 +106,17 @@ class Paging(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
+    """Everything that a seed decides before the simulation starts."""
+
     seed: int
     size: int
     clients: int
-    """Nodes with `member=False`."""
+    """The number of nodes with `member=False`."""
     has_disks: bool
     has_callback: bool
     """Whether the first version has an apply callback."""
     has_chunks: bool
-    """Whether its snapshots come in chunks."""
+    """Whether the snapshot callbacks use `chunks=True`."""
     apply_seconds: float
     snapshot_every: int | None
     kept_entries: int
@@ -121,13 +125,13 @@ class Plan:
     """A leader sends snapshots in chunks of this size."""
     quality: Quality
     has_walls: bool
-    """Whether some members cannot dial some others, from the beginning to the end."""
+    """Whether firewalls prevent some members from dialing others throughout the simulation."""
     pause_seconds: float
-    """The mean time between two calls of one user."""
+    """The mean time between two calls of one workload."""
     work: tuple[str, ...]
     rounds: tuple[Round, ...]
     lights: tuple[float, ...] = ()
-    """The rate of the clock of each light client. The clocks of the nodes are exact."""
+    """The clock rate of each light client. The nodes' clocks are exact."""
     job_limits: tuple[tuple[int | None, float], ...] = ()
     """The `concurrency_per_key` and `rate_limit` of deliveries, before and after the event "new limits"."""
     has_threads_on_member: bool = False
@@ -144,7 +148,7 @@ class Plan:
 
     @property
     def parts(self) -> set[str]:
-        """Those of `PARTS` that it has."""
+        """The names in `PARTS` that this plan includes."""
         flags = {"light clients": self.lights, "walls": self.has_walls, "late callback": not self.has_callback}
         found = {name for name, is_set in flags.items() if is_set}
         if self.paging is not None:
@@ -153,7 +157,7 @@ class Plan:
 
 
 def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
-    """The plan of a seed. Leaving parts out changes nothing else in it."""
+    """Generate the plan for a seed. Omitting the parts in `without` leaves the rest unchanged."""
     rng = Random(f"apps {seed}")
 
     def some(names: Sequence[str], chance: float) -> tuple[str, ...]:

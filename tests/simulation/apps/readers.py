@@ -19,18 +19,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Copy:
-    """What a reader has after one item."""
+    """A consumer's copy of the accounts, with the cursor at which to resume."""
 
     restores: int
-    """How many there had been when its first reader began."""
+    """The number of restores that had happened when this copy was started."""
     began: float
     runs: Mapping[str, str | None] = field(default_factory=dict[str, str | None])
-    """`State.run` by account; None if the query has failed."""
+    """The id of the last run of each account, or None where the query failed."""
     cursor: str | None = None
 
 
 async def changes(node: Node, rng: Random) -> None:
-    """Reads for a while, again and again. The last reading goes on, for the last checks."""
+    """Consume the change feed in short sessions, and then follow it for the final checks."""
     world = node.world
     if node.host not in (world.members[-1], world.clients[0]):
         return
@@ -50,7 +50,7 @@ async def _follow(node: Node) -> None:
 
 
 async def _read(node: Node, items: int | None) -> None:
-    """Continues the shared copy, and saves it after each item. A restore ends the checks of a reading."""
+    """Apply up to `items` feed items to the shared copy, checking each. Return early after a restore."""
     world, books, began = node.world, node.world.books, node.world.clock.now
     restores, least = books.restores, len(books.moments) - 1
     copy = world.copy or Copy(restores, began)
@@ -86,6 +86,7 @@ def _with(
     least: int,
     began: float,
 ) -> Mapping[str, str | None]:
+    """Check that a feed item is not stale, and return `runs` updated with it."""
     account = f"account/{item.key}"
     if isinstance(item, QueryFailed):
         if began > node.world.unreadable_until or "UnreadableState" not in str(item.error):

@@ -26,14 +26,14 @@ class Outcome:
 
 
 def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
-    """Runs one seed. A broken guarantee is returned in the outcome, not raised."""
+    """Simulate one seed. A violation is returned in the outcome rather than raised."""
     world = World(draw_plan(seed, without))
     world.note(str(world.plan))
     with health.Listener(world), paging.tiny_sizes(world.plan.paging):
         try:
             with contextlib.suppress(Broken):
                 _live(world)
-            violation = world.violation  # before the end, which cuts calls short
+            violation = world.violation  # read it now, because the teardown interrupts calls
         finally:
             world.end()
     world.counts["commands committed"] = len(world.commands.applied)
@@ -41,6 +41,7 @@ def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
 
 
 def _live(world: World) -> None:
+    """Start the cluster, run the plan's events, and make the final checks."""
     for host in world.hosts:
         world.start(host)
     health.require_service(world)
@@ -66,13 +67,13 @@ def _live(world: World) -> None:
 
 
 def _live_through(world: World, round_: Round, number: int) -> None:
-    """One event with its faults, until the cluster serves again."""
+    """Run one event with its faults, and require that the cluster serves again afterward."""
     event, kinds = round_
     if event in OF_PAGING:
         health.become_healthy(world)
     elif event in HARMLESS and not kinds:
         health.become_healthy(world)
-        world.wait(LEASE_SECONDS)  # a lease that is lost from now on has no excuse
+        world.wait(LEASE_SECONDS)  # from now on, losing a lease is a violation
     else:
         world.healthy_since = math.inf
     if kinds:

@@ -1,4 +1,4 @@
-"""The users of the accounts: they send orders, ask, and observe."""
+"""Calls that clients make to the accounts, each of which checks its outcome against the `BankModel`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LARGE_BYTES = 70_000
 
 
 def _begin(node: Node, account: str, kind: str) -> Call:
-    """All orders of one process have one order."""
+    """Record the start of a call in the history, which checks that each process's calls stay in order."""
     text = f"{kind} from {node.name} to {account} at {node.world.clock.now:.4f}"
     call = node.world.history.begin(node.process, text)
     node.orders.setdefault(account, []).append(call)
@@ -43,7 +43,7 @@ def _begin(node: Node, account: str, kind: str) -> Call:
 
 
 async def _ask(node: Node, name: str, account: str, sent: Order, timeout: float, key: str | None) -> Answer:
-    """Raises only if the caller gets no answer of a run."""
+    """Send an order and return the `Answer` of the run that handled it. Raise if no run's answer arrives."""
     world, began = node.world, node.world.clock.now
     try:
         ask = node.caller.ref(account).ask(sent, timeout=timeout, idempotency_key=key)
@@ -62,6 +62,7 @@ async def _ask(node: Node, name: str, account: str, sent: Order, timeout: float,
 
 
 def _is_provoked(node: Node, account: str, sent: Order, error: CastyError) -> bool:
+    """Return whether the order was designed to cause this error."""
     match error:
         case ResultLostError():
             return sent.wants_receipt
@@ -78,7 +79,10 @@ def _is_provoked(node: Node, account: str, sent: Order, error: CastyError) -> bo
 async def order(
     node: Node, account: str, kind: str, timeout: float, *, is_forged: bool = False, **fields: Any
 ) -> None:
-    """Asks an account. The books count a run that raises as an effect that changes nothing."""
+    """Send an order, and check that the answer comes from the run that committed.
+
+    A run that raises counts as committed, although it changes nothing.
+    """
     world, call = node.world, _begin(node, account, kind)
     message = (Notice if is_forged else Order)(kind, call.number, **fields)
     try:
@@ -95,7 +99,7 @@ async def order(
 
 
 async def order_once(node: Node, account: str, message: Order, timeout: float) -> None:
-    """Asks with the source of the order as the idempotency key. Other nodes may do the same."""
+    """Send an order with its `source` as the idempotency key, and check that retries get the first answer."""
     books, name = node.world.books, f"{message} from {node.name} to {account}"
     runs = books.keyed[account, message.source]
     earlier, time, restores = runs.copy(), books.time, books.restores
@@ -117,7 +121,7 @@ def _inspect_error(node: Node, call: str, error: CastyError, began: float, timeo
 
 
 async def query(node: Node, account: str, timeout: float, others: tuple[str, ...] = ()) -> None:
-    """The answer shows one moment, with each earlier order of this node that ever takes effect."""
+    """Query accounts, and check that the reply is a consistent, current state that includes earlier orders."""
     world, books, began = node.world, node.world.books, node.world.clock.now
     restores, needed = books.restores, len(books.moments) - 1
     earlier, count = node.orders.pop(account, []), len(world.history.calls)
@@ -138,7 +142,7 @@ async def query(node: Node, account: str, timeout: float, others: tuple[str, ...
 
 
 async def send_and_query(node: Node, rng: Random) -> None:
-    """Sends an order. A query does not overtake it."""
+    """Send an order without waiting, and check that the following query does not overtake it."""
     account = rng.choice(ACCOUNTS)
     call = _begin(node, account, "a send")
     await node.caller.ref(account).send(Order("release", call.number))
@@ -148,7 +152,7 @@ async def send_and_query(node: Node, rng: Random) -> None:
 
 
 async def give_up_and_query(node: Node, rng: Random) -> None:
-    """After a timeout or a cancellation, a query shows whether the order has taken effect."""
+    """Abandon an order by timeout or cancellation, and check that a query then settles its outcome."""
     account, seconds = rng.choice(ACCOUNTS), rng.choice((0.001, 0.01, 0.05))
     with contextlib.suppress(CastyError, TimeoutError):
         if rng.random() < 0.5:
@@ -166,7 +170,7 @@ def note_dead_order(node: Node, sent: Order, dead: DeadLetter) -> None:
 
 
 async def list_keys(node: Node, rng: Random) -> None:
-    """Each account is listed, or is not, as it was at some moment of the call."""
+    """List the accounts, and check that each one's presence or absence was true at some point in the call."""
     books = node.world.books
     restores, least = books.restores, len(books.moments) - 1
     timeout = rng.choice((0.05, 5.0))
@@ -174,7 +178,7 @@ async def list_keys(node: Node, rng: Random) -> None:
     async def read() -> list[str]:
         return [f"account/{key}" async for key in node.caller.keys("account", timeout=timeout)]
 
-    found = await node.in_time("keys", read(), 3 * timeout)  # the earlier orders, a page, and an empty one
+    found = await node.in_time("keys", read(), 3 * timeout)  # earlier orders and two pages
     node.world.counts["keys: done"] += 1
     for account in ACCOUNTS if restores == books.restores else ():
         exists = {books.runs_of([account], each) != [""] for each in range(least, len(books.moments))}
@@ -183,13 +187,15 @@ async def list_keys(node: Node, rng: Random) -> None:
 
 
 def draw_accounts(rng: Random) -> tuple[str, ...]:
-    """For a query."""
+    """Choose one to three accounts for a query."""
     return tuple(rng.sample(ACCOUNTS, rng.choice((1, 2, 3))))
 
 
 def _draw_fields(work: Collection[str], rng: Random, chain: tuple[str, ...]) -> dict[str, Any]:
-    """Those of a random order for the last account of the chain. Its asks often meet an account again, and
-    sometimes one that waits."""
+    """Draw the fields of an order for the last account in `chain`, the stack of asking accounts.
+
+    Nested asks often revisit an account, and occasionally one in `chain`, which is a reentrancy error.
+    """
     asks, free = list[Ask](), [each for each in ACCOUNTS if each not in chain]
     for _ in range(rng.choice((0, 0, 0, 1, 2, 3)[: 7 - len(chain)]) if "transactions" in work and free else 0):
         account = rng.choice(free if rng.random() < 0.9 else chain)
@@ -209,7 +215,7 @@ def _draw_fields(work: Collection[str], rng: Random, chain: tuple[str, ...]) -> 
 
 
 def _draw_keyed(node: Node, rng: Random) -> tuple[str, Order]:
-    """A new order with a key, or one that some node has sent. It may have a wrong amount then."""
+    """Draw an account and an order with an idempotency key: a new one, a retry, or a retry that differs."""
     known = node.world.keyed_orders
     if not known or rng.random() < 0.4:
         account = rng.choice(ACCOUNTS)
@@ -221,7 +227,7 @@ def _draw_keyed(node: Node, rng: Random) -> tuple[str, Order]:
 
 
 def start_calls(node: Node, rng: Random) -> None:
-    """Begins some calls in one loop iteration."""
+    """Start several random calls in the same event loop iteration."""
     work = node.world.plan.work
     kinds = (*KINDS, "give up", "query", *("once", "once", "send once") * ("keys" in work))
     for _ in range(rng.choice((1, 1, 3, 6))):
@@ -248,7 +254,7 @@ def start_calls(node: Node, rng: Random) -> None:
 
 
 async def observe(node: Node, accounts: tuple[str, ...]) -> None:
-    """Notes the latest answer in the node. A restore may take it back."""
+    """Observe accounts forever, and check that replies never go back in time except after a restore."""
     world, books = node.world, node.world.books
     while True:
         restores, least, began = books.restores, len(books.moments) - 1, world.clock.now

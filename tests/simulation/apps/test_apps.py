@@ -22,7 +22,7 @@ SEEDS = range(4 * SEEDS_FACTOR)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # a loaded machine is no failure
+@pytest.mark.timeout(300)  # generous, for busy machines
 @pytest.mark.seeds
 @pytest.mark.parametrize("seed", SEEDS)
 def test_clients_get_what_is_guaranteed(seed: int) -> None:
@@ -104,7 +104,7 @@ def test_leaving_parts_out_keeps_the_rest_of_a_plan() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_same_seed_gives_the_same_history() -> None:
-    """In two processes whose hashes, and places in memory, differ."""
+    """Two processes with different hash seeds and memory addresses print the same trace."""
     command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "apps", "16"]
     first, second = (
         subprocess.run(

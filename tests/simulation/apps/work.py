@@ -1,4 +1,4 @@
-"""Simulated users. Each makes one kind of call at random times until the workload stops."""
+"""The workloads, each of which makes one kind of call at random times while `World.is_working` is set."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 RACE_SECONDS = 2.0
 GROUP = "workers"
 ASK_SECONDS_MAX = 15.0
-"""An ask without a timeout ends sooner: its node or its connection is given up by then."""
+"""The bound for an ask without a timeout. By then, an unresponsive peer has been disconnected."""
 
 
 async def _goes_on(node: Node, rng: Random) -> bool:
-    """Pauses between two calls. Returns whether there is a next one."""
+    """Sleep for a random time between calls, and return whether the workload should continue."""
     await asyncio.sleep(rng.uniform(0.001, 2 * node.world.plan.pause_seconds))
     return node.world.is_working
 
@@ -35,7 +35,7 @@ async def commands(node: Node, rng: Random) -> None:
 
 
 def start_commands(node: Node, rng: Random) -> None:
-    """Begins calls without waiting for the earlier ones, so that a write has several."""
+    """Append several commands concurrently if this node leads, so that they share a log write."""
     features = sorted(node.features & node.world.used_features & {"field", "type"})
     for _ in range(rng.choice((1, 2, 5))) if node.may_append else ():
         is_refused = "refusals" in node.world.plan.work and rng.random() < 0.1
@@ -44,7 +44,7 @@ def start_commands(node: Node, rng: Random) -> None:
 
 
 async def burst(node: Node, rng: Random) -> None:
-    """Makes calls faster than they are answered, so that an event meets some of them on their way."""
+    """Make calls faster than they are answered, so that some are in flight when an event occurs."""
     for _ in range(12):
         padding = tellers.LARGE_BYTES if "large results" in node.world.plan.work and rng.random() < 0.3 else 0
         node.do(tellers.order(node, rng.choice(ACCOUNTS), "release", 10.0, padding=padding))
@@ -63,13 +63,16 @@ async def reads(node: Node, rng: Random) -> None:
 
 
 async def leases(node: Node, rng: Random) -> None:
-    """All members and light clients want one lease, again and again."""
+    """Compete repeatedly for one lease with the other members and light clients."""
     while (node.is_member or node.is_light) and await _goes_on(node, rng):
         await _hold(node, "job", rng.uniform(0, 2 * LEASE_SECONDS), rng.choice((0.01, 1.0, 5.0)))
 
 
 async def lease_races(node: Node, rng: Random) -> None:
-    """They all want a new lease at the same moment. No later use of it wakes a waiter that was forgotten."""
+    """Request a new lease at the same moment as the other members and light clients.
+
+    Each lease is used in only one race, so no later request can wake a waiter that the leader forgot.
+    """
     clock = node.world.clock
     while (node.is_member or node.is_light) and node.world.is_working:
         race = int(clock.now / RACE_SECONDS) + 1
@@ -100,14 +103,14 @@ async def singleton(node: Node, rng: Random) -> None:
 
 
 async def echoes(node: Node, rng: Random) -> None:
-    """Writes to the actor of some node. Now and then it is more than a connection takes at once."""
+    """Send to the `Echo` actor of random nodes, occasionally more than a connection can buffer."""
     while not node.is_light and await _goes_on(node, rng):
         to, padding = rng.choice(node.world.nodes), 300_000 if rng.random() < 0.02 else 0
         node.do(echo(node, to, padding, rng.choice((0.05, 1.0, None))))
 
 
 async def echo(node: Node, to: Host, padding: int = 0, timeout: float | None = None) -> None:
-    """Sends some messages at once, and then asks."""
+    """Send six concurrent messages to the `Echo` actor on `to`, then ask it and check the reply."""
     name, sender = node.world.name_of(to), f"{node.name} {node.process.random.random()}"
     ref = node.started.ref(f"echo-{name}", node=name)
     sends = asyncio.gather(*(ref.send([sender, number, bytes(padding)]) for number in range(6)))
@@ -118,7 +121,7 @@ async def echo(node: Node, to: Host, padding: int = 0, timeout: float | None = N
 
 
 async def groups(node: Node, rng: Random) -> None:
-    """Replaces this node's member of the group, and asks and watches those of all nodes."""
+    """Keep replacing this node's actor in the group, while asking and watching the group's actors."""
     if node.is_light:
         return
     system, group = node.started, node.started.group(GROUP, Worker)
@@ -157,7 +160,7 @@ async def _ask_and_watch(node: Node, ref: ActorRef[Any]) -> None:
 
 
 async def accounts(node: Node, rng: Random) -> None:
-    """Uses all accounts, and may observe some. The observer stays, for the last checks."""
+    """Make random calls to the accounts, and sometimes start an observer that lasts until the final checks."""
     if rng.random() < 0.4:
         node.observers.append(node.do(tellers.observe(node, tellers.draw_accounts(rng))))
     while await _goes_on(node, rng):

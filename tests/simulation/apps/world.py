@@ -1,7 +1,7 @@
-"""`World`: the machines in a simulation, their configuration and the ground truth.
+"""The machines in a simulation, their configuration and the ground truth.
 
-Its methods that wait run outside of all event loops. They let virtual time pass, and raise `Broken` as soon as
-a guarantee is broken. So an event is plain sequential code.
+The methods of `World` that wait run outside any event loop. They advance virtual time and raise
+`ViolationError` as soon as a guarantee is violated, so an event is plain sequential code.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from tests.simulation.apps.plan import Plan
 from tests.simulation.apps.readers import Copy
 
 EPOCH = 1.8e9
-"""What a right wall clock shows at the start."""
+"""The Unix time that a correct wall clock shows when the simulation starts."""
 SYNC_SECONDS = (0.0005, 0.005)
 PATIENCE_SECONDS = 40.0
-"""How long anything may take without faults: to notice dead connections, dial again, and elect a leader."""
+"""The longest that any step may take without faults, including reconnection and an election."""
 SILENT_SECONDS_MAX = 8.0
-"""A connection on which nothing comes for so long has ended before (spec PEER-9)."""
+"""The time within which a node must close a connection on which nothing arrives (spec PEER-9)."""
 ENDS_MAX = 100
 THREADS_MAX = 60
-"""One process has more connections or threads only if it never ends some."""
+"""A process with more threads than this, or more connections than `CONNECTIONS_MAX`, is leaking them."""
 
 
 class Broken(Exception):
-    """Ends a run. The history has the violation."""
+    """The exception that aborts a simulation. `World.violation` describes the violated guarantee."""
 
 
 def _has_ended(task: asyncio.Task[Any], process: Process) -> bool:
@@ -52,6 +52,8 @@ def _has_ended(task: asyncio.Task[Any], process: Process) -> bool:
 
 
 class World(Computers[Node]):
+    """The simulated machines, with the means to control them and the models that check them."""
+
     def __init__(self, plan: Plan) -> None:
         network = Network(Clock(), plan.seed, plan.quality)
         self.plan = plan
@@ -62,9 +64,9 @@ class World(Computers[Node]):
             host.clock_rate = rate
         self.nodes, self.clients = self.members + others, self.lights + others
         self.spare = self._new_host(network, "10.0.2.1")
-        """For the commands of the operator. No fault strikes it."""
+        """The machine for operator commands and temporary clients, which faults never affect."""
         self.intruder = self._new_host(network, "10.0.2.2")
-        """For a hostile client."""
+        """The machine for a hostile client."""
         super().__init__(network, self.members + self.clients)
         self.restarts_after = lambda: RESTART_SECONDS
         self.seeds = [f"{host.address}:{PORT}" for host in self.members]
@@ -76,7 +78,7 @@ class World(Computers[Node]):
             network.wall(source.address, target.address, refuses=self.rng.random() < 0.5)
         self.clock.after(1.0, self._inspect_processes)
 
-        # The setup. A node reads it when it starts.
+        # Configuration that a node reads when it starts.
         first = frozenset(["callback"] * plan.has_callback)
         self.features: dict[Host, frozenset[str]] = defaultdict(lambda: first)
         self.joiners: list[Host] = []
@@ -92,58 +94,58 @@ class World(Computers[Node]):
         self.is_working = False
         self.used_features = set(first)
         self.hangs_until = 0.0
-        """Until then, the apply callback does not return."""
+        """The time until which the apply callback blocks."""
         self.snapshot_seconds = 0.0
         self.loses_answers = False
         self.keyed_orders: list[tuple[str, Order]] = []
-        """With their accounts. Any node may repeat them."""
+        """The orders with idempotency keys, and their accounts. Any node may retry them."""
         self.copy: Copy | None = None
-        """Any reader of changes may continue it."""
+        """The copy of the accounts that all change feed consumers share."""
         self.takers: set[Host] = set()
-        """Where workers have asked for jobs."""
+        """The hosts whose workers have requested jobs."""
         self.is_kill_due = False
-        """Whether `kill -9` strikes during the next unlucky message."""
+        """Whether to kill the process that handles the next "be unlucky" message."""
 
-        # The excuses for a call that fails.
+        # Conditions under which calls may fail.
         self.healthy_since = math.inf
         self.slow_until = 0.0
-        """Until then, the callback may be too slow for a timeout, or the disks full."""
+        """The time until which slow callbacks or full disks may make calls time out."""
         self.forgets_until = 0.0
-        """Until then, sessions may end."""
+        """The time until which sessions may be lost."""
         self.jumps_until = 0.0
-        """Until then, the time of the store may jump."""
+        """The time until which the store's clock may jump."""
         self.may_lack_types = False
         self.damaged: Host | None = None
         """The member whose snapshot has a corrupt block."""
         self.is_quiet = False
-        """Nothing has happened for a while, so no node has a reason to warn of others."""
+        """Whether the cluster is idle, so that any warning about a peer is a violation."""
         self.unreadable_until = 0.0
-        """Until then, the version that can read an account may be missing."""
+        """The time until which the leader's version may be unable to read an account."""
 
-        # The truth.
+        # The ground truth.
         self.history = History()
-        """Of the orders to accounts."""
+        """The history of the orders sent to accounts."""
         self.commands = History()
         self.books = Books(self.history)
         self.deliveries = Deliveries(self)
         self.stores = {b"": SortedMap()}
         """In a paged seed, the content of the store at each revision."""
         self.positions: dict[int, tuple[LogPosition, int]] = {}
-        """By log index: where each command was applied, and how many commands its ledger had then."""
+        """For each command's log index, its position and the length of the ledger after applying it."""
         self.holders: dict[str, tuple[Node, Lease]] = {}
         """The latest holder of each lease."""
         self.singleton_work: tuple[Node, float] | None = None
-        """Where and when the singleton has last worked."""
+        """The node on which the singleton last did work, and the time."""
         self.lost_leases: list[Lease] = []
-        """Their holders have outlived the cluster that granted them."""
+        """The leases whose grant a restore has undone, and which may therefore have a second holder."""
         self.failures: list[str] = []
-        """The errors that have ended nodes."""
+        """The messages of the errors that have stopped nodes."""
         self.has_set_aside = False
-        """Whether a log has named a hostile message that has ended processes."""
+        """Whether a node has logged that it quarantined a poison message."""
 
     @property
     def commit_seconds(self) -> float:
-        """The longest time of one commit without faults."""
+        """The longest time that one commit takes without faults."""
         return 2 * self.plan.latency[1] + SYNC_SECONDS[1]
 
     def _new_host(self, network: Network, address: str) -> Host:
@@ -203,7 +205,7 @@ class World(Computers[Node]):
             super().start(host)
 
     def take_down(self, hosts: Iterable[Host]) -> None:
-        """Kills the programs there. They do not start again before `bring_up`."""
+        """Kill the processes on `hosts`, and keep them down until `bring_up` is called."""
         for host in hosts:
             self.kept_down.append(host)
             if host.process is not None:
@@ -215,20 +217,20 @@ class World(Computers[Node]):
             self.start(host)
 
     def restart(self, host: Host) -> None:
-        """Shuts the node down in order, if it runs. It starts again by itself."""
+        """Shut down the host's node gracefully, if it is running. The supervisor then starts it again."""
         if (node := self.programs.get(host)) is not None:
             node.leave()
             self.until("a shutdown ends", lambda: node.process.is_over, node.name)
 
     def roll_out(self, features: frozenset[str], hosts: list[Host]) -> None:
-        """Gives a version to one node after the other."""
+        """Deploy the version with `features` to `hosts` in a rolling upgrade."""
         for host in self.rng.sample(hosts, len(hosts)):
             self.features[host] = features
             self.restart(host)
             self.wait(self.rng.uniform(0.5, 1.5))
 
     def running(self, hosts: Iterable[Host]) -> list[Node]:
-        """The nodes there that have started."""
+        """Return the nodes on `hosts` that have finished starting."""
         nodes = (self.programs.get(host) for host in hosts)
         return [node for node in nodes if node is not None and (node.system or node.client)]
 
@@ -244,38 +246,42 @@ class World(Computers[Node]):
         return self.history.violation or self.commands.violation
 
     def violate(self, guarantee: str, evidence: str) -> None:
+        """Record a violation, which the next wait raises. Code inside a simulated process uses this."""
         self.history.violate(guarantee, evidence)
 
     def fail(self, guarantee: str, evidence: str) -> NoReturn:
+        """Record a violation and abort the simulation immediately."""
         self.violate(guarantee, evidence)
         raise Broken
 
     def wait(self, seconds: float, condition: Callable[[], object] = lambda: False) -> bool:
-        """Lets time pass, at most until the condition holds. Returns whether it does."""
+        """Advance time by `seconds` or until `condition` holds, and return whether it holds."""
         is_early = self.clock.run(self.clock.now + seconds, lambda: bool(self.violation or condition()))
         if self.violation:
             raise Broken
         return is_early
 
     def until(self, guarantee: str, condition: Callable[[], object], evidence: object) -> None:
-        """Waits for what must happen."""
+        """Wait until `condition` holds. Exceeding `LIVENESS_SECONDS` violates `guarantee`."""
         if not self.wait(PATIENCE_SECONDS, condition):
             self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s: {evidence}")
 
     def attempt(self, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> str | None:
-        """Runs a job on a node. Returns why it has failed, or None."""
+        """Run `job` once on the host's node. Return None on success, or a description of the failure."""
         for node in self.running([host]):
             task = node.do(job(node))
             has_ended = partial(_has_ended, task, node.process)
             if self.faults is not None and not self.wait(PATIENCE_SECONDS, has_ended):
-                self.end_faults()  # one pause may have followed the other
+                self.end_faults()  # consecutive pauses may have kept the process frozen
             self.until("calls end", has_ended, task.get_name())
             if task.done() and not task.cancelled():
                 return repr(error) if (error := task.exception()) else None
         return "the node does not run"
 
     def insist(self, guarantee: str, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
-        """Repeats a job on a node until it succeeds, as it must."""
+        """Retry `job` on the host's node until it succeeds. Exceeding `LIVENESS_SECONDS` violates
+        `guarantee`.
+        """
         deadline = self.clock.now + PATIENCE_SECONDS
         while (failure := self.attempt(host, job)) is not None:
             if self.clock.now > deadline:
@@ -283,7 +289,7 @@ class World(Computers[Node]):
             self.wait(0.25)
 
     def on_leader(self, guarantee: str, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
-        """Like `insist`, on the member that leads at each attempt."""
+        """Retry `job` on the current leader until it succeeds, like `retry_on`."""
         deadline = self.clock.now + PATIENCE_SECONDS
         while (failure := self.attempt(self.leader or self.members[0], job)) is not None:
             if self.clock.now > deadline:
@@ -291,7 +297,7 @@ class World(Computers[Node]):
             self.wait(0.25)
 
     def run_offline[T](self, host: Host, job: Callable[[], Awaitable[T]]) -> T:
-        """Runs a program of the operator on a computer without a node. Raises what the job raises."""
+        """Run `job` in a new process on a host that has no running node, and return or raise its outcome."""
 
         async def main(process: Process) -> T:
             return await job()
@@ -306,7 +312,7 @@ class World(Computers[Node]):
             host.leave()
 
     def operate[T](self, command: Callable[[DistributedActorSystem], Awaitable[T]]) -> T | None:
-        """Runs a command as `casty` does, on a node of its own. Returns None if it fails."""
+        """Run `command` on a temporary non-member node, as the `casty` program does. Return None on failure."""
 
         async def job() -> T:
             name = f"operator-{self.spare.boots}"
@@ -330,15 +336,14 @@ class World(Computers[Node]):
         return next(reversed(self.positions), 0)
 
     def note_applied(self, node: Node, number: int, at: LogPosition, count: int) -> None:
-        """A ledger has applied a command, and now has `count` of them."""
+        """Record that a node applied a command and now has `count` of them, and check that members agree."""
         call = self.commands.calls[number]
         self.commands.apply(call, at.index, node.name)
         if (first := self.positions.setdefault(at.index, (at, count))) != (at, count):
             self.violate("members have equal states", f"{node.name} has {at, count}, and another one {first}")
 
     def go_back(self, index: int, revision: bytes) -> None:
-        """All members have ended. A new cluster begins with the commands up to this index, and the batches up
-        to this stamp."""
+        """Rewind the models for a new cluster with the commands up to `index` and batches up to `revision`."""
         self.commands.go_back(index)
         self.books.go_back(revision)
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
@@ -346,7 +351,7 @@ class World(Computers[Node]):
         self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > self.books.last_token]
 
     def note_holder(self, node: Node, lease: Lease) -> None:
-        """A node has got a lease."""
+        """Record that a node acquired a lease, and check mutual exclusion and the fencing token."""
         self.counts["leases granted"] += 1
         if lease.name in self.holders:
             other, before = self.holders[lease.name]
@@ -358,7 +363,7 @@ class World(Computers[Node]):
         self.holders[lease.name] = node, lease
 
     def note_work(self, node: Node, lease: Lease) -> None:
-        """A child of the singleton works. After a pause it may do so before it notices its successor."""
+        """Record work by the singleton's child. Only a process that was just paused may use an old lease."""
         other, latest = self.holders.get(lease.name, (node, lease))
         if latest is lease:
             self.singleton_work = node, self.clock.now
@@ -367,5 +372,5 @@ class World(Computers[Node]):
 
     @property
     def workers(self) -> list[str]:
-        """The names of the actors in the group that run."""
+        """The sorted names of the group's running actors."""
         return sorted(name for node in self.programs.values() for name in node.workers)

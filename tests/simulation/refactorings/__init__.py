@@ -1,5 +1,5 @@
-"""Deploys random refactorings of random programs, and rolls them back: `tools/simulate.py refactorings`.
+"""Deploy random refactorings of random programs, and roll them back: `tools/simulate.py refactorings`.
 
-`program.py` describes a version and makes its modules. `changes.py` draws two versions. `meaning.py` says what
-one version must read when another one has written. `run.py` compares that with what a cluster does.
+`program` describes one version of a program and builds its modules. `generator` draws an old and a new version.
+`model` predicts what one version must read from another's data, and `run` compares that with a real cluster.
 """

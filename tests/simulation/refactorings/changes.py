@@ -1,4 +1,4 @@
-"""`Draw`: a random program, random refactorings of it, and random values."""
+"""Generate a random program, random refactorings of it, and random values of its types."""
 
 from __future__ import annotations
 
@@ -27,16 +27,20 @@ OPTIONAL: Hint = ("union", "str", "None")
 
 type Classes = dict[int, Class]
 type Change = tuple[str, int, Callable[[], object]]
-"""What it does, the number of the thing that it changes, and the function that does it."""
+"""A refactoring: its description, the number of the class or part that it changes, and a function to run."""
 
 
 class Draw:
-    """`old` and `new` are the two versions. `back` is `old` for the rollback, perhaps with remedies."""
+    """The versions of one random program, and a source of random values for them.
+
+    `old` is the original and `new` the refactored version. `back` is the version for the rollback: `old`,
+    possibly with migrations for data that `new` wrote.
+    """
 
     def __init__(self, seed: int) -> None:
         self.rng = rng = Random(seed)
         self.numbers = count(100)
-        """For all names and values. So no two keys are equal by chance, nor a key and the value of an enum."""
+        """The source of all names and values, so that no two keys or enum values are equal by chance."""
         self.classes: Classes = {}
         self._draw_classes()
         self.old = Program("old", deepcopy(self.classes))
@@ -49,17 +53,17 @@ class Draw:
             _, number, apply = rng.choice([change for change in possible if change[0] == what])
             apply()
             changed.add(number)
-            needs_remedy = what == "rename an error"  # or else an asker gets the base class (ACTOR-77)
+            needs_remedy = what == "rename an error"  # otherwise the caller gets the base class (ACTOR-77)
             if needs_remedy or (what.startswith(("add", "remove", "rename", "move")) and rng.random() < 0.5):
                 remedied.add(number)
             self.changes.append(what)
         self.new = Program("new", self.classes, self.old.classes, frozenset(remedied))
-        # The registered name is the one in the store, so the old version needs no other.
+        # The store uses the registered name, so the old version needs no alias for a renamed class.
         back = frozenset(n for n in sorted(remedied) if n not in self.classes and rng.random() < 0.5)
         self.back = Program("back", self.old.classes, self.classes, back)
 
     def value(self, program: Program, hint: Hint, n: int | None = None) -> object:
-        """A meaning of this type. `n` is for the field with that name."""
+        """Draw an abstract value of the type `hint`. If given, `n` becomes the record's field `n`."""
         rng, fresh = self.rng, next(self.numbers)
         match hint := program.known(hint):
             case ("pair", first, second):
@@ -122,14 +126,14 @@ class Draw:
         return number
 
     def _add_twin(self, original: int) -> int:
-        """Another class with the same name and fields, in another module."""
+        """Add a class with the same name and fields as `original` in another module, and return its number."""
         first = self.classes[original]
         twin = self.classes[number := self._add(first.kind, deepcopy(list(first.parts.values())))]
         twin.name, twin.module = first.name, self.rng.choice([m for m in MODULES[1:] if m != first.module])
         return number
 
     def _types(self, kinds: tuple[str, ...], before: int | None = None) -> list[int]:
-        """The classes for values that the class `before` can name."""
+        """Return the numbers of the value classes of these kinds that are defined before the class `before`."""
         numbers = list(self.classes)
         numbers = numbers if before is None else numbers[: numbers.index(before)]
         return [n for n in numbers if self.classes[n].kind in kinds and self.classes[n].role in ("", "key")]
@@ -149,7 +153,7 @@ class Draw:
         return self.rng.choice(hints)
 
     def _constant(self) -> tuple[Hint, object]:
-        """A type and a default. The member with the lowest number is never removed."""
+        """Draw a type and a constant default. Enum defaults use the first member, which is never removed."""
         enum = self.rng.choice(self._types(ENUMS))
         member = Members(enum, frozenset({min(self.classes[enum].parts)}))
         constants: list[tuple[Hint, object]] = [("int", next(self.numbers)), (OPTIONAL, None), (enum, member)]
@@ -173,7 +177,9 @@ class Draw:
     # ------------------------------------------------------------------------------------------- the changes
 
     def _changes(self) -> Iterator[Change]:
-        """All that can be done now. Each thing is changed once: two changes of it may look like none."""
+        """Yield every possible refactoring. The caller changes each thing once, since two changes
+        may cancel.
+        """
         for number, each in self.classes.items():
             yield from self._changes_of_class(number, each)
             if each.kind in ENUMS:

@@ -1,6 +1,7 @@
 """A codec-independent model, based on the manual, of how one version reads another's data.
 
-A value is read with its old meaning or not at all. The manual promises some readings, and these must work.
+A value must be read with its original meaning or be refused. Where the manual promises that a value stays
+readable, it must not be refused.
 """
 
 from __future__ import annotations
@@ -11,16 +12,18 @@ from unittest.mock import ANY
 from tests.simulation.refactorings.program import ENUMS, FILLED, Default, Hint, Instance, Members, Part, Program
 
 NOTHING: Final = "<cannot be read>"
-"""In the place of a part that has no meaning for the reader. No value is equal to it."""
+"""A placeholder for a value that the reader cannot represent. No real value equals it."""
 
 
 class Written(NamedTuple):
+    """An abstract value, and the version that wrote it."""
+
     writer: Program
     meaning: object
 
 
 class Attribute(NamedTuple):
-    """What the store has for an attribute. Unless it is a mapping, it has one row with the key None."""
+    """The stored content of an actor attribute. Anything but a mapping has one row, with the key None."""
 
     part: Part
     rows: list[Written]
@@ -32,7 +35,11 @@ type Row = tuple[object, object]
 
 
 class Reading:
-    """One version reads some values: "stored" ones, a client's "message" or a "reply"."""
+    """A prediction of what the version `reader` gets when it decodes values.
+
+    `kind` is "stored", "message" or "reply". After `read`, `is_possible` says whether the reader can represent
+    the values, and `is_promised` whether the manual guarantees that it reads them.
+    """
 
     def __init__(self, reader: Program, kind: str = "stored") -> None:
         self.reader = reader
@@ -41,7 +48,7 @@ class Reading:
         self.is_possible = True
 
     def of(self, written: Written) -> object:
-        """The meaning for the reader."""
+        """Return the abstract value that the reader should get for `written`."""
         writer, meaning = written
         match meaning:
             case Instance(number) | Members(number) if not self._finds(writer, number):
@@ -65,7 +72,7 @@ class Reading:
         return NOTHING
 
     def _finds(self, writer: Program, number: int) -> bool:
-        """Whether the reader has the class. It need not find one with another name, or one with a twin."""
+        """Return whether the reader has the class. A rename, or a move with a collision, voids the promise."""
         if number not in self.reader.classes:
             return False
         theirs, mine = (
@@ -112,7 +119,7 @@ class Reading:
     # ------------------------------------------------------------------------------------ the state of an actor
 
     def of_state(self, state: State) -> dict[int, dict[object, object]]:
-        """The rows of each attribute of the reader."""
+        """Return the rows that the reader should get for each of its attributes, by attribute number."""
         parts = self.reader.attributes
         self.is_promised &= not (parts.keys() - state.keys() and state.keys() - parts.keys())  # like a rename
         return {number: self._rows(number, state.get(number)) for number in parts}
@@ -136,7 +143,9 @@ class Reading:
         return dict(map(self._row, stored.rows))
 
     def after_write(self, state: State, rows: dict[int, Row]) -> State:
-        """The state after a message has set these rows. The other rows of a Table were not even read."""
+        """Return the stored state after the reader writes `rows`. A Table's other rows keep their
+        old writer.
+        """
         after, reader = dict(state), self.reader
         for number, part in reader.attributes.items():
             stored = state.get(number)
@@ -156,12 +165,12 @@ class Reading:
 
 
 def may_collide(part: Part) -> bool:
-    """Whether the keys are members of two enums. A Table refuses two with the same value."""
+    """Return whether the part's keys come from two enums, whose equal values a Table refuses."""
     return isinstance(part.key, tuple) and part.key[0] == "union"
 
 
 def _shape(program: Program, hint: Hint) -> set[object]:
-    """The names and values that the order of keys depends on. A Table may be refused if one of them changes."""
+    """Return the names and values that determine key order. Changing one may make a Table unreadable."""
     match hint := program.known(hint):
         case (_, first, second):
             return _shape(program, first) | _shape(program, second)

@@ -1,7 +1,8 @@
-"""`Program`: one version of an application, as a description, as source and as modules.
+"""One version of a generated application: its description, source code and loaded modules.
 
-Each class, field, member and attribute has a number, which no refactoring changes. The *meaning* of a value
-names its parts by these numbers. It is an `Instance`, a `Members`, a tuple of meanings, or a scalar.
+Each class, field, enum member and attribute has a number that no refactoring changes. An *abstract value*
+refers to its parts by these numbers, so it can be compared across versions. It is an `Instance`, a `Members`, a
+tuple of abstract values, or a scalar.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ MODULES: Final = ("shop", "shop.orders", "shop.billing", "shop.model")
 RECORDS: Final = ("dataclass", "NamedTuple", "BaseModel")
 ENUMS: Final = ("Enum", "IntEnum", "Flag")
 FILLED: Final = -1
-"""What `migrate` gives to a new part that has no constant default."""
+"""The value that `migrate` supplies for a new field or attribute without a constant default."""
 
 _IMPORTS: Final = """\
 import datetime
@@ -33,24 +34,28 @@ import shop
 """
 
 type Hint = str | int | tuple[str, Hint, Hint]
-"""The name of a scalar type, the number of a class, or "pair" or "union" with two hints."""
+"""A type annotation: a scalar type's name, a class's number, or "pair" or "union" followed by two hints."""
 
 
 class Default(Enum):
+    """Markers for a part with no default, or with a default that differs on every call."""
+
     NONE = auto()
     VARIES = auto()
 
 
 @dataclass(frozen=True)
 class Instance:
+    """The abstract value of an instance of the class with this number."""
+
     number: int
     fields: tuple[tuple[int, object], ...]
-    """In the order of their numbers."""
+    """The number and abstract value of each field, sorted by number."""
 
 
 @dataclass(frozen=True)
 class Members:
-    """One member of an enum, or any number of flags."""
+    """The abstract value of one enum member, or of a combination of flags."""
 
     number: int
     members: frozenset[int]
@@ -58,37 +63,43 @@ class Members:
 
 @dataclass
 class Part:
-    """A field, a member or an attribute."""
+    """A record field, an enum member or an actor attribute."""
 
     name: str
     hint: Hint = "int"
     default: object = Default.NONE
-    """A `Default` or a meaning. For a member it is the source of its value."""
+    """A `Default` or an abstract value. For an enum member, the source code of its value."""
     holder: str = ""
-    """An attribute may have its values in a list, a dict, a Counter or a Table."""
+    """The attribute's container type: "list", "dict", "Counter", "Table", or "" for a plain value."""
     key: Hint = "int"
 
 
 @dataclass
 class Class:
+    """The description of a generated class."""
+
     name: str
     module: str
     kind: str
     """One of RECORDS or ENUMS, "ApplicationError" or "actor"."""
     parts: dict[int, Part]
     role: str = ""
-    """A record may be the "message", the "job" or a "key". Its field `n` is never changed."""
+    """The class's use, if special: "message", "job", "key", "error", or the actors "state" and "inbox"."""
     is_picky: bool = False
-    """Whether an earlier refactoring has left a `migrate` that returns only the names of the class."""
+    """Whether the class has a leftover `migrate` that drops all names that the class does not declare."""
 
 
 @dataclass(eq=False)
 class Program:
-    """It has the remedies of the manual for the numbers in `remedied`, to read what `other` has written."""
+    """One version of the generated application.
+
+    For the classes and parts in `remedied`, it includes the aliases and migrations that the manual recommends
+    for reading data written with the classes in `other`.
+    """
 
     label: str
     classes: dict[int, Class]
-    """Each uses only those before it."""
+    """The classes by number. Each refers only to earlier ones."""
     other: dict[int, Class] = field(default_factory=dict[int, Class])
     remedied: frozenset[int] = frozenset()
 
@@ -101,11 +112,11 @@ class Program:
         return self.classes[self.the("state")].parts
 
     def the(self, role: str) -> int:
-        """The number of the class with this role."""
+        """Return the number of the class with this role."""
         return next(number for number, each in self.classes.items() if each.role == role)
 
     def load(self) -> None:
-        """Runs the source in new modules."""
+        """Execute the generated source code in this version's modules."""
         sys.modules.update(self.modules)
         for name, module in self.modules.items():
             exec(_IMPORTS, vars(module))
@@ -117,7 +128,7 @@ class Program:
             self.types[number] = names[each.name]
 
     def old_names(self) -> Iterator[tuple[int, str]]:
-        """The arguments of `register_type`."""
+        """Yield the number and former name of each class that needs an alias from `register_type`."""
         for number in sorted(self.remedied & self.classes.keys() & self.other.keys()):
             yield number, f"{self.other[number].module}:{self.other[number].name}"
 
@@ -125,13 +136,14 @@ class Program:
         lines = [f"{each.module:<13}| {line}" for n, each in self.classes.items() for line in self._lines(n)]
         return lines + [f"register_type({self._hint(number)}, {name!r})" for number, name in self.old_names()]
 
-    # ---------------------------------------------------------------------------------- meanings and objects
+    # ------------------------------------------------------------------------------ abstract values and objects
 
     def build(self, meaning: object) -> Any:
-        """The object with this meaning."""
+        """Construct the Python object for an abstract value."""
         return eval(self.expression(meaning), vars(self.modules["shop"]))
 
     def expression(self, meaning: object) -> str:
+        """Return source code that evaluates to an abstract value."""
         match meaning:
             case Instance(number, fields):
                 owner = self.classes[number]
@@ -150,7 +162,7 @@ class Program:
                 return repr(meaning)
 
     def meaning(self, value: Any) -> object:
-        """What an object means to this version. An object of a foreign class is equal to no meaning."""
+        """Return the abstract value of a Python object. An instance of another version's class matches none."""
         kind = type(cast("object", value))
         if kind is tuple:
             return tuple(map(self.meaning, value))
@@ -166,7 +178,7 @@ class Program:
     # -------------------------------------------------------------------------------------------- the source
 
     def known(self, hint: Hint) -> Hint:
-        """The hint with int in the place of each class that was removed."""
+        """Return `hint` with every removed class replaced by `int`."""
         if isinstance(hint, tuple):
             return hint[0], self.known(hint[1]), self.known(hint[2])
         return hint if isinstance(hint, str) or hint in self.classes else "int"

@@ -1,7 +1,8 @@
-"""`run_seed` deploys the versions old, new, old and new again. Old and new clients run all the time.
+"""Deploy a program's old, new, old and again new version, while clients of both versions stay connected.
 
-Each version leaves states, timers, sent messages, jobs, results and stored replies to the next one. They wait
-during the deploy, because their actors are paused. Then the member checks the store, and all are read.
+Each version leaves actor states, timers, sent messages, jobs, results and stored replies for the next one.
+Their actors are paused so that they survive until the deploy. The new member then runs its compatibility check,
+and the simulation reads everything and compares the outcome with the model.
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ from tests.simulation.refactorings.program import MODULES, Program
 from tests.simulation.refactorings.steps import STEPS, Look
 
 WAIT_SECONDS: Final = 3.0
-"""All that can run has run after this time."""
+"""A time within which all runnable timers, messages and jobs have run."""
 
 
 class ViolationError(Exception):
-    """Its arguments are the rule and the case."""
+    """A disagreement with the model. The arguments are the violated rule and the evidence."""
 
 
 @dataclass
 class Waiting:
-    """A timer, a sent message, a job, or a job with its result. `kind` is its name in the check."""
+    """A pending timer, sent message, job or job result. `kind` is its category in the compatibility check."""
 
     kind: str
     values: list[Written]
@@ -48,7 +49,7 @@ class Waiting:
 
 
 class Asked(NamedTuple):
-    """A message with an idempotency key, and its reply."""
+    """A message that was sent with an idempotency key, and its reply."""
 
     n: int
     message: Written
@@ -56,7 +57,7 @@ class Asked(NamedTuple):
 
 
 def run_seed(seed: int, *, traced: bool = False) -> Outcome:
-    """Runs one seed. A broken rule is returned in the outcome, not raised."""
+    """Simulate one seed. A violation is returned in the outcome rather than raised."""
     world, verdict, failure = World(seed), "no failure", None
     # The model decides which failures are violations.
     with world.separate_processes(), expect_failure(Exception, required=False):
@@ -71,6 +72,8 @@ def run_seed(seed: int, *, traced: bool = False) -> Outcome:
 
 
 class World:
+    """A one-member cluster, its clients, and the model of what it has stored."""
+
     def __init__(self, seed: int) -> None:
         self.draw = draw = Draw(seed)
         self.programs = draw.old, draw.new, draw.back
@@ -88,7 +91,7 @@ class World:
 
     @contextmanager
     def separate_processes(self) -> Generator[None]:
-        """Gives each simulated process its own modules and its own subclasses of ApplicationError."""
+        """Give each simulated process the modules and `ApplicationError` subclasses of its own version."""
         iterate = vars(SimulatedLoop)["_run_what_is_ready"]
 
         def switch(loop: SimulatedLoop) -> None:
@@ -129,6 +132,7 @@ class World:
         system.worker(program.types[program.the("job")], self.work, concurrency=10)
 
     async def live(self) -> None:
+        """Write, deploy and read back, for each of the three deploys."""
         self.test = loop = asyncio.get_running_loop()
         _, new, back = self.programs
         self.system = await self.cluster.start(1, self.set_up)
@@ -145,15 +149,19 @@ class World:
     # ------------------------------------------------------------------------------------------------ messages
 
     def fresh(self, program: Program, role: str, n: int | None = None) -> Written:
+        """Draw a value of the class that has `role` in `program`."""
         return Written(program, self.draw.value(program, program.the(role), n))
 
     def step(self, function: Any) -> int:
-        """A number for a message. The actor calls the function for it."""
+        """Register `function` as a message handler, and return the number `n` that selects it."""
         STEPS[n := next(self.draw.numbers)] = function
         return n
 
     async def ask(self, client: Program, name: str, message: object, key: str | None = None) -> object:
-        """The meaning of the reply or the ApplicationError; or the error of Casty. `message` is a meaning."""
+        """Send an abstract value or a `Look` from a client of the version `client`.
+
+        Returns the abstract value of the reply or `ApplicationError`, or the `CastyError` that was raised.
+        """
         self.client = client
         sys.modules.update(client.modules)
         if client not in self.clients:
@@ -169,7 +177,7 @@ class World:
         return client.meaning(reply)
 
     async def do(self, name: str, function: Any) -> object:
-        """Runs the function in an actor, for a client of the member's version."""
+        """Run `function` inside the actor `name`, by asking from a client of the member's version."""
         return await self.ask(
             self.member, name, self.fresh(self.member, "message", self.step(function)).meaning
         )
@@ -178,7 +186,10 @@ class World:
         await self.system.ref("$replicas", node="n1").ask({"op": op, "name": "inbox"})
 
     def judge(self, what: str, reading: Reading, expected: object, found: object) -> bool:
-        """Whether it was read. `found` is an exception if not."""
+        """Check a decoded value against the model, and return whether it was read.
+
+        `found` is an exception if the value was refused.
+        """
         is_read = not isinstance(found, Exception)
         self.counts[f"{what}: {'read' if is_read else 'refused'}"] += 1
         label, show = reading.reader.label, reading.reader.expression
@@ -192,6 +203,7 @@ class World:
     # ------------------------------------------------------------------------------- what a version writes
 
     async def write(self) -> None:
+        """Store every kind of data with the current version, for the next version to read."""
         for name in [*self.states, f"state/{len(self.states)}"]:
             for _ in range(self.draw.rng.randint(0, 2) if name in self.states else 2):
                 await self.set_rows(name)
@@ -199,17 +211,17 @@ class World:
             for _ in range(2):
                 await self.converse(client)
         await self.leave("jobs", "inbox/early", lambda ctx, job: ctx.enqueue(job))
-        await asyncio.sleep(0.1)  # it has begun, and its result will wait
+        await asyncio.sleep(0.1)  # the job has started, and its result will wait
         await self.operate("pause")
         for _ in range(2):
             await self.leave("jobs", "inbox/late", lambda ctx, job: ctx.enqueue(job))
             await self.leave("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
-            receiver = f"inbox/{next(self.draw.numbers)}"  # behind another message, it could not be read
+            receiver = f"inbox/{next(self.draw.numbers)}"  # an unreadable message would block those behind it
             await self.leave("waiting messages", "inbox", lambda ctx, sent, to=receiver: ctx.ref(to).send(sent))
         await asyncio.sleep(WAIT_SECONDS)
 
     async def set_rows(self, name: str) -> None:
-        """Sets a row in some attributes, and in all those of a new actor. It looks at no other row."""
+        """Write one row to some attributes of an actor, or to all if it is new, without reading other rows."""
         program, draw, state = self.member, self.draw, self.states.get(name, {})
         parts, rows = program.attributes, dict[int, Row]()
         for number, part in parts.items():
@@ -236,7 +248,7 @@ class World:
             self.states[name] = Reading(program).after_write(state, rows)
 
     async def converse(self, client: Program) -> None:
-        """The client sends a message with an idempotency key, and gets a reply or an error."""
+        """Send a message with an idempotency key, and check how it and its reply or error are decoded."""
         member, seen = self.member, list[object]()
         reply = self.fresh(member, self.draw.rng.choice(("message", "error")))
 
@@ -255,7 +267,7 @@ class World:
             del STEPS[n]  # a second run would fail
 
     async def leave(self, kind: str, name: str, store: Any) -> None:
-        """Lets an actor store a job or a message."""
+        """Make the actor `name` call `store` with a new job or message, and expect that to arrive later."""
         program, waiting = self.member, Waiting(kind, [])
 
         async def arrive(actor: object, message: Any, ctx: object) -> None:
@@ -287,7 +299,7 @@ class World:
     # -------------------------------------------------------------------------------- what a version reads
 
     async def read(self) -> None:
-        """Reads all that is stored. The check must have reported exactly the kinds of things that fail."""
+        """Read everything stored, and require that the compatibility check reported exactly what fails."""
         reported, failed = await self.findings(), set[str]()
         await self.leave("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
         await self.operate("resume")
@@ -318,7 +330,7 @@ class World:
             raise ViolationError("the check raises a false alarm", f"all {sorted(reported - failed)} are read")
 
     async def look(self, name: str) -> bool:
-        """Reads all attributes of an actor. Each key must find its row."""
+        """Read all attributes of an actor, check them against the model, and return whether they were read."""
         program, reading, found = self.member, Reading(self.member), dict[int, object]()
         expected = reading.of_state(self.states[name])
 
@@ -330,9 +342,9 @@ class World:
         return self.judge("actors", reading, expected, error or found)
 
     async def repeat(self, asked: Asked) -> bool | None:
-        """Asks again with the same key, in the member's version. The first reply must come.
+        """Retry an ask with its idempotency key in the member's version, and return whether the reply was read.
 
-        Returns None if that version has no equal message, because a new field differs each time.
+        Returns None if that version cannot build an equal message, because a new field differs on every call.
         """
         reading = Reading(self.member)
         message = reading.of(asked.message)
@@ -355,7 +367,7 @@ class World:
         self.counts["found by the filtered pass"] += len(filtered)
 
     async def findings(self) -> set[str]:
-        """The kinds of things that the member's own check cannot read."""
+        """Wait for the member's compatibility check, and return the kinds of records that it cannot read."""
         check = engine_of(self.cluster.systems["n1"]).check
         while not (status := check.status())["is_done"]:
             await asyncio.sleep(0.1)
@@ -376,7 +388,7 @@ async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], 
 
 
 def _rows(program: Program, holder: str, value: Any) -> object:
-    """The meanings of the rows in an attribute, or what is wrong with it."""
+    """Return an attribute's rows as abstract values, or a string that describes what is wrong with it."""
     if holder and type(value).__name__ != holder:
         return f"a {type(value).__name__}"
     if holder in ("", "list"):

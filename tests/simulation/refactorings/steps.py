@@ -1,4 +1,4 @@
-"""The code of the generated actors. Each message has a number `n`, and the run says what to do for it."""
+"""The behavior of the generated actors. Each message's number `n` selects a handler in `STEPS`."""
 
 from __future__ import annotations
 
@@ -13,9 +13,13 @@ STEPS: dict[int, Callable[[Any, Any, ReplicatedContext[Any]], Any]] = {}
 
 @dataclass(frozen=True)
 class Look(Query[None]):
+    """A query that runs the handler `STEPS[n]`."""
+
     n: int
 
 
 class Stepper:
+    """A mixin that dispatches each message, or each job result, to its handler in `STEPS`."""
+
     async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
         await STEPS[getattr(msg, "job", msg).n](self, msg, ctx)

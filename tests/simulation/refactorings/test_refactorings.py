@@ -11,6 +11,7 @@ from tests.support import seeds
 
 
 def require(seed: int) -> Counter[str]:
+    """Simulate a seed, fail the test on a violation, and return the event counts."""
     outcome = run_seed(seed)
     if outcome.failure is not None:
         replay = f"see the versions and the steps with: tools/simulate.py refactorings {seed}"
@@ -21,13 +22,13 @@ def require(seed: int) -> Counter[str]:
 @pytest.mark.extended
 @seeds(12)
 def test_a_refactoring_works_or_is_reported_and_refused(seed: int) -> None:
-    """[ACTOR-59], [ACTOR-61]."""
+    """[ACTOR-59], [ACTOR-61]"""
     require(seed)
 
 
 @pytest.mark.slow
 @pytest.mark.seeds
-@pytest.mark.timeout(600)  # a loaded machine is no failure
+@pytest.mark.timeout(600)  # generous, for busy machines
 def test_each_kind_of_stored_thing_is_both_read_and_refused() -> None:
     counts = sum(map(require, range(1000, 1060)), Counter[str]())
     kinds = (
