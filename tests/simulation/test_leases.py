@@ -84,13 +84,14 @@ class World:
         self.acts += 1
         if process is not self.acting:
             self.gaps.append(self.clock.now - self.last_act)
-        self.acting, self.last_act = process, self.clock.now
+        self.acting = process
+        self.last_act = self.clock.now
         if not self.tokens or lease.token > self.tokens[-1]:
             self.tokens.append(lease.token)
         if not lease.is_held and not process.paused_since(self.clock.now - NOTICE_SECONDS):
             self.violation = f"{process.host.address} acts at {self.clock.now:.4f} without the lease"
 
-    def is_broken(self) -> bool:
+    def has_violation(self) -> bool:
         """Check that at most one node holds the lease, and return whether any invariant has been violated."""
         holders = [
             each.host.address for each, lease in self.leases.items() if lease.is_held and not each.is_over
@@ -99,9 +100,9 @@ class World:
             self.violation = f"{holders} hold the lease at {self.clock.now:.4f}"
         return bool(self.violation)
 
-    def passes(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
+    def wait(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
         """Advance time by `seconds` or until the condition holds, and return whether it holds."""
-        self.clock.run(self.clock.now + seconds, lambda: self.is_broken() or until())
+        self.clock.run(self.clock.now + seconds, lambda: self.has_violation() or until())
         assert not self.violation, self.violation
         return until()
 
@@ -128,13 +129,13 @@ class World:
     # --------------------------------------------------------------------------------------------------- faults
 
     def cut_off(self, address: str, seconds: float) -> None:
-        ways = [way for each in NODES if each != address for way in ((address, each), (each, address))]
-        for way in ways:
-            self.network.cut(*way)
+        links = [link for each in NODES if each != address for link in ((address, each), (each, address))]
+        for link in links:
+            self.network.cut(*link)
 
         def heal() -> None:
-            for way in ways:
-                self.network.heal(*way)
+            for link in links:
+                self.network.heal(*link)
 
         self.clock.after(seconds, heal)
 
@@ -153,7 +154,7 @@ class World:
         host = self.hosts[address]
         if host.process is not None:
             self._leave[address].set()
-            assert self.passes(30, lambda: host.process is None), f"{address} does not end"
+            assert self.wait(30, lambda: host.process is None), f"{address} did not shut down"
             self.clock.after(seconds, lambda: self.start(address))
 
     def end(self) -> None:
@@ -169,7 +170,7 @@ def running(seed: int) -> Iterator[World]:
     try:
         for address in NODES:
             world.start(address)
-        assert world.passes(20, lambda: world.acts > 0)
+        assert world.wait(20, lambda: world.acts > 0)
         yield world
     finally:
         world.end()
@@ -185,28 +186,28 @@ def test_at_most_one_node_acts(seed: int) -> None:
             busy = world.acting.host.address if world.acting is not None else NODES[0]
             address = busy if world.rng.random() < 0.7 else world.rng.choice(NODES)
             fault(address, world.rng.uniform(0, 2 * DURATION))
-            world.passes(world.rng.uniform(0, 2 * DURATION))
-        world.passes(2 * DURATION)
+            world.wait(world.rng.uniform(0, 2 * DURATION))
+        world.wait(2 * DURATION)
         acts = world.acts
-        assert world.passes(3 * DURATION, lambda: world.acts > acts), "nothing acts, and nothing is wrong"
+        assert world.wait(3 * DURATION, lambda: world.acts > acts), "the worker did not resume after the faults"
         assert len(world.tokens) > FAULTS // 5
 
 
 @pytest.mark.extended
-def test_how_long_no_node_acts() -> None:
+def test_singleton_failover_time_is_bounded() -> None:
     """[ACTOR-52], [ACTOR-53] The singleton moves in bounded time after a shutdown, a crash or a partition."""
     gaps: dict[str, float] = {}
     with running(0) as world:
         for host in world.hosts.values():
             host.clock_rate = 1.0
         for fault in (world.restart, world.kill, world.cut_off):
-            world.passes(2 * DURATION)
+            world.wait(2 * DURATION)
             count = len(world.gaps)
             assert world.acting is not None
             fault(world.acting.host.address, 2 * DURATION)
-            assert world.passes(2 * DURATION, lambda count=count: len(world.gaps) > count)  # type: ignore[misc]
+            assert world.wait(2 * DURATION, lambda count=count: len(world.gaps) > count)  # type: ignore[misc]
             gaps[fault.__name__] = world.gaps[-1]
-            world.passes(2 * DURATION)
+            world.wait(2 * DURATION)
     assert gaps["restart"] < ELECTION_SECONDS
     for gap in (gaps["kill"], gaps["cut_off"]):
         assert gap < 1.25 * DURATION + 2 * ELECTION_SECONDS  # the failed node is also the leader

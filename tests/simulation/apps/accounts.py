@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
 ACCOUNTS = ("account/main", "account/b", "account/c", "account/brief")
-MAIN, BRIEF = ACCOUNTS[0], ACCOUNTS[-1]
+MAIN = ACCOUNTS[0]
+BRIEF = ACCOUNTS[-1]
 """`MAIN` receives the balance of any account that closes. `BRIEF` is closed before and after each transfer."""
 
 CHANGES = ("visits", "funds", "memo", "cents")
@@ -189,7 +190,7 @@ class Declined(ApplicationError):
     """An application error with which an account or a worker rejects its input. Its message is the run id."""
 
 
-def answer_in(outcome: object) -> Answer:
+def to_answer(outcome: object) -> Answer:
     """Convert a reply or an exception to an `Answer`."""
     found = RUN_ID.search(str(outcome))
     return Answer(type(outcome).__name__ if isinstance(outcome, Exception) else "", found[0] if found else "")
@@ -266,7 +267,8 @@ class Account(ReplicatedActor[Message]):
         run.after = State() if order.kind == "close" else self._state()
 
     async def _run(self, run: Run) -> None:
-        ctx, order = self.context, run.order
+        ctx = self.context
+        order = run.order
         ctx.reply(Receipt(run.id) if order.wants_receipt else run.id + " " * order.padding)
         if order.kind != "look" or order.jobs or ctx.is_new:
             self.run = run.id
@@ -294,11 +296,11 @@ class Account(ReplicatedActor[Message]):
         try:
             reply = await self.context.ref(ask.account).ask(ask.order or Statement())
         except Exception as error:
-            run.asked.append((engine.last_asked, answer_in(error)))
+            run.asked.append((engine.last_asked, to_answer(error)))
             if not ask.catches:
                 raise
         else:
-            run.asked.append((engine.last_asked, answer_in(reply)))
+            run.asked.append((engine.last_asked, to_answer(reply)))
 
     def _check_handles(self, run: Run) -> None:
         """Check that `is_done` is true only for the job or timer that sent the current message."""
@@ -306,7 +308,7 @@ class Account(ReplicatedActor[Message]):
         for kinds, handles in ((("Done", "Failed"), self.jobs), (("expire",), ends)):
             for key, handle in handles.items():
                 if handle.is_done != (run.order.kind in kinds and run.order.source == key):
-                    self.node.world.violate("a handle says whether it is over", f"not that of {key} in {run}")
+                    self.node.world.violate("is_done is accurate", f"wrong for the handle {key} in {run}")
 
     def _add(self, amount: int) -> None:
         setattr(self, self.money, getattr(self, self.money) + amount)
@@ -336,12 +338,13 @@ class Account(ReplicatedActor[Message]):
                 self.jobs.pop(str(order.source), None)
             case "close":
                 self.context.stop()
-                run.sent.append((MAIN, Notice("credit", run.id, worth(self._state()))))
+                run.sent.append((MAIN, Notice("credit", run.id, total_funds(self._state()))))
             case _:
                 pass
 
     def _hold(self, order: Order) -> None:
-        ctx, jobs = self.context, max(0, order.jobs - 1)
+        ctx = self.context
+        jobs = max(0, order.jobs - 1)
         self._add(-order.amount)
         asks = tuple(replace(ask, catches=True) for ask in order.asks)  # else the ticks might never end
         expire = Notice("expire", self.run, asks=asks, jobs=jobs)
@@ -369,6 +372,6 @@ def _amount_of(hold: Any) -> int:
     return amount
 
 
-def worth(state: State) -> int:
+def total_funds(state: State) -> int:
     """Return an account's balance plus the amounts that it has on hold."""
     return state.balance + sum(amount for _, amount, _ in state.holds)

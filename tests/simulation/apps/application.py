@@ -76,7 +76,7 @@ class Ledger:
             raise error
         self.numbers.append(command.number)
         self.index = at.index
-        world.note_applied(self._node, command.number, at, len(self.numbers))
+        world.record_applied(self._node, command.number, at, len(self.numbers))
         if command.is_refused:
             raise ValueError("the ledger has only counted it")
 
@@ -115,7 +115,7 @@ class Scheduler(Actor[str]):
         self._node = node
         self._lease = lease
         self._start_seconds = start_seconds
-        node.world.note_holder(node, lease)
+        node.world.record_holder(node, lease)
 
     async def on_start(self) -> None:
         await self.context.spawn(lambda: Flusher(self._node, self._lease))
@@ -136,14 +136,14 @@ class Flusher(Actor[str]):
         self.context.send_every(TICK_SECONDS, "work")
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
-        self._node.world.note_work(self._node, self._lease)
+        self._node.world.record_work(self._node, self._lease)
 
     async def on_stop(self) -> None:
         if not self._node.told_to_leave.done():
-            self._node.require_unhealthy("keeps its leases", "the singleton stops", LEASE_SECONDS)
+            self._node.violate_if_healthy("keeps its leases", "the singleton stops", LEASE_SECONDS)
         for _ in range(4):
             await asyncio.sleep(TICK_SECONDS)
-            self._node.world.note_work(self._node, self._lease)
+            self._node.world.record_work(self._node, self._lease)
 
 
 class Worker(Actor[str]):

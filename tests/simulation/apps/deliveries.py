@@ -176,14 +176,14 @@ class Deliveries:
         self._survivors: list[Node] = []
         """The nodes that outlived a cluster, and may still start and report attempts that they took from it."""
 
-    def note_backup(self) -> None:
+    def record_backup(self) -> None:
         """Let the jobs run ahead of the backup, so that the restore has something to undo."""
         for batch in self.batches:
             batch.release()
             for attempt in batch.attempts:
                 attempt.may_be_backed_up = attempt.has_succeeded
 
-    def note_restore(self) -> None:
+    def record_restore(self) -> None:
         self._survivors = [node for node in self._world.programs.values() if not node.process.is_over]
         for batch in self.batches:
             batch.restores += 1
@@ -219,7 +219,7 @@ class Deliveries:
             count = sum(attempt.began >= start for attempt in batch.attempts)
             if count > burst + math.ceil(rate * seconds) + delayed:
                 evidence = f"{count} began in {seconds:.3f} s, with {batch.versions}"
-                self._world.violate("attempts keep to the rate limit", evidence)
+                self._world.violate("attempts respect the rate limit", evidence)
 
     def check_turns(self, store: Store) -> None:
         """Check in the store that jobs were taken in a fair order. Faults can reorder the handlers."""

@@ -13,7 +13,7 @@ from casty.testing.sim.process import Host
 from tests.simulation.apps import health, new_clusters
 from tests.simulation.apps.deliveries import CONCURRENCY, HEARTBEAT_TIMEOUT, Attempt, Batch, GetStates, Limits
 from tests.simulation.apps.node import Node
-from tests.simulation.apps.world import PATIENCE_SECONDS, World
+from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 BACKLOG = {"a": 10, "b": 4, "c": 2}
 """The number of jobs per key. The largest key is enqueued first, so it could starve the others."""
@@ -31,11 +31,11 @@ def backlog(world: World) -> None:
         world.wait(world.rng.choice((1.0, LOST_SECONDS)))
     health.require_service(world)
     if world.rng.random() < 0.5:
-        world.on_leader(
+        world.retry_on_leader(
             "actors can be paused", lambda node: ask(node.started, {"op": "pause", "name": ""}, 5.0)
         )
         world.wait(2.0)
-        world.on_leader("actors can be resumed", new_clusters.resume)
+        world.retry_on_leader("actors can be resumed", new_clusters.resume)
     _drain(world, batch)
 
 
@@ -52,7 +52,7 @@ def new_limits(world: World) -> None:
     _drain(world, batch)
     batch = _enqueue(world, {"a": 8}, is_held=True)
     expected = min(model.limits.slots, CONCURRENCY)
-    world.until("a key uses all its slots", lambda: len(batch.running) >= expected, batch)
+    world.wait_until("a key uses all its slots", lambda: len(batch.running) >= expected, batch)
     batch.release()
     _drain(world, batch)
 
@@ -61,8 +61,8 @@ def held_slots(world: World) -> None:
     """Restore a backup in which running jobs hold the slots of their keys."""
     batch = _enqueue(world, BACKLOG, is_held=True)
     if not world.wait(5.0, lambda: batch.running):
-        world.end_faults()
-        world.until("jobs start", lambda: batch.running, batch)
+        world.stop_faults()
+        world.wait_until("jobs start", lambda: batch.running, batch)
     new_clusters.restore(world)
     _drain(world, batch)
 
@@ -74,7 +74,7 @@ def interruptions(world: World) -> None:
     count = 2 * CONCURRENCY
     batch = _enqueue(world, {f"key{number}-": 1 for number in range(count)}, is_held=True)
     with _observed(world, batch) as states:
-        world.until("jobs start", lambda: len(batch.running) == count, batch)
+        world.wait_until("jobs start", lambda: len(batch.running) == count, batch)
         interrupted = [attempt for attempt in batch.running if attempt.node.host is member]
         lost = [attempt for attempt in batch.running if attempt.node.host is client]
         _require_progress(world, states, batch.running)
@@ -104,8 +104,8 @@ def interruptions(world: World) -> None:
         _command(world, batch, ["cancel", [cancelled.job.name], True])
         for retry in retries:
             retry.is_held = False
-        world.until("a success or an interruption stops lost attempts", lambda: not batch.running, batch)
-        world.until("all deliveries finish", lambda: "open" not in _kinds(states), states)
+        world.wait_until("a success or an interruption stops lost attempts", lambda: not batch.running, batch)
+        world.wait_until("all deliveries finish", lambda: "open" not in _kinds(states), states)
 
 
 def _require_progress(world: World, states: dict[str, Any], attempts: list[Attempt]) -> None:
@@ -146,10 +146,10 @@ def _command(world: World, batch: Batch, message: list[Any]) -> None:
         await node.caller.ref(batch.address).ask(message, timeout=5.0)
 
     for host in world.hosts:
-        if world.attempt(host, send) is None:
+        if world.try_on(host, send) is None:
             return
-    world.end_faults()
-    world.on_leader("a healed cluster serves", send)
+    world.stop_faults()
+    world.retry_on_leader("a healed cluster serves", send)
 
 
 def _drain(world: World, batch: Batch) -> None:
@@ -160,12 +160,12 @@ def _drain(world: World, batch: Batch) -> None:
     async def read(node: Node) -> None:
         states.update(await node.caller.ref(batch.address).ask(GetStates(), timeout=5.0))
 
-    deadline = world.clock.now + PATIENCE_SECONDS
+    deadline = world.clock.now + LIVENESS_SECONDS
     while _kinds(states) != {"done"}:
         if world.clock.now > deadline:
-            world.fail("all deliveries finish", f"not within {PATIENCE_SECONDS:g} s: {states}")
+            world.fail("all deliveries finish", f"not within {LIVENESS_SECONDS:g} s: {states}")
         world.wait(0.5)
-        world.on_leader("a healed cluster serves", read)
+        world.retry_on_leader("a healed cluster serves", read)
 
 
 def _kinds(states: dict[str, Any]) -> set[str]:
@@ -182,11 +182,11 @@ def _observed(world: World, batch: Batch) -> Generator[dict[str, Any]]:
             async for reply in replies:
                 for name, (_, progress) in states.items():
                     if (reply[name][1] or []) < (progress or []):
-                        world.violate("progress never goes back", f"{reply} follows {states}")
+                        world.violate("progress never regresses", f"{reply} follows {states}")
                 states.update(reply)
 
     [node] = world.running(world.members[-1:])
-    observer = node.do(observe(node))
+    observer = node.start_task(observe(node))
     yield states
     observer.cancel()
 

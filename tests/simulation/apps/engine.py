@@ -28,7 +28,7 @@ from tests.simulation.apps.store_model import StoreModel
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
-FUTILE_MAX = 100
+SKIPPED_BATCHES_MAX = 100
 """The number of consecutive skipped batches above which no fault can be the explanation."""
 
 TAKE = pack("take")
@@ -38,7 +38,7 @@ REFUSAL_SECONDS = 0.0004
 """The delay before the leader learns that Raft refused a batch. It is shorter than any commit."""
 
 
-class Engine(PipelineObserver):
+class EngineHooks(PipelineObserver):
     """Hooks in one node's engine that report its batches to the `BankModel` and inject faults."""
 
     def __init__(self, node: Node, parts: Parts) -> None:
@@ -53,30 +53,30 @@ class Engine(PipelineObserver):
         self._store = parts.engine.store
         self._runs: list[Run] = []
         """The runs in the batch that is being built."""
-        self._open: deque[bytes] = deque()
+        self._in_flight: deque[bytes] = deque()
         """The revisions of the batches that contain runs and are proposed but not yet applied."""
-        self._futile = 0
+        self._skipped_batches = 0
         self._on_refusal: Callable[[], object] | None = None
         self._model: StoreModel | None = None
-        if self._world.plan.paging is not None and not node.is_stranger:
+        if self._world.plan.paging is not None and not node.is_foreign:
             self._model = StoreModel(node, self._store)
         self._pipeline.subscribe(self)
-        self._store.subscribe(self._note_batch)
+        self._store.subscribe(self._record_batch)
         wrap(self._pipeline, "commit", self._commit)
         wrap(self._store, "apply", self._apply)
         wrap(parts.raft_host.proposals, "propose", self._propose)
 
     def pending_state_begins(self) -> None:
         self._runs = []
-        self._open.clear()
+        self._in_flight.clear()
         wrap(self._pipeline.sessions, "record", self._record)
 
-    def _note_batch(self, writes: Writes | None) -> None:
-        self._futile = 0
-        if writes is not None and not self._node.is_stranger:
-            if self._store.revision > self._world.books.revisions[-1]:
+    def _record_batch(self, writes: Writes | None) -> None:
+        self._skipped_batches = 0
+        if writes is not None and not self._node.is_foreign:
+            if self._store.revision > self._world.bank.revisions[-1]:
                 self._world.deliveries.check_turns(self._store)
-            self._world.books.note_batch(self._store.revision, writes, self._node.name)
+            self._world.bank.record_batch(self._store.revision, writes, self._node.name)
             if any(key.startswith(CHANGES) for key in writes.keys):
                 self._check_feeds()
 
@@ -94,9 +94,11 @@ class Engine(PipelineObserver):
             self._world.violate("each tombstone has one expiry key and one pointer", str(entries))
 
     def _apply(self, apply: Callable[..., bool], *batch: object) -> bool:
-        self._futile += 1
-        if self._futile > FUTILE_MAX:
-            self._world.violate("the leader makes progress", f"{self._futile} batches in a row have no effect")
+        self._skipped_batches += 1
+        if self._skipped_batches > SKIPPED_BATCHES_MAX:
+            self._world.violate(
+                "the leader makes progress", f"{self._skipped_batches} consecutive batches were skipped"
+            )
         return apply(*batch)
 
     # ----------------------------------------------------------------------------------------- on the leader
@@ -105,7 +107,7 @@ class Engine(PipelineObserver):
     def running(self, run: Run) -> Generator[None]:
         """Track a call of `Account.receive` for the duration of the block."""
         if self._depth == 0:
-            self._last_run = self._world.books.runs[run.id] = run
+            self._last_run = self._world.bank.runs[run.id] = run
         self._depth += 1
         try:
             yield
@@ -115,16 +117,16 @@ class Engine(PipelineObserver):
 
     def _commit(self, commit: Callable[..., int], writes: Writes, *others: object, **options: object) -> int:
         size = commit(writes, *others, **options)
-        self._take_run(b"".join(filter(None, writes.keys.values())))
+        self._assign_run(b"".join(filter(None, writes.keys.values())))
         return size
 
     def _record(
         self, record: Callable[..., None], session: Session, serial: int, status: str, data: bytes
     ) -> None:
-        self._take_run(data)
+        self._assign_run(data)
         record(session, serial, status, data)
 
-    def _take_run(self, written: bytes) -> None:
+    def _assign_run(self, written: bytes) -> None:
         """Add the latest run to the next batch if its id occurs in the written state, messages or reply."""
         if self._last_run is not None and self._last_run.id.encode() in written:
             self._runs.append(self._last_run)
@@ -134,7 +136,7 @@ class Engine(PipelineObserver):
         self, propose: Callable[..., None], data: bytes, done: Applied, batch: Batch | None = None
     ) -> None:
         if batch is not None:
-            self._note_proposal(batch)
+            self._record_proposal(batch)
         if batch is None or (meanwhile := self._on_refusal) is None:
             propose(data, done, batch)
             return
@@ -143,21 +145,25 @@ class Engine(PipelineObserver):
         self._node.process.loop.call_later(REFUSAL_SECONDS, done, OverloadedError("too much is not committed"))
         meanwhile()
 
-    def _note_proposal(self, batch: Batch) -> None:
-        runs, self._runs = self._runs, []
-        if self._node.is_stranger and runs:
-            self._world.violate("a client keeps to its cluster", f"another cluster has run {runs[0]}")
-        if self._node.is_stranger:
+    def _record_proposal(self, batch: Batch) -> None:
+        runs = self._runs
+        self._runs = []
+        if self._node.is_foreign and runs:
+            self._world.violate("a client stays with its cluster", f"a foreign cluster ran {runs[0]}")
+        if self._node.is_foreign:
             return
-        self._world.books.proposed[batch.revision] = runs
+        self._world.bank.proposed[batch.revision] = runs
         if self._model is not None:
-            self._model.note_proposal(batch.revision, self._pipeline.pending)
-        while self._open and self._open[0] <= self._store.revision:
-            self._open.popleft()
+            self._model.record_proposal(batch.revision, self._pipeline.pending)
+        while self._in_flight and self._in_flight[0] <= self._store.revision:
+            self._in_flight.popleft()
         if runs:
-            self._open.append(batch.revision)
-        if len(self._open) > MAX_BATCHES_IN_FLIGHT + 1:  # the last transaction may not have fitted its batch
-            self._world.violate("the open batches have a limit", f"{self._node.name} has {len(self._open)}")
+            self._in_flight.append(batch.revision)
+        # One extra batch is allowed, because the last transaction may not have fit in its batch.
+        if len(self._in_flight) > MAX_BATCHES_IN_FLIGHT + 1:
+            self._world.violate(
+                "batches in flight are limited", f"{self._node.name} has {len(self._in_flight)}"
+            )
 
     # ------------------------------------------------------------------------------------------------ faults
 
@@ -168,7 +174,7 @@ class Engine(PipelineObserver):
         """
         self._on_refusal = meanwhile
 
-    async def end_sessions(self, kept: int) -> None:
+    async def expire_sessions(self, kept: int) -> None:
         """Close all but `kept` sessions, as if their clients had been idle for an hour."""
 
         def end(pending: PendingState) -> None:
@@ -195,13 +201,13 @@ class Engine(PipelineObserver):
 def watch_requests(node: Node, route: Route) -> None:
     """Check a node's use of sessions, and drop some responses while `World.drops_responses` is set."""
     world = node.world
-    homes: dict[bytes, ClusterId | None] = {}
+    cluster_ids: dict[bytes, ClusterId | None] = {}
     """The id of the cluster that received the first message of each session."""
 
     def check(request: OutgoingRequest, done: OutcomeCallback, outcome: Response | CastyError) -> None:
-        if outcome == Response(EXPIRED) and request.session in world.books.sessions:
+        if outcome == Response(EXPIRED) and request.session in world.bank.sessions:
             world.violate(
-                "only a session that has ended is expired", f"{node.name} has {request.session.hex()}"
+                "an open session is never reported as expired", f"{node.name} has {request.session.hex()}"
             )
         done(outcome)
 
@@ -212,13 +218,15 @@ def watch_requests(node: Node, route: Route) -> None:
     ) -> None:
         if (
             request.kind == MESSAGE
-            and homes.setdefault(request.session, route.bound_cluster_id) != route.bound_cluster_id
+            and cluster_ids.setdefault(request.session, route.bound_cluster_id) != route.bound_cluster_id
         ):
-            world.violate("a session ends with its cluster", f"{node.name} uses {request.session.hex()} again")
+            world.violate(
+                "a session is used with one cluster", f"{node.name} uses {request.session.hex()} again"
+            )
         if any(isinstance(each, bytes) and each.startswith(TAKE, 1) for each in request.fields):
-            world.takers.add(node.host)
-        if request.kind == MESSAGE and world.loses_answers and node.process.random.random() < 0.3:
-            world.counts["answers lost"] += 1
+            world.polling_hosts.add(node.host)
+        if request.kind == MESSAGE and world.drops_responses and node.process.random.random() < 0.3:
+            world.counts["responses dropped"] += 1
             send(request, lambda outcome: None)
             done(CommitUncertainError("the answer is lost"))
         else:

@@ -18,7 +18,7 @@ from casty import ActorNotFoundError, CastyError, NotExecutedError
 from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
 from tests.simulation.apps import (
-    bank,
+    bank_events,
     delivery_events,
     health,
     hostile_actors,
@@ -29,11 +29,11 @@ from tests.simulation.apps import (
 )
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.application import LEASE_SECONDS, POISON
+from tests.simulation.apps.bank_clients import order
 from tests.simulation.apps.health import require_service
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.overload import overload
-from tests.simulation.apps.tellers import order
-from tests.simulation.apps.work import burst, echo
+from tests.simulation.apps.workloads import burst, echo
 from tests.simulation.apps.world import EPOCH, World
 
 YEAR_SECONDS = 365 * 86_400.0
@@ -62,7 +62,7 @@ def _leader_or_any(world: World) -> Host:
 
 def _take_snapshots(world: World) -> None:
     for host in world.members:
-        world.attempt(host, lambda node: node.started.create_snapshot())
+        world.try_on(host, lambda node: node.started.create_snapshot())
 
 
 # ------------------------------------------------------------------------------------------ clocks and sessions
@@ -70,39 +70,39 @@ def _take_snapshots(world: World) -> None:
 
 def clock(world: World) -> None:
     """Make the wall clock of one or all members jump, check the log's time, and correct the clocks."""
-    world.forgets_until = math.inf
-    is_calm = world.healthy_since < math.inf
-    ahead = health.log_time(world) - world.clock.now - EPOCH if is_calm else math.inf
+    world.loses_sessions_until = math.inf
+    is_healthy = world.healthy_since < math.inf
+    ahead = health.log_time(world) - world.clock.now - EPOCH if is_healthy else math.inf
     hosts = world.rng.choice(([_leader_or_any(world)], [_leader_or_any(world)], world.members))
     _start_burst(world, world.hosts)
     jump = world.rng.choice((-1, 1, 1)) * world.rng.choice((30.0, 7200.0, YEAR_SECONDS))
-    if is_of_most := 2 * len(hosts) > world.plan.size:
+    if affects_majority := 2 * len(hosts) > world.plan.size:
         world.jumps_until = math.inf
-        world.books.jobs.note_jump(is_over=False)
+        world.bank.jobs.record_jump(is_over=False)
     for host in hosts:
         host.wall_clock_offset += jump
     world.note(f"the clocks of {[world.name_of(host) for host in hosts]} jump by {jump:g} s")
     world.wait(3.0)
-    if is_calm:
+    if is_healthy:
         health.require_time_passes(world)
         error = health.log_time(world) - world.clock.now - EPOCH
-        if not is_of_most and not -1.0 < error < ahead + 1.0:
-            world.fail("the time of the log follows the majority", f"it is wrong by {error:.1f} s")
+        if not affects_majority and not -1.0 < error < ahead + 1.0:
+            world.fail("log time follows the majority's clocks", f"it is wrong by {error:.1f} s")
     for host in hosts:
         host.wall_clock_offset = EPOCH
     world.wait(2.0)
-    if is_of_most:
+    if affects_majority:
         world.jumps_until = world.clock.now
-        world.books.jobs.note_jump(is_over=True)
+        world.bank.jobs.record_jump(is_over=True)
 
 
 def evict(world: World) -> None:
     """Evict all sessions three times, while calls are in flight."""
-    world.forgets_until = math.inf
+    world.loses_sessions_until = math.inf
     for _ in range(3):
         _start_burst(world, world.hosts)
         if world.leader is not None:
-            world.attempt(world.leader, lambda leader: leader.engine.evict_sessions())
+            world.try_on(world.leader, lambda leader: leader.engine.evict_sessions())
         world.wait(1.0)
 
 
@@ -111,20 +111,21 @@ def evict(world: World) -> None:
 
 def slow_apply(world: World) -> None:
     """Block the apply callback for longer than a lease lasts. Replicated actors must not wait for it."""
-    is_calm = world.healthy_since < math.inf
+    is_healthy = world.healthy_since < math.inf
     world.slow_until = math.inf
     world.hangs_until = world.clock.now + 2 * LEASE_SECONDS
     _start_burst(world, [world.leader or world.members[0]])
     world.wait(0.5)
-    if is_calm:
+    if is_healthy:
         load.require_progress(world, "a callback that hangs")
     world.wait(2 * LEASE_SECONDS)
 
 
 def slow_snapshot(world: World) -> None:
     """Take a snapshot whose callback runs for longer than a lease lasts."""
-    world.slow_until, world.snapshot_seconds = math.inf, 2 * LEASE_SECONDS
-    world.attempt(_leader_or_any(world), lambda node: node.started.create_snapshot())
+    world.slow_until = math.inf
+    world.snapshot_seconds = 2 * LEASE_SECONDS
+    world.try_on(_leader_or_any(world), lambda node: node.started.create_snapshot())
     world.snapshot_seconds = 0.0
     world.wait(2 * LEASE_SECONDS)  # other members may have begun one, too
 
@@ -138,9 +139,11 @@ def wrong_actor(world: World) -> None:
             await node.caller.ref("acount/1").ask("look", timeout=8.0)
         except CastyError as error:
             if (took := world.clock.now - began) > 1.0 or not isinstance(error, ActorNotFoundError):
-                node.require_unhealthy("refuses at once", f"{error!r} after {took:.1f} s", took)
+                node.violate_if_healthy(
+                    "rejects unknown actor types immediately", f"{error!r} after {took:.1f} s", took
+                )
 
-    world.attempt(world.rng.choice(world.hosts), call)
+    world.try_on(world.rng.choice(world.hosts), call)
     world.wait(1.0)
 
 
@@ -169,12 +172,10 @@ def poison(world: World) -> None:
         if not await node.started.append_command(node.command(POISON), timeout=2.0):
             raise NotExecutedError(f"{node.name} does not lead")
 
-    outcome = world.attempt(world.leader or world.members[0], call)
+    outcome = world.try_on(world.leader or world.members[0], call)
     if not world.wait(5.0, lambda: world.failures):
         if outcome is None or outcome.startswith("ApplyError"):
-            world.fail(
-                "an error of the computer is no result", f"no member has stopped; the call has ended: {outcome}"
-            )
+            world.fail("a MemoryError stops the member", f"no member stopped; the call's outcome was {outcome}")
         return  # no leader accepted the command
     if (name := re.search(r"\d+:\d+:[0-9a-f]{8}", world.failures[0])) is None:
         world.fail("the error names the entry to skip", world.failures[0])
@@ -183,7 +184,7 @@ def poison(world: World) -> None:
         world.restart(host)
     require_service(world)
     for host in world.members:
-        world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
+        world.retry_on("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
     world.skips.clear()
 
 
@@ -226,13 +227,18 @@ def _roll_back_by_mistake(world: World, old: frozenset[str]) -> None:
 
     It cannot apply the log, so it must transfer leadership away.
     """
-    host, others = world.rng.choice(world.members), world.clients
+    host = world.rng.choice(world.members)
+    others = world.clients
     world.roll_out(old, [host])
     require_service(world, others)
-    world.attempt(
+    world.try_on(
         world.nodes[-1], lambda node: node.started.transfer_leadership(world.name_of(host), timeout=2.0)
     )
-    world.until("a member that cannot apply hands over", lambda: world.leader not in (None, host), "it leads")
+    world.wait_until(
+        "a member that cannot apply the log steps down",
+        lambda: world.leader not in (None, host),
+        "no other member leads",
+    )
     require_service(world, others)
     world.roll_out(old | {"callback"}, [host])
 
@@ -258,7 +264,8 @@ def _any_follower(world: World) -> Host:
 
 def failover(world: World) -> None:
     """Kill the leader after it commits a client's messages but before its responses arrive."""
-    leader, client = world.leader, world.rng.choice(world.clients)
+    leader = world.leader
+    client = world.rng.choice(world.clients)
     if leader is not None:
         world.network.cut(leader.address, client.address)
         _start_burst(world, [client])
@@ -272,13 +279,13 @@ def failover(world: World) -> None:
 def deaf_leader(world: World) -> None:
     """Drop all traffic from the followers to the leader, so that its successor commits its entries."""
     leader = world.leader or world.members[0]
-    ways = [(host.address, leader.address) for host in world.members if host is not leader]
-    for way in ways:
-        world.network.cut(*way)
+    links = [(host.address, leader.address) for host in world.members if host is not leader]
+    for link in links:
+        world.network.cut(*link)
     _start_burst(world, [leader])
-    world.attempt(leader, _append_if_possible)
-    for way in ways:
-        world.network.heal(*way)
+    world.try_on(leader, _append_if_possible)
+    for link in links:
+        world.network.heal(*link)
 
 
 async def _append_if_possible(node: Node) -> None:
@@ -308,12 +315,13 @@ def remove(world: World) -> None:
     if world.plan.size == 1:
         return
     host = world.singleton_work[0].host if world.singleton_work else world.rng.choice(world.members)
-    others, names = [each for each in world.members if each is not host], [world.name_of(host)]
-    world.attempt(others[0], lambda node: node.started.change_members(remove=names, timeout=3.0))
-    world.end_faults()
-    world.insist(CHANGES, others[0], lambda node: node.started.change_members(remove=names, timeout=3.0))
+    others = [each for each in world.members if each is not host]
+    names = [world.name_of(host)]
+    world.try_on(others[0], lambda node: node.started.change_members(remove=names, timeout=3.0))
+    world.stop_faults()
+    world.retry_on(CHANGES, others[0], lambda node: node.started.change_members(remove=names, timeout=3.0))
     health.require_singleton(world, others)
-    world.insist(CHANGES, others[0], lambda node: node.started.change_members(add=names, timeout=3.0))
+    world.retry_on(CHANGES, others[0], lambda node: node.started.change_members(add=names, timeout=3.0))
 
 
 def reshuffle(world: World) -> None:
@@ -333,18 +341,18 @@ def reshuffle(world: World) -> None:
             call = node.started.transfer_leadership(one, timeout=timeout)
         else:
             call = node.started.change_members(**rng.choice(changes), timeout=timeout)
-        await node.in_time("a change", call, timeout)
+        await node.check_timeout("a change", call, timeout)
 
     if world.plan.size == 1:
         return
     for host in world.rng.choices(world.nodes, k=12):
         for node in world.running([host]):
-            node.do(change(node, world.rng))
+            node.start_task(change(node, world.rng))
         world.wait(world.rng.uniform(0, 1))
-    world.end_faults()
+    world.stop_faults()
     for _ in range(2):  # a removal may still be in flight from before a partition
-        world.wait(health.NOTICE_SECONDS / 2)
-        world.insist(CHANGES, world.nodes[-1], lambda node: node.started.change_members(names, timeout=5.0))
+        world.wait(health.RECONNECT_SECONDS / 2)
+        world.retry_on(CHANGES, world.nodes[-1], lambda node: node.started.change_members(names, timeout=5.0))
 
 
 def lost_disk(world: World) -> None:
@@ -359,9 +367,10 @@ def lost_disk(world: World) -> None:
     host.disk.replace()
     world.joiners.append(host)
     world.bring_up()
-    world.wait(health.NOTICE_SECONDS)
-    other, names = world.rng.choice([each for each in world.nodes if each is not host]), [world.name_of(host)]
-    world.insist("a lost disk is replaced", other, lambda node: node.started.change_members(names))
+    world.wait(health.RECONNECT_SECONDS)
+    other = world.rng.choice([each for each in world.nodes if each is not host])
+    names = [world.name_of(host)]
+    world.retry_on("a lost disk is replaced", other, lambda node: node.started.change_members(names))
 
 
 def power_cuts(world: World) -> None:
@@ -389,7 +398,7 @@ def quiet(world: World) -> None:
     health.become_healthy(world)
     world.healthy_since = math.inf
     world.is_working = False
-    world.wait(health.NOTICE_SECONDS)
+    world.wait(health.RECONNECT_SECONDS)
     world.is_quiet = True
     nodes = {host.address for host in world.nodes}
 
@@ -403,7 +412,7 @@ def quiet(world: World) -> None:
         _reset_connections(host)
     world.wait(world.plan.latency[1])
     if not world.wait(REDIAL_SECONDS, lambda: connections() == before):
-        world.fail("lost connections are dialled again", f"these are missing: {before - connections()}")
+        world.fail("lost connections are reestablished", f"these are missing: {before - connections()}")
     world.wait(ONE_WAY_SECONDS)
     world.is_quiet = False
     _return_after_snapshot(world)
@@ -416,17 +425,17 @@ def quiet(world: World) -> None:
 def _return_after_snapshot(world: World) -> None:
     """Cut a member's power after a snapshot. It must become ready and reach all nodes without new commands."""
     host = _any_follower(world)
-    world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
+    world.retry_on("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
     lines = len(world.trace)
     world.kill(host, power=True)
-    world.until("a member starts", lambda: world.running([host]), world.name_of(host))
-    if (failure := world.attempt(host, lambda node: node.become_ready(READY_SECONDS))) is not None:
-        world.fail("a member gets ready", failure)
+    world.wait_until("a member starts", lambda: world.running([host]), world.name_of(host))
+    if (failure := world.try_on(host, lambda node: node.become_ready(READY_SECONDS))) is not None:
+        world.fail("a member becomes ready", failure)
     for other in world.nodes:
-        world.insist("nodes reach each other", host, partial(echo, to=other, padding=300_000))
+        world.retry_on("nodes reach each other", host, partial(echo, to=other, padding=300_000))
     world.wait(ONE_WAY_SECONDS)
     if refusals := [line for line in world.trace[lines:] if "NODE_ID_IN_USE" in line]:
-        world.fail("a node that starts again keeps its id", refusals[0])
+        world.fail("a restarted node keeps its id", refusals[0])
 
 
 def outage(world: World) -> None:
@@ -436,7 +445,7 @@ def outage(world: World) -> None:
     world.healthy_since = math.inf
     down = world.rng.sample(world.members, world.rng.randint(1, world.plan.size // 2 + 1))
     world.take_down(down)
-    world.wait(health.NOTICE_SECONDS)
+    world.wait(health.RECONNECT_SECONDS)
     health.require_status(world, down)
     world.bring_up()
 
@@ -446,14 +455,15 @@ def outage(world: World) -> None:
 
 def cut_off(world: World) -> None:
     """Partition a light client from the leader, in one or both directions."""
-    light, leader = world.rng.choice(world.lights), world.leader or world.members[0]
-    ways = [(light.address, leader.address), (leader.address, light.address)]
+    light = world.rng.choice(world.light_clients)
+    leader = world.leader or world.members[0]
+    links = [(light.address, leader.address), (leader.address, light.address)]
     _start_burst(world, [light])
-    for way in (cut := world.rng.choice((ways, ways[:1], ways[1:]))):
-        world.network.cut(*way)
+    for link in (cut := world.rng.choice((links, links[:1], links[1:]))):
+        world.network.cut(*link)
     world.wait(world.rng.choice((3.0, 4.0, 9.0)))
-    for way in cut:
-        world.network.heal(*way)
+    for link in cut:
+        world.network.heal(*link)
     world.wait(2.0)
 
 
@@ -465,14 +475,12 @@ def silent_leader(world: World) -> None:
     if (leader := world.leader) is None or leader.process is None or world.plan.size == 1:
         return
     leader.process.pause(FROZEN_SECONDS)
-    others, end = (
-        world.running(each for each in world.members if each is not leader),
-        world.clock.now + FROZEN_SECONDS,
-    )
-    world.until(
+    others = world.running(each for each in world.members if each is not leader)
+    end = world.clock.now + FROZEN_SECONDS
+    world.wait_until(
         "a leader is elected", lambda: any(node.started.is_leader for node in others), "the old one froze"
     )
-    failure = world.attempt(world.lights[0], lambda node: order(node, MAIN, "look", SEARCH_SECONDS))
+    failure = world.try_on(world.light_clients[0], lambda node: order(node, MAIN, "look", SEARCH_SECONDS))
     if failure is not None:
         world.fail("a light client leaves a silent leader", failure)
     world.wait(max(0.0, end - world.clock.now))
@@ -483,9 +491,15 @@ EVENTS: dict[str, Callable[[World], None]] = {
     for event in (
         *(clock, evict, slow_apply, slow_snapshot, wrong_actor, local_error, poison, deploy),
         *(failover, deaf_leader, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
-        *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan, overload),
-        *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
-        *(bank.conflicts, bank.rush, bank.upgrade, bank.lost_workers, hostile_clients.intruder),
+        *(cut_off, silent_leader, load.flood, load.full_disks, load.frozen_holder, overload),
+        *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.foreign_cluster),
+        *(
+            bank_events.conflicts,
+            bank_events.refused_batch,
+            bank_events.upgrade,
+            bank_events.lost_workers,
+            hostile_clients.intruder,
+        ),
         *(paging.outgrow, paging.torn_snapshots, paging.bad_index, paging.bad_block),
         *(delivery_events.backlog, delivery_events.interruptions),
         *(delivery_events.new_limits, delivery_events.held_slots),

@@ -19,10 +19,10 @@ from tests.cluster.inside import node_parts
 from tests.simulation.apps import hostile
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.node import Node
-from tests.simulation.apps.work import GROUP
-from tests.simulation.apps.world import PATIENCE_SECONDS, World
+from tests.simulation.apps.workloads import GROUP
+from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
-NOTICE_SECONDS = 8.0
+RECONNECT_SECONDS = 8.0
 """The time within which all nodes replace the connections that a fault broke (spec PEER-9)."""
 
 SLACK = 4
@@ -52,7 +52,7 @@ EXPECTED_ERRORS = (
 """Substrings of the error messages that the application and the events provoke on purpose."""
 
 
-class Listener(TraceHandler):
+class LogChecker(TraceHandler):
     """A log handler that reports unexpected errors, warnings and forged lines as violations."""
 
     def __init__(self, world: World) -> None:
@@ -63,32 +63,32 @@ class Listener(TraceHandler):
         world = self._world
         text = f"{world.name_of(host)}: {record.getMessage()}"
         if "\nINFO forged" in logging.Formatter().format(record):
-            world.violate("no text of a client begins a line of the log", repr(text))
+            world.violate("a client cannot forge a log line", repr(text))
         elif "repeatedly crashed the process" in text:
-            world.has_set_aside = True
+            world.has_quarantined = True
             if not world.counts["hostile act: crash"] or " for hostile/" not in text:
-                world.violate("no harmless message is set aside", text)
+                world.violate("no harmless message is quarantined", text)
         elif record.levelno >= logging.ERROR:
             has_bad_disk = host.disk.has_failed or host is world.damaged
             if not has_bad_disk and not any(part in text for part in EXPECTED_ERRORS):
                 world.violate("no errors are logged", f"{text}: {record.exc_info and record.exc_info[1]!r}")
-        elif record.levelno >= logging.WARNING and world.is_quiet and _is_about_others(record):
-            world.violate("healthy nodes warn of nothing", text)
+        elif record.levelno >= logging.WARNING and world.is_quiet and _is_about_peers(record):
+            world.violate("healthy nodes log no warnings", text)
 
 
-def _is_about_others(record: logging.LogRecord) -> bool:
+def _is_about_peers(record: logging.LogRecord) -> bool:
     """Return whether a log record concerns other nodes, rather than local storage or the lack of TLS."""
-    is_of_cluster = record.name.startswith(("casty.network", "casty.remote", "casty.log", "casty.cluster"))
-    return is_of_cluster and "without TLS" not in record.getMessage()
+    is_cluster_logger = record.name.startswith(("casty.network", "casty.remote", "casty.log", "casty.cluster"))
+    return is_cluster_logger and "without TLS" not in record.getMessage()
 
 
 def require_service(world: World, hosts: list[Host] | None = None) -> None:
     """Stop the faults, and require that every host gets a reply, members can read, and the leader appends."""
-    world.end_faults()
+    world.stop_faults()
     for host in hosts or world.clients + world.members:
-        world.insist("a healed cluster serves", host, Node.probe)
+        world.retry_on("a healed cluster serves", host, Node.probe)
     if hosts is None and "callback" in world.used_features:
-        world.on_leader("a healed cluster takes commands", lambda node: node.append(2.0))
+        world.retry_on_leader("a healed cluster accepts commands", lambda node: node.append(2.0))
 
 
 def require_singleton(world: World, hosts: list[Host]) -> None:
@@ -100,14 +100,14 @@ def require_singleton(world: World, hosts: list[Host]) -> None:
         return work is not None and work[0].host in hosts and work[1] > began
 
     if "singleton" in world.plan.work:
-        world.until("a member runs the singleton", works, [world.name_of(host) for host in hosts])
+        world.wait_until("a member runs the singleton", works, [world.name_of(host) for host in hosts])
 
 
 def become_healthy(world: World) -> None:
     """Wait for the cluster to recover fully, and mark it healthy so that any later failure is a violation."""
     if world.healthy_since == math.inf:
         _finish_shutdowns(world)
-        world.wait(NOTICE_SECONDS)
+        world.wait(RECONNECT_SECONDS)
         require_service(world)
         world.healthy_since = world.clock.now
         world.note("--- the cluster is healthy")
@@ -126,67 +126,67 @@ def _finish_shutdowns(world: World) -> None:
 
 def log_time(world: World) -> float:
     """Send a message, and return the `ctx.time` that it saw."""
-    world.insist("a healthy cluster serves", world.clients[0], Node.probe)
-    return next(each.time for each in reversed(world.books.effects.values()) if each.account == MAIN)
+    world.retry_on("a healthy cluster serves", world.clients[0], Node.probe)
+    return next(each.time for each in reversed(world.bank.effects.values()) if each.account == MAIN)
 
 
 def require_time_passes(world: World) -> None:
     before = log_time(world)
     world.wait(2.0)
     if (passed := log_time(world) - before) < 0.9 * 2.0 - 0.01:
-        world.fail("the time of the log goes on", f"it has advanced by {passed:.3f} s in 2 s or more")
+        world.fail("log time advances", f"it advanced by {passed:.3f} s in 2 s or more")
 
 
 def require_status(world: World, down: list[Host]) -> None:
     """Require that `casty status` names the members in `down` and has the matching exit status."""
     names = sorted(map(world.name_of, down))
     expected = 2 if 2 * len(down) >= world.plan.size else int(bool(down))
-    report = world.operate(fetch_report)
+    report = world.run_admin_command(fetch_report)
     if report is not None and "has a slow disk" in report.problems.values():  # the disk stalled recently
         world.wait(SLOW_TICKS)
-        report = world.operate(fetch_report)
+        report = world.run_admin_command(fetch_report)
     if report is None or report.exit_status != expected:
         found = report and (report.exit_status, report.summary())
-        world.fail("the status is true", f"expected {expected} while {names} are down; got {found}")
+        world.fail("casty status is accurate", f"expected {expected} while {names} are down; got {found}")
     leader = world.leader and world.name_of(world.leader)
     if expected < 2 and (sorted(report.problems), report.leader) != (names, leader):
-        world.fail("the status is true", f"{leader} leads and {names} are down; got {report.summary()}")
+        world.fail("casty status is accurate", f"{leader} leads and {names} are down; got {report.summary()}")
 
 
 # ------------------------------------------------------------------------------------------------- final checks
 
 
-def require_calls_end(world: World) -> None:
+def require_calls_finish(world: World) -> None:
     """Stop the workload, and require that every call finishes while the observers keep running."""
     world.is_working = False
     nodes = world.running(world.hosts)
-    if not world.wait(PATIENCE_SECONDS, lambda: all(node.users == node.observers for node in nodes)):
+    if not world.wait(LIVENESS_SECONDS, lambda: all(node.users == node.observers for node in nodes)):
         ended = [
             f"{task.get_name()} on {node.name}" for node in nodes for task in node.observers if task.done()
         ]
         if ended:
-            world.fail("observers keep running", f"these have ended: {ended}")
+            world.fail("observers keep running", f"these stopped: {ended}")
         left = [
             f"{task.get_name()} on {node.name}"
             for node in nodes
             for task in node.users
             if task not in node.observers
         ]
-        world.fail("calls end", f"in a healthy cluster, these still wait: {left}")
+        world.fail("calls finish", f"in a healthy cluster, these still wait: {left}")
 
 
 def require_equal_states(world: World) -> None:
     """Require that every member has applied every committed command exactly once, in order."""
     expected = [world.commands.applied[index, 0].number for index in world.positions]
     for node in world.running(world.members):
-        world.insist("a healthy cluster serves", node.host, lambda node: node.read(5.0))
+        world.retry_on("a healthy cluster serves", node.host, lambda node: node.read(5.0))
         found = [] if node.ledger is None else node.ledger.numbers
         if found != expected:
             wrong = sorted(set(found) ^ set(expected))
             world.fail("members have equal states", f"{node.name} has {len(found)} commands; wrong: {wrong}")
 
 
-def require_true_groups(world: World) -> None:
+def require_accurate_groups(world: World) -> None:
     """Require that every node lists exactly the running actors as members of the group."""
     for node in world.running(world.nodes) if "groups" in world.plan.work else ():
         names: list[str] = []
@@ -195,18 +195,18 @@ def require_true_groups(world: World) -> None:
             refs = await node.started.group(GROUP).wait(len(world.workers), timeout=1.0)
             names += sorted(str(ref.name) for ref in refs)
 
-        world.insist("a group has all its members", node.host, list_members)
+        world.retry_on("a group has all its members", node.host, list_members)
         if names != world.workers:
             world.fail("a group has only its members", f"{node.name} has {names}; expected {world.workers}")
 
 
 def require_one_connection(world: World) -> None:
     """Require that each light client has one connection, to the leader, and that members keep no stale ones."""
-    expected = [(world.name_of(host), world.name_of(world.leader or host)) for host in world.lights]
+    expected = [(world.name_of(host), world.name_of(world.leader or host)) for host in world.light_clients]
     names = {host.address: world.name_of(host) for host in world.hosts}
 
     def is_settled() -> bool:
-        ends = [end for host in world.lights for end in host.interface.ends]
+        ends = [end for host in world.light_clients for end in host.interface.ends]
         members = [(node.name, node_parts(node.started)) for node in world.running(world.members)]
         served = [(each.node_id, name) for name, parts in members for each in parts.mesh.clients.connections]
         is_tidy = all(each.is_open for _, parts in members for each in parts.engine.dispatcher._callers)
@@ -215,7 +215,7 @@ def require_one_connection(world: World) -> None:
             and [(names[end.here.host], names[end.there.host]) for end in ends] == sorted(served) == expected
         )
 
-    world.until("a light client has one connection", is_settled, expected)
+    world.wait_until("a light client has one connection", is_settled, expected)
 
 
 def _parts_with_tables(node: Node) -> list[object]:
@@ -225,12 +225,14 @@ def _parts_with_tables(node: Node) -> list[object]:
         own = client.actor_client.session, client.deadlines, client.leases, client.actor_client.sends
         return [*own, leader, leader.sender, leader.connections]
     parts = node_parts(node.started)
-    host, replicas, dispatcher = parts.raft_host, parts.engine, parts.engine.dispatcher
+    host = parts.raft_host
+    engine = parts.engine
+    dispatcher = parts.engine.dispatcher
     calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader, parts.leases
-    of_leader = replicas.pipeline, replicas.timers, replicas.outbox, replicas.leases
+    of_leader = engine.pipeline, engine.timers, engine.outbox, engine.leases
     for_others = (
-        replicas.reads,
-        replicas.reads._observers,
+        engine.reads,
+        engine.reads._observers,
         parts.mesh.clients,
         dispatcher,
         *dispatcher._callers.values(),
@@ -257,14 +259,14 @@ def require_no_leaks(world: World, before: Counter[str]) -> None:
     The allowance covers the task and the ask that a group or an observer needs for each other node.
     """
     allowed = SLACK + 3 * len(world.hosts) * (1 + ("groups" in world.plan.work))
-    deadline = world.clock.now + PATIENCE_SECONDS
+    deadline = world.clock.now + LIVENESS_SECONDS
     while grown := [(name, size) for name, size in sizes(world).items() if size > before[name] + allowed]:
         if world.clock.now > deadline:
-            world.fail("tasks and tables return to their size", f"{grown}; at the start: {dict(+before)}")
+            world.fail("no tasks or entries leak", f"{grown}; at the start: {dict(+before)}")
         world.wait(1.0)
 
 
-def require_clean_end(world: World) -> None:
+def require_clean_shutdown(world: World) -> None:
     """Shut down all nodes gracefully, one at a time. `World.inspect_end` checks that nothing leaks."""
     world.healthy_since = math.inf
     world.kept_down += world.hosts

@@ -55,11 +55,12 @@ class Hostile(ReplicatedActor[Message]):
             case ["stop"]:
                 ctx.stop()
             case _:
-                self.node.world.violate("what a node must refuse does not run", f"{msg!r:.80}")
+                self.node.world.violate("a rejected request does not run", f"{msg!r:.80}")
         ctx.reply(self.acts)
 
     def _act(self, act: str) -> None:
-        node, world = self.node, self.node.world
+        node = self.node
+        world = self.node.world
         world.counts[f"hostile act: {act}"] += 1
         match act:
             case "loop":
@@ -70,7 +71,7 @@ class Hostile(ReplicatedActor[Message]):
             case "be slow":
                 self._block(0.96 * LIMIT_SECONDS)
             case "refused":
-                world.violate("what a node must refuse does not run", "a query has run")
+                world.violate("a rejected request does not run", "a query has run")
             case "crash":
                 _crash(node)
             case "be unlucky" if world.is_kill_due:
@@ -85,7 +86,7 @@ class Hostile(ReplicatedActor[Message]):
         """
         self._block(LIMIT_SECONDS)
         engine_of(self.node.started).time_limit.interrupt(sys._getframe())
-        self.node.world.violate("a loop is interrupted", f"it goes on for ever on {self.node.name}")
+        self.node.world.violate("a loop is interrupted", f"it keeps running on {self.node.name}")
 
     def _block(self, seconds: float) -> None:
         self.node.process.loop.work(seconds)
@@ -97,7 +98,8 @@ def _crash(node: Node) -> None:
 
     Python must finish the current event loop iteration, so its network and mapped-file writes are discarded.
     """
-    world, process = node.world, node.process
+    world = node.world
+    process = node.process
     if node.has_crashed:
         return
     node.has_crashed = True

@@ -121,7 +121,7 @@ def _requests(kind: str, times: int, *fields: object) -> bytes:
     return frame(p.REQUESTS, "", {"requests": pack([kind, b"", 0, items])})
 
 
-ACTS: dict[Callable[[Intruder], Awaitable[None]], str] = {
+ATTACKS: dict[Callable[[Intruder], Awaitable[None]], str] = {
     Intruder.idle_sockets: "handshakes",
     Intruder.connections: "connections",
     Intruder.sessions: "sessions",
@@ -148,12 +148,12 @@ def _small_limits(leader: Node) -> Generator[None]:
 
 def intruder(world: World) -> None:
     """Run three random attacks on the leader in turn, and then try to impersonate the singleton."""
-    for act in world.rng.sample(list(ACTS), 3):
-        world.until("a healthy cluster has a leader", lambda: world.leader, "no member leads")
+    for act in world.rng.sample(list(ATTACKS), 3):
+        world.wait_until("a healthy cluster has a leader", lambda: world.leader, "no member leads")
         [leader] = world.running([world.leader or world.members[0]])
         with _small_limits(leader):
             try:
-                _withstand(world, leader, act)
+                _run_attack(world, leader, act)
             finally:
                 world.intruder.leave()
         world.wait(0.5)
@@ -161,13 +161,16 @@ def intruder(world: World) -> None:
         _impersonate(world)
 
 
-def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[None]]) -> None:
+def _run_attack(world: World, leader: Node, act: Callable[[Intruder], Awaitable[None]]) -> None:
     """Require that the leader refuses an attack, keeps its other clients, and admits a new one."""
-    what, reason = act.__name__.replace("_", " "), ACTS[act]
-    world.note(f"the intruder does: {what}")
+    what = act.__name__.replace("_", " ")
+    reason = ATTACKS[act]
+    world.note(f"the intruder attacks: {what}")
     world.counts[f"intruder: {what}"] += 1
-    hostile, refused = Intruder(leader), node_of(leader.started).refused
-    refusals, ends = refused[reason], list(leader.host.interface.ends)
+    hostile = Intruder(leader)
+    refused = node_of(leader.started).refused
+    refusals = refused[reason]
+    ends = list(leader.host.interface.ends)
     ends = [end for end in ends if end.there.host in {host.address for host in world.clients}]
     sessions = _sessions(leader)
 
@@ -180,15 +183,17 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
         await client.ref(load.new_name(world)).ask(["add"], timeout=5 * load.step_seconds(world))
 
     world.intruder.start(main)
-    world.until("a node refuses a hostile client", lambda: refused[reason] > refusals, what)
+    world.wait_until("a node refuses a hostile client", lambda: refused[reason] > refusals, what)
     world.wait(8 * world.plan.latency[1])  # until the rest of the attack has arrived
     load.require_progress(world, what)
-    load.visit(world, f"a new client gets in beside {what}", come_in)
+    load.run_client(world, f"a new client is admitted despite {what}", come_in)
     if lost := [end.there for end in ends if end.is_closed] + sorted(sessions - _sessions(leader)):
-        world.fail("the others keep their connections and sessions", f"beside {what}, these have ended: {lost}")
+        world.fail("other clients keep their connections and sessions", f"the attack '{what}' closed {lost}")
     held = sum(end.there.host == world.intruder.address for end in leader.host.interface.ends)
     if held > p.PENDING_HELLOS_MAX + CONNECTIONS:
-        world.fail("a process stays small", f"{leader.name} has {held} connections of {what}")
+        world.fail(
+            "a process uses bounded resources", f"{leader.name} has {held} connections from the attack '{what}'"
+        )
 
 
 def _sessions(leader: Node) -> set[bytes]:
@@ -202,7 +207,7 @@ class Impostor(Actor[str]):
         self._world = world
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
-        self._world.violate("only the singleton gets its messages", f"a client has got {msg!r}")
+        self._world.violate("only the singleton gets its messages", f"a client got {msg!r}")
 
 
 def _impersonate(world: World) -> None:
@@ -215,14 +220,14 @@ def _impersonate(world: World) -> None:
             await asyncio.Event().wait()
 
     async def send(node: Node) -> None:
-        assert node.singleton is not None, "each member may run it"
+        assert node.singleton is not None, "every member registers the singleton"
         await node.singleton.send(f"a message of {node.name}")
 
     world.intruder.start(main)
     try:
         world.wait(0.5)
         for host in world.members:
-            world.attempt(host, send)
+            world.try_on(host, send)
         health.require_singleton(world, world.members)
     finally:
         world.intruder.leave()

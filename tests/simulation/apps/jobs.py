@@ -73,7 +73,7 @@ class Jobs:
         """The job id that each cause produced, including those from before a restore."""
         self._causes: dict[str, Hashable] = {}
         """The cause of each job in `records`, by job id."""
-        self._open: dict[str, list[Record]] = defaultdict(list)
+        self._by_account: dict[str, list[Record]] = defaultdict(list)
         """The jobs that each account has enqueued since it last closed."""
         self._clocks_jump = False
 
@@ -81,9 +81,9 @@ class Jobs:
         """Forget the current jobs for a restore. `BankModel` then replays the runs that survive."""
         self.records.clear()
         self._causes.clear()
-        self._open.clear()
+        self._by_account.clear()
 
-    def note_jump(self, *, is_over: bool) -> None:
+    def record_jump(self, *, is_over: bool) -> None:
         """Record the start or end of a clock jump, during which the store's time may skip past any deadline."""
         self._clocks_jump = not is_over
         for record in self.records.values():
@@ -98,11 +98,13 @@ class Jobs:
         if (first := self._ids.setdefault(cause, job_id)) != job_id:
             self._violate("the same cause gives the same id", f"{cause} gave {first}, and now {job_id}")
         if (other := self._causes.setdefault(job_id, cause)) != cause:
-            self._violate("other causes give other ids", f"{job_id} comes from {other} and from {cause}")
+            self._violate(
+                "different causes give different ids", f"{job_id} comes from {other} and from {cause}"
+            )
         is_exact = is_new and not self._clocks_jump
         record = Record(job, job_id, run.account, is_exact, job.max_attempts or math.inf)
         self.records[run.id] = self._committed[run.id] = record
-        self._open[run.account].append(record)
+        self._by_account[run.account].append(record)
 
     def cancel(self, name: str) -> None:
         """Record a cancellation, allowing for one attempt that a worker has taken but not yet started."""
@@ -111,45 +113,51 @@ class Jobs:
         record.attempts_max = min(record.attempts_max, len(self.attempts[name]) + 1)
 
     def close(self, account: str) -> None:
-        for record in self._open.pop(account, ()):
+        for record in self._by_account.pop(account, ()):
             record.is_orphan = record.result is None
 
     def end(self, account: str, result: Done[Charge] | Failed[Charge]) -> None:
-        record, attempts = self.records.get(result.job.run), self.attempts[result.job.run]
-        evidence = f"{account} has got {result} for {record}, after {attempts}"
+        record = self.records.get(result.job.run)
+        attempts = self.attempts[result.job.run]
+        evidence = f"{account} got {result} for {record}, after {attempts}"
         if record is None or record.result is not None or record.is_orphan or record.account != account:
             self._violate("an actor gets one result for each of its jobs", evidence)
             return
         record.result = result
         if (result.job, result.id) != (record.job, record.id):
-            self._violate("a result has its job and its id", evidence)
-        elif not _has_reason(record, result, attempts):
-            self._violate("a result is true", evidence)
-        elif isinstance(result, Failed) and not result.may_have_acted and self._had(result.job.run, *ACTING):
+            self._violate("a result carries its job and id", evidence)
+        elif not _is_justified(record, result, attempts):
+            self._violate("a result matches an attempt's outcome", evidence)
+        elif (
+            isinstance(result, Failed)
+            and not result.may_have_acted
+            and self._had_outcome(result.job.run, *ACTING)
+        ):
             self._violate("Failed says whether an attempt may have acted", evidence)
 
     # ------------------------------------------------------------------------------------- what the workers do
 
     def begin(self, node: Node, job: Charge, ctx: JobContext) -> Attempt:
-        now, attempts = node.world.clock.now, self.attempts[job.run]
+        now = node.world.clock.now
+        attempts = self.attempts[job.run]
         attempts.append(attempt := Attempt(ctx.attempt, now))
         record = self._committed.get(job.run)
-        evidence = f"{node.name} has begun {ctx} for {record}; all attempts: {attempts}"
+        evidence = f"{node.name} began {ctx} for {record}; all attempts: {attempts}"
         if record is None:
             self._violate("only committed jobs run", evidence)
         elif (job, ctx.id, ctx.actor) != (record.job, record.id, record.account):
-            self._violate("each attempt has the job and its id", evidence)
+            self._violate("an attempt gets its job and id", evidence)
         elif job.run in self.records and record.is_exact:
             if len(attempts) > record.attempts_max:
                 self._violate("max_attempts and a cancellation limit the attempts", evidence)
             if any(each.number >= attempt.number for each in attempts[:-1]):
-                self._violate("each attempt counts", evidence)
+                self._violate("attempt numbers increase", evidence)
             for earlier in attempts[:-1]:
                 if earlier.outcome in FINAL and earlier.began > node.world.slow_until:
-                    node.require_unhealthy("repeats no job that has ended", evidence, now - earlier.began)
+                    node.violate_if_healthy("does not retry a finished job", evidence, now - earlier.began)
         return attempt
 
-    def note_stopped(self, job: Charge) -> None:
+    def record_stopped(self, job: Charge) -> None:
         """Record that a worker stopped an attempt, which does not count toward `max_attempts`."""
         record = self.records.get(job.run)
         if record is not None and not record.is_cancelled:
@@ -170,24 +178,26 @@ class Jobs:
             record
             for name, record in self.records.items()
             if record.result is None
-            and not (record.is_orphan and (record.attempts_max < math.inf or self._had(name, *FINAL)))
+            and not (record.is_orphan and (record.attempts_max < math.inf or self._had_outcome(name, *FINAL)))
         ]
 
     def check_dead_letters(self, names: Collection[str]) -> None:
         """Check, after all jobs have finished, that `names` are the jobs that should have a dead letter."""
         for name, record in self.records.items():
-            is_harmless = self._had(name, "done") or (record.is_cancelled and not self._had(name, *ACTING))
+            is_harmless = self._had_outcome(name, "done") or (
+                record.is_cancelled and not self._had_outcome(name, *ACTING)
+            )
             if record.is_orphan and not is_harmless and name not in names:
                 self._violate("a failure without an actor is a dead letter", f"{record} has none")
-            is_late = isinstance(record.result, Failed) and self._had(name, "done")
+            is_late = isinstance(record.result, Failed) and self._had_outcome(name, "done")
             if name in names and not record.is_orphan and not is_late:
-                self._violate("a result that arrives is no dead letter", f"{record} has one")
+                self._violate("a delivered result is not a dead letter", f"{record} has one")
 
-    def _had(self, name: str, *outcomes: Outcome) -> bool:
+    def _had_outcome(self, name: str, *outcomes: Outcome) -> bool:
         return any(each.outcome in outcomes for each in self.attempts[name])
 
 
-def _has_reason(record: Record, result: Done[Charge] | Failed[Charge], attempts: list[Attempt]) -> bool:
+def _is_justified(record: Record, result: Done[Charge] | Failed[Charge], attempts: list[Attempt]) -> bool:
     if isinstance(result, Done):
         return any(each.outcome == "done" and each.began == result.result for each in attempts)
     if isinstance(result.error, Declined):
@@ -204,8 +214,11 @@ def add_workers(system: DistributedActorSystem | Client, node: Node) -> None:
 
 async def _work(node: Node, job: Charge, ctx: JobContext) -> float:
     """Run an attempt with a random outcome. Errors follow the side effects, as if a response were lost."""
-    world, random, jobs = node.world, node.process.random, node.world.books.jobs
-    attempt, outcome = jobs.begin(node, job, ctx), random.choice(OUTCOMES)
+    world = node.world
+    random = node.process.random
+    jobs = node.world.bank.jobs
+    attempt = jobs.begin(node, job, ctx)
+    outcome = random.choice(OUTCOMES)
     world.counts[f"attempt: {outcome}"] += 1
     world.counts["attempts on light clients"] += node.is_light
     jobs.act(node, job)
@@ -215,7 +228,7 @@ async def _work(node: Node, job: Charge, ctx: JobContext) -> float:
             await asyncio.sleep(STEP_SECONDS)
         except asyncio.CancelledError:
             if ctx.is_cancelled:  # rather than timed out
-                jobs.note_stopped(job)
+                jobs.record_stopped(job)
             raise
         jobs.act(node, job)
         steps -= 1

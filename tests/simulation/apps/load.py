@@ -26,7 +26,7 @@ from tests.simulation.apps.crowd import WORK_SECONDS, Count, Report, add_crowd
 from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.new_clusters import DIRECTORY
 from tests.simulation.apps.node import Node
-from tests.simulation.apps.world import PATIENCE_SECONDS, World
+from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 FLOOD = 600
 """The number of work steps in one flood, which takes three times as long as the longest latency bound."""
@@ -40,23 +40,23 @@ ROW_BYTES = 20_000
 DISK_BYTES = 4 << 20
 MARGIN_BYTES = DISK_BYTES // 8
 """The disk's reserve, which holds eight log segments as it does on a real disk."""
-ROOM_BYTES = 900_000
+FREE_BYTES = 900_000
 """The free space that remains for Casty after another program has filled the disk."""
 
 
 @contextlib.asynccontextmanager
-async def _visitor(world: World) -> AsyncGenerator[Client]:
+async def _connect(world: World) -> AsyncGenerator[Client]:
     async with connect(world.seeds, name="visitor", trusted_modules=[]) as client:
         add_crowd(client, world, None)
         add_hostile(client, None)
         yield client
 
 
-def visit[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]) -> T:
+def run_client[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]) -> T:
     """Run `job` on a new light client and return its result. A failure violates `guarantee`."""
 
     async def run() -> T:
-        async with _visitor(world) as client:
+        async with _connect(world) as client:
             return await job(client)
 
     try:
@@ -65,11 +65,11 @@ def visit[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]
         world.fail(guarantee, repr(error))
 
 
-def start_visitor(world: World, job: Callable[[Client], Awaitable[object]]) -> Process:
+def start_client(world: World, job: Callable[[Client], Awaitable[object]]) -> Process:
     """Start `job` on a new light client in the background. Stop it with `world.spare.leave()`."""
 
     async def main(process: Process) -> None:
-        async with _visitor(world) as client:
+        async with _connect(world) as client:
             await job(client)
 
     return world.spare.start(main)
@@ -93,17 +93,19 @@ def require_progress(world: World, load: str, *, timers_are_late: bool = False, 
     `load` describes the competing load, which may add `delay` seconds to each step.
     """
     bound = step_seconds(world) + delay
-    first, second = new_name(world), new_name(world)
+    first = new_name(world)
+    second = new_name(world)
 
     async def use_all(node: Node) -> None:
         async def step(what: str, call: Awaitable[object], expected: int, steps: int = 1) -> None:
             began = world.clock.now
             answer = await call
             if (took := world.clock.now - began) > steps * bound or answer != expected:
-                text = f"{what} of {node.name} got {answer} after {took:.3f} s, beside {load}"
+                text = f"{what} of {node.name} got {answer} after {took:.3f} s, during {load}"
                 world.violate("all work is served", f"{text}; expected {expected} within {steps * bound:.3f} s")
 
-        one, other = node.caller.ref(first), node.caller.ref(second)
+        one = node.caller.ref(first)
+        other = node.caller.ref(second)
         await step("the first message", one.ask(["add"]), 1, steps=3)  # it may need a session
         await step("a query", one.ask(Count()), 1)
         async with aclosing(other.observe(Count())) as counts:
@@ -117,8 +119,8 @@ def require_progress(world: World, load: str, *, timers_are_late: bool = False, 
             else:
                 await step("a timer", anext(each async for each in counts if each > 1), 2, steps=2)
 
-    if (failure := world.attempt(world.rng.choice(world.hosts), use_all)) is not None:
-        world.fail("all work is served", f"beside {load}: {failure}")
+    if (failure := world.try_on(world.rng.choice(world.hosts), use_all)) is not None:
+        world.fail("all work is served", f"during {load}: {failure}")
 
 
 async def _asks(client: Client, name: str) -> None:
@@ -164,7 +166,8 @@ FLOODS: list[Callable[[Client, str], Coroutine[Any, Any, None]]] = [
 
 def flood(world: World) -> None:
     """Flood the leader with two kinds of work, and sometimes follow with a client that stops reading."""
-    floods, began = world.rng.sample(FLOODS, 2), world.clock.now
+    floods = world.rng.sample(FLOODS, 2)
+    began = world.clock.now
     names = [new_name(world) for _ in floods]
     steps = _steps_done(world)
 
@@ -173,11 +176,11 @@ def flood(world: World) -> None:
 
     load = " and ".join(each.__name__.strip("_") for each in floods)
     world.note(f"floods of {load}")
-    visitor = start_visitor(world, run_all)
+    visitor = start_client(world, run_all)
     try:
-        world.until("all work is served", lambda: _steps_done(world) > steps + 20, load)
+        world.wait_until("all work is served", lambda: _steps_done(world) > steps + 20, load)
         require_progress(world, f"floods of {load}", timers_are_late=_timers in floods)
-        world.until("all work is served", lambda: visitor.main and visitor.main.done(), load)
+        world.wait_until("all work is served", lambda: visitor.main and visitor.main.done(), load)
         assert visitor.main is not None
         limit = 2.0 + 2 * len(floods) * FLOOD * (WORK_SECONDS + world.commit_seconds / 20)
         if (error := visitor.main.exception()) is not None or world.clock.now - began > limit:
@@ -194,7 +197,8 @@ def _steps_done(world: World) -> int:
 
 def _stop_reading(world: World) -> None:
     """Freeze a client that awaits large replies. It must neither delay others nor fill the leader's memory."""
-    steps, asked = _steps_done(world), 60
+    steps = _steps_done(world)
+    asked = 60
 
     async def ask(client: Client) -> None:
         await client.wait_ready()
@@ -202,14 +206,16 @@ def _stop_reading(world: World) -> None:
             *(client.ref("crowd").ask(Report(0, LARGE_BYTES), timeout=None) for _ in range(asked))
         )
 
-    visitor = start_visitor(world, ask)
+    visitor = start_client(world, ask)
     try:
-        world.until("all work is served", lambda: _steps_done(world) > steps, "large answers")
-        visitor.pause(PATIENCE_SECONDS)
+        world.wait_until("all work is served", lambda: _steps_done(world) > steps, "large answers")
+        visitor.pause(LIVENESS_SECONDS)
         require_progress(world, "a client that does not read")
         world.wait(0.5)
         if (answered := _steps_done(world) - steps) > asked / 2:
-            world.fail("a client that does not read waits", f"{answered} of its {asked} queries have run")
+            world.fail(
+                "a client that does not read is throttled", f"{answered} of its {asked} queries have run"
+            )
     finally:
         world.spare.leave()
 
@@ -219,15 +225,18 @@ def _stop_reading(world: World) -> None:
 
 def full_disks(world: World) -> None:
     """Fill all disks. Timers, new sessions, leases and deletions must keep working until space is freed."""
-    world.slow_until = world.forgets_until = math.inf
-    world.books.timers_may_wait = True
-    hoard, alarms = new_name(world), new_name(world)
+    world.slow_until = world.loses_sessions_until = math.inf
+    world.bank.timers_may_wait = True
+    filler = new_name(world)
+    alarms = new_name(world)
     for host in world.members:
-        world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
-    delays = [float(each) for each in range(1, 2 * int(PATIENCE_SECONDS))]
-    visit(world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]]))
+        world.retry_on("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
+    delays = [float(each) for each in range(1, 2 * int(LIVENESS_SECONDS))]
+    run_client(
+        world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]])
+    )
     used = max(CAPACITY - host.disk.files.space(DIRECTORY)[0] for host in world.members)
-    others = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES - 2 * used  # the reserve is as large as the files
+    others = DISK_BYTES - MARGIN_BYTES - FREE_BYTES - 2 * used  # the reserve is as large as the files
     taken = dict.fromkeys(world.members, others)
 
     def space(host: Host, measure: Callable[[Path], tuple[int, int]], path: Path) -> tuple[int, int]:
@@ -238,7 +247,7 @@ def full_disks(world: World) -> None:
         host.disk.capacity = DISK_BYTES
         wrap(host.disk.files, "space", partial(space, host))
     world.wait(2.0)  # until every member has measured its disk and reported to the leader
-    rows = visit(world, "full disks refuse what grows", partial(_fill, name=hoard))
+    rows = run_client(world, "full disks refuse growth", partial(_fill, name=filler))
     if has_no_margin := world.rng.random() < 0.3:
         world.note("the other program takes the margin, too")
         for host in world.members:
@@ -256,13 +265,13 @@ def full_disks(world: World) -> None:
             await asyncio.sleep(4.0)
         if (fired := await client.ref(alarms).ask(Count()) - before) < 2 and not has_no_margin:
             world.violate("timers expire on full disks", f"{fired} have fired in 4 s; expected one a second")
-        if (found := await client.ref(hoard).ask(Count())) != rows:
+        if (found := await client.ref(filler).ask(Count())) != rows:
             world.violate("full disks lose nothing", f"{found} rows are stored; expected {rows}")
-        await client.ref(hoard).ask(["clear"])
+        await client.ref(filler).ask(["clear"])
         await client.ref(alarms).ask(["stop"])
 
-    visit(world, "a new client can delete on full disks", go_on)
-    _wait_for_room(world, hoard)
+    run_client(world, "a new client can delete on full disks", go_on)
+    _wait_for_free_space(world, filler)
     taken.clear()
     for host in world.members:
         host.disk.capacity = CAPACITY
@@ -283,13 +292,13 @@ async def _fill(client: Client, name: str) -> int:
     return rows
 
 
-def _wait_for_room(world: World, name: str) -> None:
+def _wait_for_free_space(world: World, name: str) -> None:
     async def write(node: Node) -> None:
         await node.caller.ref(name).ask(["put", 0, ROW_BYTES])
         await node.caller.ref(name).ask(["stop"])
 
     deadline = world.clock.now + SNAPSHOT_SECONDS + 5.0
-    while (failure := world.attempt(world.clients[0], write)) is not None:
+    while (failure := world.try_on(world.clients[0], write)) is not None:
         if world.clock.now > deadline:
             world.fail("the cluster recovers after a deletion", failure)
         world.wait(1.0)
@@ -298,38 +307,41 @@ def _wait_for_room(world: World, name: str) -> None:
 # ------------------------------------------------------------------------------------------------------- leases
 
 
-def orphan(world: World) -> None:
+def frozen_holder(world: World) -> None:
     """Freeze a lease holder whose clock is slow. Another node must get the lease promptly, but not early.
 
     Sometimes all members restart in between, so that the new leader knows the lease only from a snapshot.
     """
-    name, leases = f"orphan-{world.rng.getrandbits(32)}", list[Lease]()
+    name = f"orphan-{world.rng.getrandbits(32)}"
+    leases = list[Lease]()
 
     async def hold(client: Client) -> None:
         async with client.lease(name, duration=LEASE_SECONDS) as lease:
             leases.append(lease)
-            await asyncio.sleep(PATIENCE_SECONDS)
+            await asyncio.sleep(LIVENESS_SECONDS)
 
     async def take(node: Node) -> None:
         async with node.caller.lease(name, duration=LEASE_SECONDS, timeout=1.25 * LEASE_SECONDS + slack):
             if leases[0].is_held:
-                world.violate("a lease has one holder", f"{node.name} has got {name}, which the visitor holds")
+                world.violate("a lease has one holder", f"{node.name} got {name}, which is still held")
 
     world.spare.clock_rate = 0.82
-    visitor, slack = start_visitor(world, hold), STEP_SECONDS + 2 * STEP_COMMITS * world.commit_seconds
+    visitor = start_client(world, hold)
+    slack = STEP_SECONDS + 2 * STEP_COMMITS * world.commit_seconds
     try:
-        world.until("a lease is granted", lambda: leases, name)
+        world.wait_until("a lease is granted", lambda: leases, name)
         world.wait(world.rng.uniform(0, LEASE_SECONDS))
-        visitor.pause(PATIENCE_SECONDS)
+        visitor.pause(LIVENESS_SECONDS)
         if world.plan.has_disks and world.rng.random() < 0.5:
-            world.healthy_since, slack = math.inf, 10.0
+            world.healthy_since = math.inf
+            slack = 10.0
             world.wait(2 * STEP_COMMITS * world.commit_seconds)  # until its last renewal is applied
             for host in world.members:
-                world.attempt(host, lambda node: node.started.create_snapshot())
+                world.try_on(host, lambda node: node.started.create_snapshot())
             world.take_down(world.members)
             world.bring_up()
-        if (failure := world.attempt(world.clients[-1], take)) is not None:
-            world.fail("the lease of a silent holder ends", failure)
+        if (failure := world.try_on(world.clients[-1], take)) is not None:
+            world.fail("a frozen holder's lease expires", failure)
     finally:
         world.spare.leave()
         world.spare.clock_rate = 1.0

@@ -18,46 +18,49 @@ from casty.replicated.store.state_machine import Batch, Store
 from casty.storage.files import FileStorage
 from casty.storage.record_codec import FORMAT
 from casty.testing.sim.process import Host
-from tests.simulation.apps import bank
-from tests.simulation.apps.health import NOTICE_SECONDS, require_service
+from tests.simulation.apps import bank_events
+from tests.simulation.apps.health import RECONNECT_SECONDS, require_service
 from tests.simulation.apps.node import Node
-from tests.simulation.apps.work import burst
+from tests.simulation.apps.workloads import burst
 from tests.simulation.apps.world import World
 
 DIRECTORY = Path("/data")
 
-type Remains = tuple[Term, Snapshot | None, bytes, list[Entry]]
+type InitialState = tuple[Term, Snapshot | None, bytes, list[Entry]]
 """The initial state of a new cluster: a term, a snapshot, the snapshot's data, and the log after it."""
 
 
 def restore(world: World) -> None:
     """Take a backup, lose all members a little later, and restore the backup once or twice."""
-    repeat_orders = bank.start_causes(world)
-    needed, needed_batch = world.last_command, world.history.last_index
-    if (backup := world.operate(_back_up)) is None:
+    repeat_orders = bank_events.prepare_id_checks(world)
+    needed = world.last_command
+    needed_batch = world.history.last_index
+    if (backup := world.run_admin_command(_back_up)) is None:
         require_service(world)
-        world.wait(NOTICE_SECONDS)
-        backup = world.operate(_back_up)
+        world.wait(RECONNECT_SECONDS)
+        backup = world.run_admin_command(_back_up)
     if backup is None:
         world.fail("a healed cluster can be backed up", world.trace[-1])
-    world.deliveries.note_backup()
+    world.deliveries.record_backup()
     snapshot, data = backup
     revision = _revision_in(data)
     world.commands.read(needed, snapshot.last_included_index, "the backup")
     world.history.read(needed_batch, int.from_bytes(revision), "the backup")
     is_paused, log = log_of_restore(snapshot, lambda offset, size: data[offset : offset + size])
-    world.books.proposed |= {Batch.decode(entry.data).revision: [] for entry in log}
+    world.bank.proposed |= {Batch.decode(entry.data).revision: [] for entry in log}
     world.restart(world.clients[0])  # so that it has a session that the backup lacks
     for is_sibling in (False, True)[: world.rng.choice((1, 1, 2))]:
         repeat_orders()
         world.wait(world.rng.uniform(0, 3))
         _lose_all_members(world)
         world.go_back(snapshot.last_included_index, revision)
-        world.deliveries.note_restore()
-        _begin_again(world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, log))
+        world.deliveries.record_restore()
+        _start_new_cluster(
+            world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, log)
+        )
         if is_paused:
             world.wait(world.rng.uniform(0, 2))
-            world.on_leader("a restored cluster can be resumed", resume)
+            world.retry_on_leader("a restored cluster can be resumed", resume)
         for client in world.clients if is_sibling else ():
             world.wait(1.0)
             world.restart(client)  # the new cluster does not descend from the one that it knows
@@ -85,7 +88,8 @@ async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
     """Download a snapshot and its data from a member, as `casty backup` does."""
     if not (sources := _sources(await fetch_cluster_report(system))):
         raise ChangeRefusedError("no member can give a backup")
-    number, data = None, b""
+    number = None
+    data = b""
     while True:
         request = {"op": "snapshot", "file_format": FORMAT, "backup": number, "offset": len(data)}
         part = await system.ref(ACTOR, node=sources[0]).ask(request, timeout=10.0)
@@ -102,19 +106,19 @@ def recover(world: World) -> None:
     world.wait(world.rng.uniform(0, 3))
     _lose_all_members(world)
     host = world.rng.choice(world.members)
-    remains = _, snapshot, data, log = world.run_offline(host, lambda: asyncio.to_thread(_read_directory))
+    initial = _, snapshot, data, log = world.run_offline(host, lambda: asyncio.to_thread(_read_directory))
     base = base_after(snapshot).index
     terms = {index: at.term for index, (at, _) in world.positions.items()}
     kept = [index for index, entry in enumerate(log, base + 1) if terms.get(index) == entry.term]
     revisions = {Batch.decode(entry.data).revision for entry in log if is_batch(entry)} & set(
-        world.books.revisions
+        world.bank.revisions
     )
     # The rest of this log was not committed, and may take effect now.
     world.go_back(max(kept, default=base), max(revisions, default=_revision_in(data)))
-    _begin_again(world, host, remains)
+    _start_new_cluster(world, host, initial)
 
 
-def _read_directory() -> Remains:
+def _read_directory() -> InitialState:
     """Read the data directory of a stopped member, as `casty recover` does."""
     store = FileStorage.open(DIRECTORY, None)
     try:
@@ -133,17 +137,18 @@ def _lose_all_members(world: World) -> None:
         client.start_user(burst, "burst")
     world.wait(world.rng.uniform(0, 6 * world.plan.latency[1]))
     world.take_down(world.members)
-    world.end_faults()
+    world.stop_faults()
     for client in world.running(world.clients[:1]):
         client.process.pause(world.rng.choice((0.0, 4.0)))
 
 
-def _begin_again(world: World, first: Host, remains: Remains) -> None:
+def _start_new_cluster(world: World, first: Host, initial: InitialState) -> None:
     """Start a new cluster on `first` from `initial`, and add the other members with empty disks."""
-    term, snapshot, data, log = remains
+    term, snapshot, data, log = initial
     for host in world.members:
         host.disk.replace()
-    name, parts = NodeId(world.name_of(first)), [log] if log else []
+    name = NodeId(world.name_of(first))
+    parts = [log] if log else []
     world.run_offline(
         first, lambda: asyncio.to_thread(begin_new_cluster, DIRECTORY, name, term, snapshot, [data], parts)
     )
@@ -151,7 +156,9 @@ def _begin_again(world: World, first: Host, remains: Remains) -> None:
     world.bring_up()
     names = [world.name_of(host) for host in world.joiners]
     if names:
-        world.insist("a new cluster grows", first, lambda node: node.started.change_members(names, timeout=5.0))
+        world.retry_on(
+            "a new cluster grows", first, lambda node: node.started.change_members(names, timeout=5.0)
+        )
 
 
 def restart_all(world: World) -> None:
@@ -163,13 +170,13 @@ def restart_all(world: World) -> None:
     world.bring_up()
 
 
-def stranger(world: World) -> None:
+def foreign_cluster(world: World) -> None:
     """Run an unrelated cluster with the same name at a member's address for a while."""
-    spare = world.stranger = world.spare
+    spare = world.foreign_host = world.spare
     world.start(spare)
-    world.insist("a cluster forms", spare, lambda node: node.started.wait_ready(5.0))
+    world.retry_on("a cluster forms", spare, lambda node: node.started.wait_ready(5.0))
     world.kill(spare, power=False)
-    world.stranger = None
+    world.foreign_host = None
 
     host = world.rng.choice(world.members)
     served = [node.host for node in world.running(world.clients) if node.is_served]
@@ -177,11 +184,14 @@ def stranger(world: World) -> None:
     world.kept_down += served  # a client that starts now could meet the test cluster first
     world.take_down(world.rng.choice(([host], world.members)))
     world.kept_down.remove(host)
-    own, host.disk, world.stranger = host.disk, spare.disk, host
+    own = host.disk
+    host.disk = spare.disk
+    world.foreign_host = host
     world.start(host)
     world.wait(world.rng.uniform(3, 10))
     world.take_down([host])
-    host.disk, world.stranger = own, None
+    host.disk = own
+    world.foreign_host = None
     own.repair()
     spare.disk.replace()
     world.bring_up()

@@ -15,12 +15,12 @@ from casty.testing.sim.process import Process
 from casty.types import DeadLetter
 from tests.client.inside import client_parts
 from tests.cluster.inside import node_parts
-from tests.simulation.apps import tellers, work
+from tests.simulation.apps import bank_clients, workloads
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
 from tests.simulation.apps.crowd import add_crowd
 from tests.simulation.apps.deliveries import add_deliveries, add_delivery_worker
-from tests.simulation.apps.engine import Engine, watch_requests
+from tests.simulation.apps.engine import EngineHooks, watch_requests
 from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.jobs import add_workers
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 PORT = 4000
 
-ENOUGH_SECONDS = 2.0
+HEALTHY_TIMEOUT = 2.0
 """A timeout within which a healthy cluster must answer any call."""
 LATE_SECONDS = 0.25
 """How long after its timeout a call may still be running."""
@@ -38,7 +38,7 @@ LATE_SECONDS = 0.25
 class Node(Program):
     """One process of the application: a member, a non-member node or a light client."""
 
-    engine: Engine
+    engine: EngineHooks
     """The hooks in this node's engine. A light client does not have this attribute."""
 
     def __init__(self, world: World, process: Process) -> None:
@@ -46,10 +46,10 @@ class Node(Program):
         self.world = world
         self.host = host = process.host
         self.name = world.name_of(host)
-        self.is_stranger = host is world.stranger
+        self.is_foreign = host is world.foreign_host
         """Whether this is the only member of an unrelated cluster with the same name."""
         self.is_member = host not in world.clients
-        self.is_light = host in world.lights
+        self.is_light = host in world.light_clients
         self.client: Client | None = None
         """The connection of a light client, which has no actor system."""
         self.features = world.features[host]
@@ -86,9 +86,9 @@ class Node(Program):
             else:
                 await started.spawn(Echo, name=f"echo-{self.name}", node=self)
                 self.system = started
-            if self.host in self.world.worker_hosts and not self.is_stranger:
+            if self.host in self.world.worker_hosts and not self.is_foreign:
                 add_workers(started, self)
-            if delivery_class and self.host in self.world.deliveries.hosts and not self.is_stranger:
+            if delivery_class and self.host in self.world.deliveries.hosts and not self.is_foreign:
                 add_delivery_worker(self, delivery_class)
             if self.world.is_working:
                 self.start_users()
@@ -99,13 +99,14 @@ class Node(Program):
                     user.cancel()
 
     def _new_system(self) -> DistributedActorSystem:
-        world, plan = self.world, self.world.plan
+        world = self.world
+        plan = self.world.plan
         must_fit_in_memory = plan.paging is None and self.host in world.store_limits
         system = DistributedActorSystem(
             self.host.address,
             PORT,
-            [] if self.is_stranger else world.seeds,
-            1 if self.is_stranger else plan.size,
+            [] if self.is_foreign else world.seeds,
+            1 if self.is_foreign else plan.size,
             node_id=self.name,
             persistence_dir="/data" if self.is_member and plan.has_disks else None,
             member=self.is_member,
@@ -130,28 +131,28 @@ class Node(Program):
         add_accounts(system, self)
         add_crowd(system, self.world, self.process if self.is_member else None)
         add_hostile(system, self if self.is_member else None)
-        self.engine = Engine(self, parts)
+        self.engine = EngineHooks(self, parts)
         watch_requests(self, parts.engine.route)
         return system
 
     def _new_client(self) -> Client:
-        client = connect(self.world.seeds, name=self.name, trusted_modules=[], on_dead_letter=self._note_dead)
+        client = connect(self.world.seeds, name=self.name, trusted_modules=[], on_dead_letter=self._record_dead)
         add_accounts(client, self)
         add_crowd(client, self.world, None)
         watch_requests(self, client_parts(client).actor_client.route)
         return client
 
-    def _note_dead(self, dead: DeadLetter) -> None:
-        tellers.note_dead_order(self, cast("Order", dead.message), dead)
+    def _record_dead(self, dead: DeadLetter) -> None:
+        bank_clients.record_dead_order(self, cast("Order", dead.message), dead)
 
     @property
     def started(self) -> DistributedActorSystem:
-        assert self.system is not None, "the node has started"
+        assert self.system is not None, "the node has not started"
         return self.system
 
     @property
     def light(self) -> Client:
-        assert self.client is not None, "it is a light client"
+        assert self.client is not None, "only a started light client has a connection"
         return self.client
 
     @property
@@ -159,19 +160,20 @@ class Node(Program):
         return self.client or self.started
 
     def start_users(self) -> None:
-        for name, user in work.USERS.items():
-            if name in self.world.plan.work and not self.is_stranger:
+        for name, user in workloads.USERS.items():
+            if name in self.world.plan.work and not self.is_foreign:
                 self.start_user(user, name)
 
     def start_user(self, user: Callable[[Node, Random], Coroutine[Any, Any, None]], name: str) -> None:
         rng = Random(f"{self.world.plan.seed} {self.name} {self.host.boots} {name}")
-        self.do(user(self, rng))
+        self.start_task(user(self, rng))
 
-    def do(self, job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def start_task(self, job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run `job` in a task on this node. Any exception but a Casty error or a timeout is a violation."""
-        name, context = getattr(job, "__name__", None), self.process.context.copy()
+        name = getattr(job, "__name__", None)
+        context = self.process.context.copy()
         task = self.process.loop.create_task(job, name=name, context=context)
-        task.add_done_callback(self._inspect_job)
+        task.add_done_callback(self._check_task)
         self.users.append(task)
         return task
 
@@ -179,16 +181,16 @@ class Node(Program):
         if "cancels" in self.world.plan.work and rng.random() < 0.2:
             self.process.loop.call_later(rng.choice((0.0, 0.001, 0.01, 0.3)), call.cancel)
 
-    def _inspect_job(self, task: asyncio.Task[Any]) -> None:
+    def _check_task(self, task: asyncio.Task[Any]) -> None:
         self.users.remove(task)
         error = None if task.cancelled() else task.exception()
-        is_of_disk = isinstance(error, OSError) and self.host.disk.has_failed
-        if not is_of_disk and not isinstance(error, CastyError | TimeoutError | None):
+        is_disk_error = isinstance(error, OSError) and self.host.disk.has_failed
+        if not is_disk_error and not isinstance(error, CastyError | TimeoutError | None):
             self.world.violate(
-                "calls raise only their own errors", f"{self.name}, {task.get_name()}: {error!r}"
+                "calls raise only documented errors", f"{self.name}, {task.get_name()}: {error!r}"
             )
 
-    def require_unhealthy(self, promise: str, failure: str, seconds: float) -> None:
+    def violate_if_healthy(self, promise: str, failure: str, seconds: float) -> None:
         """Report `failure` as a violation if the cluster has been healthy for the last `seconds`."""
         if self.world.healthy_since + seconds <= self.world.clock.now and not self.process.is_over:
             self.world.violate(f"a healthy cluster {promise}", f"{self.name}: {failure}")
@@ -197,18 +199,19 @@ class Node(Program):
 
     async def append(self, timeout: float, feature: str = "", *, is_refused: bool = False) -> None:
         """Append a command for the ledger and check the outcome. Raise `NotExecutedError` on a follower."""
-        world, began = self.world, self.world.clock.now
+        world = self.world
+        began = self.world.clock.now
         call = world.commands.begin(self.process, f"on {self.name} at {began:.4f}")
         command = self.command(call.number, feature, is_refused=is_refused)
         try:
-            is_appended = await self.in_time(
+            is_appended = await self.check_timeout(
                 str(call), self.started.append_command(command, timeout=timeout), timeout
             )
         except CastyError as error:
             world.counts[f"append: {type(error).__name__}"] += 1
             world.commands.end(call, error)
             if not (is_refused and isinstance(error, ApplyError)):
-                self.inspect_delay(str(call), error, began, timeout, is_plain=not feature)
+                self.check_failure(str(call), error, began, timeout, is_plain=not feature)
             raise
         world.counts[f"append: {is_appended}"] += 1
         if not is_appended:
@@ -216,7 +219,7 @@ class Node(Program):
             raise NotExecutedError(f"{self.name} does not lead")
         world.commands.end(call, None)
         if is_refused:
-            world.violate("the caller gets the error of the callback", f"{call} has returned True")
+            world.violate("the caller gets the error of the callback", f"{call} returned True")
         if self.ledger is None or self.ledger.index < (call.index or 0):
             world.violate("a command is applied before its call returns", str(call))
 
@@ -232,38 +235,42 @@ class Node(Program):
         """Whether this node is the leader and the application has started to use commands."""
         return self.ledger is not None and "callback" in self.world.used_features and self.started.is_leader
 
-    def inspect_delay(
+    def check_failure(
         self, call: str, error: CastyError, began: float, timeout: float, *, is_plain: bool
     ) -> str:
         """Check that a failed call ended in time and had a reason to fail, and return a description of it.
 
         `is_plain` means that every application version supports the call, so a healthy cluster must serve it.
         """
-        world, took = self.world, self.world.clock.now - began
-        failure = f"{call} has raised {error!r} after {took:.3f} of {timeout:g} s"
+        world = self.world
+        took = self.world.clock.now - began
+        failure = f"{call} raised {error!r} after {took:.3f} of {timeout:g} s"
         if took - self.process.paused_since(began) > timeout + LATE_SECONDS:
-            world.violate("calls end in time", failure)
-        if is_plain and timeout >= ENOUGH_SECONDS and began > world.slow_until:
-            self.require_unhealthy("serves", failure, took)
+            world.violate("calls respect their timeouts", failure)
+        if is_plain and timeout >= HEALTHY_TIMEOUT and began > world.slow_until:
+            self.violate_if_healthy("serves", failure, took)
         return failure
 
-    def inspect_error(self, call: str, error: CastyError, began: float, timeout: float) -> None:
+    def check_ask_failure(self, call: str, error: CastyError, began: float, timeout: float) -> None:
         """Check a failed message or query like `check_failure`, and also that it did not give up early."""
-        world, took = self.world, self.world.clock.now - began
-        failure = self.inspect_delay(call, error, began, timeout, is_plain=True)
+        world = self.world
+        took = self.world.clock.now - began
+        failure = self.check_failure(call, error, began, timeout, is_plain=True)
         is_ending = self.may_fail or self.host.disk.has_failed or self.told_to_leave.done()
         has_given_up = error.effect != "no" and took < 0.85 * timeout
-        if has_given_up and not is_ending and not world.may_lack_types and began > world.forgets_until:
+        if has_given_up and not is_ending and not world.may_lack_types and began > world.loses_sessions_until:
             world.violate("a result is kept while its caller waits", failure)
 
     async def read(self, timeout: float) -> None:
         """Wait for a read barrier on this member, and check that its ledger is then up to date."""
-        world, began, needed = self.world, self.world.clock.now, self.world.last_command
+        world = self.world
+        began = self.world.clock.now
+        needed = self.world.last_command
         try:
             await self.started.read_barrier(timeout=timeout)
         except CastyError as error:
             world.counts[f"read: {type(error).__name__}"] += 1
-            self.inspect_delay("a read", error, began, timeout, is_plain=True)
+            self.check_failure("a read", error, began, timeout, is_plain=True)
             raise
         world.counts["read: done"] += 1
         if self.ledger is not None:
@@ -271,15 +278,19 @@ class Node(Program):
 
     async def become_ready(self, timeout: float) -> None:
         """Wait until this member is ready, and check that in a healthy cluster it then has all commands."""
-        began, needed = self.world.clock.now, self.world.last_command
-        await self.in_time("wait_ready", self.started.wait_ready(timeout), timeout)
+        began = self.world.clock.now
+        needed = self.world.last_command
+        await self.check_timeout("wait_ready", self.started.wait_ready(timeout), timeout)
         if self.ledger is not None and self.ledger.index < needed:
             text = f"it has {self.ledger.index}; expected {needed}"
-            self.require_unhealthy("has all commands on a ready node", text, self.world.clock.now - began)
+            self.violate_if_healthy(
+                "has applied all commands on a ready node", text, self.world.clock.now - began
+            )
 
-    async def in_time[T](self, name: str, call: Awaitable[T], timeout: float) -> T:
+    async def check_timeout[T](self, name: str, call: Awaitable[T], timeout: float) -> T:
         """Await `call`, and report a violation if it is still running well after `timeout` seconds."""
-        began, clock = self.world.clock.now, self.world.clock
+        began = self.world.clock.now
+        clock = self.world.clock
         is_over = False
 
         def check() -> None:
@@ -289,7 +300,9 @@ class Node(Program):
             if left > 0:
                 clock.after(left + LATE_SECONDS, check)
             else:
-                self.world.violate("calls end in time", f"{name} on {self.name} at {began:.4f}, {timeout:g} s")
+                self.world.violate(
+                    "calls respect their timeouts", f"{name} on {self.name} at {began:.4f}, {timeout:g} s"
+                )
 
         check()
         try:
@@ -299,6 +312,6 @@ class Node(Program):
 
     async def probe(self) -> None:
         """Send an order to the main account and, on a member, also perform a linearizable read."""
-        await tellers.order(self, MAIN, "look", ENOUGH_SECONDS)
+        await bank_clients.order(self, MAIN, "look", HEALTHY_TIMEOUT)
         if self.is_member:
-            await self.read(ENOUGH_SECONDS)
+            await self.read(HEALTHY_TIMEOUT)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from casty import CastyError, Client, OverloadedError
 from tests.simulation.apps.crowd import WORK_SECONDS, Report
-from tests.simulation.apps.load import new_name, step_seconds, visit
+from tests.simulation.apps.load import new_name, run_client, step_seconds
 from tests.simulation.apps.world import World
 
 GUARANTEE = "ACTOR-99"
@@ -22,7 +22,7 @@ UNKNOWN_MAX = 0.02
 def overload(world: World) -> None:
     """Offer messages or queries at a multiple of the leader's capacity."""
     offer = world.rng.choice((_offer_messages, _offer_messages, _offer_queries))
-    visit(world, GUARANTEE, lambda client: offer(world, client))
+    run_client(world, GUARANTEE, lambda client: offer(world, client))
 
 
 async def _offer_messages(world: World, client: Client) -> None:

@@ -18,7 +18,7 @@ from casty.testing.recorder import wrap
 from casty.testing.sim.files import File
 from casty.testing.sim.process import Host, Process
 from tests.replicated.inside import store_of
-from tests.simulation.apps import health, load, tellers
+from tests.simulation.apps import bank_clients, health, load
 from tests.simulation.apps.crowd import Count
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.plan import Paging
@@ -89,19 +89,19 @@ def _cold_rows(world: World, flushes: int = 2) -> Generator[str]:
             world.violate("a paged store loses nothing", f"{found} rows and bytes; expected {rows} rows")
         await client.ref(name).ask(["stop"])
 
-    load.visit(world, "a store grows beyond its memory", fill)
+    load.run_client(world, "a store grows beyond its memory", fill)
     yield name
     health.require_service(world)
-    load.visit(world, "a paged store serves cold rows", check)
+    load.run_client(world, "a paged store serves cold rows", check)
 
 
 def _paged_member(world: World) -> Host:
     """Choose a member, and make it move all its data to a snapshot."""
     host = world.rng.choice(list(world.store_limits))
-    world.insist("a healthy cluster serves", host, Node.probe)
-    world.insist(SNAPSHOTS, host, _take_snapshot)
+    world.retry_on("a healthy cluster serves", host, Node.probe)
+    world.retry_on(SNAPSHOTS, host, _take_snapshot)
     store = store_of(world.programs[host].started)
-    world.until("a large store is paged", lambda: store.data.is_paged, world.name_of(host))
+    world.wait_until("a large store is paged", lambda: store.data.is_paged, world.name_of(host))
     world.healthy_since = math.inf
     return host
 
@@ -115,14 +115,14 @@ def _churn(world: World, node: Node) -> None:
             await node.caller.ref(name).ask(["clear"], timeout=2.0)
         await node.caller.ref(name).ask(["stop"], timeout=2.0)
 
-    node.do(churn(load.new_name(world)))
+    node.start_task(churn(load.new_name(world)))
 
 
 def outgrow(world: World) -> None:
     """Grow the data far beyond the memory limit. No write may be refused, and memory must stay bounded."""
     limit = _sizes(world).memory_bytes
     is_growing = True
-    large_results = 4 * tellers.LARGE_BYTES * ("large results" in world.plan.work)
+    large_results = 4 * bank_clients.LARGE_BYTES * ("large results" in world.plan.work)
 
     def check_memory(node: Node, writes: object) -> None:
         size = store_of(node.started).data.size
@@ -192,34 +192,34 @@ def torn_snapshots(world: World) -> None:
             if not _crashes_at(world, host, step):
                 break
             world.start(host)
-            world.insist("a member recovers from a torn snapshot", host, Node.probe)
+            world.retry_on("a member recovers from a torn snapshot", host, Node.probe)
 
 
 def _miss_snapshot(world: World, host: Host) -> None:
     world.take_down([host])
     for other in world.members:
         if other is not host:
-            world.insist("a majority serves", other, Node.probe)
-            world.insist(SNAPSHOTS, other, _take_snapshot)
+            world.retry_on("a majority serves", other, Node.probe)
+            world.retry_on(SNAPSHOTS, other, _take_snapshot)
     world.bring_up()
 
 
 def _crashes_at(world: World, host: Host, step: int) -> bool:
     """Let a member catch up and take a snapshot. Return whether its first snapshot reached the crash point."""
     process = host.process
-    assert process is not None, "no other fault strikes"
+    assert process is not None, "the member must be running, since no faults are active"
     point = CrashPoint(world, process, step)
     if world.running([host]):
         _churn(world, world.programs[host])
-        world.attempt(host, Node.probe)
-        world.attempt(host, _take_snapshot)
+        world.try_on(host, Node.probe)
+        world.try_on(host, _take_snapshot)
     else:
-        world.insist("a member catches up", host, Node.probe)
+        world.retry_on("a member catches up", host, Node.probe)
     world.wait(0.1, lambda: process.is_over)
     if point.is_armed or step >= STEPS_MAX:
         point.is_armed = False
         return False
-    world.until("a killed process ends", lambda: process.is_over, world.name_of(host))
+    world.wait_until("a killed process ends", lambda: process.is_over, world.name_of(host))
     return True
 
 
@@ -232,8 +232,8 @@ def bad_index(world: World) -> None:
         host = _paged_member(world)
         earlier = _newest(host, ".idx")[1].cached
         for damage in world.rng.sample(("corrupt", "truncated", "missing", "earlier"), 3):
-            world.insist("a member rebuilds its index", host, Node.probe)
-            world.insist(SNAPSHOTS, host, _take_snapshot)
+            world.retry_on("a member rebuilds its index", host, Node.probe)
+            world.retry_on(SNAPSHOTS, host, _take_snapshot)
             name, file = _newest(host, ".idx")
             world.kill(host, power=False)
             world.note(f"{name} is {damage}", host)
@@ -259,7 +259,7 @@ def bad_block(world: World) -> None:
         async def read(node: Node) -> None:
             zeros = await node.caller.ref(actor).ask(["zeros"], timeout=5.0)
             if zeros % ROW_BYTES:
-                world.violate("damage never becomes an answer", f"{node.name} has read {zeros} zeros")
+                world.violate("corrupt data is never returned", f"{node.name} has read {zeros} zeros")
 
         world.failures.clear()
         world.damaged = host
@@ -267,8 +267,8 @@ def bad_block(world: World) -> None:
         names = _damage_row(world, host)
         if world.rng.random() < 0.3:
             world.kill(host, power=False)
-        world.attempt(world.clients[0], read)
-        deadline = world.clock.now + health.NOTICE_SECONDS
+        world.try_on(world.clients[0], read)
+        deadline = world.clock.now + health.RECONNECT_SECONDS
         while not world.wait(0.5, lambda: world.failures):
             if host.disk.files.cached_names.keys().isdisjoint(names):
                 # A snapshot from the leader has replaced the file. If instead the damage was copied into a
@@ -277,20 +277,22 @@ def bad_block(world: World) -> None:
                 return
             if world.clock.now > deadline:
                 world.fail("a bad block stops its member", f"{world.name_of(host)} still runs")
-            world.attempt(host, Node.probe)
-            world.attempt(host, _take_snapshot)  # which reads every block
+            world.try_on(host, Node.probe)
+            world.try_on(host, _take_snapshot)  # which reads every block
         error = world.failures[0]
         if REMEDY not in error or not any(name in error for name in names):
             world.fail("the error names the damaged file and the remedy", error)
         world.take_down([host])
-        world.insist("the other members carry on", others[-1], read)
+        world.retry_on("the other members carry on", others[-1], read)
         host.disk.replace()
         world.damaged = None
         world.joiners.append(host)
         world.bring_up()
         added = [world.name_of(host)]
-        world.wait(health.NOTICE_SECONDS)
-        world.insist("a damaged member is replaced", others[0], lambda node: node.started.change_members(added))
+        world.wait(health.RECONNECT_SECONDS)
+        world.retry_on(
+            "a damaged member is replaced", others[0], lambda node: node.started.change_members(added)
+        )
 
 
 def _damage_row(world: World, host: Host) -> list[str]:

@@ -22,12 +22,21 @@ HOSTILE_WITH_DISKS = ("crashes", "crashes", "unlucky kills", "full store")
 """Half of the seeds include one event from `HOSTILE` or `HOSTILE_WITH_DISKS` near their end."""
 
 HARMLESS = (
-    *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "orphan"),
+    *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "frozen holder"),
     "overload",
     *HOSTILE,
 )
 """The events during which a cluster without faults must stay healthy and keep its leases."""
-CALM = ("flood", "overload", "full disks", "orphan", "quiet", "interruptions", *HOSTILE, *HOSTILE_WITH_DISKS)
+FAULT_FREE = (
+    "flood",
+    "overload",
+    "full disks",
+    "frozen holder",
+    "quiet",
+    "interruptions",
+    *HOSTILE,
+    *HOSTILE_WITH_DISKS,
+)
 """The events that never run with faults, because their checks hold only in a healthy cluster."""
 ANY_CLUSTER = (
     "clock",
@@ -37,23 +46,33 @@ ANY_CLUSTER = (
     "wrong actor",
     "fall behind",
     "deaf leader",
-    "orphan",
+    "frozen holder",
 )
 WITH_DISKS = (
-    *("restore", "recover", "stranger", "deploy", "local error", "poison", "failover", "remove", "outage"),
+    *(
+        "restore",
+        "recover",
+        "foreign cluster",
+        "deploy",
+        "local error",
+        "poison",
+        "failover",
+        "remove",
+        "outage",
+    ),
     *("lost disk", "power cuts", "reshuffle", "quiet"),
 )
 WITHOUT_DISKS = ("restart all",)
-OF_ENGINE = ("conflicts", "conflicts", "rush", "flood", "flood")
-OF_ENGINE_WITH_DISKS = ("upgrade", "upgrade", "full disks")
+ENGINE_EVENTS = ("conflicts", "conflicts", "refused batch", "flood", "flood")
+ENGINE_EVENTS_WITH_DISKS = ("upgrade", "upgrade", "full disks")
 """Each seed draws two events from this tuple and `ENGINE_EVENTS`."""
-OF_LIGHTS = ("cut off", "silent leader")
+CLIENT_EVENTS = ("cut off", "silent leader")
 """The events for light clients."""
-OF_DELIVERIES = ("backlog", "interruptions")
-OF_DELIVERIES_WITH_DISKS = ("new limits", "held slots")
+DELIVERY_EVENTS = ("backlog", "interruptions")
+DELIVERY_EVENTS_WITH_DISKS = ("new limits", "held slots")
 """Some seeds draw one event from this tuple and `DELIVERY_EVENTS`."""
 
-OF_PAGING = ("outgrow", "torn snapshots", "bad index", "bad block")
+PAGING_EVENTS = ("outgrow", "torn snapshots", "bad index", "bad block")
 """The events with which a paged seed can begin. They run without faults."""
 PAGED_ROUNDS = 2
 """A paged seed keeps only this many of its other events, because its many snapshots are slow to simulate."""
@@ -61,25 +80,25 @@ HOLD_SNAPSHOTS = ("slow apply", "slow snapshot")
 AMPLE_BYTES = 4 << 20
 """The memory limit of seeds in which a callback holds up snapshots, so that no write is refused."""
 
-KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
+NONFATAL_FAULTS = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
 """The faults that kill no process, and so cannot destroy the data of an in-memory cluster."""
 
 EVENTS = (
     *ANY_CLUSTER,
     *WITH_DISKS,
     *WITHOUT_DISKS,
-    *OF_ENGINE,
-    *OF_ENGINE_WITH_DISKS,
-    *OF_LIGHTS,
-    *OF_DELIVERIES,
-    *OF_DELIVERIES_WITH_DISKS,
-    *OF_PAGING,
+    *ENGINE_EVENTS,
+    *ENGINE_EVENTS_WITH_DISKS,
+    *CLIENT_EVENTS,
+    *DELIVERY_EVENTS,
+    *DELIVERY_EVENTS_WITH_DISKS,
+    *PAGING_EVENTS,
     "lost workers",
     "overload",
     *HOSTILE,
     *HOSTILE_WITH_DISKS,
 )
-SETUPS = ("light clients", "walls", "late callback", "paging")
+SETUPS = ("light clients", "firewalls", "late callback", "paging")
 PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, *SETUPS)))
 """The names that `--without` and `--only-with` accept."""
 
@@ -124,13 +143,13 @@ class Plan:
     chunk_bytes: int
     """A leader sends snapshots in chunks of this size."""
     quality: Quality
-    has_walls: bool
+    has_firewalls: bool
     """Whether firewalls prevent some members from dialing others throughout the simulation."""
     pause_seconds: float
     """The mean time between two calls of one workload."""
     work: tuple[str, ...]
     rounds: tuple[Round, ...]
-    lights: tuple[float, ...] = ()
+    light_clients: tuple[float, ...] = ()
     """The clock rate of each light client. The nodes' clocks are exact."""
     job_limits: tuple[tuple[int | None, float], ...] = ()
     """The `concurrency_per_key` and `rate_limit` of deliveries, before and after the event "new limits"."""
@@ -140,7 +159,7 @@ class Plan:
 
     @property
     def has_deliveries(self) -> bool:
-        return any(each.event in OF_DELIVERIES + OF_DELIVERIES_WITH_DISKS for each in self.rounds)
+        return any(each.event in DELIVERY_EVENTS + DELIVERY_EVENTS_WITH_DISKS for each in self.rounds)
 
     @property
     def latency(self) -> tuple[float, float]:
@@ -149,7 +168,11 @@ class Plan:
     @property
     def parts(self) -> set[str]:
         """The names in `PARTS` that this plan includes."""
-        flags = {"light clients": self.lights, "walls": self.has_walls, "late callback": not self.has_callback}
+        flags = {
+            "light clients": self.light_clients,
+            "firewalls": self.has_firewalls,
+            "late callback": not self.has_callback,
+        }
         found = {name for name, is_set in flags.items() if is_set}
         if self.paging is not None:
             found.add("paging")
@@ -167,12 +190,12 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
 
     def draw_round(events: Sequence[str]) -> Round:
         event = rng.choice(events)
-        chance = 0.0 if event in CALM else rng.choice((0.0, 0.3))
-        return Round(event, some(FAULTS if has_disks else KEEP_MEMORY, chance))
+        chance = 0.0 if event in FAULT_FREE else rng.choice((0.0, 0.3))
+        return Round(event, some(FAULTS if has_disks else NONFATAL_FAULTS, chance))
 
-    of_cluster = (*ANY_CLUSTER, *(WITH_DISKS if has_disks else 4 * WITHOUT_DISKS))
-    of_engine = (*OF_ENGINE, *OF_ENGINE_WITH_DISKS * has_disks)
-    rounds = [draw_round(events) for events in (of_cluster, of_cluster, of_engine, of_engine)]
+    cluster_events = (*ANY_CLUSTER, *(WITH_DISKS if has_disks else 4 * WITHOUT_DISKS))
+    engine_events = (*ENGINE_EVENTS, *ENGINE_EVENTS_WITH_DISKS * has_disks)
+    rounds = [draw_round(events) for events in (cluster_events, cluster_events, engine_events, engine_events)]
     rng.shuffle(rounds)
     events = {each.event for each in rounds}
     latency = rng.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.02)))
@@ -192,16 +215,17 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         quality=Quality(
             latency, window=rng.choice((64 << 10, 256 << 10)), split_chance=rng.choice((0.05, 0.3))
         ),
-        has_walls=bool(some(("walls",), 0.15)),
+        has_firewalls=bool(some(("firewalls",), 0.15)),
         pause_seconds=rng.choice((1.0, 2.0)),
         work=some(USERS[:1], 1.0) + some(USERS[1:2], 0.9) + some(rare, 0.4),
         rounds=(),
     )
     if seed % 2 == 0 and "light clients" not in without:
-        plan = replace(plan, lights=tuple(rng.choices((0.82, 1.0, 1.2), k=rng.choice((1, 2)))))
-        rounds.insert(rng.randint(0, len(rounds)), draw_round(OF_LIGHTS))
+        plan = replace(plan, light_clients=tuple(rng.choices((0.82, 1.0, 1.2), k=rng.choice((1, 2)))))
+        rounds.insert(rng.randint(0, len(rounds)), draw_round(CLIENT_EVENTS))
     plan = replace(plan, work=plan.work + some(FREQUENT, 0.6))
-    place, lost_workers = rng.randint(0, len(rounds)), draw_round(("lost workers",))
+    place = rng.randint(0, len(rounds))
+    lost_workers = draw_round(("lost workers",))
     if rng.random() < 0.4 and "jobs" in plan.work:
         rounds.insert(place, lost_workers)
     after_restores = len(rounds)  # the model of deliveries follows only the restore in "held slots"
@@ -210,13 +234,13 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
     if rng.random() < 0.2:
         rounds.append(draw_round(("overload",)))
     if rng.random() < 0.4:
-        rounds.insert(after_restores, draw_round((*OF_DELIVERIES, *OF_DELIVERIES_WITH_DISKS * has_disks)))
+        rounds.insert(after_restores, draw_round((*DELIVERY_EVENTS, *DELIVERY_EVENTS_WITH_DISKS * has_disks)))
     job_limits = zip(rng.sample((1, 2, None), 2), rng.sample((2.5, 4.0, 50.0), 2), strict=True)
     plan = replace(plan, job_limits=tuple(job_limits), has_threads_on_member=rng.random() < 0.5)
     if has_disks and plan.snapshot_every is not None and rng.random() < 0.65:
         paging, rounds = _draw_paging(rng, plan.size, rounds)
         if "paging" in without:
-            without = (*without, *OF_PAGING)
+            without = (*without, *PAGING_EVENTS)
         else:
             plan = replace(plan, paging=paging)
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))
@@ -235,5 +259,5 @@ def _draw_paging(rng: Random, size: int, rounds: list[Round]) -> tuple[Paging, l
         block_bytes=rng.choice((300, 1000, 4000)),
         cache_bytes=rng.choice((16_000, 1 << 20)),
     )
-    events = [event for event in OF_PAGING if size > 1 or event != "bad block"]
+    events = [event for event in PAGING_EVENTS if size > 1 or event != "bad block"]
     return paging, [Round(rng.choice(events), ()), *kept]

@@ -9,11 +9,11 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from casty.testing.sim.faults import Faults
-from tests.simulation.apps import bank, health, paging
+from tests.simulation.apps import bank_events, health, paging
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
-from tests.simulation.apps.plan import HARMLESS, OF_PAGING, Round, draw_plan
-from tests.simulation.apps.world import Broken, World
+from tests.simulation.apps.plan import HARMLESS, PAGING_EVENTS, Round, draw_plan
+from tests.simulation.apps.world import ViolationError, World
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +29,10 @@ def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
     """Simulate one seed. A violation is returned in the outcome rather than raised."""
     world = World(draw_plan(seed, without))
     world.note(str(world.plan))
-    with health.Listener(world), paging.tiny_sizes(world.plan.paging):
+    with health.LogChecker(world), paging.tiny_sizes(world.plan.paging):
         try:
-            with contextlib.suppress(Broken):
-                _live(world)
+            with contextlib.suppress(ViolationError):
+                _simulate(world)
             violation = world.violation  # read it now, because the teardown interrupts calls
         finally:
             world.end()
@@ -40,36 +40,37 @@ def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
     return Outcome(seed, violation, world.clock.now, world.counts, world.trace)
 
 
-def _live(world: World) -> None:
+def _simulate(world: World) -> None:
     """Start the cluster, run the plan's events, and make the final checks."""
     for host in world.hosts:
         world.start(host)
     health.require_service(world)
-    world.wait(3.0 if world.plan.has_walls else 1.0)
+    world.wait(3.0 if world.plan.has_firewalls else 1.0)
     sizes = health.sizes(world)
-    world.healthy_since, world.is_working = world.clock.now, True
+    world.healthy_since = world.clock.now
+    world.is_working = True
     for node in world.running(world.hosts):
         node.start_users()
     world.wait(1.0)
     for number, each in enumerate(world.plan.rounds):
-        _live_through(world, each, number)
+        _run_round(world, each, number)
     health.become_healthy(world)
     health.require_singleton(world, world.members)
     health.require_time_passes(world)
-    health.require_calls_end(world)
+    health.require_calls_finish(world)
     health.require_equal_states(world)
-    bank.require_settled(world)
-    health.require_true_groups(world)
+    bank_events.require_settled(world)
+    health.require_accurate_groups(world)
     health.require_status(world, down=[])
     health.require_one_connection(world)
     health.require_no_leaks(world, sizes)
-    health.require_clean_end(world)
+    health.require_clean_shutdown(world)
 
 
-def _live_through(world: World, round_: Round, number: int) -> None:
+def _run_round(world: World, round_: Round, number: int) -> None:
     """Run one event with its faults, and require that the cluster serves again afterward."""
     event, kinds = round_
-    if event in OF_PAGING:
+    if event in PAGING_EVENTS:
         health.become_healthy(world)
     elif event in HARMLESS and not kinds:
         health.become_healthy(world)
@@ -77,7 +78,8 @@ def _live_through(world: World, round_: Round, number: int) -> None:
     else:
         world.healthy_since = math.inf
     if kinds:
-        every, length = world.rng.choice((0.5, 2.0)), world.rng.choice((0.5, 2.0))
+        every = world.rng.choice((0.5, 2.0))
+        length = world.rng.choice((0.5, 2.0))
         world.faults = Faults(world, f"{world.plan.seed} {number}", kinds, every, length)
         world.faults.counts = world.counts
         world.faults.start()
@@ -85,6 +87,6 @@ def _live_through(world: World, round_: Round, number: int) -> None:
     world.note(f"=== {event}")
     world.counts[f"event: {event}"] += 1
     EVENTS[event](world)
-    bank.require_service(world)
+    bank_events.require_service(world)
     world.slow_until = min(world.slow_until, world.clock.now)
-    world.forgets_until = min(world.forgets_until, world.clock.now)
+    world.loses_sessions_until = min(world.loses_sessions_until, world.clock.now)

@@ -35,7 +35,7 @@ class StoreModel:
         """Whether the model may read the store. The node itself must be the one that discovers damage."""
         return self._node.host is not self._world.damaged
 
-    def note_proposal(self, revision: bytes, pending: PendingState) -> None:
+    def record_proposal(self, revision: bytes, pending: PendingState) -> None:
         if pending.data is not self._checked_pending_map and self._is_readable:
             self._checked_pending_map = pending.data
             self._proposed[revision] = list(pending.data.items(*ALL_KEYS))

@@ -12,10 +12,10 @@ from dataclasses import replace
 import pytest
 
 from casty import Actor, Context
-from tests.simulation.apps import events, health, plan, work
+from tests.simulation.apps import events, health, plan, workloads
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.run import run_seed
-from tests.simulation.apps.world import Broken, World
+from tests.simulation.apps.world import ViolationError, World
 from tests.support import ROOT, SEEDS_FACTOR
 
 SEEDS = range(4 * SEEDS_FACTOR)
@@ -47,7 +47,7 @@ def test_a_leader_stops_cleanly_when_an_actor_reads_a_bad_block() -> None:
 def idle_world() -> Iterator[World]:
     """A running cluster with one member, one client and no workload."""
     world = World(replace(plan.draw_plan(0, plan.PARTS), size=1, clients=1, has_disks=True))
-    with health.Listener(world):
+    with health.LogChecker(world):
         try:
             for host in world.hosts:
                 world.start(host)
@@ -70,7 +70,7 @@ def test_a_cluster_is_not_healthy_until_a_slow_restart_is_over(idle_world: World
         await stuck.send("wait")
 
     [old] = idle_world.running(idle_world.members)
-    assert idle_world.attempt(old.host, delay_shutdown) is None
+    assert idle_world.try_on(old.host, delay_shutdown) is None
     old.leave()
     health.become_healthy(idle_world)
     [new] = idle_world.running(idle_world.members)
@@ -80,16 +80,16 @@ def test_a_cluster_is_not_healthy_until_a_slow_restart_is_over(idle_world: World
 
 def test_an_observer_that_ends_early_is_reported_by_name(idle_world: World) -> None:
     [node] = idle_world.running(idle_world.members)
-    node.observers.append(node.do(asyncio.sleep(0.1)))
+    node.observers.append(node.start_task(asyncio.sleep(0.1)))
     idle_world.wait(0.2)
-    with pytest.raises(Broken):
-        health.require_calls_end(idle_world)
-    assert idle_world.violation == "observers keep running: these have ended: ['sleep on n1']"
+    with pytest.raises(ViolationError):
+        health.require_calls_finish(idle_world)
+    assert idle_world.violation == "observers keep running: these stopped: ['sleep on n1']"
 
 
 def test_plans_draw_all_users_and_events() -> None:
     plans = [plan.draw_plan(seed) for seed in range(100)]
-    assert {name for each in plans for name in each.work} == {*work.USERS, *plan.CALLS}
+    assert {name for each in plans for name in each.work} == {*workloads.USERS, *plan.CALLS}
     assert {event for each in plans for event, _ in each.rounds} == set(events.EVENTS)
 
 

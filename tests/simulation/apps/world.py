@@ -25,25 +25,25 @@ from casty.testing.sim.network import Network
 from casty.testing.sim.process import Host, Process
 from casty.types import Lease, LogPosition
 from tests.simulation.apps.accounts import Order
-from tests.simulation.apps.books import Books
+from tests.simulation.apps.bank_model import BankModel
 from tests.simulation.apps.deliveries import Deliveries
+from tests.simulation.apps.feed_readers import FeedCopy
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.plan import Plan
-from tests.simulation.apps.readers import Copy
 
 EPOCH = 1.8e9
 """The Unix time that a correct wall clock shows when the simulation starts."""
 SYNC_SECONDS = (0.0005, 0.005)
-PATIENCE_SECONDS = 40.0
+LIVENESS_SECONDS = 40.0
 """The longest that any step may take without faults, including reconnection and an election."""
 SILENT_SECONDS_MAX = 8.0
 """The time within which a node must close a connection on which nothing arrives (spec PEER-9)."""
-ENDS_MAX = 100
+CONNECTIONS_MAX = 100
 THREADS_MAX = 60
 """A process with more threads than this, or more connections than `CONNECTIONS_MAX`, is leaking them."""
 
 
-class Broken(Exception):
+class ViolationError(Exception):
     """The exception that aborts a simulation. `World.violation` describes the violated guarantee."""
 
 
@@ -59,10 +59,13 @@ class World(Computers[Node]):
         self.plan = plan
         self.members = [self._new_host(network, f"10.0.0.{number + 1}") for number in range(plan.size)]
         others = [self._new_host(network, f"10.0.1.{number + 1}") for number in range(plan.clients)]
-        self.lights = [self._new_host(network, f"10.0.3.{number + 1}") for number in range(len(plan.lights))]
-        for host, rate in zip(self.lights, plan.lights, strict=True):
+        self.light_clients = [
+            self._new_host(network, f"10.0.3.{number + 1}") for number in range(len(plan.light_clients))
+        ]
+        for host, rate in zip(self.light_clients, plan.light_clients, strict=True):
             host.clock_rate = rate
-        self.nodes, self.clients = self.members + others, self.lights + others
+        self.nodes = self.members + others
+        self.clients = self.light_clients + others
         self.spare = self._new_host(network, "10.0.2.1")
         """The machine for operator commands and temporary clients, which faults never affect."""
         self.intruder = self._new_host(network, "10.0.2.2")
@@ -73,10 +76,10 @@ class World(Computers[Node]):
         self.rng = Random(f"{plan.seed} operator")
         self.faults: Faults | None = None
         self.counts: Counter[str] = Counter()
-        for pair in combinations(self.members, 2) if plan.has_walls else ():
+        for pair in combinations(self.members, 2) if plan.has_firewalls else ():
             source, target = self.rng.sample(pair, 2)
             network.wall(source.address, target.address, refuses=self.rng.random() < 0.5)
-        self.clock.after(1.0, self._inspect_processes)
+        self.clock.after(1.0, self._check_processes)
 
         # Configuration that a node reads when it starts.
         first = frozenset(["callback"] * plan.has_callback)
@@ -86,7 +89,7 @@ class World(Computers[Node]):
         self.store_limits: dict[Host, int] = {}
         if plan.paging is not None:
             self.store_limits = dict.fromkeys(self.members[: plan.paging.members], plan.paging.memory_bytes)
-        self.stranger: Host | None = None
+        self.foreign_host: Host | None = None
         self.kept_down: list[Host] = []
         self.worker_hosts = [self.members[0], self.clients[0]] if "jobs" in plan.work else []
 
@@ -96,12 +99,12 @@ class World(Computers[Node]):
         self.hangs_until = 0.0
         """The time until which the apply callback blocks."""
         self.snapshot_seconds = 0.0
-        self.loses_answers = False
+        self.drops_responses = False
         self.keyed_orders: list[tuple[str, Order]] = []
         """The orders with idempotency keys, and their accounts. Any node may retry them."""
-        self.copy: Copy | None = None
+        self.feed_copy: FeedCopy | None = None
         """The copy of the accounts that all change feed consumers share."""
-        self.takers: set[Host] = set()
+        self.polling_hosts: set[Host] = set()
         """The hosts whose workers have requested jobs."""
         self.is_kill_due = False
         """Whether to kill the process that handles the next "be unlucky" message."""
@@ -110,7 +113,7 @@ class World(Computers[Node]):
         self.healthy_since = math.inf
         self.slow_until = 0.0
         """The time until which slow callbacks or full disks may make calls time out."""
-        self.forgets_until = 0.0
+        self.loses_sessions_until = 0.0
         """The time until which sessions may be lost."""
         self.jumps_until = 0.0
         """The time until which the store's clock may jump."""
@@ -126,7 +129,7 @@ class World(Computers[Node]):
         self.history = History()
         """The history of the orders sent to accounts."""
         self.commands = History()
-        self.books = Books(self.history)
+        self.bank = BankModel(self.history)
         self.deliveries = Deliveries(self)
         self.stores = {b"": SortedMap()}
         """In a paged seed, the content of the store at each revision."""
@@ -140,7 +143,7 @@ class World(Computers[Node]):
         """The leases whose grant a restore has undone, and which may therefore have a second holder."""
         self.failures: list[str] = []
         """The messages of the errors that have stopped nodes."""
-        self.has_set_aside = False
+        self.has_quarantined = False
         """Whether a node has logged that it quarantined a poison message."""
 
     @property
@@ -157,7 +160,7 @@ class World(Computers[Node]):
 
     def name_of(self, host: Host) -> str:
         _, _, kind, number = host.address.split(".")
-        return "test" if host is self.stranger else f"{'ncol'[int(kind)]}{number}"
+        return "test" if host is self.foreign_host else f"{'ncol'[int(kind)]}{number}"
 
     def new_program(self, process: Process) -> Node:
         process.loop.set_exception_handler(
@@ -172,9 +175,9 @@ class World(Computers[Node]):
         self.failures.append(str(error))
         if program.host is self.damaged and isinstance(error, StorageError):
             return
-        has_excuse = program.may_fail or program.host.disk.has_failed or self.may_lack_types
-        if not isinstance(error, StorageError) or isinstance(error, UnusableStorageError) or not has_excuse:
-            self.violate("a node ends only for a reason", f"{program.name}: {error!r}")
+        is_expected = program.may_fail or program.host.disk.has_failed or self.may_lack_types
+        if not isinstance(error, StorageError) or isinstance(error, UnusableStorageError) or not is_expected:
+            self.violate("a node stops only for a known reason", f"{program.name}: {error!r}")
 
     def _require_nothing_left(self, node: Node) -> None:
         process = node.process
@@ -185,23 +188,26 @@ class World(Computers[Node]):
         if process.files.open_files:
             left.append(f"{process.files.open_files} open files")
         if left:
-            self.violate("nothing is left behind", f"{node.name} leaves {', '.join(left)}")
+            self.violate("a stopped node leaks nothing", f"{node.name} leaves {', '.join(left)}")
 
-    def _inspect_processes(self) -> None:
+    def _check_processes(self) -> None:
         nodes = {host.address for host in self.nodes}
         for host, node in self.programs.items():
             ends = [end for end in host.interface.ends if end.there.host != self.intruder.address]
             threads = node.process.threads.all
-            if len(ends) > ENDS_MAX or len(threads) > THREADS_MAX:
-                self.violate("a process stays small", f"{node.name}: {len(ends)} ends, {len(threads)} threads")
+            if len(ends) > CONNECTIONS_MAX or len(threads) > THREADS_MAX:
+                self.violate(
+                    "a process uses bounded resources",
+                    f"{node.name}: {len(ends)} sockets, {len(threads)} threads",
+                )
             for end in ends:
                 silent = self.clock.now - end.heard_at - node.process.paused_since(end.heard_at)
                 if silent > SILENT_SECONDS_MAX and {host.address, end.there.host} <= nodes:
-                    self.violate("silent connections end", f"{node.name} to {end.there}: {silent:.1f} s")
-        self.clock.after(1.0, self._inspect_processes)
+                    self.violate("silent connections are closed", f"{node.name} to {end.there}: {silent:.1f} s")
+        self.clock.after(1.0, self._check_processes)
 
     def start(self, host: Host) -> None:
-        if host not in self.kept_down and host in (*self.hosts, self.stranger):
+        if host not in self.kept_down and host in (*self.hosts, self.foreign_host):
             super().start(host)
 
     def take_down(self, hosts: Iterable[Host]) -> None:
@@ -212,7 +218,8 @@ class World(Computers[Node]):
                 self.kill(host, power=self.rng.random() < 0.5)
 
     def bring_up(self) -> None:
-        hosts, self.kept_down = self.kept_down, []
+        hosts = self.kept_down
+        self.kept_down = []
         for host in hosts:
             self.start(host)
 
@@ -220,7 +227,7 @@ class World(Computers[Node]):
         """Shut down the host's node gracefully, if it is running. The supervisor then starts it again."""
         if (node := self.programs.get(host)) is not None:
             node.leave()
-            self.until("a shutdown ends", lambda: node.process.is_over, node.name)
+            self.wait_until("a shutdown finishes", lambda: node.process.is_over, node.name)
 
     def roll_out(self, features: frozenset[str], hosts: list[Host]) -> None:
         """Deploy the version with `features` to `hosts` in a rolling upgrade."""
@@ -234,7 +241,7 @@ class World(Computers[Node]):
         nodes = (self.programs.get(host) for host in hosts)
         return [node for node in nodes if node is not None and (node.system or node.client)]
 
-    def end_faults(self) -> None:
+    def stop_faults(self) -> None:
         if self.faults is not None:
             self.faults.stop()
             self.faults = None
@@ -252,48 +259,48 @@ class World(Computers[Node]):
     def fail(self, guarantee: str, evidence: str) -> NoReturn:
         """Record a violation and abort the simulation immediately."""
         self.violate(guarantee, evidence)
-        raise Broken
+        raise ViolationError
 
     def wait(self, seconds: float, condition: Callable[[], object] = lambda: False) -> bool:
         """Advance time by `seconds` or until `condition` holds, and return whether it holds."""
         is_early = self.clock.run(self.clock.now + seconds, lambda: bool(self.violation or condition()))
         if self.violation:
-            raise Broken
+            raise ViolationError
         return is_early
 
-    def until(self, guarantee: str, condition: Callable[[], object], evidence: object) -> None:
+    def wait_until(self, guarantee: str, condition: Callable[[], object], evidence: object) -> None:
         """Wait until `condition` holds. Exceeding `LIVENESS_SECONDS` violates `guarantee`."""
-        if not self.wait(PATIENCE_SECONDS, condition):
-            self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s: {evidence}")
+        if not self.wait(LIVENESS_SECONDS, condition):
+            self.fail(guarantee, f"not within {LIVENESS_SECONDS:g} s: {evidence}")
 
-    def attempt(self, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> str | None:
+    def try_on(self, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> str | None:
         """Run `job` once on the host's node. Return None on success, or a description of the failure."""
         for node in self.running([host]):
-            task = node.do(job(node))
+            task = node.start_task(job(node))
             has_ended = partial(_has_ended, task, node.process)
-            if self.faults is not None and not self.wait(PATIENCE_SECONDS, has_ended):
-                self.end_faults()  # consecutive pauses may have kept the process frozen
-            self.until("calls end", has_ended, task.get_name())
+            if self.faults is not None and not self.wait(LIVENESS_SECONDS, has_ended):
+                self.stop_faults()  # consecutive pauses may have kept the process frozen
+            self.wait_until("calls finish", has_ended, task.get_name())
             if task.done() and not task.cancelled():
                 return repr(error) if (error := task.exception()) else None
-        return "the node does not run"
+        return "the node is not running"
 
-    def insist(self, guarantee: str, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
+    def retry_on(self, guarantee: str, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
         """Retry `job` on the host's node until it succeeds. Exceeding `LIVENESS_SECONDS` violates
         `guarantee`.
         """
-        deadline = self.clock.now + PATIENCE_SECONDS
-        while (failure := self.attempt(host, job)) is not None:
+        deadline = self.clock.now + LIVENESS_SECONDS
+        while (failure := self.try_on(host, job)) is not None:
             if self.clock.now > deadline:
-                self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s on {self.name_of(host)}: {failure}")
+                self.fail(guarantee, f"not within {LIVENESS_SECONDS:g} s on {self.name_of(host)}: {failure}")
             self.wait(0.25)
 
-    def on_leader(self, guarantee: str, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
+    def retry_on_leader(self, guarantee: str, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
         """Retry `job` on the current leader until it succeeds, like `retry_on`."""
-        deadline = self.clock.now + PATIENCE_SECONDS
-        while (failure := self.attempt(self.leader or self.members[0], job)) is not None:
+        deadline = self.clock.now + LIVENESS_SECONDS
+        while (failure := self.try_on(self.leader or self.members[0], job)) is not None:
             if self.clock.now > deadline:
-                self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s: {failure}")
+                self.fail(guarantee, f"not within {LIVENESS_SECONDS:g} s: {failure}")
             self.wait(0.25)
 
     def run_offline[T](self, host: Host, job: Callable[[], Awaitable[T]]) -> T:
@@ -304,14 +311,14 @@ class World(Computers[Node]):
 
         process = host.start(main)
         try:
-            self.until("a command of casty ends", lambda: process.main and process.main.done(), job)
+            self.wait_until("an operator command finishes", lambda: process.main and process.main.done(), job)
             assert process.main is not None
             result: T = process.main.result()
             return result
         finally:
             host.leave()
 
-    def operate[T](self, command: Callable[[DistributedActorSystem], Awaitable[T]]) -> T | None:
+    def run_admin_command[T](self, command: Callable[[DistributedActorSystem], Awaitable[T]]) -> T | None:
         """Run `command` on a temporary non-member node, as the `casty` program does. Return None on failure."""
 
         async def job() -> T:
@@ -325,7 +332,7 @@ class World(Computers[Node]):
         try:
             return self.run_offline(self.spare, job)
         except CastyError as error:
-            self.note(f"the command of the operator has failed: {error!r}")
+            self.note(f"the operator command failed: {error!r}")
             return None
 
     # ----------------------------------------------------------------------------- what the application reports
@@ -335,7 +342,7 @@ class World(Computers[Node]):
         """The index of the last command that any ledger has applied."""
         return next(reversed(self.positions), 0)
 
-    def note_applied(self, node: Node, number: int, at: LogPosition, count: int) -> None:
+    def record_applied(self, node: Node, number: int, at: LogPosition, count: int) -> None:
         """Record that a node applied a command and now has `count` of them, and check that members agree."""
         call = self.commands.calls[number]
         self.commands.apply(call, at.index, node.name)
@@ -345,24 +352,24 @@ class World(Computers[Node]):
     def go_back(self, index: int, revision: bytes) -> None:
         """Rewind the models for a new cluster with the commands up to `index` and batches up to `revision`."""
         self.commands.go_back(index)
-        self.books.go_back(revision)
+        self.bank.go_back(revision)
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
-        self.forgets_until = math.inf
-        self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > self.books.last_token]
+        self.loses_sessions_until = math.inf
+        self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > self.bank.last_token]
 
-    def note_holder(self, node: Node, lease: Lease) -> None:
+    def record_holder(self, node: Node, lease: Lease) -> None:
         """Record that a node acquired a lease, and check mutual exclusion and the fencing token."""
         self.counts["leases granted"] += 1
         if lease.name in self.holders:
             other, before = self.holders[lease.name]
-            evidence = f"{node.name} has got {lease}; {other.name} had {before}"
+            evidence = f"{node.name} got {lease}; {other.name} had {before}"
             if before.is_held and not other.process.is_over and before not in self.lost_leases:
                 self.violate("a lease has one holder", evidence)
             if lease.token <= before.token:
-                self.violate("tokens rise", evidence)
+                self.violate("fencing tokens increase", evidence)
         self.holders[lease.name] = node, lease
 
-    def note_work(self, node: Node, lease: Lease) -> None:
+    def record_work(self, node: Node, lease: Lease) -> None:
         """Record work by the singleton's child. Only a process that was just paused may use an old lease."""
         other, latest = self.holders.get(lease.name, (node, lease))
         if latest is lease:

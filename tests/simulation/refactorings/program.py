@@ -69,7 +69,7 @@ class Part:
     hint: Hint = "int"
     default: object = Default.NONE
     """A `Default` or an abstract value. For an enum member, the source code of its value."""
-    holder: str = ""
+    container: str = ""
     """The attribute's container type: "list", "dict", "Counter", "Table", or "" for a plain value."""
     key: Hint = "int"
 
@@ -85,7 +85,7 @@ class Class:
     parts: dict[int, Part]
     role: str = ""
     """The class's use, if special: "message", "job", "key", "error", or the actors "state" and "inbox"."""
-    is_picky: bool = False
+    drops_unknown_names: bool = False
     """Whether the class has a leftover `migrate` that drops all names that the class does not declare."""
 
 
@@ -109,9 +109,9 @@ class Program:
 
     @property
     def attributes(self) -> dict[int, Part]:
-        return self.classes[self.the("state")].parts
+        return self.classes[self.number_of("state")].parts
 
-    def the(self, role: str) -> int:
+    def number_of(self, role: str) -> int:
         """Return the number of the class with this role."""
         return next(number for number, each in self.classes.items() if each.role == role)
 
@@ -138,13 +138,13 @@ class Program:
 
     # ------------------------------------------------------------------------------ abstract values and objects
 
-    def build(self, meaning: object) -> Any:
+    def build(self, abstract: object) -> Any:
         """Construct the Python object for an abstract value."""
-        return eval(self.expression(meaning), vars(self.modules["shop"]))
+        return eval(self.expression(abstract), vars(self.modules["shop"]))
 
-    def expression(self, meaning: object) -> str:
+    def expression(self, abstract: object) -> str:
         """Return source code that evaluates to an abstract value."""
-        match meaning:
+        match abstract:
             case Instance(number, fields):
                 owner = self.classes[number]
                 arguments = ", ".join(f"{owner.parts[n].name}={self.expression(each)}" for n, each in fields)
@@ -153,38 +153,40 @@ class Program:
                 names = (f"{self._hint(number)}.{self.classes[number].parts[n].name}" for n in sorted(members))
                 return " | ".join(names) or f"{self._hint(number)}(0)"
             case tuple():
-                items = cast("tuple[object, ...]", meaning)
+                items = cast("tuple[object, ...]", abstract)
                 return f"({''.join(self.expression(item) + ', ' for item in items)})"
             case dict():
-                rows = cast("dict[object, object]", meaning).items()
+                rows = cast("dict[object, object]", abstract).items()
                 return f"{{{', '.join(f'{self.expression(k)}: {self.expression(v)}' for k, v in rows)}}}"
             case _:
-                return repr(meaning)
+                return repr(abstract)
 
-    def meaning(self, value: Any) -> object:
+    def to_abstract(self, value: Any) -> object:
         """Return the abstract value of a Python object. An instance of another version's class matches none."""
         kind = type(cast("object", value))
         if kind is tuple:
-            return tuple(map(self.meaning, value))
+            return tuple(map(self.to_abstract, value))
         number = next((number for number, each in self.types.items() if each is kind), None)
         if number is None:
             return repr(value) if isinstance(value, tuple | Enum) else cast("object", value)
         parts = sorted(self.classes[number].parts.items())
         if not isinstance(value, Enum):
-            return Instance(number, tuple((n, self.meaning(getattr(value, part.name))) for n, part in parts))
+            return Instance(
+                number, tuple((n, self.to_abstract(getattr(value, part.name))) for n, part in parts)
+            )
         names = [each.name for each in value] if isinstance(value, Flag) else [value.name]
         return Members(number, frozenset(n for n, part in parts if part.name in names))
 
     # -------------------------------------------------------------------------------------------- the source
 
-    def known(self, hint: Hint) -> Hint:
+    def resolve(self, hint: Hint) -> Hint:
         """Return `hint` with every removed class replaced by `int`."""
         if isinstance(hint, tuple):
-            return hint[0], self.known(hint[1]), self.known(hint[2])
+            return hint[0], self.resolve(hint[1]), self.resolve(hint[2])
         return hint if isinstance(hint, str) or hint in self.classes else "int"
 
     def _hint(self, hint: Hint) -> str:
-        match hint := self.known(hint):
+        match hint := self.resolve(hint):
             case int():
                 return f"{self.classes[hint].module}.{self.classes[hint].name}"
             case ("pair", first, second):
@@ -199,7 +201,8 @@ class Program:
         before = self.other[number].parts if number in self.other else each.parts
         job = ["Job[object]"] * (each.role == "job")
         if each.kind == "actor":
-            message, outcome = self._hint(self.the("message")), self._hint(self.the("job"))
+            message = self._hint(self.number_of("message"))
+            outcome = self._hint(self.number_of("job"))
             messages = f"Look | {message} | Done[{outcome}] | Failed[{outcome}]"
             yield f"class {each.name}(Stepper, ReplicatedActor[{messages}]):"
         elif each.kind == "dataclass":
@@ -227,10 +230,10 @@ class Program:
                 yield f"{part.name}: {self._hint(part.hint)}{self._default(owner, part)}"
 
     def _initial(self, part: Part) -> str:
-        if part.holder == "Table":
+        if part.container == "Table":
             return f"Table[{self._hint(part.key)}, {self._hint(part.hint)}]()"
-        if part.holder:
-            return f"{part.holder}()"
+        if part.container:
+            return f"{part.container}()"
         return "uuid4()" if part.default is Default.VARIES else self.expression(part.default)
 
     def _default(self, owner: Class, part: Part) -> str:
@@ -241,15 +244,20 @@ class Program:
     def _migrate(self, owner: Class, before: dict[int, Part]) -> Iterator[str]:
         lines: list[str] = []
         for number in sorted(self.remedied & (before.keys() | owner.parts.keys())):
-            old, new = before.get(number), owner.parts.get(number)
+            old = before.get(number)
+            new = owner.parts.get(number)
             if old and new:
                 lines.append(f"if {old.name!r} in stored: stored[{new.name!r}] = stored.pop({old.name!r})")
             elif new and isinstance(new.default, Default):
                 lines.append(f"stored.setdefault({new.name!r}, {FILLED})")
             elif old and owner.kind != "actor":
                 lines.append(f"stored.pop({old.name!r}, None)")
-        if lines or owner.is_picky:
+        if lines or owner.drops_unknown_names:
             names = [part.name for part in owner.parts.values()]
-            result = f"{{key: stored[key] for key in {names} if key in stored}}" if owner.is_picky else "stored"
+            result = (
+                f"{{key: stored[key] for key in {names} if key in stored}}"
+                if owner.drops_unknown_names
+                else "stored"
+            )
             yield from ("@staticmethod", "def migrate(stored):")
             yield from (f"    {line}" for line in [*lines, f"return {result}"])

@@ -26,8 +26,8 @@ from casty.testing import Cluster, expect_failure, run
 from casty.testing.sim.loop import SimulatedLoop
 from tests.replicated.inside import engine_of
 from tests.simulation.core.run import Outcome
-from tests.simulation.refactorings.changes import Draw
-from tests.simulation.refactorings.meaning import Reading, Row, State, Written, may_collide
+from tests.simulation.refactorings.generator import ProgramGenerator
+from tests.simulation.refactorings.model import Reading, Row, State, Written, may_collide
 from tests.simulation.refactorings.program import MODULES, Program
 from tests.simulation.refactorings.steps import STEPS, Look
 
@@ -58,13 +58,16 @@ class Asked(NamedTuple):
 
 def run_seed(seed: int, *, traced: bool = False) -> Outcome:
     """Simulate one seed. A violation is returned in the outcome rather than raised."""
-    world, verdict, failure = World(seed), "no failure", None
+    world = World(seed)
+    verdict = "no failure"
+    failure = None
     # The model decides which failures are violations.
     with world.separate_processes(), expect_failure(Exception, required=False):
         try:
-            run(world.live, seed=seed)
+            run(world.simulate, seed=seed)
         except ViolationError as error:
-            verdict, failure = error.args[0], ": ".join(error.args)
+            verdict = error.args[0]
+            failure = ": ".join(error.args)
     old, new, back = (each.source() for each in world.programs)
     changes = [*unified_diff(old, new, "old", "new", n=2), *unified_diff(old, back, "old", "back", n=2)]
     trace = [*old, *(line.rstrip() for line in changes), *world.trace] if traced else []
@@ -75,7 +78,7 @@ class World:
     """A one-member cluster, its clients, and the model of what it has stored."""
 
     def __init__(self, seed: int) -> None:
-        self.draw = draw = Draw(seed)
+        self.draw = draw = ProgramGenerator(seed)
         self.programs = draw.old, draw.new, draw.back
         self.member = self.client = draw.old
         self.cluster = Cluster()
@@ -128,31 +131,31 @@ class World:
         for number, name in program.old_names():
             system.register_type(program.types[number], name)
         for role in ("state", "inbox"):
-            system.replicate(role, program.types[program.the(role)])
-        system.worker(program.types[program.the("job")], self.work, concurrency=10)
+            system.replicate(role, program.types[program.number_of(role)])
+        system.worker(program.types[program.number_of("job")], self.work, concurrency=10)
 
-    async def live(self) -> None:
+    async def simulate(self) -> None:
         """Write, deploy and read back, for each of the three deploys."""
         self.test = loop = asyncio.get_running_loop()
         _, new, back = self.programs
         self.system = await self.cluster.start(1, self.set_up)
         for program in (new, back, new):
-            await self.write()
+            await self.write_all_data()
             _, already_unreadable = await self.cluster.run_on("n1", _unreadable_keys)
             self.member = program
             self.trace.append(f"=== deploy {program.label}")
             await self.cluster.restart("n1")
             await self.compare_passes(already_unreadable)
-            await self.read()
+            await self.read_all_data()
         self.seconds = loop.time()
 
     # ------------------------------------------------------------------------------------------------ messages
 
-    def fresh(self, program: Program, role: str, n: int | None = None) -> Written:
+    def draw_value(self, program: Program, role: str, n: int | None = None) -> Written:
         """Draw a value of the class that has `role` in `program`."""
-        return Written(program, self.draw.value(program, program.the(role), n))
+        return Written(program, self.draw.value(program, program.number_of(role), n))
 
-    def step(self, function: Any) -> int:
+    def add_step(self, function: Any) -> int:
         """Register `function` as a message handler, and return the number `n` that selects it."""
         STEPS[n := next(self.draw.numbers)] = function
         return n
@@ -174,199 +177,218 @@ class World:
         except (ApplicationError, CastyError) as error:
             reply = error
         self.trace.append(f"{client.label} client asks {name} {sent!r}: {reply!r}")
-        return client.meaning(reply)
+        return client.to_abstract(reply)
 
-    async def do(self, name: str, function: Any) -> object:
+    async def run_in_actor(self, name: str, function: Any) -> object:
         """Run `function` inside the actor `name`, by asking from a client of the member's version."""
         return await self.ask(
-            self.member, name, self.fresh(self.member, "message", self.step(function)).meaning
+            self.member, name, self.draw_value(self.member, "message", self.add_step(function)).abstract
         )
 
-    async def operate(self, op: str) -> None:
+    async def control_inbox(self, op: str) -> None:
         await self.system.ref("$replicas", node="n1").ask({"op": op, "name": "inbox"})
 
-    def judge(self, what: str, reading: Reading, expected: object, found: object) -> bool:
+    def check_read(self, what: str, reading: Reading, expected: object, found: object) -> bool:
         """Check a decoded value against the model, and return whether it was read.
 
         `found` is an exception if the value was refused.
         """
         is_read = not isinstance(found, Exception)
         self.counts[f"{what}: {'read' if is_read else 'refused'}"] += 1
-        label, show = reading.reader.label, reading.reader.expression
-        case = f"version {label}\nexpects {show(expected)}\nand has {show(found)}"
+        label = reading.reader.label
+        show = reading.reader.expression
+        case = f"version {label}\nexpects {show(expected)}\nbut got {show(found)}"
         if is_read and found != expected:
-            raise ViolationError(f"{what}: another meaning", case)
+            raise ViolationError(f"{what}: read as a different value", case)
         if not is_read and reading.is_promised:
-            raise ViolationError(f"{what}: refused in spite of the manual", case)
+            raise ViolationError(f"{what}: refused although the manual promises it", case)
         return is_read
 
     # ------------------------------------------------------------------------------- what a version writes
 
-    async def write(self) -> None:
+    async def write_all_data(self) -> None:
         """Store every kind of data with the current version, for the next version to read."""
         for name in [*self.states, f"state/{len(self.states)}"]:
             for _ in range(self.draw.rng.randint(0, 2) if name in self.states else 2):
                 await self.set_rows(name)
         for client in self.programs[:2]:
             for _ in range(2):
-                await self.converse(client)
-        await self.leave("jobs", "inbox/early", lambda ctx, job: ctx.enqueue(job))
+                await self.exchange_message(client)
+        await self.leave_pending("jobs", "inbox/early", lambda ctx, job: ctx.enqueue(job))
         await asyncio.sleep(0.1)  # the job has started, and its result will wait
-        await self.operate("pause")
+        await self.control_inbox("pause")
         for _ in range(2):
-            await self.leave("jobs", "inbox/late", lambda ctx, job: ctx.enqueue(job))
-            await self.leave("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
+            await self.leave_pending("jobs", "inbox/late", lambda ctx, job: ctx.enqueue(job))
+            await self.leave_pending("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
             receiver = f"inbox/{next(self.draw.numbers)}"  # an unreadable message would block those behind it
-            await self.leave("waiting messages", "inbox", lambda ctx, sent, to=receiver: ctx.ref(to).send(sent))
+            await self.leave_pending(
+                "waiting messages", "inbox", lambda ctx, sent, to=receiver: ctx.ref(to).send(sent)
+            )
         await asyncio.sleep(WAIT_SECONDS)
 
     async def set_rows(self, name: str) -> None:
         """Write one row to some attributes of an actor, or to all if it is new, without reading other rows."""
-        program, draw, state = self.member, self.draw, self.states.get(name, {})
-        parts, rows = program.attributes, dict[int, Row]()
+        program = self.member
+        draw = self.draw
+        state = self.states.get(name, {})
+        parts = program.attributes
+        rows = dict[int, Row]()
         for number, part in parts.items():
             if not state or draw.rng.random() < 0.5:
-                key = None if part.holder in ("", "list") else draw.value(program, part.key)
+                key = None if part.container in ("", "list") else draw.value(program, part.key)
                 rows[number] = key, draw.value(program, part.hint)
 
         async def put(actor: Any, *_: object) -> None:
             for number, (key, value) in rows.items():
-                part, built = parts[number], program.build(value)
+                part = parts[number]
+                built = program.build(value)
                 if key is None:
-                    setattr(actor, part.name, [built] if part.holder else built)
+                    setattr(actor, part.name, [built] if part.container else built)
                 else:
                     getattr(actor, part.name)[program.build(key)] = built
 
         reading = Reading(program)
         reading.is_promised = not any(may_collide(parts[number]) for number in rows)
         if state:
-            reading.of_state(state)
-        found = await self.do(name, put)
+            reading.read_state(state)
+        found = await self.run_in_actor(name, put)
         shown = {parts[number].name: program.expression(row) for number, row in rows.items()}
         self.trace.append(f"  it sets {shown}")
-        if self.judge("a write", reading, None, found):
+        if self.check_read("a write", reading, None, found):
             self.states[name] = Reading(program).after_write(state, rows)
 
-    async def converse(self, client: Program) -> None:
+    async def exchange_message(self, client: Program) -> None:
         """Send a message with an idempotency key, and check how it and its reply or error are decoded."""
-        member, seen = self.member, list[object]()
-        reply = self.fresh(member, self.draw.rng.choice(("message", "error")))
+        member = self.member
+        seen = list[object]()
+        reply = self.draw_value(member, self.draw.rng.choice(("message", "error")))
 
         async def answer(actor: object, message: object, ctx: Any) -> None:
-            seen.append(member.meaning(message))
-            if isinstance(built := member.build(reply.meaning), Exception):
+            seen.append(member.to_abstract(message))
+            if isinstance(built := member.build(reply.abstract), Exception):
                 raise built
             ctx.reply(built)
 
-        message = self.fresh(client, "message", n := self.step(answer))
-        found = await self.ask(client, "inbox", message.meaning, str(n))
-        there, here = Reading(member, "message"), Reading(client, "reply")
-        if self.judge("a message", there, there.of(message), seen[0] if seen else found):
-            self.judge("a reply", here, here.of(reply), found)
+        message = self.draw_value(client, "message", n := self.add_step(answer))
+        found = await self.ask(client, "inbox", message.abstract, str(n))
+        on_member = Reading(member, "message")
+        on_client = Reading(client, "reply")
+        if self.check_read("a message", on_member, on_member.read(message), seen[0] if seen else found):
+            self.check_read("a reply", on_client, on_client.read(reply), found)
             self.asked.append(Asked(n, message, reply))
             del STEPS[n]  # a second run would fail
 
-    async def leave(self, kind: str, name: str, store: Any) -> None:
+    async def leave_pending(self, kind: str, name: str, store: Any) -> None:
         """Make the actor `name` call `store` with a new job or message, and expect that to arrive later."""
-        program, waiting = self.member, Waiting(kind, [])
+        program = self.member
+        waiting = Waiting(kind, [])
 
         async def arrive(actor: object, message: Any, ctx: object) -> None:
             values = [message]
             if type(message) in (Done, Failed):
                 values = [message.job, message.result if type(message) is Done else message.error]
-            waiting.seen += tuple(map(self.member.meaning, values))
+            waiting.seen += tuple(map(self.member.to_abstract, values))
 
         async def depart(actor: object, message: object, ctx: object) -> None:
-            if asyncio.iscoroutine(done := store(ctx, program.build(written.meaning))):
+            if asyncio.iscoroutine(done := store(ctx, program.build(written.abstract))):
                 await done
 
-        self.waiting[n := self.step(arrive)] = waiting
-        waiting.values.append(written := self.fresh(program, "job" if kind == "jobs" else "message", n))
-        self.judge("a write", Reading(program), None, await self.do(name, depart))
-        self.trace.append(f"  it adds to the {kind}: {program.expression(written.meaning)}")
+        self.waiting[n := self.add_step(arrive)] = waiting
+        waiting.values.append(written := self.draw_value(program, "job" if kind == "jobs" else "message", n))
+        self.check_read("a write", Reading(program), None, await self.run_in_actor(name, depart))
+        self.trace.append(f"  it adds to the {kind}: {program.expression(written.abstract)}")
 
     async def work(self, job: Any, ctx: JobContext) -> object:
-        program, waiting = self.member, self.waiting[job.n]
-        result = self.fresh(program, self.draw.rng.choice(("message", "error")))
-        self.trace.append(f"the worker gets {job!r}, and has the result {program.expression(result.meaning)}")
-        self.worked.append((program, waiting.values[0], program.meaning(job)))
+        program = self.member
+        waiting = self.waiting[job.n]
+        result = self.draw_value(program, self.draw.rng.choice(("message", "error")))
+        self.trace.append(f"the worker gets {job!r}, and has the result {program.expression(result.abstract)}")
+        self.worked.append((program, waiting.values[0], program.to_abstract(job)))
         await asyncio.sleep(0.5)
-        waiting.kind, waiting.values[1:] = "waiting messages", [result]
-        if isinstance(built := program.build(result.meaning), Exception):
+        waiting.kind = "waiting messages"
+        waiting.values[1:] = [result]
+        if isinstance(built := program.build(result.abstract), Exception):
             raise built
         return built
 
     # -------------------------------------------------------------------------------- what a version reads
 
-    async def read(self) -> None:
+    async def read_all_data(self) -> None:
         """Read everything stored, and require that the compatibility check reported exactly what fails."""
-        reported, failed = await self.findings(), set[str]()
-        await self.leave("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
-        await self.operate("resume")
+        reported = await self.unreadable_kinds()
+        failed = set[str]()
+        await self.leave_pending("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
+        await self.control_inbox("resume")
         await asyncio.sleep(WAIT_SECONDS)
         if any(each.kind == "jobs" for each in self.waiting.values()):
             await self.cluster.advance(seconds=UNREADABLE_SECONDS)
         for program, job, found in self.worked:
-            self.judge("jobs", reading := Reading(program), reading.of(job), found)
+            self.check_read("jobs", reading := Reading(program), reading.read(job), found)
         self.worked.clear()
         for n, waiting in list(self.waiting.items()):
             reading = Reading(self.member)
-            expected = tuple(map(reading.of, waiting.values))
-            if self.judge(waiting.kind, reading, expected, waiting.seen or LookupError(f"{n} has not arrived")):
+            expected = tuple(map(reading.read, waiting.values))
+            if self.check_read(
+                waiting.kind, reading, expected, waiting.seen or LookupError(f"{n} has not arrived")
+            ):
                 del self.waiting[n]
             else:
                 failed.add(waiting.kind)
         for name in self.states:
             if not await self.look(name):
                 failed.add("actors")
-        repeated = [await self.repeat(asked) for asked in self.asked]
-        if False in repeated or (None in repeated and "idempotency keys" in reported):
+        retried = [await self.retry(asked) for asked in self.asked]
+        if False in retried or (None in retried and "idempotency keys" in reported):
             failed.add("idempotency keys")
         if failed - reported:
             raise ViolationError(
-                "the check has missed something", f"{sorted(failed - reported)} cannot be read"
+                "the compatibility check missed unreadable data", f"{sorted(failed - reported)} cannot be read"
             )
         if reported - failed:
-            raise ViolationError("the check raises a false alarm", f"all {sorted(reported - failed)} are read")
+            raise ViolationError(
+                "the compatibility check raised a false alarm", f"{sorted(reported - failed)} can be read"
+            )
 
     async def look(self, name: str) -> bool:
         """Read all attributes of an actor, check them against the model, and return whether they were read."""
-        program, reading, found = self.member, Reading(self.member), dict[int, object]()
-        expected = reading.of_state(self.states[name])
+        program = self.member
+        reading = Reading(self.member)
+        found = dict[int, object]()
+        expected = reading.read_state(self.states[name])
 
         async def look(actor: object, *_: object) -> None:
             for number, part in program.attributes.items():
-                found[number] = _rows(program, part.holder, getattr(actor, part.name))
+                found[number] = _rows(program, part.container, getattr(actor, part.name))
 
-        error = await self.ask(program, name, Look(self.step(look)))
-        return self.judge("actors", reading, expected, error or found)
+        error = await self.ask(program, name, Look(self.add_step(look)))
+        return self.check_read("actors", reading, expected, error or found)
 
-    async def repeat(self, asked: Asked) -> bool | None:
+    async def retry(self, asked: Asked) -> bool | None:
         """Retry an ask with its idempotency key in the member's version, and return whether the reply was read.
 
         Returns None if that version cannot build an equal message, because a new field differs on every call.
         """
         reading = Reading(self.member)
-        message = reading.of(asked.message)
+        message = reading.read(asked.message)
         if not reading.is_possible:
-            (as_sent := Reading(self.member, "message")).of(asked.message)
+            (as_sent := Reading(self.member, "message")).read(asked.message)
             return None if as_sent.is_possible else False
         reading.kind = "reply"
-        expected = reading.of(asked.reply)
+        expected = reading.read(asked.reply)
         found = await self.ask(self.member, "inbox", message, str(asked.n))
         is_text = type(found) is ApplicationError  # the check accepts an error of which only the text is left
-        return self.judge("idempotency keys", reading, expected, found) or is_text
+        return self.check_read("idempotency keys", reading, expected, found) or is_text
 
     async def compare_passes(self, already_unreadable: set[bytes]) -> None:
         """Require the filtered and the complete pass to agree on what this deploy has made unreadable."""
-        await self.findings()
+        await self.unreadable_kinds()
         filtered, complete = await self.cluster.run_on("n1", _unreadable_keys)
         disputed = (filtered - complete) | (complete - filtered - already_unreadable)
         if disputed:
             raise ViolationError("the filtered and the complete pass disagree", f"on {sorted(disputed)}")
         self.counts["found by the filtered pass"] += len(filtered)
 
-    async def findings(self) -> set[str]:
+    async def unreadable_kinds(self) -> set[str]:
         """Wait for the member's compatibility check, and return the kinds of records that it cannot read."""
         check = engine_of(self.cluster.systems["n1"]).check
         while not (status := check.status())["is_done"]:
@@ -377,23 +399,23 @@ class World:
 
 async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], set[bytes]]:
     """Run the filtered and the complete pass on the same state, and return the keys that each reports."""
-    replicas = engine_of(member)
-    view = View(replicas.store.data.copy(), replicas.store.time)
-    filtered = ScanResult(replicas.scanner)
-    if replicas.check.changes:
-        list(filtered.read_changed(view, replicas.check.changes))
-    complete = ScanResult(replicas.scanner)
+    engine = engine_of(member)
+    view = View(engine.store.data.copy(), engine.store.time)
+    filtered = ScanResult(engine.scanner)
+    if engine.check.changes:
+        list(filtered.read_changed(view, engine.check.changes))
+    complete = ScanResult(engine.scanner)
     list(complete.read_all(view))
     return set(dict(filtered.keys.items(b"", b"\xff"))), set(dict(complete.keys.items(b"", b"\xff")))
 
 
-def _rows(program: Program, holder: str, value: Any) -> object:
+def _rows(program: Program, container: str, value: Any) -> object:
     """Return an attribute's rows as abstract values, or a string that describes what is wrong with it."""
-    if holder and type(value).__name__ != holder:
+    if container and type(value).__name__ != container:
         return f"a {type(value).__name__}"
-    if holder in ("", "list"):
-        return dict(zip([None], map(program.meaning, value if holder else [value]), strict=False))
-    if lost := [key for key in value if program.build(program.meaning(key)) not in value]:
+    if container in ("", "list"):
+        return dict(zip([None], map(program.to_abstract, value if container else [value]), strict=False))
+    if lost := [key for key in value if program.build(program.to_abstract(key)) not in value]:
         return f"no rows for its own keys {lost}"
-    rows = {program.meaning(key): program.meaning(each) for key, each in value.items()}
+    rows = {program.to_abstract(key): program.to_abstract(each) for key, each in value.items()}
     return rows if len(rows) == len(value) else f"{len(value)} rows with {len(rows)} keys"

@@ -10,7 +10,7 @@ from tests.simulation.refactorings.run import run_seed
 from tests.support import seeds
 
 
-def require(seed: int) -> Counter[str]:
+def check_seed(seed: int) -> Counter[str]:
     """Simulate a seed, fail the test on a violation, and return the event counts."""
     outcome = run_seed(seed)
     if outcome.failure is not None:
@@ -23,14 +23,14 @@ def require(seed: int) -> Counter[str]:
 @seeds(12)
 def test_a_refactoring_works_or_is_reported_and_refused(seed: int) -> None:
     """[ACTOR-59], [ACTOR-61]"""
-    require(seed)
+    check_seed(seed)
 
 
 @pytest.mark.slow
 @pytest.mark.seeds
 @pytest.mark.timeout(600)  # generous, for busy machines
-def test_each_kind_of_stored_thing_is_both_read_and_refused() -> None:
-    counts = sum(map(require, range(1000, 1060)), Counter[str]())
+def test_each_kind_of_stored_data_is_both_read_and_refused() -> None:
+    counts = sum(map(check_seed, range(1000, 1060)), Counter[str]())
     kinds = (
         "actors",
         "timers",

@@ -30,7 +30,7 @@ type Change = tuple[str, int, Callable[[], object]]
 """A refactoring: its description, the number of the class or part that it changes, and a function to run."""
 
 
-class Draw:
+class ProgramGenerator:
     """The versions of one random program, and a source of random values for them.
 
     `old` is the original and `new` the refactored version. `back` is the version for the rollback: `old`,
@@ -49,6 +49,7 @@ class Draw:
         remedied: set[int] = set()
         for _ in range(rng.choice((1, 1, 2, 3, 6))):
             possible = [change for change in self._changes() if change[1] not in changed]
+            # Renaming a change can reorder this list, and so alter what every seed generates.
             what = rng.choice(sorted({change[0] for change in possible}))
             _, number, apply = rng.choice([change for change in possible if change[0] == what])
             apply()
@@ -64,8 +65,9 @@ class Draw:
 
     def value(self, program: Program, hint: Hint, n: int | None = None) -> object:
         """Draw an abstract value of the type `hint`. If given, `n` becomes the record's field `n`."""
-        rng, fresh = self.rng, next(self.numbers)
-        match hint := program.known(hint):
+        rng = self.rng
+        fresh = next(self.numbers)
+        match hint := program.resolve(hint):
             case ("pair", first, second):
                 return self.value(program, first), self.value(program, second)
             case (_, first, second):
@@ -100,21 +102,22 @@ class Draw:
         for _ in range(2):
             number = self._add_record(rng.choice(RECORDS))
         if rng.random() < 0.3:
-            self._add_twin(number)
+            self._add_name_collision(number)
         self._add("ApplicationError", [Part("detail", self._hint())], "error")
         self._add_record(rng.choice(RECORDS), "message")
         self._add_record(rng.choice(("dataclass", "BaseModel")), "job")
         self._add("actor", [], "inbox")
         state = self._add(
-            "actor", [self._attribute(holder) for holder in ("Table", "Table", None, None)], "state"
+            "actor", [self._attribute(container) for container in ("Table", "Table", None, None)], "state"
         )
-        self.classes[state].is_picky = rng.random() < 0.3
+        self.classes[state].drops_unknown_names = rng.random() < 0.3
 
     def _name(self, prefix: str) -> str:
         return f"{prefix}{next(self.numbers)}"
 
     def _add(self, kind: str, parts: list[Part], role: str = "") -> int:
-        name, module = self._name(role.title() or "Type"), self.rng.choice(MODULES[1:])
+        name = self._name(role.title() or "Type")
+        module = self.rng.choice(MODULES[1:])
         added = Class(name, module, kind, {next(self.numbers): part for part in parts}, role)
         self.classes[number := next(self.numbers)] = added
         return number
@@ -122,14 +125,15 @@ class Draw:
     def _add_record(self, kind: str, role: str = "") -> int:
         fields = [self._new_field(kind) for _ in range(2)]
         number = self._add(kind, [Part("n"), *fields], role)
-        self.classes[number].is_picky = self.rng.random() < 0.15
+        self.classes[number].drops_unknown_names = self.rng.random() < 0.15
         return number
 
-    def _add_twin(self, original: int) -> int:
+    def _add_name_collision(self, original: int) -> int:
         """Add a class with the same name and fields as `original` in another module, and return its number."""
         first = self.classes[original]
-        twin = self.classes[number := self._add(first.kind, deepcopy(list(first.parts.values())))]
-        twin.name, twin.module = first.name, self.rng.choice([m for m in MODULES[1:] if m != first.module])
+        duplicate = self.classes[number := self._add(first.kind, deepcopy(list(first.parts.values())))]
+        duplicate.name = first.name
+        duplicate.module = self.rng.choice([m for m in MODULES[1:] if m != first.module])
         return number
 
     def _types(self, kinds: tuple[str, ...], before: int | None = None) -> list[int]:
@@ -160,16 +164,18 @@ class Draw:
         return self.rng.choice(constants)
 
     def _new_field(self, kind: str, before: int | None = None) -> Part:
-        name, chance = self._name("f"), self.rng.random()
+        name = self._name("f")
+        chance = self.rng.random()
         if chance < 0.2 and kind != "NamedTuple":
             return Part(name, "UUID", Default.VARIES)
         return Part(name, *self._constant()) if chance < 0.55 else Part(name, self._hint(before))
 
-    def _attribute(self, holder: str | None = None) -> Part:
-        holder = holder or self.rng.choice(("", "", "", "list", "dict", "Counter", "Table"))
-        name, hint = self._name("a"), "int" if holder == "Counter" else self._hint()
-        if holder:
-            return Part(name, hint, None, holder, self._key(may_be_record=True))
+    def _attribute(self, container: str | None = None) -> Part:
+        container = container or self.rng.choice(("", "", "", "list", "dict", "Counter", "Table"))
+        name = self._name("a")
+        hint = "int" if container == "Counter" else self._hint()
+        if container:
+            return Part(name, hint, None, container, self._key(may_be_record=True))
         return self.rng.choice(
             (Part(name, "UUID", Default.VARIES), Part(name, *self._constant()), Part(name, hint, None))
         )
@@ -201,7 +207,7 @@ class Draw:
         if each.kind in RECORDS and not each.role:
             yield "remove a class", number, partial(self.classes.pop, number)
         if each.kind in RECORDS and not each.role and len(taken) == 1:
-            yield "give a class a twin", number, lambda: self._add_table(self._add_twin(number))
+            yield "give a class a twin", number, lambda: self._add_table(self._add_name_collision(number))
 
     def _changes_of_enum(self, number: int, each: Class) -> Iterator[Change]:
         members = list(each.parts.values())
@@ -219,7 +225,8 @@ class Draw:
                 yield "remove a member", n, partial(each.parts.pop, n)
 
     def _changes_of_record(self, number: int, each: Class) -> Iterator[Change]:
-        fresh, added = next(self.numbers), self._new_field(each.kind, number)
+        fresh = next(self.numbers)
+        added = self._new_field(each.kind, number)
         yield "add a field", fresh, lambda: self._shuffle(each, {fresh: added})
         yield "reorder fields", -number, lambda: self._shuffle(each, {})
         may_be_tuple = each.role != "job" and all(
@@ -233,15 +240,20 @@ class Draw:
                 yield from self._changes_of_part("a field", each, n, self._hint(number))
 
     def _changes_of_actor(self, each: Class) -> Iterator[Change]:
-        fresh, added = next(self.numbers), self._attribute()
+        fresh = next(self.numbers)
+        added = self._attribute()
         yield "add an attribute", fresh, lambda: each.parts.update({fresh: added})
         for n, part in each.parts.items():
             yield from self._changes_of_part(
-                "an attribute", each, n, part.hint if part.holder else self._hint()
+                "an attribute", each, n, part.hint if part.container else self._hint()
             )
-            if part.holder:
-                holders = {"list", "dict", "Table", *["Counter"] * (part.hint == "int")} - {part.holder}
-                yield "change a holder", n, partial(setattr, part, "holder", self.rng.choice(sorted(holders)))
+            if part.container:
+                containers = {"list", "dict", "Table", *["Counter"] * (part.hint == "int")} - {part.container}
+                yield (
+                    "change a holder",
+                    n,
+                    partial(setattr, part, "container", self.rng.choice(sorted(containers))),
+                )
                 yield "retype keys", n, partial(setattr, part, "key", self._key(may_be_record=True))
 
     def _changes_of_part(self, what: str, owner: Class, number: int, hint: Hint) -> Iterator[Change]:
@@ -262,5 +274,5 @@ class Draw:
             member.default = value
 
     def _add_table(self, hint: Hint) -> None:
-        state = self.classes[self.old.the("state")]
+        state = self.classes[self.old.number_of("state")]
         state.parts[next(self.numbers)] = Part(self._name("a"), hint, None, "Table")

@@ -18,12 +18,12 @@ from casty.replicated.store import keys as store_keys
 from casty.replicated.store.state_machine import Store
 from casty.values.packing import unpack
 from tests.replicated.inside import store_of
-from tests.simulation.apps import health, tellers
+from tests.simulation.apps import bank_clients, health
 from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, RUN_ID, Ask, Charge, Order, Statement
 from tests.simulation.apps.engine import REFUSAL_SECONDS
 from tests.simulation.apps.jobs import CONCURRENCY
-from tests.simulation.apps.node import ENOUGH_SECONDS, Node
-from tests.simulation.apps.world import PATIENCE_SECONDS, World
+from tests.simulation.apps.node import HEALTHY_TIMEOUT, Node
+from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 BUSY = ("account/x", "account/y")
 """Accounts that only events use, so that no random order closes them."""
@@ -38,12 +38,12 @@ def conflicts(world: World) -> None:
 
     Responses are lost, sessions expire, batches are refused or wait for stalled disks, and leadership moves.
     """
-    world.forgets_until = math.inf
-    world.loses_answers = True
+    world.loses_sessions_until = math.inf
+    world.drops_responses = True
     rng = world.rng
 
     async def start_calls(node: Node) -> None:
-        tellers.start_calls(node, rng)
+        bank_clients.start_calls(node, rng)
 
     for _ in range(12):
         if rng.random() < 0.3:
@@ -51,20 +51,20 @@ def conflicts(world: World) -> None:
                 host.disk.stalled_until = max(host.disk.stalled_until, world.clock.now + 0.2)
         for leader in _leaders(world):
             if (chance := rng.random()) < 0.4:
-                leader.do(leader.engine.end_sessions(rng.randrange(len(world.hosts))))
+                leader.start_task(leader.engine.expire_sessions(rng.randrange(len(world.hosts))))
             elif chance < 0.9:
-                leader.engine.refuse_next_batch(partial(tellers.start_calls, leader, rng))
+                leader.engine.refuse_next_batch(partial(bank_clients.start_calls, leader, rng))
             else:
-                leader.do(leader.started.transfer_leadership(world.name_of(rng.choice(world.members))))
+                leader.start_task(leader.started.transfer_leadership(world.name_of(rng.choice(world.members))))
         for node in world.running(rng.choices(world.hosts, k=5)):
             if node in world.running([node.host]):  # a fault may have killed it during the previous wait
-                node.do(start_calls(node))
+                node.start_task(start_calls(node))
             world.wait(rng.choice((0.0, 0.0, world.plan.latency[0])))
         world.wait(rng.choice((0.02, 0.3)))
-    world.loses_answers = False
+    world.drops_responses = False
     health.require_service(world)
     health.become_healthy(world)
-    world.insist("a healthy cluster serves", world.clients[0], _reopen)
+    world.retry_on("a healthy cluster serves", world.clients[0], _reopen)
 
 
 async def _reopen(node: Node) -> None:
@@ -72,44 +72,48 @@ async def _reopen(node: Node) -> None:
 
     The observer queries the account either directly or through another account.
     """
-    books, account = node.world.books, f"{BRIEF}-{len(node.world.history.calls)}"
-    order = partial(tellers.order, node, account, timeout=ENOUGH_SECONDS)
+    bank = node.world.bank
+    account = f"{BRIEF}-{len(node.world.history.calls)}"
+    order = partial(bank_clients.order, node, account, timeout=HEALTHY_TIMEOUT)
     accounts = (f"{account}-first", account)[node.world.rng.randrange(2) :]
     await order("look")
     async with aclosing(node.caller.ref(accounts[0]).observe(Statement(accounts[1:]))) as answers:
         runs = await anext(answers)
         await asyncio.gather(order("look"), order("close"), order("look"))
-        while runs != books.runs_of(accounts):
-            runs = await node.in_time("an observer", anext(answers), ENOUGH_SECONDS)
+        while runs != bank.runs_of(accounts):
+            runs = await node.check_timeout("an observer", anext(answers), HEALTHY_TIMEOUT)
 
 
-def rush(world: World) -> None:
+def refused_batch(world: World) -> None:
     """Refuse a batch while fast timers keep many transactions in flight.
 
     Once the leader has learned of the refusal, all of its later transactions must commit.
     """
     require_service(world)
     health.become_healthy(world)
-    books, commit_seconds = world.books, world.commit_seconds
+    bank = world.bank
+    commit_seconds = world.commit_seconds
     fields: dict[str, Any] = {"seconds": 20 * commit_seconds, "interval": commit_seconds / 4}
 
     async def start_timers(node: Node) -> None:
-        await asyncio.gather(*(tellers.order(node, each, "hold", 5.0, **fields) for each in BUSY))
+        await asyncio.gather(*(bank_clients.order(node, each, "hold", 5.0, **fields) for each in BUSY))
 
-    world.attempt(world.clients[0], start_timers)
+    world.try_on(world.clients[0], start_timers)
     world.wait(3 * commit_seconds)
     refusals = world.counts["batches refused"]
     for leader in _leaders(world):
         leader.engine.refuse_next_batch()
-    world.until("timers fire", lambda: world.counts["batches refused"] > refusals, "the leader has no batch")
+    world.wait_until(
+        "timers fire", lambda: world.counts["batches refused"] > refusals, "the leader proposed no batch"
+    )
     world.wait(2 * REFUSAL_SECONDS)
-    first = len(books.runs)
+    first = len(bank.runs)
     world.wait(10 * commit_seconds)
-    runs = list(books.runs)[first:]
+    runs = list(bank.runs)[first:]
     world.wait(1.0)
-    lost = set(runs) - {run.id for run in books.effects.values()}
+    lost = set(runs) - {run.id for run in bank.effects.values()}
     if lost or not runs:
-        world.fail("the leader recovers under load", f"{len(lost)} of {len(runs)} later runs have no effect")
+        world.fail("the leader recovers under load", f"{len(lost)} of {len(runs)} later runs did not commit")
 
 
 def upgrade(world: World) -> None:
@@ -129,17 +133,17 @@ def upgrade(world: World) -> None:
     world.roll_out(old | {change}, world.members)
     require_service(world)
     world.counts[f"upgrade: {change}"] += 1
-    world.attempt(world.clients[0], _write)
+    world.try_on(world.clients[0], _write)
     if not is_one_way or world.rng.random() < 0.5:
         world.counts[f"rollback: {change}"] += 1
         if is_one_way:
             world.unreadable_until = math.inf
         world.roll_out(old, world.members)
-        world.attempt(world.clients[0], _write)
+        world.try_on(world.clients[0], _write)
         world.wait(2.0)
         if is_one_way or world.rng.random() < 0.8:
             world.roll_out(old | {change}, world.members)
-            world.attempt(world.clients[0], _write)
+            world.try_on(world.clients[0], _write)
     world.unreadable_until = min(world.unreadable_until, world.clock.now)
 
 
@@ -149,13 +153,13 @@ async def _write(node: Node) -> None:
     The usual accounts may close, which would hide lost data. Every version can run a nonexistent account.
     """
     ask = Ask(BUSY[0], Order("release", "ask"), catches=True)
-    await tellers.order(node, f"{BRIEF}-first", "close", 5.0, asks=(ask,))
+    await bank_clients.order(node, f"{BRIEF}-first", "close", 5.0, asks=(ask,))
 
 
 async def _order_many(node: Node, kind: str, jobs: int) -> None:
     """Enqueue, in one transaction, more jobs than the workers can run at once."""
     ask = Ask(BUSY[1], Order(kind, "ask", jobs=jobs), catches=False)
-    await tellers.order(node, BUSY[0], "look", 5.0, asks=(ask,) * 5 * CONCURRENCY)
+    await bank_clients.order(node, BUSY[0], "look", 5.0, asks=(ask,) * 5 * CONCURRENCY)
 
 
 def lost_workers(world: World) -> None:
@@ -163,20 +167,22 @@ def lost_workers(world: World) -> None:
 
     A pause or partition lasts beyond the jobs' deadlines.
     """
-    rng, seconds = world.rng, Charge.timeout + MARGIN_SECONDS + 0.5
-    host, fate = rng.choice(world.worker_hosts), rng.choice(("pause", "cut", "kill", "restart"))
+    rng = world.rng
+    seconds = Charge.timeout + MARGIN_SECONDS + 0.5
+    host = rng.choice(world.worker_hosts)
+    fate = rng.choice(("pause", "cut", "kill", "restart"))
     others = [each for each in world.hosts if each is not host]
 
     for node in world.running(others[-1:]):
-        node.do(_order_many(node, "look", jobs=rng.choice((1, 2))))
-    world.takers.clear()
-    world.wait(3.0, lambda: host in world.takers)
+        node.start_task(_order_many(node, "look", jobs=rng.choice((1, 2))))
+    world.polling_hosts.clear()
+    world.wait(3.0, lambda: host in world.polling_hosts)
     world.wait(rng.choice((world.plan.latency[0], world.plan.latency[0], 2 * world.commit_seconds + 0.1)))
     if host.process is None:
         return
     world.note(f"lost worker: {fate}", host)
-    ways = [(other.address, host.address) for other in others if fate == "cut"]  # its request still arrives
-    for source, target in ways:
+    links = [(other.address, host.address) for other in others if fate == "cut"]  # its request still arrives
+    for source, target in links:
         world.network.cut(source, target)
     if fate == "restart" and (world.plan.has_disks or host in world.clients):
         world.restart(host)
@@ -185,33 +191,34 @@ def lost_workers(world: World) -> None:
     elif fate != "cut":
         host.process.pause(seconds)
     for node in world.running(others[-1:]) if rng.random() < 0.7 else ():
-        node.do(_order_many(node, "cancel", jobs=0))
+        node.start_task(_order_many(node, "cancel", jobs=0))
     world.wait(seconds if fate in ("cut", "pause") else 0.5)
-    for source, target in ways:
+    for source, target in links:
         world.network.heal(source, target)
 
 
-def start_causes(world: World) -> Callable[[], None]:
+def prepare_id_checks(world: World) -> Callable[[], None]:
     """Start timers and jobs that will enqueue more jobs, in preparation for a backup.
 
     Returns a function that sends the same orders with the same idempotency keys on every call. Calling it
     before and after the restore checks that the same cause yields the same job id.
     """
-    jobs, key = 3 * ("jobs" in world.plan.work), f"key-of-{len(world.books.runs)}"
+    jobs = 3 * ("jobs" in world.plan.work)
+    key = f"key-of-{len(world.bank.runs)}"
 
     async def start(node: Node) -> None:
-        await tellers.order(node, BUSY[0], "hold", 5.0, seconds=1.5, interval=0.7, jobs=jobs)
+        await bank_clients.order(node, BUSY[0], "hold", 5.0, seconds=1.5, interval=0.7, jobs=jobs)
         await _order_many(node, "look", jobs=min(jobs, 1))
 
-    world.attempt(world.clients[-1], start)
+    world.try_on(world.clients[-1], start)
     orders = Order("transfer", key, to=BUSY[1], jobs=jobs), Order("hold", key, seconds=0.01, jobs=jobs)
 
     async def repeat(node: Node) -> None:
         for account, order in zip(BUSY, orders, strict=True):
-            await tellers.order_once(node, account, order, 5.0)
+            await bank_clients.order_once(node, account, order, 5.0)
 
     def on_any_node() -> None:
-        world.attempt(world.rng.choice(world.hosts), repeat)
+        world.try_on(world.rng.choice(world.hosts), repeat)
 
     return on_any_node
 
@@ -221,57 +228,58 @@ def require_service(world: World) -> None:
     health.require_service(world)
 
     async def probe(node: Node) -> None:
-        await asyncio.gather(*(tellers.order(node, each, "look", 2.0) for each in ACCOUNTS))
+        await asyncio.gather(*(bank_clients.order(node, each, "look", 2.0) for each in ACCOUNTS))
 
-    world.insist("a healed cluster runs its actors", world.clients[0], probe)
+    world.retry_on("a healed cluster runs its actors", world.clients[0], probe)
 
 
 def require_settled(world: World) -> None:
     """Require that all messages, timers and jobs finish, and that all nodes then see the same accounts."""
-    books = world.books
+    bank = world.bank
     stores = [store_of(node.started) for node in world.running(world.members)]
-    _until_done(world, "sent messages, timers and results arrive", lambda: books.waiting)
-    _until_done(world, "the outbox and the queues empty", lambda: [*filter(None, map(_work_in, stores))])
-    if books.total:
-        world.fail("the total is constant", f"it has changed by {books.total}")
+    _until_done(world, "sent messages, timers and results arrive", lambda: bank.waiting)
+    _until_done(world, "the outbox and the queues drain", lambda: [*filter(None, map(_work_in, stores))])
+    if bank.total:
+        world.fail("money is conserved", f"the total changed by {bank.total}")
     for node in world.running(world.hosts):
-        latest = {accounts: books.runs_of(accounts) for accounts in node.observed}
-        world.until("an observer gets the latest answer", partial(node.observed.__eq__, latest), node.name)
+        latest = {accounts: bank.runs_of(accounts) for accounts in node.observed}
+        world.wait_until("an observer gets the latest reply", partial(node.observed.__eq__, latest), node.name)
         if node.copied is not None:
-            world.until("a reader misses no change", partial(_has_latest_copy, node), node.name)
+            world.wait_until("a feed consumer misses no change", partial(_has_latest_copy, node), node.name)
         for account in ACCOUNTS:
-            world.insist(
-                "a healthy cluster serves", node.host, partial(tellers.query, account=account, timeout=2.0)
+            world.retry_on(
+                "a healthy cluster serves", node.host, partial(bank_clients.query, account=account, timeout=2.0)
             )
-    world.until(
+    world.wait_until(
         "members apply all batches", lambda: len({each.revision for each in stores}) == 1, "some are behind"
     )
     if len({b"".join(store.snapshot() or ()) for store in stores}) > 1:
         world.fail("members have equal states", "their snapshots of the replicated actors differ")
     _check_dead_letters(world, stores[0])
-    world.counts["runs with effect"] = len(books.effects)
-    world.counts["runs without effect"] = len(books.runs) - len(books.effects)
-    world.counts.update(f"run: {run.order.kind}" for run in books.effects.values())
-    world.counts.update(books.counts + books.jobs.repeated)
+    world.counts["runs with effect"] = len(bank.effects)
+    world.counts["runs without effect"] = len(bank.runs) - len(bank.effects)
+    world.counts.update(f"run: {run.order.kind}" for run in bank.effects.values())
+    world.counts.update(bank.counts + bank.jobs.repeated)
 
 
 def _until_done(world: World, guarantee: str, find_work: Callable[[], object]) -> None:
     """Wait until `find_work` returns nothing, polling because it is too slow to call at every clock step."""
-    deadline = world.clock.now + PATIENCE_SECONDS
+    deadline = world.clock.now + LIVENESS_SECONDS
     while work := find_work():
         if world.clock.now > deadline:
-            world.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s: {work}")
+            world.fail(guarantee, f"not within {LIVENESS_SECONDS:g} s: {work}")
         world.wait(0.5)
 
 
 def _has_latest_copy(node: Node) -> bool:
-    latest = {account: state.run for account, state in node.world.books.moments[-1].items() if state.run}
+    latest = {account: state.run for account, state in node.world.bank.states[-1].items() if state.run}
     return {account: run for account, run in (node.copied or {}).items() if run != ""} == latest
 
 
 def _work_in(store: Store) -> list[object]:
     """Return the store's unfinished work, allowing each failed job one timer for a late report."""
-    data, queues = store.data, store.data.with_prefix(store_keys.actor_key(PREFIX))
+    data = store.data
+    queues = store.data.with_prefix(store_keys.actor_key(PREFIX))
     counts = [
         cast("dict[str, int]", unpack(cast("bytes", store_keys.attributes_of(row)["counts"])))
         for _, row in queues
@@ -286,7 +294,7 @@ def _work_in(store: Store) -> list[object]:
 def _check_dead_letters(world: World, store: Store) -> None:
     letters = {key: letter for key, letter in store.data.with_prefix(store_keys.DEAD) if b"hostile/" not in key}
     of_jobs = [letter for key, letter in letters.items() if PREFIX.encode() in key]
-    if (count := len(letters) - len(of_jobs)) != len(expected := world.books.dead_letters):
-        world.fail("a message that fails is a dead letter", f"{count} are stored; expected {expected}")
-    world.books.jobs.check_dead_letters({name for letter in of_jobs for name in RUN_ID.findall(str(letter))})
+    if (count := len(letters) - len(of_jobs)) != len(expected := world.bank.dead_letters):
+        world.fail("a failed message becomes a dead letter", f"{count} are stored; expected {expected}")
+    world.bank.jobs.check_dead_letters({name for letter in of_jobs for name in RUN_ID.findall(str(letter))})
     world.counts["dead letters of jobs"] = len(of_jobs)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Copy:
+class FeedCopy:
     """A consumer's copy of the accounts, with the cursor at which to resume."""
 
     restores: int
@@ -36,12 +36,12 @@ async def changes(node: Node, rng: Random) -> None:
         return
     while world.is_working:
         if rng.random() < 0.1:
-            world.copy = None
+            world.feed_copy = None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(rng.choice((0.05, 0.5, 2.0))):
                 await _read(node, items=rng.choice((1, 3, 100)))
         await asyncio.sleep(rng.uniform(0, 3 * world.plan.pause_seconds))
-    node.observers.append(node.do(_follow(node)))
+    node.observers.append(node.start_task(_follow(node)))
 
 
 async def _follow(node: Node) -> None:
@@ -51,9 +51,12 @@ async def _follow(node: Node) -> None:
 
 async def _read(node: Node, items: int | None) -> None:
     """Apply up to `items` feed items to the shared copy, checking each. Return early after a restore."""
-    world, books, began = node.world, node.world.books, node.world.clock.now
-    restores, least = books.restores, len(books.moments) - 1
-    copy = world.copy or Copy(restores, began)
+    world = node.world
+    bank = node.world.bank
+    began = node.world.clock.now
+    restores = bank.restores
+    least = len(bank.states) - 1
+    copy = world.feed_copy or FeedCopy(restores, began)
     world.counts["changes: resumed"] += copy.cursor is not None
     try:
         async with aclosing(node.caller.changes("account", Statement(), after=copy.cursor)) as feed:
@@ -61,25 +64,25 @@ async def _read(node: Node, items: int | None) -> None:
                 node.is_served = True
                 world.counts[f"changes: {type(item).__name__}"] += 1
                 if copy.restores < restores:
-                    world.violate("a restore ends all cursors", f"{node.name} has got {item} after {copy}")
-                if restores < books.restores:
+                    world.violate("a restore invalidates all cursors", f"{node.name} got {item} after {copy}")
+                if restores < bank.restores:
                     return
                 if isinstance(item, UpToDate):
-                    least = books.position_of_all(copy.runs, least)
+                    least = bank.position_of_all(copy.runs, least)
                     node.copied = copy.runs
                 else:
-                    copy = replace(copy, runs=_with(node, copy.runs, item, least, began))
-                world.copy = copy = replace(copy, cursor=item.cursor)
+                    copy = replace(copy, runs=_apply_item(node, copy.runs, item, least, began))
+                world.feed_copy = copy = replace(copy, cursor=item.cursor)
                 if items is not None and (items := items - 1) == 0:
                     return
     except CursorExpiredError as error:
         world.counts["changes: CursorExpiredError"] += 1
-        if copy.restores == books.restores and copy.began > world.jumps_until:
-            world.violate("a cursor expires only for a reason", f"{node.name} has got {error!r} after {copy}")
-        world.copy = None
+        if copy.restores == bank.restores and copy.began > world.jumps_until:
+            world.violate("a cursor expires only for a reason", f"{node.name} got {error!r} after {copy}")
+        world.feed_copy = None
 
 
-def _with(
+def _apply_item(
     node: Node,
     runs: Mapping[str, str | None],
     item: Changed[list[str]] | Deleted | QueryFailed,
@@ -90,8 +93,8 @@ def _with(
     account = f"account/{item.key}"
     if isinstance(item, QueryFailed):
         if began > node.world.unreadable_until or "UnreadableState" not in str(item.error):
-            node.world.violate("some version runs each query", f"{node.name} has got {item}")
+            node.world.violate("some version can run each query", f"{node.name} got {item}")
         return {**runs, account: None}
     [run] = item.value if isinstance(item, Changed) else [""]
-    node.world.books.position([account], [run], least, "a change is not stale")
+    node.world.bank.position([account], [run], least, "a change is not stale")
     return {**runs, account: run}

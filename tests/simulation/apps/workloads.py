@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from casty import ActorRef, CastyError, LeaseLostError
 from casty.testing.sim.process import Host
-from tests.simulation.apps import readers, tellers
+from tests.simulation.apps import bank_clients, feed_readers
 from tests.simulation.apps.accounts import ACCOUNTS
 from tests.simulation.apps.application import LEASE_SECONDS, Scheduler, Worker
 
@@ -23,14 +23,14 @@ ASK_SECONDS_MAX = 15.0
 """The bound for an ask without a timeout. By then, an unresponsive peer has been disconnected."""
 
 
-async def _goes_on(node: Node, rng: Random) -> bool:
+async def _wait_for_next_call(node: Node, rng: Random) -> bool:
     """Sleep for a random time between calls, and return whether the workload should continue."""
     await asyncio.sleep(rng.uniform(0.001, 2 * node.world.plan.pause_seconds))
     return node.world.is_working
 
 
 async def commands(node: Node, rng: Random) -> None:
-    while node.is_member and await _goes_on(node, rng):
+    while node.is_member and await _wait_for_next_call(node, rng):
         start_commands(node, rng)
 
 
@@ -39,24 +39,27 @@ def start_commands(node: Node, rng: Random) -> None:
     features = sorted(node.features & node.world.used_features & {"field", "type"})
     for _ in range(rng.choice((1, 2, 5))) if node.may_append else ():
         is_refused = "refusals" in node.world.plan.work and rng.random() < 0.1
-        timeout, feature = rng.choice((0.05, 0.5, 5.0, 10.0)), rng.choice(("", "", *features))
-        node.maybe_cancel(node.do(node.append(timeout, feature, is_refused=is_refused)), rng)
+        timeout = rng.choice((0.05, 0.5, 5.0, 10.0))
+        feature = rng.choice(("", "", *features))
+        node.maybe_cancel(node.start_task(node.append(timeout, feature, is_refused=is_refused)), rng)
 
 
 async def burst(node: Node, rng: Random) -> None:
     """Make calls faster than they are answered, so that some are in flight when an event occurs."""
     for _ in range(12):
-        padding = tellers.LARGE_BYTES if "large results" in node.world.plan.work and rng.random() < 0.3 else 0
-        node.do(tellers.order(node, rng.choice(ACCOUNTS), "release", 10.0, padding=padding))
+        padding = (
+            bank_clients.LARGE_BYTES if "large results" in node.world.plan.work and rng.random() < 0.3 else 0
+        )
+        node.start_task(bank_clients.order(node, rng.choice(ACCOUNTS), "release", 10.0, padding=padding))
         if rng.random() < 0.3:
-            tellers.start_calls(node, rng)
+            bank_clients.start_calls(node, rng)
             start_commands(node, rng)
         await asyncio.sleep(node.world.plan.latency[1] / 2)
 
 
 async def reads(node: Node, rng: Random) -> None:
-    while node.is_member and await _goes_on(node, rng):
-        node.do(rng.choice((node.read, node.read, node.become_ready))(rng.choice((0.05, 5.0))))
+    while node.is_member and await _wait_for_next_call(node, rng):
+        node.start_task(rng.choice((node.read, node.read, node.become_ready))(rng.choice((0.05, 5.0))))
 
 
 # ------------------------------------------------------------------------------------------------------- leases
@@ -64,7 +67,7 @@ async def reads(node: Node, rng: Random) -> None:
 
 async def leases(node: Node, rng: Random) -> None:
     """Compete repeatedly for one lease with the other members and light clients."""
-    while (node.is_member or node.is_light) and await _goes_on(node, rng):
+    while (node.is_member or node.is_light) and await _wait_for_next_call(node, rng):
         await _hold(node, "job", rng.uniform(0, 2 * LEASE_SECONDS), rng.choice((0.01, 1.0, 5.0)))
 
 
@@ -83,11 +86,11 @@ async def lease_races(node: Node, rng: Random) -> None:
 async def _hold(node: Node, name: str, seconds: float, timeout: float | None) -> None:
     try:
         async with node.caller.lease(name, duration=LEASE_SECONDS, timeout=timeout) as lease:
-            node.world.note_holder(node, lease)
+            node.world.record_holder(node, lease)
             await asyncio.sleep(seconds)
     except LeaseLostError as error:
         node.world.counts["leases lost"] += 1
-        node.require_unhealthy("keeps its leases", str(error), LEASE_SECONDS)
+        node.violate_if_healthy("keeps its leases", str(error), LEASE_SECONDS)
     except (CastyError, TimeoutError) as error:
         node.world.counts[f"lease: {type(error).__name__}"] += 1
 
@@ -104,19 +107,21 @@ async def singleton(node: Node, rng: Random) -> None:
 
 async def echoes(node: Node, rng: Random) -> None:
     """Send to the `Echo` actor of random nodes, occasionally more than a connection can buffer."""
-    while not node.is_light and await _goes_on(node, rng):
-        to, padding = rng.choice(node.world.nodes), 300_000 if rng.random() < 0.02 else 0
-        node.do(echo(node, to, padding, rng.choice((0.05, 1.0, None))))
+    while not node.is_light and await _wait_for_next_call(node, rng):
+        to = rng.choice(node.world.nodes)
+        padding = 300_000 if rng.random() < 0.02 else 0
+        node.start_task(echo(node, to, padding, rng.choice((0.05, 1.0, None))))
 
 
 async def echo(node: Node, to: Host, padding: int = 0, timeout: float | None = None) -> None:
     """Send six concurrent messages to the `Echo` actor on `to`, then ask it and check the reply."""
-    name, sender = node.world.name_of(to), f"{node.name} {node.process.random.random()}"
+    name = node.world.name_of(to)
+    sender = f"{node.name} {node.process.random.random()}"
     ref = node.started.ref(f"echo-{name}", node=name)
     sends = asyncio.gather(*(ref.send([sender, number, bytes(padding)]) for number in range(6)))
-    await node.in_time("a send", sends, ASK_SECONDS_MAX)
+    await node.check_timeout("a send", sends, ASK_SECONDS_MAX)
     ask = ref.ask([sender, 6, b""], timeout=timeout)
-    if (answer := await node.in_time("an ask", ask, timeout or ASK_SECONDS_MAX)) != 6:
+    if (answer := await node.check_timeout("an ask", ask, timeout or ASK_SECONDS_MAX)) != 6:
         node.world.violate("an ask gets its own reply", f"{node.name} has asked {ref}, and got {answer!r}")
 
 
@@ -124,19 +129,21 @@ async def groups(node: Node, rng: Random) -> None:
     """Keep replacing this node's actor in the group, while asking and watching the group's actors."""
     if node.is_light:
         return
-    system, group = node.started, node.started.group(GROUP, Worker)
+    system = node.started
+    group = node.started.group(GROUP, Worker)
     for number in count():
         name = f"worker-{node.name}-{node.host.boots}-{number}"
         group.join(worker := await system.spawn(Worker, name=name, node=node, label=name))
         for _ in range(3):
-            if not await _goes_on(node, rng):
+            if not await _wait_for_next_call(node, rng):
                 return
-            node.do(_ask_and_watch(node, group.next()))
+            node.start_task(_ask_and_watch(node, group.next()))
         await system.stop(worker)
 
 
 async def _ask_and_watch(node: Node, ref: ActorRef[Any]) -> None:
-    world, began = node.world, node.world.clock.now
+    world = node.world
+    began = node.world.clock.now
     with contextlib.suppress(CastyError):  # it may just have stopped
         if (answer := await ref.ask("name")) != ref.name:
             world.violate("an ask gets its own reply", f"{node.name} has asked {ref}, and got {answer!r}")
@@ -151,9 +158,11 @@ async def _ask_and_watch(node: Node, ref: ActorRef[Any]) -> None:
     reason = watch.result().reason
     world.counts[f"watch: {reason}"] += 1
     if reason == "unreachable":
-        node.require_unhealthy("keeps its watches", f"{ref} is unreachable", world.clock.now - began)
+        node.violate_if_healthy("keeps its watches", f"{ref} is unreachable", world.clock.now - began)
     elif ref.name in world.workers:
-        world.violate("a watch tells the truth", f"{node.name} was told {reason!r} of {ref}, which runs")
+        world.violate(
+            "a watch reports only real terminations", f"{node.name} was told {reason!r} for running {ref}"
+        )
 
 
 # -------------------------------------------------------------------------------------------- replicated actors
@@ -162,14 +171,14 @@ async def _ask_and_watch(node: Node, ref: ActorRef[Any]) -> None:
 async def accounts(node: Node, rng: Random) -> None:
     """Make random calls to the accounts, and sometimes start an observer that lasts until the final checks."""
     if rng.random() < 0.4:
-        node.observers.append(node.do(tellers.observe(node, tellers.draw_accounts(rng))))
-    while await _goes_on(node, rng):
+        node.observers.append(node.start_task(bank_clients.observe(node, bank_clients.draw_accounts(rng))))
+    while await _wait_for_next_call(node, rng):
         if rng.random() * len(node.world.hosts) < 1.2:  # the load does not grow with the cluster
-            tellers.start_calls(node, rng)
+            bank_clients.start_calls(node, rng)
         if node.is_light:
-            node.do(rng.choice((tellers.send_and_query, tellers.list_keys))(node, rng))
+            node.start_task(rng.choice((bank_clients.send_and_query, bank_clients.list_keys))(node, rng))
         elif rng.random() < 0.1:
-            node.do(tellers.list_keys(node, rng))
+            node.start_task(bank_clients.list_keys(node, rng))
 
 
 USERS = {
@@ -181,5 +190,5 @@ USERS = {
     "groups": groups,
     "accounts": accounts,
     "echoes": echoes,
-    "changes": readers.changes,
+    "changes": feed_readers.changes,
 }

@@ -11,7 +11,7 @@ from unittest.mock import ANY
 
 from tests.simulation.refactorings.program import ENUMS, FILLED, Default, Hint, Instance, Members, Part, Program
 
-NOTHING: Final = "<cannot be read>"
+UNREADABLE: Final = "<cannot be read>"
 """A placeholder for a value that the reader cannot represent. No real value equals it."""
 
 
@@ -19,7 +19,7 @@ class Written(NamedTuple):
     """An abstract value, and the version that wrote it."""
 
     writer: Program
-    meaning: object
+    abstract: object
 
 
 class Attribute(NamedTuple):
@@ -47,29 +47,30 @@ class Reading:
         self.is_promised = True
         self.is_possible = True
 
-    def of(self, written: Written) -> object:
+    def read(self, written: Written) -> object:
         """Return the abstract value that the reader should get for `written`."""
-        writer, meaning = written
-        match meaning:
+        writer, abstract = written
+        match abstract:
             case Instance(number) | Members(number) if not self._finds(writer, number):
-                return self._nothing()
+                return self._unreadable()
             case Instance():
-                return self._instance(writer, meaning)
+                return self._instance(writer, abstract)
             case Members(number, members):
-                theirs, mine = writer.classes[number].parts, self.reader.classes[number].parts
+                theirs = writer.classes[number].parts
+                mine = self.reader.classes[number].parts
                 if not members <= mine.keys():
-                    return self._nothing()
+                    return self._unreadable()
                 for member in members:
                     self._compare_names(member, theirs[member], mine[member])
-                return meaning
+                return abstract
             case tuple():
-                return tuple(self.of(Written(writer, each)) for each in cast("tuple[object, ...]", meaning))
+                return tuple(self.read(Written(writer, each)) for each in cast("tuple[object, ...]", abstract))
             case _:
-                return meaning
+                return abstract
 
-    def _nothing(self) -> object:
+    def _unreadable(self) -> object:
         self.is_promised = self.is_possible = False
-        return NOTHING
+        return UNREADABLE
 
     def _finds(self, writer: Program, number: int) -> bool:
         """Return whether the reader has the class. A rename, or a move with a collision, voids the promise."""
@@ -80,30 +81,33 @@ class Reading:
             for program in (writer, self.reader)
         )
         versions = writer.classes, writer.other, self.reader.classes, self.reader.other
-        has_twin = any(each.name == mine.name and n != number for one in versions for n, each in one.items())
-        self.is_promised &= theirs.name == mine.name and (theirs.module == mine.module or not has_twin)
+        has_collision = any(
+            each.name == mine.name and n != number for one in versions for n, each in one.items()
+        )
+        self.is_promised &= theirs.name == mine.name and (theirs.module == mine.module or not has_collision)
         return True
 
     def _compare_names(self, number: int, theirs: Part, mine: Part) -> None:
         self.is_promised &= theirs.name == mine.name or number in self.reader.remedied
 
     def _instance(self, writer: Program, instance: Instance) -> object:
-        theirs, mine = writer.classes[instance.number].parts, self.reader.classes[instance.number].parts
+        theirs = writer.classes[instance.number].parts
+        mine = self.reader.classes[instance.number].parts
         stored = dict(instance.fields)
         unknown = stored.keys() - mine.keys() - self.reader.remedied
         self.is_promised &= not (unknown and mine.keys() - stored.keys())  # like a rename
         if self.kind != "reply" and any(stored[number] != theirs[number].default for number in unknown):
-            return self._nothing()  # a client stores nothing, so it may ignore fields
+            return self._unreadable()  # a client stores nothing, so it may ignore fields
         for number in stored.keys() - mine.keys():  # `migrate` gets the value of a removed field, too
             if stored[number] != theirs[number].default:
-                (removed := Reading(self.reader, self.kind)).of(Written(writer, stored[number]))
+                (removed := Reading(self.reader, self.kind)).read(Written(writer, stored[number]))
                 self.is_promised &= removed.is_promised
         fields: dict[int, object] = {}
         for number, part in sorted(mine.items()):
             if number in stored:
                 self._compare_names(number, theirs[number], part)
-                self.is_promised &= writer.known(theirs[number].hint) == self.reader.known(part.hint)
-                fields[number] = self.of(Written(writer, stored[number]))
+                self.is_promised &= writer.resolve(theirs[number].hint) == self.reader.resolve(part.hint)
+                fields[number] = self.read(Written(writer, stored[number]))
             else:
                 fields[number] = self._missing(number, part)
         return Instance(instance.number, tuple(fields.items()))
@@ -114,11 +118,11 @@ class Reading:
         if number in self.reader.remedied:
             self.is_promised &= self.kind != "reply"  # pydantic validates replies
             return FILLED
-        return ANY if part.default is Default.VARIES and self.kind != "stored" else self._nothing()
+        return ANY if part.default is Default.VARIES and self.kind != "stored" else self._unreadable()
 
     # ------------------------------------------------------------------------------------ the state of an actor
 
-    def of_state(self, state: State) -> dict[int, dict[object, object]]:
+    def read_state(self, state: State) -> dict[int, dict[object, object]]:
         """Return the rows that the reader should get for each of its attributes, by attribute number."""
         parts = self.reader.attributes
         self.is_promised &= not (parts.keys() - state.keys() and state.keys() - parts.keys())  # like a rename
@@ -127,29 +131,31 @@ class Reading:
     def _rows(self, number: int, stored: Attribute | None) -> dict[object, object]:
         part = self.reader.attributes[number]
         if stored is None:
-            return {} if part.holder else {None: self._missing(number, part)}
+            return {} if part.container else {None: self._missing(number, part)}
         self._compare_names(number, stored.part, part)
-        holders = {stored.part.holder, part.holder}
-        if len(holders) > 1 and "list" in holders:
-            return {None: self._nothing()}
-        self.is_promised &= len(holders) == 1 or holders == {"dict", "Table"}
-        if "Table" in holders:
-            self.is_promised &= len(holders) == 1 or not may_collide(part)
+        containers = {stored.part.container, part.container}
+        if len(containers) > 1 and "list" in containers:
+            return {None: self._unreadable()}
+        self.is_promised &= len(containers) == 1 or containers == {"dict", "Table"}
+        if "Table" in containers:
+            self.is_promised &= len(containers) == 1 or not may_collide(part)
             for writer in stored.writers:
-                key, hint = writer.attributes[number].key, writer.attributes[number].hint
-                self.is_promised &= writer.known(hint) == self.reader.known(part.hint)
+                key = writer.attributes[number].key
+                hint = writer.attributes[number].hint
+                self.is_promised &= writer.resolve(hint) == self.reader.resolve(part.hint)
                 self.is_promised &= key == part.key and _shape(writer, key) <= _shape(self.reader, key)
-        self.is_promised &= bool(part.holder) or stored.part.hint == part.hint
+        self.is_promised &= bool(part.container) or stored.part.hint == part.hint
         return dict(map(self._row, stored.rows))
 
     def after_write(self, state: State, rows: dict[int, Row]) -> State:
         """Return the stored state after the reader writes `rows`. A Table's other rows keep their
         old writer.
         """
-        after, reader = dict(state), self.reader
+        after = dict(state)
+        reader = self.reader
         for number, part in reader.attributes.items():
             stored = state.get(number)
-            if stored is None or not stored.part.holder == part.holder == "Table":
+            if stored is None or not stored.part.container == part.container == "Table":
                 stored = Attribute(
                     part, [Written(reader, row) for row in self._rows(number, stored).items()], []
                 )
@@ -161,7 +167,7 @@ class Reading:
         return after
 
     def _row(self, row: Written) -> Row:
-        return cast("Row", self.of(row))
+        return cast("Row", self.read(row))
 
 
 def may_collide(part: Part) -> bool:
@@ -171,7 +177,7 @@ def may_collide(part: Part) -> bool:
 
 def _shape(program: Program, hint: Hint) -> set[object]:
     """Return the names and values that determine key order. Changing one may make a Table unreadable."""
-    match hint := program.known(hint):
+    match hint := program.resolve(hint):
         case (_, first, second):
             return _shape(program, first) | _shape(program, second)
         case int() if program.classes[hint].kind in ENUMS:

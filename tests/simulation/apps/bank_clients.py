@@ -22,9 +22,9 @@ from tests.simulation.apps.accounts import (
     Notice,
     Order,
     Statement,
-    answer_in,
+    to_answer,
 )
-from tests.simulation.apps.books import has_expired
+from tests.simulation.apps.bank_model import has_expired
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
@@ -44,16 +44,17 @@ def _begin(node: Node, account: str, kind: str) -> Call:
 
 async def _ask(node: Node, name: str, account: str, sent: Order, timeout: float, key: str | None) -> Answer:
     """Send an order and return the `Answer` of the run that handled it. Raise if no run's answer arrives."""
-    world, began = node.world, node.world.clock.now
+    world = node.world
+    began = node.world.clock.now
     try:
         ask = node.caller.ref(account).ask(sent, timeout=timeout, idempotency_key=key)
-        answer = answer_in(await node.in_time(name, ask, timeout))
+        answer = to_answer(await node.check_timeout(name, ask, timeout))
     except (CastyError, Declined) as error:
         world.counts[f"order: {type(error).__name__}"] += 1
-        answer = answer_in(error)
+        answer = to_answer(error)
         if isinstance(error, CastyError) and not (isinstance(error, ActorFailedError) and answer.run):
             if not _is_provoked(node, account, sent, error):
-                _inspect_error(node, name, error, began, timeout)
+                _check_error(node, name, error, began, timeout)
             raise
     else:
         world.counts["order: done"] += 1
@@ -69,8 +70,10 @@ def _is_provoked(node: Node, account: str, sent: Order, error: CastyError) -> bo
         case NotPermittedError():
             return isinstance(sent, Notice)
         case IdempotencyKeyReusedError():
-            if all(run.order == sent for run in node.world.books.keyed[account, sent.source]):
-                node.world.violate("only another message is refused for its key", f"{sent} got {error!r}")
+            if all(run.order == sent for run in node.world.bank.keyed[account, sent.source]):
+                node.world.violate(
+                    "key reuse is reported only for a different message", f"{sent} got {error!r}"
+                )
             return True
         case _:
             return False
@@ -83,7 +86,8 @@ async def order(
 
     A run that raises counts as committed, although it changes nothing.
     """
-    world, call = node.world, _begin(node, account, kind)
+    world = node.world
+    call = _begin(node, account, kind)
     message = (Notice if is_forged else Order)(kind, call.number, **fields)
     try:
         answer = await _ask(node, str(call), account, message, timeout, None)
@@ -92,53 +96,64 @@ async def order(
         raise
     world.history.end(call, None)
     if call.index is not None and answer != (
-        (run := world.books.effects[call.index, call.position]).error,
+        (run := world.bank.effects[call.index, call.position]).error,
         run.id,
     ):
-        world.violate("a reply is that of the run that took effect", f"{call} got {answer}, not that of {run}")
+        world.violate("a reply comes from the committed run", f"{call} got {answer}; committed: {run}")
 
 
 async def order_once(node: Node, account: str, message: Order, timeout: float) -> None:
     """Send an order with its `source` as the idempotency key, and check that retries get the first answer."""
-    books, name = node.world.books, f"{message} from {node.name} to {account}"
-    runs = books.keyed[account, message.source]
-    earlier, time, restores = runs.copy(), books.time, books.restores
+    bank = node.world.bank
+    name = f"{message} from {node.name} to {account}"
+    runs = bank.keyed[account, message.source]
+    earlier = runs.copy()
+    time = bank.time
+    restores = bank.restores
     answer = await _ask(node, name, account, message, timeout, str(message.source))
     run = next((run for run in runs if (run.error, run.id) == answer and run.order == message), None)
     if run is None:
-        node.world.violate("a repetition gets the first answer", f"{name} got {answer}; its runs: {runs}")
-    elif run in earlier and restores == books.restores:
-        node.world.counts["answers repeated"] += 1
+        node.world.violate("a retry gets the first answer", f"{name} got {answer}; its runs: {runs}")
+    elif run in earlier and restores == bank.restores:
+        node.world.counts["retries answered from the store"] += 1
         if run.error == "ActorFailedError" or has_expired(run, time):
-            node.world.violate("a key keeps no failure, and expires", f"{name} got that of {run} at {time}")
+            node.world.violate(
+                "keys expire, and store no failures", f"{name} got the answer of {run} at {time}"
+            )
 
 
-def _inspect_error(node: Node, call: str, error: CastyError, began: float, timeout: float) -> None:
+def _check_error(node: Node, call: str, error: CastyError, began: float, timeout: float) -> None:
     if not isinstance(error, ActorFailedError):
-        node.inspect_error(call, error, began, timeout)
+        node.check_ask_failure(call, error, began, timeout)
     elif began > node.world.unreadable_until or "UnreadableState" not in str(error):
-        node.world.violate("some version runs each message", f"{call} has raised {error!r}")
+        node.world.violate("some version can run each message", f"{call} raised {error!r}")
 
 
 async def query(node: Node, account: str, timeout: float, others: tuple[str, ...] = ()) -> None:
     """Query accounts, and check that the reply is a consistent, current state that includes earlier orders."""
-    world, books, began = node.world, node.world.books, node.world.clock.now
-    restores, needed = books.restores, len(books.moments) - 1
-    earlier, count = node.orders.pop(account, []), len(world.history.calls)
+    world = node.world
+    bank = node.world.bank
+    began = node.world.clock.now
+    restores = bank.restores
+    needed = len(bank.states) - 1
+    earlier = node.orders.pop(account, [])
+    count = len(world.history.calls)
     try:
         runs = await node.caller.ref(account).ask(Statement(others), timeout=timeout)
     except CastyError as error:
-        _inspect_error(node, f"a query of {node.name} to {account}", error, began, timeout)
+        _check_error(node, f"a query of {node.name} to {account}", error, began, timeout)
         raise
     world.counts["query: done"] += 1
     node.is_served = True
-    if restores != books.restores:
+    if restores != bank.restores:
         return
     world.history.settle(node.process, count)
     accounts = account, *others
-    books.position(accounts, runs, needed, "a query shows one moment, and is not stale")
-    own = [books.effects[call.index, call.position] for call in earlier if call.index is not None]
-    books.position(accounts, runs, max((each.position for each in own), default=0), "a query shows own orders")
+    bank.position(accounts, runs, needed, "a query is consistent and not stale")
+    own = [bank.effects[call.index, call.position] for call in earlier if call.index is not None]
+    bank.position(
+        accounts, runs, max((each.position for each in own), default=0), "a query reads its caller's writes"
+    )
 
 
 async def send_and_query(node: Node, rng: Random) -> None:
@@ -153,7 +168,8 @@ async def send_and_query(node: Node, rng: Random) -> None:
 
 async def give_up_and_query(node: Node, rng: Random) -> None:
     """Abandon an order by timeout or cancellation, and check that a query then settles its outcome."""
-    account, seconds = rng.choice(ACCOUNTS), rng.choice((0.001, 0.01, 0.05))
+    account = rng.choice(ACCOUNTS)
+    seconds = rng.choice((0.001, 0.01, 0.05))
     with contextlib.suppress(CastyError, TimeoutError):
         if rng.random() < 0.5:
             await order(node, account, "release", seconds)
@@ -163,7 +179,7 @@ async def give_up_and_query(node: Node, rng: Random) -> None:
     await query(node, account, 5.0)
 
 
-def note_dead_order(node: Node, sent: Order, dead: DeadLetter) -> None:
+def record_dead_order(node: Node, sent: Order, dead: DeadLetter) -> None:
     node.dead_orders.add(sent.source)
     if isinstance(sent.source, int) and not dead.may_be_handled:
         node.world.history.refuse(node.world.history.calls[sent.source], dead.reason)
@@ -171,19 +187,20 @@ def note_dead_order(node: Node, sent: Order, dead: DeadLetter) -> None:
 
 async def list_keys(node: Node, rng: Random) -> None:
     """List the accounts, and check that each one's presence or absence was true at some point in the call."""
-    books = node.world.books
-    restores, least = books.restores, len(books.moments) - 1
+    bank = node.world.bank
+    restores = bank.restores
+    least = len(bank.states) - 1
     timeout = rng.choice((0.05, 5.0))
 
     async def read() -> list[str]:
         return [f"account/{key}" async for key in node.caller.keys("account", timeout=timeout)]
 
-    found = await node.in_time("keys", read(), 3 * timeout)  # earlier orders and two pages
+    found = await node.check_timeout("keys", read(), 3 * timeout)  # earlier orders and two pages
     node.world.counts["keys: done"] += 1
-    for account in ACCOUNTS if restores == books.restores else ():
-        exists = {books.runs_of([account], each) != [""] for each in range(least, len(books.moments))}
+    for account in ACCOUNTS if restores == bank.restores else ():
+        exists = {bank.runs_of([account], each) != [""] for each in range(least, len(bank.states))}
         if found.count(account) not in exists:
-            node.world.violate("the keys are not stale", f"{node.name} has got {found}; wrong: {account}")
+            node.world.violate("the keys are not stale", f"{node.name} got {found}; wrong: {account}")
 
 
 def draw_accounts(rng: Random) -> tuple[str, ...]:
@@ -196,7 +213,8 @@ def _draw_fields(work: Collection[str], rng: Random, chain: tuple[str, ...]) -> 
 
     Nested asks often revisit an account, and occasionally one in `chain`, which is a reentrancy error.
     """
-    asks, free = list[Ask](), [each for each in ACCOUNTS if each not in chain]
+    asks = list[Ask]()
+    free = [each for each in ACCOUNTS if each not in chain]
     for _ in range(rng.choice((0, 0, 0, 1, 2, 3)[: 7 - len(chain)]) if "transactions" in work and free else 0):
         account = rng.choice(free if rng.random() < 0.9 else chain)
         fields = _draw_fields(work, rng, (*chain, account) if account in free else ACCOUNTS)
@@ -231,7 +249,8 @@ def start_calls(node: Node, rng: Random) -> None:
     work = node.world.plan.work
     kinds = (*KINDS, "give up", "query", *("once", "once", "send once") * ("keys" in work))
     for _ in range(rng.choice((1, 1, 3, 6))):
-        kind, timeout = rng.choice(kinds), rng.choice((0.05, 5.0, 5.0, 10.0))
+        kind = rng.choice(kinds)
+        timeout = rng.choice((0.05, 5.0, 5.0, 10.0))
         if kind == "give up":
             call = give_up_and_query(node, rng)
         elif kind == "query":
@@ -250,23 +269,28 @@ def start_calls(node: Node, rng: Random) -> None:
                 "is_forged": rng.random() < 0.02,
             }
             call = order(node, account, kind, timeout, **fields)
-        node.maybe_cancel(node.do(call), rng)
+        node.maybe_cancel(node.start_task(call), rng)
 
 
 async def observe(node: Node, accounts: tuple[str, ...]) -> None:
     """Observe accounts forever, and check that replies never go back in time except after a restore."""
-    world, books = node.world, node.world.books
+    world = node.world
+    bank = node.world.bank
     while True:
-        restores, least, began = books.restores, len(books.moments) - 1, world.clock.now
+        restores = bank.restores
+        least = len(bank.states) - 1
+        began = world.clock.now
         try:
             async for runs in node.caller.ref(accounts[0]).observe(Statement(accounts[1:])):
-                node.is_served, node.observed[accounts] = True, runs
+                node.is_served = True
+                node.observed[accounts] = runs
                 world.counts["answers observed"] += 1
-                if restores == books.restores:
-                    least = books.position(accounts, runs, least, "an observer never goes back")
+                if restores == bank.restores:
+                    least = bank.position(accounts, runs, least, "an observer never sees an older state")
                 else:
-                    restores, least = books.restores, 0
+                    restores = bank.restores
+                    least = 0
                 began = world.clock.now
         except ActorFailedError as error:
-            _inspect_error(node, f"the observer on {node.name}", error, began, 0.0)
+            _check_error(node, f"the observer on {node.name}", error, began, 0.0)
         await asyncio.sleep(0.5)
