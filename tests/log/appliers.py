@@ -1,4 +1,4 @@
-"""An `Applier` without a cluster: tests feed it entries, and check what it did."""
+"""A test bench that feeds log entries to an `Applier` without a cluster, and records what it does."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.snapshots import DATA, with_data
 
 
 def entry_of(command: object) -> Entry:
-    """None is a no-op, and an entry stays as it is."""
+    """Wrap a command or batch in a log entry. None becomes a no-op, and an `Entry` is returned unchanged."""
     if command is None:
         return Entry(Term(1), EntryKind.NOOP, b"")
     if isinstance(command, Entry):
@@ -37,14 +37,14 @@ def entry_of(command: object) -> Entry:
 
 
 def batch(previous: int, number: int) -> Batch:
-    """It has the stamp `number`, and adds that as a key. The stamp 0 is that of an empty store."""
+    """Return a batch with revision `number` that follows `previous` (0 for an empty store) and adds one key."""
     writes = Writes()
     writes.keys[number.to_bytes(2)] = b""
     return Batch(previous.to_bytes(16) if previous else b"", number.to_bytes(16), Millis(number), writes)
 
 
 def states_in(data: bytes) -> tuple[Store, bytes | None]:
-    """The store in the data of a snapshot, and the state of the callback."""
+    """Decode a snapshot into its store and the apply callback's state, which is None if absent."""
 
     def read(offset: int, size: int) -> bytes:
         return data[offset : offset + size]
@@ -67,7 +67,7 @@ def _ignore(value: object) -> None:
 
 
 class Bench:
-    """An applier whose values are pickles, and what it did."""
+    """An `Applier` for pickled commands with a fake disk, which records its snapshots and fatal errors."""
 
     def __init__(
         self,
@@ -83,9 +83,9 @@ class Bench:
         self.may_save.set()
         self.save_error: Exception | None = None
         self.is_overtaken = False
-        """By a snapshot of the leader's, which is on its way to the disk."""
+        """Whether a newer snapshot from the leader is being written, so that local ones are not saved."""
         self.stored: tuple[Entry, ...] = ()
-        """The log on the disk, from entry 1 on."""
+        """The log on the fake disk, starting at index 1."""
         self.read_error: StorageError | None = None
         self.map = Store()
         sources = Sources(read or self.read, self.read_chunk, decode, Skips(skips))
@@ -93,7 +93,7 @@ class Bench:
         self.applier = Applier(self.map, sources, schedule, self.save, self.fatal.append)
 
     async def read(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """One entry at a time, as if each took `bytes_max`."""
+        """Read a single entry from the fake disk, as if each entry filled `bytes_max`."""
         if self.read_error is not None:
             raise self.read_error
         return self.stored[first - 1 : first]
@@ -111,7 +111,7 @@ class Bench:
         return DATA[snapshot][offset : offset + size]
 
     def commit(self, first: int, *commands: Any) -> list[asyncio.Future[bool]]:
-        """Commits them from index `first` on (see `entry_of`). A future is True when its command is applied."""
+        """Commit `commands` from index `first` on, and return futures that resolve when each is applied."""
         futures: list[asyncio.Future[bool]] = [asyncio.get_running_loop().create_future() for _ in commands]
         entries = tuple(map(entry_of, commands))
         proposals = {Index(first + n): Proposal(partial(_settle, future)) for n, future in enumerate(futures)}
@@ -119,20 +119,20 @@ class Bench:
         return futures
 
     def follow(self, index: int) -> None:
-        """Another node's command, which is its index, is committed. The disk has it, too."""
+        """Store and commit a command that another node proposed. The command's value is its index."""
         entry = Entry(Term(1), EntryKind.COMMAND, pickle.dumps(index))
         self.stored += (entry,)
         self.applier.submit(Committed(Index(index), (entry,), {}))
 
     def store(self, first: int, last: int) -> None:
-        """Hands over committed entries that are on the disk: the commands are their indexes."""
+        """Tell the applier that entries `first` to `last` are committed on disk. Each value is its index."""
         self.stored = tuple(
             Entry(Term(1), EntryKind.COMMAND, pickle.dumps(index)) for index in range(1, last + 1)
         )
         self.applier.submit(Stored(Index(first), Index(last)))
 
     async def applied(self, index: int) -> None:
-        """Waits until both states have come so far."""
+        """Wait until both the store and the apply callback have reached `index`."""
         await until(lambda: self.applier.last_applied == index)
 
     def set_callbacks(self, apply: Any = _ignore, create: Any = bytes, restore: Any = _ignore) -> None:
@@ -140,7 +140,7 @@ class Bench:
         self.applier.set_snapshot_callbacks(create, restore)
 
     async def ready_for_snapshots(self, apply: Any = _ignore, create: Any = bytes) -> None:
-        """Has both kinds of callback, and the command "a" behind it."""
+        """Set the apply and snapshot callbacks, and apply the command "a"."""
         self.set_callbacks(apply, create)
         self.commit(1, "a")
         await self.applied(1)
@@ -154,7 +154,7 @@ class Bench:
 
 @contextlib.asynccontextmanager
 async def bench(**options: Any) -> AsyncIterator[Bench]:
-    """An applier at work."""
+    """Yield a `Bench` whose applier is running."""
     made = Bench(**options)
     working = [asyncio.create_task(run()) for run in (made.applier.run_store, made.applier.run_callbacks)]
     try:

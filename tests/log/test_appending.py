@@ -42,7 +42,7 @@ class Order:
 
 @pytest.mark.extended
 async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> None:
-    """FORM-3, COMMIT-3; wait_ready, is_leader and leader_id say what happened."""
+    """FORM-3, COMMIT-3: `wait_ready`, `is_leader` and `leader_id` reflect the cluster's state."""
     async with cluster() as nodes:
         machines = [Recorder(each) for each in nodes]
         leader = await leader_of(nodes)
@@ -58,7 +58,9 @@ async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> Non
 
 @pytest.mark.extended
 async def test_false_means_certainly_not_appended() -> None:
-    """COMMIT-4; rules 27b and 55: on a follower, on a node without Raft, and during the start."""
+    """COMMIT-4; rules 27b and 55: `append_command` returns False on a follower, on a node without Raft, and
+    during startup.
+    """
     async with cluster() as nodes, client(nodes[0]) as outside:
         machines = [Recorder(each) for each in nodes]
         leader = await leader_of(nodes)
@@ -78,7 +80,7 @@ async def test_false_means_certainly_not_appended() -> None:
 
 
 async def test_a_loop_of_retries_does_not_block_other_tasks() -> None:
-    """Without a wait in each call, the node would never become leader."""
+    """If a refused call did not yield to the event loop, the node would never become leader."""
     async with node(size=1, node_id="a") as alone:
         await within(_try_again_and_again(alone))
 
@@ -90,7 +92,9 @@ async def _try_again_and_again(system: DistributedActorSystem) -> None:
 
 @pytest.mark.extended
 async def test_a_leader_without_a_majority_raises_commit_uncertain() -> None:
-    """COMMIT-4, LEADER-4: never False; after the timeout, and when it steps down."""
+    """COMMIT-4, LEADER-4: The call raises at its timeout or when the leader steps down, and never returns
+    False.
+    """
     async with cluster(election_timeout=1.0) as nodes:
         leader = await leader_of(nodes)
         await asyncio.gather(*(each.shutdown() for each in others(nodes, leader)))
@@ -117,7 +121,7 @@ async def test_a_cancelled_append_leaves_no_inflight_call() -> None:
 
 @pytest.mark.extended
 async def test_a_slow_callback_causes_no_election() -> None:
-    """MSG-6, COMMIT-4: callbacks do not run in the step path."""
+    """MSG-6, COMMIT-4: Callbacks run outside the steps of the Raft core."""
     async with cluster(election_timeout=0.8) as nodes:
         leader = await leader_of(nodes)
         term = raft_of(leader).status().term
@@ -139,11 +143,11 @@ async def test_a_slow_callback_causes_no_election() -> None:
 
 
 async def test_a_callback_that_is_set_late_gets_everything_from_the_start() -> None:
-    """COMMIT-3, COMMIT-4: without a callback, True means committed. With one, it means applied here."""
+    """COMMIT-3, COMMIT-4: Without a callback, True means committed. With one, it means applied here."""
     async with cluster(1) as (alone,):
         for number in range(200):
             assert await alone.append_command(number)
-        assert alone.last_applied == 1, "the first entry, which is no command"
+        assert alone.last_applied == 1, "the first entry is not a command"
         machine = Recorder(alone)
         assert await alone.append_command("last")
         assert machine.commands == [*range(200), "last"]
@@ -151,7 +155,7 @@ async def test_a_callback_that_is_set_late_gets_everything_from_the_start() -> N
 
 @pytest.mark.extended
 async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_names() -> None:
-    """VALUE-2: every node applies its own decoded copy."""
+    """VALUE-2: Every node applies its own decoded copy."""
     async with cluster(trusted_modules=()) as nodes:
         seen: list[list[Order]] = []
         for each in nodes:
@@ -170,7 +174,7 @@ async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_na
 
 @pytest.mark.extended
 async def test_a_command_that_a_node_cannot_read_stops_raft_there() -> None:
-    """COMMIT-3: a state that lacks one command must not get the next one."""
+    """COMMIT-3: A state that lacks one command must not get the next one."""
     with pytest.raises(StorageError, match=r"entry 2 cannot be decoded.*register_type"):  # noqa: PT012 (the block is what raises)
         async with cluster() as nodes:
             leader = await leader_of(nodes)
@@ -190,7 +194,7 @@ async def test_a_command_that_a_node_cannot_read_stops_raft_there() -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize("form", ["function", "partial", "method"])
 async def test_commands_may_be_dataclasses_of_the_callbacks_own_package(form: str, tmp_path: Path) -> None:
-    """VALUE-2, COMMIT-3: on the followers, and on each node that reads its own log again."""
+    """VALUE-2, COMMIT-3: On the followers, and on each node that reads its own log again."""
 
     class Kept:
         def __init__(self) -> None:
@@ -220,7 +224,7 @@ async def test_commands_may_be_dataclasses_of_the_callbacks_own_package(form: st
 
 @dataclass
 class Offer:
-    """Refuses expired offers, like a program that validates its input."""
+    """A command that rejects expired offers in `__post_init__`, as input validation might."""
 
     until: int
     now: ClassVar[int] = 0
@@ -234,8 +238,9 @@ class Offer:
 async def test_a_command_that_its_class_refuses_by_now_is_applied_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """COMMIT-6: a class may validate its fields; old commands are still applied after a restart and by late
-    members."""
+    """COMMIT-6: A class may validate its fields; old commands are still applied after a restart and by late
+    members.
+    """
     each = durable(tmp_path)
     for now in (0, 10):
         monkeypatch.setattr(Offer, "now", now)
@@ -248,10 +253,11 @@ async def test_a_command_that_its_class_refuses_by_now_is_applied_again(
 
 
 async def test_a_command_that_only_its_sender_could_read_is_refused_before_it_is_appended() -> None:
-    """VALUE-2, COMMIT-3: if it were committed, it would end Raft on every other node."""
+    """VALUE-2, COMMIT-3: Once committed, such a command would stop Raft on every other node."""
     applied: list[Any] = []
     async with cluster(1) as (alone,):
-        alone.set_apply_callback(applied.append)  # whose package, and hints, say nothing of orders
+        # This callback's package and annotations do not name the command's class.
+        alone.set_apply_callback(applied.append)
         with pytest.raises(
             SerializationError, match=r"type .*test_appending:Order may be unknown to other members"
         ):
@@ -263,12 +269,14 @@ async def test_a_command_that_only_its_sender_could_read_is_refused_before_it_is
 
 @pytest.mark.extended
 async def test_very_many_small_commands_fit_their_frames() -> None:
-    """LEADER-8, frame_bytes_max and batch_bytes_max: with the smallest frame that is allowed, too."""
-    # Three nodes in one loop that encodes thousands of commands answer late.
+    """LEADER-8: Appends respect frame_bytes_max and batch_bytes_max, even with the smallest allowed
+    frame size.
+    """
+    # Three nodes that share a loop respond slowly while it encodes thousands of commands.
     async with cluster(max_frame_size=64 << 10, election_timeout=2.5) as nodes:
         machines = [Recorder(each) for each in nodes]
         leader = await leader_of(nodes)
-        # 2,500 entries without any data are more than a frame, if their overhead is not counted.
+        # The overhead alone of 2,500 empty entries exceeds a frame.
         for _ in range(2):
             outcomes = await asyncio.gather(*(leader.append_command(None, timeout=BOUND) for _ in range(2500)))
             assert outcomes == [True] * 2500

@@ -39,8 +39,7 @@ def said(
 
 
 def test_a_cluster_that_is_forming() -> None:
-    """The text names the connected members, those that are too many, and the list that this node has
-    accepted."""
+    """The reason names the connected members, any surplus ones, and the member list that this node accepted."""
     assert said(N1) == "the cluster has not formed: 1 of 3 members is connected (n1)"
     assert said(N1, N2, N3, N4) == (
         "the cluster has not formed: 4 members are connected (n1, n2, n3, n4), and it forms with exactly 3: "
@@ -61,7 +60,7 @@ def test_a_cluster_that_has_formed_without_this_node() -> None:
 
 
 def test_a_member_of_a_cluster_that_has_formed() -> None:
-    """A leader is missing, and perhaps a majority to elect one."""
+    """The reason says that there is no leader, and whether a majority is reachable."""
     known: dict[str, Any] = {"bound_to": THREE, "configuration": CLUSTER}
     words = "this node found no leader: it is a member of the cluster of n1, n2, n3; "
     alone = f"{words}1 of them is connected (n1)"
@@ -70,7 +69,7 @@ def test_a_member_of_a_cluster_that_has_formed() -> None:
 
 
 def test_a_learner_and_a_removed_server() -> None:
-    """They have a log, but do not vote."""
+    """Learners and removed servers have a log, but do not vote."""
     other = N4
     for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "not a member")):
         words = said(other, N1, me=other, bound_to=THREE, configuration=configuration)
@@ -81,17 +80,17 @@ def test_a_learner_and_a_removed_server() -> None:
 
 
 def test_a_voter_that_has_lost_its_disk() -> None:
-    """FORM-1: the text names its node id among the voters, so it says why this node is not one of them."""
+    """FORM-1: The text names its node id among the voters, so it says why this node is not one of them."""
     other = server(3, store=9)
     words = said(other, N1, me=other, bound_to=THREE, configuration=CLUSTER)
     assert "it is not a member of the cluster of n1, n2, n3, because it has lost the data of n3; " in words
 
 
-# What the core says.
+# Reasons as the Raft core reports them.
 
 
 def test_the_operator_is_not_told_to_stop_members_of_a_formed_cluster() -> None:
-    """FORM-11: more nodes are connected than expected, but all of them are members."""
+    """FORM-11: More nodes are connected than expected, but all of them are members."""
     n4 = fresh(3, me=N4, discovered=False)
     n4.discovers(*THREE, N4, formed=THREE)
     assert n4.notices == [WaitingToBeAdded(N4, THREE)]
@@ -99,7 +98,7 @@ def test_the_operator_is_not_told_to_stop_members_of_a_formed_cluster() -> None:
 
 
 def test_a_size_that_differs_from_the_locked_list_is_logged_at_the_start() -> None:
-    """The option does not change the list. When the cluster has formed, the option means nothing any more."""
+    """The size option does not change a locked member list, and is ignored once the cluster has formed."""
     recovered = Recovered(N1.store_id, HardState(Term(1), None, THREE))
     n1 = Server(recovered, options=Options(expected_size=5))
     assert n1.notices == [UnexpectedSize(5, THREE)]
@@ -110,7 +109,7 @@ def test_a_size_that_differs_from_the_locked_list_is_logged_at_the_start() -> No
 
 
 def test_peer_controlled_text_does_not_defeat_notice_deduplication() -> None:
-    """ERROR-3: one that claims to lead term after term would fill the log."""
+    """ERROR-3: Otherwise a peer that claims to lead in term after term would fill the log."""
     n1 = member(1)
     for term in (2, 3):
         n1.receives(N2, append(term, prev=(1, 1)))
@@ -125,7 +124,7 @@ def test_peer_controlled_text_does_not_defeat_notice_deduplication() -> None:
 
 @pytest.mark.extended
 async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCaptureFixture) -> None:
-    """Once in the log, and by `wait_ready`. Its seeds accept it, so there is no refusal."""
+    """The node says so once in its log and in the error of `wait_ready`. Its seeds do not refuse it."""
     async with cluster(3) as nodes, node(nodes[0], node_id="n4") as outside:
         await meshed(*nodes, outside)
         with pytest.raises(TimeoutError) as raised:
@@ -143,7 +142,7 @@ async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCapture
 
 @pytest.mark.extended
 async def test_members_may_be_restarted_with_another_size(tmp_path: Path) -> None:
-    """HELLO-4: it only counts before the cluster has formed."""
+    """HELLO-4: The size option matters only until the cluster has formed."""
     async with cluster(3, each=durable(tmp_path)):
         pass
     async with cluster(3, each=lambda number: {**durable(tmp_path)(number), "size": 3 + number % 2}) as nodes:
@@ -182,7 +181,7 @@ async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
 async def test_another_protocol_is_named_by_its_first_bytes(
     greeting: bytes, word: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """HELLO-3: as a frame, the request of a health check or a proxy is too large."""
+    """HELLO-3: Read as a frame, an HTTP request from a health check or proxy would merely look too large."""
     async with client(node_id="a") as a:
         reader, writer = await asyncio.open_connection(*a.listen)
         writer.write(greeting)
@@ -193,7 +192,7 @@ async def test_another_protocol_is_named_by_its_first_bytes(
 
 
 async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: Path) -> None:
-    """With TLS 1.3 it learns of it only after its own handshake."""
+    """With TLS 1.3, the dialing node learns of the rejection only after its own handshake has finished."""
     ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
     mine, other = ours.issue("a"), theirs.issue("b")
     other = type(other)(other.cert, other.key, ours.file)  # it trusts a, but a does not trust it
@@ -204,7 +203,7 @@ async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: 
 
 
 async def test_a_seed_that_cannot_be_reached_is_named(tmp_path: Path) -> None:
-    """Until it can be reached."""
+    """The seed is reported only until it becomes reachable."""
     async with client(node_id="a") as a:
         port = a.listen.port
     async with node(f"127.0.0.1:{port}", node_id="b") as b:

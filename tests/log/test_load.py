@@ -19,7 +19,7 @@ from tests.log.harness import raft_of
 
 @pytest.mark.extended
 async def test_a_command_that_would_wait_too_long_is_refused() -> None:
-    """COMMIT-4: the caller gets a definite error at once instead of an uncertain one later."""
+    """COMMIT-4: The caller gets a definite error at once instead of an uncertain one later."""
     async with cluster(1) as (alone,):
 
         async def slowly(command: object) -> None:
@@ -45,7 +45,7 @@ async def sleep_for(seconds: float) -> None:
 
 @pytest.mark.extended
 async def test_under_lasting_overload_accepted_commands_succeed(virtual_time: None) -> None:
-    """COMMIT-4: the others are refused. So no caller is left uncertain."""
+    """COMMIT-4: Excess commands are refused, so no caller is left with an unknown outcome."""
     outcomes = Counter[str]()
 
     async def repeat(system: DistributedActorSystem, start: float) -> None:
@@ -74,7 +74,7 @@ async def test_under_lasting_overload_accepted_commands_succeed(virtual_time: No
 
 @pytest.mark.parametrize("before", [[2.0], [2.0, 0.0] * 3, [0.2] * 5 + [0.0] * 30])
 async def test_slow_commands_of_the_past_refuse_no_fast_ones(virtual_time: None, before: list[float]) -> None:
-    """COMMIT-4: one slow command is no overload, and fast commands correct the estimate."""
+    """COMMIT-4: One slow command does not count as overload, and fast commands correct the estimate."""
 
     async def load(system: DistributedActorSystem) -> None:
         for seconds in before:
@@ -87,7 +87,7 @@ async def test_slow_commands_of_the_past_refuse_no_fast_ones(virtual_time: None,
 
 
 async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
-    """COMMIT-4: in number and in bytes, for any timeout."""
+    """COMMIT-4: The backlog is limited in both count and bytes, whatever the callers' timeouts."""
     async with bench() as b:
         b.applier.check_overload(AHEAD_MAX + 1, None)  # nothing waits for a callback that is not there
         go = asyncio.Event()
@@ -110,7 +110,7 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
 
 @pytest.mark.extended
 async def test_members_take_their_snapshots_at_different_times() -> None:
-    """SNAP-9: otherwise equal disks would be full at the same moment."""
+    """SNAP-9: Otherwise equal disks would be full at the same moment."""
     made: list[list[int]] = []
     for seed in range(4):
         async with bench(snapshot_every=40, random=Random(seed)) as b:
@@ -127,7 +127,7 @@ async def test_members_take_their_snapshots_at_different_times() -> None:
 
 
 async def test_snapshot_is_due_at_the_byte_threshold() -> None:
-    """SNAP-9: a few large commands also fill a disk. A large state is not written for each of them."""
+    """SNAP-9: A few large commands can fill a disk too, but a large state is not rewritten for each of them."""
     async with bench(snapshot_every=1_000_000) as b:
         size = SNAPSHOT_BYTES // 4
         b.set_callbacks(create=lambda: bytes(2 * SNAPSHOT_BYTES))

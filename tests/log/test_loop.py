@@ -12,7 +12,7 @@ from tests.cluster.harness import until
 
 
 class Steps(list[Any]):
-    """A fake `Ready`: the events that it is about."""
+    """A fake `Ready` that lists the events which produced it."""
 
     has_more = False
 
@@ -37,7 +37,7 @@ class Core:
 
 
 def loop_of(core: Core, perform: Callable[[Any], None]) -> tuple[RaftLoop, list[Exception]]:
-    """A Raft loop, and the list of its failures."""
+    """Return a `RaftLoop` for `core`, and the list that collects its failures."""
     failures: list[Exception] = []
     loop = RaftLoop(perform, failures.append)
     loop.open(cast("Any", core))
@@ -71,8 +71,7 @@ async def test_events_posted_together_are_handled_in_one_step() -> None:
 
 
 async def test_the_effects_of_many_steps_are_spread_over_many_iterations() -> None:
-    """Architecture §8: one AppendEntries for each peer and loop iteration. Otherwise a peer that is far
-    behind would block the loop."""
+    """Each loop iteration sends one AppendEntries per peer, so that a lagging peer cannot block the loop."""
     core = Core()
     done: list[Any] = []
 
@@ -92,7 +91,7 @@ async def test_the_effects_of_many_steps_are_spread_over_many_iterations() -> No
 
 
 async def test_the_timer_fires_at_the_cores_deadline() -> None:
-    """ELECT-1: this is the core's only timer."""
+    """ELECT-1: The Raft core needs only this one timer."""
     core = Core()
     raft_loop, _ = loop_of(core, ignore)
     core.deadline = millis(asyncio.get_running_loop()) + 5
@@ -104,7 +103,7 @@ async def test_the_timer_fires_at_the_cores_deadline() -> None:
 
 
 async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
-    """A stopped server is better than a wrong one. The error is reported once."""
+    """A stopped server is safer than an incorrect one. The error is reported once."""
     core = Core()
     core.deadline = 0
 
@@ -121,7 +120,7 @@ async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
 
 
 async def test_end_takes_effect_in_the_middle_of_a_step() -> None:
-    """Rule 24: events posted before are dropped, and the timer is cancelled."""
+    """Rule 24: Events that were already posted are dropped, and the timer is cancelled."""
     core = Core()
     raft_loop, _ = loop_of(core, lambda ready: raft_loop.end())
     core.deadline = 0

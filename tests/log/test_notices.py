@@ -90,7 +90,7 @@ def test_a_notice_is_one_clear_line(notice: Notice, wanted: str) -> None:
 
 
 def test_a_text_that_a_peer_can_vary_does_not_make_a_log_line_new() -> None:
-    """ERROR-3: otherwise the peer could fill the log."""
+    """ERROR-3: Otherwise the peer could fill the log."""
     lines = [log_line(RequestRefused(N2, Refusal("CODE", "RULE-1", text))) for text in ("one", "two")]
     assert lines[0].text != lines[1].text
     assert lines[0].about == lines[1].about

@@ -54,9 +54,9 @@ def restarted(directory: Path, number: int, *seeds: object) -> tuple[Distributed
 
 @pytest.mark.extended
 async def test_a_node_that_restarts_alone_is_not_ready_and_says_what_is_missing(tmp_path: Path) -> None:
-    """[ACTOR-38], FORM-6: a snapshot shows that the cluster has formed, not that there is a leader.
+    """[ACTOR-38], FORM-6: A snapshot shows that the cluster has formed, not that it has a leader.
 
-    COMMIT-3: when the wait ends, the leader and the follower have applied all that was committed.
+    COMMIT-3: When the wait ends, the leader and the follower have applied everything that was committed.
     """
     await filled(tmp_path, 300)
     alone, cart = restarted(tmp_path, 1)
@@ -79,7 +79,7 @@ async def test_a_node_that_restarts_alone_is_not_ready_and_says_what_is_missing(
 
 
 async def test_a_node_alone_is_ready_when_it_leads_and_has_applied_its_log(tmp_path: Path) -> None:
-    """COMMIT-1, LEADER-2: `is_leader` is of use at once."""
+    """COMMIT-1, LEADER-2: `is_leader` is accurate as soon as the wait returns."""
     for boot in range(3):
         alone = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
         recorder = Recorder(alone)
@@ -93,7 +93,7 @@ async def test_a_node_alone_is_ready_when_it_leads_and_has_applied_its_log(tmp_p
 
 @pytest.mark.extended
 async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Path) -> None:
-    """COMMIT-3: committed is not enough."""
+    """COMMIT-3: A node is ready only when it has applied the committed entries."""
     async with cluster(each=durable(tmp_path)) as nodes:
         for each in nodes:
             each.set_apply_callback(lambda command: None)
@@ -132,7 +132,9 @@ async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Pa
 
 @pytest.mark.extended
 async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
-    """[ACTOR-38], PEER-6: it does not have what was committed meanwhile."""
+    """[ACTOR-38], PEER-6: An AppendEntries sent before the call does not cover what was committed in the
+    meantime.
+    """
     async with cluster() as nodes:
         machines = {each.node_id: Recorder(each) for each in nodes}
         leader = await append(nodes, "first")
@@ -143,7 +145,7 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
         assert await leader.append_command("second", timeout=BOUND)  # with the other follower's help
         waiting = asyncio.create_task(late.wait_ready(BOUND))
         await until(lambda: raft_host_of(late).readiness.waiters)
-        request = connection._decoder.next_frame()  # the first that waits: it left before the call
+        request = connection._decoder.next_frame()  # the oldest held frame, sent before the call
         assert request is not None
         assert request.type == p.APPEND_ENTRIES_REQ
         mesh_of(late).frame_received(connection, request)
@@ -157,7 +159,7 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
 
 @pytest.mark.extended
 async def test_each_ready_node_has_all_earlier_commands() -> None:
-    """Repeated many times, to find races between the leader's answer and the wait."""
+    """The test repeats many times, to find races between the leader's response and the wait."""
     async with cluster(heartbeat_interval=0.02) as nodes:
         machines = [Recorder(each) for each in nodes]
         for number in range(25):
@@ -168,7 +170,7 @@ async def test_each_ready_node_has_all_earlier_commands() -> None:
 
 @pytest.mark.extended
 async def test_the_wait_continues_with_a_new_leader() -> None:
-    """[ACTOR-38], ELECT-1: the old one was lost during the wait."""
+    """[ACTOR-38], ELECT-1: The old leader fails during the wait."""
     async with cluster() as nodes:
         machines = {each.node_id: Recorder(each) for each in nodes}
         leader = await append(nodes, "x")
@@ -186,7 +188,7 @@ async def test_the_wait_continues_with_a_new_leader() -> None:
 
 @pytest.mark.extended
 async def test_a_leader_without_a_majority_stops_being_ready() -> None:
-    """LEADER-4: after the time that the docstring names."""
+    """LEADER-4: The leader stops being ready within the documented time."""
     async with cluster(2, election_timeout=0.2) as nodes:
         leader = await leader_of(nodes)
         await others(nodes, leader)[0].shutdown()
@@ -196,7 +198,7 @@ async def test_a_leader_without_a_majority_stops_being_ready() -> None:
 
 
 async def test_a_missing_restore_callback_is_named(tmp_path: Path) -> None:
-    """SNAP-6: without it nothing can be applied."""
+    """SNAP-6: Without a restore callback, nothing after the snapshot can be applied."""
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         Cart(alone)
         assert await alone.append_command({"key": "k", "value": 1})
@@ -216,7 +218,7 @@ async def test_a_missing_restore_callback_is_named(tmp_path: Path) -> None:
 
 
 async def test_a_callback_may_shut_its_node_down() -> None:
-    """[ACTOR-27]: the shutdown does not wait for that callback."""
+    """[ACTOR-27] The shutdown does not wait for that callback."""
     alone = node(size=1, node_id="n1")
 
     async def apply(command: object) -> None:
@@ -237,7 +239,7 @@ async def test_without_a_callback_committed_entries_are_enough() -> None:
         for each in nodes:
             await each.wait_ready(BOUND)
             assert each.commit_index >= 2
-            assert each.last_applied == 1  # the first entry, which is no command
+            assert each.last_applied == 1  # the first entry is not a command
         recorder = Recorder(others(nodes, leader)[0])
         await others(nodes, leader)[0].wait_ready(BOUND)
         assert recorder.commands == ["x"]
@@ -260,7 +262,7 @@ async def test_a_learner_is_ready_when_it_has_the_log(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 async def test_an_ended_wait_leaves_nothing_open() -> None:
-    """After success, timeout and cancellation."""
+    """The wait cleans up after success, timeout and cancellation."""
     async with cluster() as nodes:
         follower = others(nodes, await leader_of(nodes))[0]
         await asyncio.gather(*(follower.wait_ready(BOUND) for _ in range(20)))
@@ -280,7 +282,7 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
 
 
 async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
-    """It raises an error if the start fails or the node is shut down."""
+    """`wait_ready` raises if the start fails or the node is shut down."""
     starting = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
     serving = asyncio.create_task(starting.serve())
     await asyncio.sleep(0)
@@ -299,7 +301,7 @@ async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
 
 
 async def test_a_failing_state_machine_ends_the_wait() -> None:
-    """PERSIST-4: Raft has ended there."""
+    """PERSIST-4: A node on which Raft has stopped can never become ready."""
     with pytest.raises(StorageError, match="no sense"):  # noqa: PT012 (the block is what raises)
         async with cluster(1) as (alone,):
             go = asyncio.Event()
@@ -325,7 +327,7 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
 
 @pytest.mark.extended
 async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
-    """PEER-8: it proves nothing about the time since the call."""
+    """PEER-8: A routine pong proves nothing about the time since the call."""
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         follower = others(nodes, leader)[0]

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.extended
 
 
 async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
-    """PERSIST-1, COMMIT-3, LAUNCH-6: nodes keep their identities, and all commands are applied again."""
+    """PERSIST-1, COMMIT-3, LAUNCH-6: Nodes keep their identities, and all commands are applied again."""
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
         assert await asyncio.gather(*(leader.append_command(n) for n in range(20))) == [True] * 20
@@ -47,7 +47,7 @@ async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
 
 
 async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path) -> None:
-    """SNAP-9, COMMIT-3; rules 59, 60: on followers, too."""
+    """SNAP-9, COMMIT-3; rules 59, 60: Followers take and keep snapshots too."""
     async with cluster(each=durable(tmp_path)) as nodes:
         carts = [Cart(each) for each in nodes]
         leader = await leader_of(nodes)
@@ -69,7 +69,7 @@ async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path
 
 
 async def test_a_follower_that_lacks_dropped_entries_gets_the_snapshot_in_chunks(tmp_path: Path) -> None:
-    """SNAP-2, SNAP-4, SNAP-8, the limit chunk_bytes_max."""
+    """SNAP-2, SNAP-4, SNAP-8: No chunk exceeds chunk_bytes_max."""
     async with cluster(each=durable(tmp_path), max_frame_size=64 << 10) as nodes:
         carts = {each.node_id: Cart(each) for each in nodes}
         leader = await append(nodes, {"key": "a", "value": "x"})
@@ -123,7 +123,9 @@ async def test_snapshot_every_compacts_the_log_by_itself(tmp_path: Path) -> None
 
 
 async def test_a_snapshot_above_the_limit_is_not_saved() -> None:
-    """SNAP-3, limit snapshot_bytes_max: without the log, a follower that is behind could never catch up."""
+    """SNAP-3: A snapshot above snapshot_bytes_max could not be sent, so a lagging follower would never catch
+    up.
+    """
     alone = node(size=1)
     set_core_options(alone, snapshot_bytes_max=99)
     sizes = [100, 9]
@@ -140,7 +142,9 @@ async def test_a_snapshot_above_the_limit_is_not_saved() -> None:
 
 
 async def test_members_find_each_other_when_their_seeds_have_left(tmp_path: Path) -> None:
-    """STORE-19: n4 and n5 have only n1 for a seed, which was removed and is gone when they start again."""
+    """STORE-19: The only seed of n4 and n5 is n1, which has been removed and stopped by the time
+    they restart.
+    """
     times = {"heartbeat_interval": 0.05, "election_timeout": 0.5}
     async with cluster(1, each=durable(tmp_path), **times) as (n1,):
         seed, places = str(n1.listen), {name: free_port() for name in ("n4", "n5")}

@@ -14,7 +14,7 @@ from tests.replicated.scripts import World, setup
 
 @pytest.fixture
 async def system(cluster: Cluster) -> DistributedActorSystem:
-    """The test's own node. It is not a member."""
+    """Start three members, and return the test's own non-member node."""
     return await cluster.start(3, setup)
 
 
@@ -32,5 +32,5 @@ def raw(client: Client) -> RawClient:
 
 @pytest.fixture
 def world(cluster: Cluster) -> World:
-    """It has not started."""
+    """Return a `World` that has not been started."""
     return World(cluster)

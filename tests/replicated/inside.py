@@ -28,14 +28,14 @@ def now() -> float:
 
 
 async def until(condition: Callable[[], object], seconds: float = 60) -> None:
-    """Waits in small steps of virtual time, so that the test goes on before the next frame arrives."""
+    """Wait for `condition`, polling so often that the test resumes before the next frame arrives."""
     async with asyncio.timeout(seconds):
         while not condition():
             await asyncio.sleep(0.0001)
 
 
 def stored(member: DistributedActorSystem, prefix: bytes) -> dict[bytes, bytes]:
-    """The keys with this prefix in the store of a member."""
+    """Return the keys and values with this prefix in a member's store."""
     return dict(parts_of(member).engine.store.data.with_prefix(prefix))
 
 
@@ -44,12 +44,12 @@ def host_of(cluster: Cluster, node: str) -> Host:
 
 
 def pause(cluster: Cluster, node: str, seconds: float) -> None:
-    """Stops the process of a member, as SIGSTOP does."""
+    """Freeze a member's process for `seconds`, as SIGSTOP does."""
     cluster.computers.programs[host_of(cluster, node)].process.pause(seconds)
 
 
 def cut(cluster: Cluster, sender: str, receiver: str) -> None:
-    """Holds all bytes in one direction until `heal`. The computer of the test is called "test"."""
+    """Block traffic in one direction until `Cluster.heal`. The test's own machine is named "test"."""
     addresses = [ADDRESS if name == "test" else host_of(cluster, name).address for name in (sender, receiver)]
     cluster.computers.network.cut(*addresses)
 
@@ -60,7 +60,10 @@ async def followers(cluster: Cluster) -> list[str]:
 
 
 async def hold_commits(cluster: Cluster) -> str:
-    """Lets the leader commit nothing until `heal`, and returns it. It leads for one election timeout."""
+    """Keep the leader from committing until `Cluster.heal`, and return its name.
+
+    The leader steps down after one election timeout.
+    """
     leader = await cluster.leader()
     for follower in await followers(cluster):
         cut(cluster, follower, leader)
@@ -68,7 +71,7 @@ async def hold_commits(cluster: Cluster) -> str:
 
 
 def calls_of(monkeypatch: pytest.MonkeyPatch, cls: type, name: str) -> list[tuple[Any, ...]]:
-    """The arguments of all later calls of a method."""
+    """Patch a method, and return a list that collects the positional arguments of each later call."""
     calls: list[tuple[Any, ...]] = []
     method = getattr(cls, name)
 
@@ -81,14 +84,14 @@ def calls_of(monkeypatch: pytest.MonkeyPatch, cls: type, name: str) -> list[tupl
 
 
 class RawClient:
-    """Sends any request over the connection of a light client, as a client in another language could."""
+    """A wrapper that sends arbitrary requests over a client's connection, as another implementation could."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._parts = parts_of_client(client)
 
     async def request(self, kind: str, *fields: object, session: bytes = b"", first_open: int = 0) -> Response:
-        """Sends it once. Raises the error of a refusal."""
+        """Send a request once, without retries, and return the response. Raise if it is refused."""
         await self._client.wait_ready(30)
         return await self._parts.actor_client.route.attempt(
             OutgoingRequest(kind, fields, 0, session, first_open)
@@ -104,13 +107,13 @@ class RawClient:
         return await self.request(MESSAGE, *fields, session=session, first_open=first_open)
 
     async def lease(self, name: str, *message: object) -> Any:
-        """The reply of a lease to a message in the client's own session, or the text of its failure."""
+        """Send a message to a lease's actor, and return the reply or the text of the failure."""
         await self._client.wait_ready(30)
         status, data = await self._parts.actor_client.session.call(PREFIX + name, pack(message), None, 30)
         return data.decode() if status == FAILED else unpack(data)
 
     async def take(self, name: str, millis: int, seen: int = 0, store: bytes = b"s", boot: bytes = b"b") -> Any:
-        """Takes a lease for the node n9, which never renews it."""
+        """Acquire a lease on behalf of the fictitious node n9, which never renews it."""
         return await self.lease(name, "take", seen, "n9", 16 * store, 16 * boot, millis)
 
 

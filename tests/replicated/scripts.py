@@ -1,4 +1,4 @@
-"""A replicated actor that runs the functions of a test, and a cluster with it in virtual time."""
+"""A replicated actor that runs functions supplied by a test, and a virtual-time cluster that hosts it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Read(Query[Any]):
 
 
 def do(script: Script) -> Do:
-    """A message that runs the function. The reply is its result."""
+    """Return a message that makes `Scripted` run `script` and reply with its result."""
     _scripts.append(script)
     return Do(len(_scripts) - 1)
 
@@ -46,7 +46,7 @@ def read(script: Script) -> Read:
 
 
 def note(value: object) -> Do:
-    """A message that adds the value to `notes`."""
+    """Return a message that appends `value` to `Scripted.notes`."""
     return do(lambda self, ctx: self.notes.append(value))
 
 
@@ -61,7 +61,7 @@ def _count(self: Scripted, ctx: Context) -> int:
 
 NOTES = read(lambda self, ctx: self.notes)
 ADD = do(_count)
-"""Adds 1 to `value`, and replies with the sum."""
+"""A message that increments `Scripted.value` and replies with the new value."""
 COUNT = read(lambda self, ctx: self.value or 0)
 STOP = do(lambda self, ctx: ctx.stop())
 
@@ -83,7 +83,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 @dataclass
 class World:
-    """Three members, each with its own version of the program, and the test's own node."""
+    """Three members, which can each run a different application version, and the test's non-member node."""
 
     cluster: testing.Cluster
     client: DistributedActorSystem = field(init=False)
@@ -94,7 +94,7 @@ class World:
         self.client = await self.cluster.start(3, lambda it: self._versions[str(it.node_id)](it), **options)
 
     async def deploy(self, setup: Setup, *nodes: str) -> None:
-        """Restarts these members, or else all, with another version."""
+        """Restart `nodes`, or all members if none are given, with the version that `setup` declares."""
         for node in nodes or list(self._versions):
             self._versions[node] = setup
             await self.cluster.restart(node)
@@ -103,7 +103,7 @@ class World:
         return await (await self.client.lookup(name, timeout=30)).ask(message, timeout=30)
 
     async def operate(self, op: str, **fields: object) -> Any:
-        """Asks `$replicas` on the leader."""
+        """Send an operator request to the leader's `$replicas` actor, and return the reply."""
         return await self.client.ref("$replicas", node=await self.cluster.leader()).ask({"op": op, **fields})
 
     async def fail_over(self) -> None:

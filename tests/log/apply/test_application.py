@@ -23,7 +23,7 @@ HEADER = 3
 
 
 async def test_a_command_too_large_for_a_frame_is_not_appended() -> None:
-    """LEADER-8: the largest that fits reaches every member; one byte more is in no log."""
+    """LEADER-8: The largest command that fits reaches every member, and one a byte larger enters no log."""
     async with cluster(max_frame_size=LIMIT) as nodes:
         recorders = [Recorder(each) for each in nodes]
         largest = bytes(LIMIT - COMMAND_OVERHEAD - HEADER)
@@ -44,7 +44,7 @@ def _last(system: DistributedActorSystem) -> tuple[int, int]:
 
 
 class Account:
-    """A state machine that refuses what it cannot do, and one of whose replicas may have a bug."""
+    """A state machine that rejects overdrafts. `is_faulty` gives one replica a bug."""
 
     def __init__(self, system: DistributedActorSystem, *, is_faulty: bool = False) -> None:
         self.balance = 0
@@ -68,8 +68,10 @@ def _errors_with(caplog: pytest.LogCaptureFixture, words: str) -> int:
 async def test_all_servers_continue_after_a_callback_has_raised(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """COMMIT-3, COMMIT-4: the caller gets the error. Each server logs it and skips no entry, also after a
-    restart."""
+    """COMMIT-3, COMMIT-4: The caller gets the error.
+
+    Every server logs it and skips no entry, even after a restart.
+    """
     each = durable(tmp_path)
     async with cluster(each=each) as nodes:
         accounts = [Account(system) for system in nodes]
@@ -99,7 +101,7 @@ async def test_all_servers_continue_after_a_callback_has_raised(
 async def test_a_bug_on_one_server_does_not_affect_the_others(
     where: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """COMMIT-4: only that server logs it, and only callers there get an error."""
+    """COMMIT-4: Only the faulty server logs the error, and only its callers see it."""
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         faulty = leader if where == "leader" else next(each for each in nodes if each is not leader)

@@ -20,7 +20,7 @@ from tests.support.steady_loop import block
 
 
 async def test_a_store_that_cannot_be_read_stops_raft() -> None:
-    """STORE-24: a later entry must not be applied before an earlier one."""
+    """STORE-24: A later entry must not be applied before an earlier one."""
     async with bench() as b:
         b.read_error = StorageError("entry 1 cannot be read")
         b.store(1, 3)
@@ -30,7 +30,7 @@ async def test_a_store_that_cannot_be_read_stops_raft() -> None:
 
 
 async def test_entries_that_wait_too_long_are_evicted_from_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """STORE-22: on a node whose state machine is slow, or not there yet, while others go on."""
+    """STORE-22: The backlog stays bounded on a node whose state machine is slow or not yet attached."""
     monkeypatch.setattr("casty.log.apply.backlog.MEMORY_BYTES_MAX", 1000)
     async with bench() as b:
         seen: list[Any] = []
@@ -43,7 +43,7 @@ async def test_entries_that_wait_too_long_are_evicted_from_memory(monkeypatch: p
 
 
 async def test_an_exception_without_a_readable_text_does_no_harm() -> None:
-    """Rule 57: it ends neither the runner nor Raft."""
+    """Rule 57: An exception whose `__str__` fails stops neither the applier nor Raft."""
 
     def apply(command: Any) -> None:
         if command == "a":
@@ -77,7 +77,7 @@ ERRORS = [
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("error", ERRORS, ids=type)
 async def test_every_exception_of_a_callback_is_reported(error: BaseException, is_async: bool) -> None:
-    """Rules 57, 60: that of apply to the appender, that of create to its caller; one of restore ends Raft."""
+    """Rules 57, 60: Apply and create errors go to their callers, and a restore error stops Raft."""
 
     async def later() -> None:
         await asyncio.sleep(0)
@@ -112,7 +112,9 @@ async def test_every_exception_of_a_callback_is_reported(error: BaseException, i
 def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
     fatal: type[BaseException], where: str
 ) -> None:
-    """The exception leaves the loop. Nothing more is applied to the state, which may be half changed."""
+    """The exception propagates out of the event loop, and the possibly half-changed state gets no more
+    commands.
+    """
     waiting: list[asyncio.Future[bool]] = []
 
     async def main() -> None:
@@ -149,7 +151,7 @@ COUNT = 11 * YIELD_EVERY
 
 
 async def iterations_until(b: Bench, index: int) -> int:
-    """How often another task runs until this entry is applied."""
+    """Count the event loop iterations until the entry at `index` is applied."""
     count = 0
     while b.applier.last_applied < index:
         count += 1
@@ -166,7 +168,7 @@ async def test_many_commands_let_other_tasks_run() -> None:
 
 
 async def test_many_batches_of_one_command_let_other_tasks_run() -> None:
-    """MSG-6: for example commands that were committed before the callback was set."""
+    """MSG-6: Such a backlog arises when commands are committed before the callback is set."""
     async with bench() as b:
         for index in range(1, COUNT + 1):
             b.commit(index, "x")
@@ -198,7 +200,7 @@ async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_appli
 
 
 async def test_shutdown_fails_all_waiting_callers() -> None:
-    """Rule 24: for a snapshot that has not begun, and for one that is being saved."""
+    """Rule 24: Snapshot calls fail whether their snapshot has not started or is being saved."""
     async with bench() as b:
         await b.ready_for_snapshots()
         b.may_save.clear()
@@ -213,7 +215,7 @@ async def test_shutdown_fails_all_waiting_callers() -> None:
 
 
 async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> None:
-    """Rule 24: the callback may wait for something that never comes."""
+    """Rule 24: Shutdown cannot wait for the apply callback, which might never return."""
     is_applying = asyncio.Event()
 
     async def apply(command: Any) -> None:
@@ -234,7 +236,7 @@ async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> No
 
 
 async def test_shutdown_during_an_automatic_snapshot_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    """Rule 24: no caller waits for it, and the next start does not need it."""
+    """Rule 24: No caller waits for an automatic snapshot, and the next start does not need it."""
     async with bench(snapshot_every=1) as b:
         b.may_save.clear()
         await b.ready_for_snapshots()
@@ -245,7 +247,7 @@ async def test_shutdown_during_an_automatic_snapshot_is_not_an_error(caplog: pyt
 
 
 async def test_a_snapshot_is_refused_if_its_request_is_older_than_a_callback_without_snapshots() -> None:
-    """The request was possible when it came. A snapshot without the callback's state would lose that."""
+    """The request was valid when it was made, but the snapshot would now lose the callback's state."""
     async with bench() as b:
         b.commit(1, batch(0, 1), "value")
         snapshot = b.applier.snapshotter.create()
@@ -258,7 +260,9 @@ async def test_a_snapshot_is_refused_if_its_request_is_older_than_a_callback_wit
 async def test_batches_do_not_take_the_callback_past_values_that_it_lacks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """SNAP-6, ACTOR-74: the disk has lost them to a snapshot, which the store has not reached yet."""
+    """SNAP-6, ACTOR-74: If compaction has removed commands that the callback lacks, it waits for the snapshot
+    that replaced them.
+    """
     monkeypatch.setattr("casty.log.apply.backlog.MEMORY_BYTES_MAX", -1)
     async with bench() as b:
         seen: list[Any] = []

@@ -1,4 +1,4 @@
-"""`Applier` against a model: both states, and both parts of each snapshot, are those of a prefix of the log."""
+"""`Applier` against a model: the store, the callback's state and each snapshot must match a log prefix."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ def numbers_in(store: Store) -> list[int]:
 
 
 class Model:
-    """The log. A value is its own index, and so is the stamp of a batch."""
+    """A model of the log, in which a command's value and a batch's revision equal the entry's index."""
 
     def __init__(self) -> None:
         self.commands: list[int | Batch | None] = []
         self.effective = [0]
-        """The stamps of the store, in their order."""
+        """The revisions that the store goes through, in order."""
 
     def extend(self, random: Random, share_of_values: float) -> range:
-        """Adds some entries, and returns their indexes. Some batches name a wrong stamp."""
+        """Append random entries, including batches with a wrong predecessor, and return their indexes."""
         first = len(self.commands) + 1
         indexes = range(first, first + random.choice((1, 1, 2, 9)))
         for index in indexes:
@@ -61,7 +61,7 @@ class Model:
         return [index for index in self.effective[1:] if index <= last]
 
     def snapshot(self) -> bytes:
-        """As the leader has it."""
+        """Return the snapshot that a leader would take of the whole log."""
         store = Store()
         for command in self.commands:
             if isinstance(command, Batch):
@@ -71,7 +71,7 @@ class Model:
 
 
 class Walk:
-    """Gives an applier random items, with a slow disk and slow callbacks."""
+    """A random driver for an applier with a slow disk and slow callbacks."""
 
     def __init__(self, random: Random, b: Bench, covered: Counter[str]) -> None:
         self.random = random
@@ -83,7 +83,7 @@ class Walk:
         self.outcomes: dict[int, list[CastyError | None]] = {}
         self.snapshots: list[asyncio.Future[bool]] = []
         self.discarded = 0
-        """The disk has no entry up to this one."""
+        """The highest index that compaction has removed from the disk."""
 
     async def pause(self) -> None:
         if seconds := self.random.choice((0, 0, 0.001, 0.05)):
@@ -128,7 +128,7 @@ class Walk:
         self.b.applier.submit(Stored(Index(indexes[0]), Index(indexes[-1])))
 
     async def install(self) -> None:
-        """The disk loses its entries some time before the snapshot is handed over."""
+        """Install a leader's snapshot, discarding the log some time before the applier receives it."""
         self.discarded = self.model.extend(self.random, self.share_of_values)[-1]
         await self.pause()
         self.b.restored(self.discarded, self.model.snapshot())

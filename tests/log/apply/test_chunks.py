@@ -25,7 +25,7 @@ CHUNK = 1000
 
 
 class Lines:
-    """Commands as lines in a file. It notes in which threads its methods run."""
+    """A state machine that stores commands as lines in a file, and records which threads call it."""
 
     def __init__(self, path: Path) -> None:
         path.write_bytes(b"")
@@ -53,7 +53,7 @@ class Lines:
 def member(
     directory: Path, machine: Lines, *seeds: DistributedActorSystem, **options: Any
 ) -> DistributedActorSystem:
-    """A node that sends snapshots in small chunks."""
+    """Create a node that sends snapshots in small chunks."""
     made = node(*seeds, size=1, persistence_dir=directory, **options)
     set_core_options(made, chunk_bytes_max=CHUNK)
     made.set_apply_callback(machine.apply)
@@ -62,7 +62,9 @@ def member(
 
 
 async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """ACTOR-36, SNAP-8: the snapshot is read, sent, written and restored in parts, also at the next start."""
+    """ACTOR-36, SNAP-8: The snapshot is read, sent, written and restored in chunks, including after
+    a restart.
+    """
     sizes: list[int] = []
     read = FileStorage.read_chunk
 
@@ -84,7 +86,9 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
             await until(lambda: two.path.read_bytes() == one.path.read_bytes())
             assert raft_of(n2).snapshot_index > 1
     async with member(tmp_path / "n1", again, node_id="n1"):
-        await until(lambda: again.path.read_bytes() == at_snapshot)  # alone, it commits nothing more
+        await until(
+            lambda: again.path.read_bytes() == at_snapshot
+        )  # without a majority, it commits nothing more
     assert len(sizes) > 20
     assert max(sizes) <= CHUNK
     assert threading.main_thread() not in (*two.threads["restore"], *again.threads["restore"])
@@ -92,7 +96,7 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
 
 
 async def test_a_snapshot_in_chunks_shows_the_state_between_two_commands(tmp_path: Path) -> None:
-    """ACTOR-36: commands that are applied before the chunks are read do not change it."""
+    """ACTOR-36: Commands applied before the chunks are read do not change the snapshot."""
     lines = Lines(tmp_path / "state")
     async with bench() as b:
         b.applier.set_apply_callback(lines.apply)
@@ -111,7 +115,7 @@ async def test_a_snapshot_in_chunks_shows_the_state_between_two_commands(tmp_pat
 def test_the_header_gets_the_size_of_the_store_last(
     count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REQUEST-5: the file has it in its place, and the checksum includes it."""
+    """REQUEST-5: The size is written into the file's header afterward, and the checksum covers it."""
     monkeypatch.setattr(snapshot_format, "CHUNK_BYTES", 5)
     store = Store()
     for number in range(count):
@@ -128,7 +132,7 @@ def test_the_header_gets_the_size_of_the_store_last(
 
 
 async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapshot(tmp_path: Path) -> None:
-    """ACTOR-36, STORE-11: nothing stays on the disk, and the next one succeeds."""
+    """ACTOR-36, STORE-11: A failed snapshot leaves no file behind, and the next one succeeds."""
 
     class Failing(Lines):
         fails = True
@@ -149,7 +153,7 @@ async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapsho
 
 
 async def test_a_restore_that_fails_stops_raft(tmp_path: Path) -> None:
-    """ACTOR-36, rule 60: there is no valid state, whatever the thread raised."""
+    """ACTOR-36, rule 60: A failed restore leaves no valid state, whichever exception it raised."""
 
     class Unable(Lines):
         def restore_chunks(self, chunks: Iterator[bytes]) -> None:

@@ -27,7 +27,7 @@ from tests.network.inside import node_of
 
 
 class Caller(Actor[str]):
-    """Makes the call that it is told, and keeps what that raised. `busy` is set while it waits."""
+    """An actor that makes the node call named by each message, and records the exceptions."""
 
     def __init__(self, node: DistributedActorSystem) -> None:
         self.node = node
@@ -51,7 +51,7 @@ class Caller(Actor[str]):
 
 
 class Middle(Actor[str]):
-    """Passes an ask on."""
+    """An actor that forwards each ask to another actor."""
 
     def __init__(self, to: ActorRef[str]) -> None:
         self.to = to
@@ -62,7 +62,9 @@ class Middle(Actor[str]):
 
 @contextlib.asynccontextmanager
 async def alone() -> AsyncIterator[tuple[DistributedActorSystem, Caller, dict[str, Any]]]:
-    """A node whose callback waits for what the dict has for the command; and an actor that makes calls."""
+    """Yield a one-member cluster's node, a `Caller`, and a dict of what the callback awaits for
+    each command.
+    """
     waits: dict[str, Any] = {}
     async with cluster(1) as (node,):
 
@@ -77,7 +79,7 @@ async def alone() -> AsyncIterator[tuple[DistributedActorSystem, Caller, dict[st
 
 @pytest.mark.parametrize("call", ["append_command", "wait_ready", "create_snapshot"])
 async def test_a_callback_that_would_wait_for_itself_gets_an_error(call: str) -> None:
-    """ACTOR-27: otherwise nothing would be applied any more."""
+    """ACTOR-27: Without the error, no later command would ever be applied."""
     async with alone() as (node, _, waits):
         waits["append_command"] = lambda: node.append_command("from within", timeout=None)
         waits["wait_ready"] = node.wait_ready
@@ -89,7 +91,7 @@ async def test_a_callback_that_would_wait_for_itself_gets_an_error(call: str) ->
 
 
 async def test_a_task_that_its_callback_waits_for_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    """ACTOR-36: it would wait for the callback, which waits for it. Nothing is appended."""
+    """ACTOR-36: The task and the callback would wait for each other, so the task's command is not appended."""
     monkeypatch.setattr(reentrancy, "CALLBACK_SECONDS", 0.05)
     async with alone() as (node, _, waits):
         waits["begin"] = lambda: asyncio.create_task(node.append_command("from within", timeout=None))
@@ -99,7 +101,7 @@ async def test_a_task_that_its_callback_waits_for_gets_an_error(monkeypatch: pyt
 
 
 async def test_a_task_that_a_callback_leaves_behind_may_append() -> None:
-    """ACTOR-36: the callback has returned, so there is no deadlock."""
+    """ACTOR-36: The callback has returned, so there is no deadlock."""
     async with alone() as (node, _, waits):
         later: list[asyncio.Task[bool]] = []
 
@@ -116,7 +118,7 @@ async def test_a_task_that_a_callback_leaves_behind_may_append() -> None:
 @pytest.mark.parametrize("call", ["append", "ready", "snapshot", "transfer"])
 @pytest.mark.parametrize("actor", ["caller", "middle"])
 async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, actor: str) -> None:
-    """ACTOR-36: nothing was appended; the callback and the node continue."""
+    """ACTOR-36: The actor's command is not appended, and the callback and the node keep running."""
     async with alone() as (node, caller, waits):
         await node.spawn(Middle, name="middle", to=await node.lookup("caller"))
         ref = await node.lookup(actor)
@@ -130,7 +132,10 @@ async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, ac
 @pytest.mark.extended
 @pytest.mark.parametrize(("call", "error"), [("append", CommitUncertainError), ("ready", ReentrancyError)])
 async def test_a_deadlock_between_a_callback_and_an_actor_is_ended(call: str, error: type[Exception]) -> None:
-    """ACTOR-36: the actor made its call before it was asked. An appended command is committed."""
+    """ACTOR-36: The actor called the node before the callback asked it.
+
+    A command that it had appended still commits.
+    """
     async with alone() as (node, caller, waits):
         ref = await node.lookup("caller")
         begun = asyncio.Event()
@@ -151,7 +156,7 @@ async def test_a_deadlock_between_a_callback_and_an_actor_is_ended(call: str, er
 
 
 async def test_others_append_while_a_callback_waits_for_an_actor() -> None:
-    """ACTOR-36: callers that are not part of the deadlock wait as always."""
+    """ACTOR-36: Callers that are not part of a deadlock wait normally."""
     async with alone() as (node, caller, waits):
         mute = await spawned(node, Mute(), "mute")
         ref, other = await node.lookup("mute"), await node.lookup("caller")

@@ -32,12 +32,12 @@ from tests.log.inside import raft_host_of
 from tests.values.test_readable import UNREADABLE, Positive
 
 BAD = b"\x92\x01"
-"""A value that no member can read."""
+"""A truncated msgpack value, which no member can decode."""
 
 
 @pytest.mark.extended
 async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
-    """VALUE-8: if it were committed, it would end Raft on every node at every start."""
+    """VALUE-8: Once committed, such a command would stop Raft on every node at every start."""
     async with cluster(1) as (alone,):
         machine = Recorder(alone)
         assert await alone.append_command("before")
@@ -51,21 +51,21 @@ async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
 
 
 async def test_types_are_checked_before_a_callback_is_set() -> None:
-    """VALUE-2: a later callback must be able to read the command."""
+    """VALUE-2: A later callback must be able to read the command."""
     async with cluster(1) as (alone,):
         with pytest.raises(SerializationError, match=r"type .*Positive may be unknown to other members"):
             await alone.append_command(Positive(1))
 
 
 async def propose(leader: DistributedActorSystem, data: bytes) -> None:
-    """Appends what `append_command` refuses: as another implementation may, or an earlier version."""
+    """Append raw bytes without the checks of `append_command`, as another implementation might."""
     outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     raft_host_of(leader).proposals.propose(data, outcome.set_result)
     assert await within(outcome) is None
 
 
 async def with_bad_entry(directory: Path, size: int = 1) -> str:
-    """Makes a cluster whose log has a command, an entry that cannot be read, and a command; gives its name."""
+    """Write a log with an unreadable entry between two commands, and return that entry's name."""
     async with cluster(size, each=durable(directory)) as nodes:
         await append(nodes, "before")
         leader = await leader_of(nodes)
@@ -81,7 +81,7 @@ async def until_it_ends(
     use: Callable[[list[DistributedActorSystem]], Awaitable[None]] | None = None,
     **options: Any,
 ) -> None:
-    """Runs a cluster, with a callback on each node or as `use` says, until Raft has ended on a node of it."""
+    """Run a cluster until Raft fails on a node. `use` replaces the default of setting apply callbacks."""
     async with cluster(size, each=each, **options) as nodes:
         if use is None:
             Recorder(*nodes)
@@ -94,7 +94,7 @@ async def until_it_ends(
 async def test_with_the_skip_that_the_error_names_all_members_continue(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """COMMIT-5: until every member has it, each start gives the same error."""
+    """COMMIT-5: Every start fails with the same error until the entry is in `skip_entries`."""
     name = await with_bad_entry(tmp_path, 3)
     for _ in range(2):
         with pytest.raises(StorageError, match=rf"every member skip_entries=\['{name}'\]") as caught:
@@ -112,7 +112,7 @@ async def test_with_the_skip_that_the_error_names_all_members_continue(
 
 @pytest.mark.extended
 async def test_a_member_without_the_skip_stops_and_the_others_continue(tmp_path: Path) -> None:
-    """COMMIT-5: no member skips an entry by itself."""
+    """COMMIT-5: No member skips an entry by itself."""
     name = await with_bad_entry(tmp_path, 3)
 
     def each(number: int) -> dict[str, Any]:
@@ -136,7 +136,7 @@ async def test_a_member_without_the_skip_stops_and_the_others_continue(tmp_path:
 async def test_another_entry_at_that_index_is_not_skipped_and_nothing_is_applied(
     tmp_path: Path, part: int
 ) -> None:
-    """COMMIT-5: the operator's decision was about another log."""
+    """COMMIT-5: A name that does not match means that the operator's decision was about a different log."""
     name = await with_bad_entry(tmp_path)
     parts = name.split(":")
     parts[part] = {1: "77", 2: "00000000"}[part]
@@ -147,7 +147,7 @@ async def test_another_entry_at_that_index_is_not_skipped_and_nothing_is_applied
 
 
 async def test_a_readable_entry_that_is_named_is_skipped(tmp_path: Path) -> None:
-    """COMMIT-5: the name alone decides, not whether the entry can be read."""
+    """COMMIT-5: The name alone decides, not whether the entry can be read."""
     name = await with_bad_entry(tmp_path)
     before = Index(int(name.partition(":")[0]) - 1)
     async with cluster(1, each=durable(tmp_path), skip_entries=[name]) as (alone,):
@@ -160,7 +160,7 @@ async def test_a_readable_entry_that_is_named_is_skipped(tmp_path: Path) -> None
 
 
 async def test_no_op_and_members_entries_are_not_skipped() -> None:
-    """COMMIT-5: a command is."""
+    """COMMIT-5: Only commands can be skipped."""
     skips = Skips(["1:1:00000000"])
     for kind in (EntryKind.NOOP, EntryKind.MEMBERS):
         with pytest.raises(ValueError, match=f"entry 1 is not a command but a {kind} entry on this node"):
@@ -171,7 +171,9 @@ async def test_no_op_and_members_entries_are_not_skipped() -> None:
 async def test_a_skip_is_ignored_after_a_snapshot_replaced_the_entry(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """COMMIT-5: the snapshot contains the decision of the node that took it; the log says so."""
+    """COMMIT-5: The snapshot already reflects the decision of the node that took it, and a log
+    message says so.
+    """
     name = await with_bad_entry(tmp_path)
     for boot in (1, 2):
         caplog.clear()
@@ -199,7 +201,7 @@ async def test_a_skip_is_ignored_after_a_snapshot_replaced_the_entry(
 
 @pytest.mark.extended
 async def test_a_member_that_gets_a_snapshot_needs_no_skip(tmp_path: Path) -> None:
-    """COMMIT-5: it never sees the entry."""
+    """COMMIT-5: A member that catches up from a snapshot never sees the bad entry."""
     each = durable(tmp_path)
     async with cluster(3, each=each) as nodes:
         leader = await leader_of(nodes)
@@ -235,7 +237,7 @@ async def test_a_member_that_gets_a_snapshot_needs_no_skip(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("data", [BAD, b"\xc1\x90", batch(0, 1).encode()], ids=["value", "no batch", "batch"])
 async def test_the_caller_of_a_skipped_command_gets_an_error(data: bytes) -> None:
-    """COMMIT-4, COMMIT-5: the command is committed, but not applied."""
+    """COMMIT-4, COMMIT-5: The command is committed, but not applied."""
     entry = Entry(Term(3), EntryKind.COMMAND, data)
     name = name_of(Index(1), entry)
     assert name == f"1:3:{crc32(data):08x}"
@@ -250,7 +252,7 @@ async def test_the_caller_of_a_skipped_command_gets_an_error(data: bytes) -> Non
 
 
 async def test_a_batch_that_cannot_be_read_stops_raft_and_names_the_skip() -> None:
-    """COMMIT-5: also without a callback. No later batch is applied."""
+    """COMMIT-5: Raft stops even without an apply callback, and no later batch is applied."""
     entry = Entry(Term(3), EntryKind.COMMAND, b"\xc1\x90")
     async with bench() as b:
         b.commit(1, entry, batch(0, 2))
@@ -276,6 +278,6 @@ async def test_a_batch_that_cannot_be_read_stops_raft_and_names_the_skip() -> No
 def test_an_invalid_entry_name_is_refused_before_the_start(
     names: Any, error: type[Exception], text: str
 ) -> None:
-    """COMMIT-5: a mistyped name must not be ignored."""
+    """COMMIT-5: A mistyped name must not be ignored."""
     with pytest.raises(error, match=text):
         node(size=1, skip_entries=names)

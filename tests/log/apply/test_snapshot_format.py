@@ -24,7 +24,9 @@ CHUNKS = st.lists(st.sampled_from([b"", b"\xc1", b"\1"]) | st.binary(max_size=12
 def test_a_snapshot_has_the_specified_bytes_for_all_states(
     store: list[bytes] | None, callback: list[bytes] | None, form: str
 ) -> None:
-    """REQUEST-5, KV-5: the callback's state alone is the whole snapshot, unless it looks like a header."""
+    """REQUEST-5, KV-5: Without a store, the snapshot is just the callback's state, unless that could be
+    mistaken for a header.
+    """
     of_store = b"".join(store or [])
     of_callback = b"".join(callback or [])
     forms: dict[str, Any] = {"bytes": of_callback, "iterator": iter(callback or [])}
@@ -64,7 +66,7 @@ def test_another_header_of_a_snapshot_is_an_error(text: str) -> None:
 
 
 def test_a_value_keeps_its_first_index_through_each_recovery() -> None:
-    """RESTORE-2: a batch stays as it is, and the old members become a no-op."""
+    """RESTORE-2: Recovery leaves batches unchanged, and turns old membership entries into no-ops."""
     value = Entry(Term(1), EntryKind.COMMAND, b"\x01")
     twice = as_recovered(Index(900), as_recovered(Index(7), value))
     assert twice.data == bytes.fromhex("c1c1 0000000000000007 01")
@@ -76,7 +78,7 @@ def test_a_value_keeps_its_first_index_through_each_recovery() -> None:
 
 
 def test_a_function_that_cannot_be_called_is_refused_at_once() -> None:
-    """[ACTOR-36] Otherwise each command would fail, and a snapshot would end Raft on a node that needs it."""
+    """[ACTOR-36] Otherwise every command would fail, and restoring a snapshot would stop Raft."""
 
     def create() -> bytes:
         return b""
@@ -110,7 +112,7 @@ def test_a_function_that_cannot_be_called_is_refused_at_once() -> None:
 def test_a_callback_gets_the_position_if_it_has_a_second_parameter(
     callback: Callable[..., Any], gets_position: bool
 ) -> None:
-    """Only one without a default: others belong to the application."""
+    """A second parameter with a default belongs to the application, and does not get the position."""
     callbacks = Callbacks()
     callbacks.set_apply(callback)
     assert callbacks.apply is not None

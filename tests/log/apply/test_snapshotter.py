@@ -15,7 +15,7 @@ from tests.log.appliers import bench
 
 
 async def test_a_snapshot_is_restored_without_an_apply_callback() -> None:
-    """SNAP-6: last_applied is its index."""
+    """SNAP-6: After the restore, `last_applied` is the snapshot's index."""
     async with bench() as b:
         seen: list[bytes] = []
         b.applier.set_snapshot_callbacks(bytes, seen.append)
@@ -25,7 +25,7 @@ async def test_a_snapshot_is_restored_without_an_apply_callback() -> None:
 
 
 async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """Rule 60: the log explains why commands wait."""
+    """Rule 60: The log message explains why commands are not being applied."""
     async with bench() as b:
         b.applier.set_apply_callback(print)
         b.restored(7, b"state")
@@ -34,7 +34,7 @@ async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.Lo
 
 
 async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> None:
-    """SNAP-9, rule 59: it is taken between two commands, and saved beside the next ones."""
+    """SNAP-9, rule 59: A snapshot is taken between two commands, and saved while later ones are applied."""
     async with bench() as b:
         state: list[Any] = []
         await b.ready_for_snapshots(state.append, lambda: repr(state).encode())
@@ -73,7 +73,7 @@ async def cancelled() -> bytes:
 async def test_a_failing_snapshot_callback_does_not_stop_commands(
     create: Any, error: type[Exception], words: str
 ) -> None:
-    """Rule 59."""
+    """Rule 59"""
     async with bench() as b:
         b.applier.set_apply_callback(lambda command: None)
         with pytest.raises(RuntimeError, match="set_snapshot_callbacks"):
@@ -90,7 +90,9 @@ async def test_a_failing_snapshot_callback_does_not_stop_commands(
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["function", "coroutine function"])
 async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_async: bool) -> None:
-    """Rule 59: the function that `create` returns runs in another thread, on the state of that moment."""
+    """Rule 59: The function that `create` returns runs in another thread, on the state as it was at
+    that call.
+    """
     async with bench() as b:
         state: list[str] = []
         may_make, threads = threading.Event(), set[int]()
@@ -121,7 +123,9 @@ async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_asy
 
 
 async def test_snapshot_every_sets_the_number_of_entries_between_snapshots() -> None:
-    """Also if they came while the last one was saved. A failure is logged and tried again."""
+    """Entries that arrive while a snapshot is being saved count too. A failed snapshot is logged
+    and retried.
+    """
     async with bench(snapshot_every=10) as b:
         b.applier.set_apply_callback(lambda command: None)
         b.commit(1, *range(9))
@@ -142,7 +146,7 @@ async def test_snapshot_every_sets_the_number_of_entries_between_snapshots() -> 
 
 
 async def test_a_snapshot_callback_that_fails_is_not_called_for_each_command() -> None:
-    """It is called again after as many commands as before, because it may take long."""
+    """The callback may be slow, so it is retried only after another full interval of commands."""
     async with bench(snapshot_every=10) as b:
         made: list[int] = []
 
@@ -158,7 +162,7 @@ async def test_a_snapshot_callback_that_fails_is_not_called_for_each_command() -
 
 
 async def test_a_snapshot_that_the_leaders_replaced_is_not_repeated() -> None:
-    """SNAP-6: until the leader's snapshot is durable here, none of the old log can be saved."""
+    """SNAP-6: While the leader's snapshot is being installed, no snapshot of the old log can be saved."""
     async with bench(snapshot_every=10) as b:
         made: list[int] = []
 

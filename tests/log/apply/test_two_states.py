@@ -24,7 +24,7 @@ async def hold_lease(node: DistributedActorSystem) -> None:
 
 @pytest.mark.extended
 async def test_only_the_calls_about_the_callback_wait_for_it(cluster: Cluster) -> None:
-    """ACTOR-74: messages, queries and leases go on, also on a leader whose callback hangs."""
+    """ACTOR-74: Messages, queries and leases keep working, even on a leader whose callback hangs."""
     members = Members()
     system = await cluster.start(3, members)
     leader = await cluster.leader()
@@ -55,7 +55,9 @@ async def test_only_the_calls_about_the_callback_wait_for_it(cluster: Cluster) -
 async def test_snapshots_are_installed_while_the_callback_has_a_backlog(
     cluster: Cluster, is_on_disk: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SNAP-6, ACTOR-74: the store takes each at once, and their files stay until the callback has them."""
+    """SNAP-6, ACTOR-74: The store loads each snapshot immediately, and its file is kept until the callback has
+    read it.
+    """
     if is_on_disk:
         monkeypatch.setattr(backlog, "MEMORY_BYTES_MAX", 0)
     members = Members()
@@ -73,7 +75,7 @@ async def test_snapshots_are_installed_while_the_callback_has_a_backlog(
     for _ in range(2):
         await write()
         cluster.partition(["n1", "n2"], ["n3"])
-        await asyncio.sleep(30)  # the connections end, so nothing arrives late
+        await asyncio.sleep(30)  # the connections time out, so nothing arrives late
         await write()
         assert await cluster.run_on("n1", lambda node: node.create_snapshot())
         cluster.heal()

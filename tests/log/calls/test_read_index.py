@@ -13,7 +13,7 @@ from tests.log.inside import raft_host_of
 
 @pytest.mark.extended
 async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
-    """READ-1, READ-3: all that was appended before the call lies at or below the index."""
+    """READ-1, READ-3: Every entry appended before the call is at or below the returned index."""
     async with cluster() as nodes, client(nodes[0]) as outsider:
         machines = [Recorder(each) for each in nodes]
         leader = await append(nodes, 1)
@@ -26,7 +26,7 @@ async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
 
 
 async def test_in_flight_read_ends_when_raft_stops() -> None:
-    """READ-2: the answers of the others cannot have come yet."""
+    """READ-2: Raft stops before the other members can have confirmed the read."""
     async with cluster() as nodes:
         host = raft_host_of(await append(nodes, 1))
         read = asyncio.ensure_future(host.read_index())

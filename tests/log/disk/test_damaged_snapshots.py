@@ -30,7 +30,7 @@ def flip_last_byte(file: Path) -> None:
 async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
     tmp_path: Path, damage: Callable[[Path], None], later: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """STORE-28: the leader finds the damage when it sends the data."""
+    """STORE-28: The leader discovers the damage while it sends the snapshot."""
     async with cluster(each=durable(tmp_path)) as nodes:
         carts = {each: Cart(each) for each in nodes}
         leader = await leader_of(nodes)
@@ -53,7 +53,7 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
 
 
 async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
-    """STORE-28: of the same state, for example in another order."""
+    """STORE-28: Two snapshots of the same state may differ, for example in the order of their items."""
     made = count()
 
     class Counted(Cart):
@@ -78,7 +78,9 @@ async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
 async def test_a_damaged_snapshot_is_replaced_before_it_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """STORE-28, STORE-17: the thread that reads the files again finds it. After an error, it is tried again."""
+    """STORE-28, STORE-17: The background scan of the files finds the damage, and a failed replacement is
+    retried.
+    """
     save, tries = FileStorage.save_snapshot, 0
 
     def saving(store: FileStorage, *snapshot: Any) -> Any:

@@ -17,7 +17,7 @@ from tests.network.inside import node_of
 
 
 class Failing:
-    """Makes every later write of a store fail."""
+    """A switch that makes every storage write fail once `on` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
         self.on = False
@@ -35,7 +35,9 @@ class Failing:
 async def test_a_disk_error_ends_the_block_and_all_inflight_calls(
     kind: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PERSIST-4: `async with` and the open calls raise it, and nothing more is acknowledged."""
+    """PERSIST-4: The `async with` block and the calls in flight raise the error, and nothing more is
+    acknowledged.
+    """
     disk = Failing(monkeypatch, kind)
     directory = tmp_path / "d" if kind is FileStorage else None
     begun: list[asyncio.Task[bool]] = []
@@ -67,7 +69,7 @@ async def test_a_disk_error_ends_serve(tmp_path: Path, monkeypatch: pytest.Monke
 async def test_a_disk_error_does_not_hide_the_error_of_the_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PERSIST-4: the block's own exception and an outside cancellation are raised."""
+    """PERSIST-4: The block's own exception and an outside cancellation are raised."""
     disk = Failing(monkeypatch, FileStorage)
     disk.on = True
     with pytest.raises(LookupError):  # noqa: PT012 (the block is what raises)
@@ -106,7 +108,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
 async def test_a_snapshot_that_cannot_be_saved_does_not_end_raft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SNAP-9: nothing depends on it yet, and the next one may succeed."""
+    """SNAP-9: Nothing depends on the unsaved snapshot yet, and the next one may succeed."""
     save, is_full = FileStorage.save_snapshot, True
 
     def saving(store: FileStorage, *snapshot: Any) -> Any:
@@ -128,9 +130,8 @@ async def test_a_snapshot_that_cannot_be_saved_does_not_end_raft(
 async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`$raft` snapshot in launch.md: "the answer comes when the snapshot is durable".
-
-    Rule 59: the cancellation of another caller does not affect it.
+    """`create_snapshot` returns only once the snapshot is durable, as launch.md requires of `$raft`. Rule 59:
+    Cancelling another caller does not affect it.
     """
     write, begun, go_on = FileStorage.write, Event(), Event()
 
@@ -155,7 +156,10 @@ async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
 
 
 async def test_a_node_does_not_start_with_an_unusable_directory(tmp_path: Path) -> None:
-    """PERSIST-5: it is in use or belongs to another node. The lock ends with its process."""
+    """PERSIST-5: A directory that is in use or belongs to another node is refused.
+
+    Its lock lasts as long as its process.
+    """
     async with node(size=1, node_id="a", persistence_dir=tmp_path / "d"):
         with pytest.raises(UnusableStorageError):
             await node(size=1, persistence_dir=tmp_path / "d").serve()

@@ -23,7 +23,7 @@ DATA = "x" * 200
 
 @pytest.fixture(autouse=True)
 def _little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """About ten commands stay in memory. Segments are small."""
+    """Keep only about ten commands in memory, and use small log segments."""
     monkeypatch.setattr("casty.node.options.Options", partial(Options, log_memory_bytes=3000))
     monkeypatch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(20_000, 1000, 2000))
 
@@ -36,14 +36,16 @@ async def append(leader: DistributedActorSystem, first: int = 0) -> list[list[ob
 
 
 def on_disk(system: DistributedActorSystem) -> int:
-    """How many entries the node has on its disk only."""
+    """Return the number of log entries that the node has on disk but not in memory."""
     raft = raft_of(system)
     return raft.log.memory_base - raft.log.base_index
 
 
 @pytest.mark.extended
 async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path: Path) -> None:
-    """STORE-22, PERSIST-1, LEADER-5: no snapshot exists."""
+    """STORE-22, PERSIST-1, LEADER-5: There is no snapshot, so the leader must read the entries from
+    its disk.
+    """
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
         away = others(nodes, leader)[0]
@@ -59,7 +61,7 @@ async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path:
 
 @pytest.mark.slow
 async def test_after_a_restart_a_log_larger_tha_memory_is_applied(tmp_path: Path) -> None:
-    """STORE-23, COMMIT-3: on all nodes, in order."""
+    """STORE-23, COMMIT-3: Every node applies the whole log in order."""
     async with cluster(each=durable(tmp_path)) as nodes:
         commands = await append(await leader_of(nodes))
     async with cluster(each=durable(tmp_path)) as nodes:
@@ -72,7 +74,7 @@ async def test_after_a_restart_a_log_larger_tha_memory_is_applied(tmp_path: Path
 
 @contextlib.asynccontextmanager
 async def in_a_task(system: DistributedActorSystem) -> AsyncIterator[DistributedActorSystem]:
-    """Runs a node in a task of its own, so that its failure does not end the test."""
+    """Run a node in a separate task, so that its storage failure does not cancel the test."""
     started, may_end = asyncio.Event(), asyncio.Event()
 
     async def run() -> None:
@@ -92,7 +94,9 @@ async def in_a_task(system: DistributedActorSystem) -> AsyncIterator[Distributed
 
 @pytest.mark.extended
 async def test_a_leader_that_cannot_read_its_old_entries_lets_another_lead(tmp_path: Path) -> None:
-    """STORE-24, PERSIST-4: Raft ends there, and the follower gets the entries from another member."""
+    """STORE-24, PERSIST-4: Raft stops on the old leader, and the follower gets the entries from
+    another member.
+    """
     async with contextlib.AsyncExitStack() as stack:
         nodes: list[DistributedActorSystem] = []
         for number in range(3):

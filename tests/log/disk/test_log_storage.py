@@ -18,7 +18,7 @@ from tests.cluster.harness import BOUND, node, until, within
 
 
 class Stuck:
-    """Makes one method of all disks wait until it is released."""
+    """A patch that blocks one method of `Disk` until `go_on` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
         self.entered = threading.Event()
@@ -39,7 +39,7 @@ class Stuck:
 async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
     call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Rule 24: the directory stays locked until the disk continues."""
+    """Rule 24: The directory stays locked until the disk continues."""
     monkeypatch.setattr(log_storage, "CLOSE_SECONDS", 0.05)
     stuck = Stuck(monkeypatch, call)
     async with node(size=1, node_id="n", persistence_dir=tmp_path) as system:
@@ -49,7 +49,7 @@ async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
         assert await system.append_command(1)
         stuck.is_stuck = True
         work: list[asyncio.Task[bool]] = [asyncio.create_task(system.append_command(2))]
-        if call == "rename":  # of a snapshot that has been written
+        if call == "rename":  # the rename of a finished snapshot
             await work[0]
             work.append(asyncio.create_task(system.create_snapshot()))
         await until(stuck.entered.is_set)
@@ -75,7 +75,7 @@ def _is_free(path: Path) -> bool:
 async def test_a_working_disk_is_closed_without_a_log_line(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Rule 24."""
+    """Rule 24"""
     async with node(size=1, persistence_dir=tmp_path) as system:
         await system.wait_ready()
     assert _is_free(tmp_path)
@@ -90,7 +90,7 @@ async def test_run_in_thread_returns_the_result_or_the_exception() -> None:
 
 
 async def test_a_cancelled_call_in_a_thread_is_not_waited_for() -> None:
-    """Its thread is a daemon, so a process that ends does not wait for it either."""
+    """The thread is a daemon, so an exiting process does not wait for it either."""
     begun, go_on, ended = threading.Event(), threading.Event(), threading.Event()
     threads: list[threading.Thread] = []
 
@@ -111,7 +111,7 @@ async def test_a_cancelled_call_in_a_thread_is_not_waited_for() -> None:
 
 
 def test_a_call_in_a_thread_may_outlive_its_loop() -> None:
-    """Its result is dropped."""
+    """The result of a call that outlives its event loop is discarded."""
     go_on = threading.Event()
 
     async def leave() -> threading.Thread:

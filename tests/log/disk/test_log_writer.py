@@ -21,7 +21,7 @@ from tests.replicated.inside import calls_of
 
 
 class Disk:
-    """Waits in each write until it is let go on; then fails, if it is to."""
+    """Fake storage that blocks each write until `go_on` is released, and then raises `error` if given."""
 
     def __init__(self, error: Exception | None = None) -> None:
         self.batches: list[list[int]] = []
@@ -42,7 +42,9 @@ def write(token: int) -> Write:
 
 
 async def test_writes_submitted_during_a_write_are_joined() -> None:
-    """PERSIST-1: in order, with one fsync. The highest token of each batch is reported."""
+    """PERSIST-1: Queued writes go out in order with one fsync, and the highest token of each batch
+    is reported.
+    """
     disk, durable = Disk(), list[int]()
     writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, lambda error: None)
     writer.start()
@@ -65,7 +67,7 @@ async def test_writes_submitted_during_a_write_are_joined() -> None:
 
 @pytest.mark.parametrize("error", [StorageError("on fire"), ZeroDivisionError("a bug")])
 async def test_a_failed_write_is_not_repeated(error: Exception) -> None:
-    """PERSIST-4: it is reported once. A bug in the store is reported, too."""
+    """PERSIST-4: A write error is reported once, even if it comes from a bug in the storage layer."""
     disk, durable, failed = Disk(error), list[int](), list[StorageError]()
     writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, failed.append)
     writer.start()
@@ -81,7 +83,7 @@ async def test_a_failed_write_is_not_repeated(error: Exception) -> None:
 
 
 async def test_on_a_fast_disk_a_write_is_durable_when_submit_returns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PERSIST-1: the event loop waits, which costs less than to be woken later."""
+    """PERSIST-1: The event loop blocks for the write, which is cheaper than being woken later."""
     monkeypatch.setattr("casty.log.disk.writer.WAIT_SECONDS", 20)
     disk, durable = Disk(), list[int]()
     writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, lambda error: None)
@@ -97,7 +99,7 @@ async def test_on_a_fast_disk_a_write_is_durable_when_submit_returns(monkeypatch
 
 
 async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    """LEADER-1, APPEND-8: heartbeats and their answers leave while a disk hangs."""
+    """LEADER-1, APPEND-8: Heartbeats and their responses are still sent while a disk hangs."""
     monkeypatch.setattr("casty.log.disk.writer.PAUSE_SECONDS", 3600)
     disk, durable, failed = Disk(), list[int](), list[StorageError]()
     writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, failed.append)
@@ -116,7 +118,7 @@ async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pyt
 
 
 async def test_a_signal_does_not_extend_the_wait_for_a_hung_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """LEADER-1, LAUNCH-4: the wait ends even if its deadline passes while a signal handler is running."""
+    """LEADER-1, LAUNCH-4: The wait ends even if its deadline passes while a signal handler is running."""
     wait_seconds = 0.1
     monkeypatch.setattr("casty.log.disk.writer.WAIT_SECONDS", wait_seconds)
     loop_thread = threading.get_ident()
@@ -144,7 +146,9 @@ async def test_a_signal_does_not_extend_the_wait_for_a_hung_disk(monkeypatch: py
 
 
 def test_a_few_slow_writes_of_a_fast_disk_begin_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """LEADER-1: but a long time without them does not let the loop wait for every write of a slow disk."""
+    """LEADER-1: The credit for blocking on slow writes is capped, so a long idle period does not accumulate
+    more.
+    """
     reports = Queue[Callable[[], None]]()
     loop = SimpleNamespace(time=lambda: 0.0, call_soon_threadsafe=reports.put)
     disk, waits = Disk(), calls_of(monkeypatch, LogWriter, "_wait")
@@ -161,7 +165,7 @@ def test_a_few_slow_writes_of_a_fast_disk_begin_no_pause(monkeypatch: pytest.Mon
 
 
 def test_a_writer_may_outlive_its_loop() -> None:
-    """Its thread ends without an error."""
+    """The writer's thread exits without an error after the event loop has closed."""
     loop = asyncio.new_event_loop()
     disk = Disk()
     writer = LogWriter(cast("Any", disk), loop, lambda token: None, lambda error: None)
@@ -175,7 +179,7 @@ def test_a_writer_may_outlive_its_loop() -> None:
 
 
 def test_a_writer_that_never_started_can_be_joined() -> None:
-    """So a start that fails half-way can be cleaned up."""
+    """This lets a node clean up after a start that failed halfway."""
     loop = asyncio.new_event_loop()
     LogWriter(cast("Any", Disk()), loop, lambda token: None, lambda error: None).join()
     loop.close()

@@ -41,7 +41,7 @@ FORGET = "forget"
 
 
 class Numbers:
-    """A command is a number and its padding. The state keeps only the numbers."""
+    """A state machine whose commands are a number plus padding, and which keeps only the numbers."""
 
     def __init__(self) -> None:
         self.seen: list[int] = []
@@ -93,7 +93,7 @@ def report(cluster: Cluster) -> Report:
 
 
 def leave_free(cluster: Cluster, name: str, free: int) -> None:
-    """As another program does that fills the disk."""
+    """Shrink a node's disk to leave `free` bytes, as if another program had filled it."""
     files = cluster.computers.hosts[NAMES.index(name)].disk.files.cached_names
     cluster.resize_disk(name, free + sum(len(file.cached) for file in files.values()))
 
@@ -104,7 +104,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 
 async def fill(cluster: Cluster) -> None:
-    """Makes the leader refuse commands. No compaction can end that."""
+    """Fill all disks, so that the leader refuses commands and compaction cannot help."""
     await commit(cluster, ["state" * 40_000])
     await asyncio.sleep(1)
     for name in NAMES:
@@ -115,7 +115,7 @@ async def fill(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("seed", [0, 1, 14])
 async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) -> None:
-    """REQUEST-9, PERSIST-8. `Cluster` fails the test if a node ends."""
+    """REQUEST-9, PERSIST-8: No node may stop, which `Cluster` checks."""
     random, machines = Random(seed), Machines()
     await cluster.start(3, machines)
     outcomes: dict[int, type | None] = {}
@@ -154,7 +154,9 @@ async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) ->
 
 @pytest.mark.parametrize("small", [NAMES, ("leader",), ("follower",)], ids=["all", "leader", "follower"])
 async def test_a_log_of_several_times_the_disk_is_compacted(cluster: Cluster, small: tuple[str, ...]) -> None:
-    """REQUEST-9: one small disk refuses nothing. Small disks everywhere only slow the writer down."""
+    """REQUEST-9: One small disk causes no refusals, and small disks on all members only slow the
+    writer down.
+    """
     await cluster.start(3, machines := Machines())
     leader = await cluster.leader()
     roles = {"leader": leader, "follower": next(name for name in NAMES if name != leader)}
@@ -170,7 +172,7 @@ async def test_a_log_of_several_times_the_disk_is_compacted(cluster: Cluster, sm
             except DiskFullError:
                 refused += 1
                 await asyncio.sleep(1)
-    await asyncio.sleep(40)  # a small disk takes a part of the log every few seconds
+    await asyncio.sleep(40)  # a small disk accepts part of the log every few seconds
     assert bool(refused) == (small == NAMES)
     assert [machines[name].seen for name in NAMES] == [list(range(200))] * 3
     assert small != ("leader",) or await cluster.leader() != leader
@@ -218,7 +220,7 @@ async def test_a_refusing_cluster_does_everything_else(
 
 
 async def test_concurrent_asks_are_all_refused_at_once(cluster: Cluster) -> None:
-    """REQUEST-9: a request behind a refused one must not reach the log either."""
+    """REQUEST-9: A request behind a refused one must not reach the log either."""
     system = await cluster.start(3, setup)
     alarm = await system.lookup("alarm/a", Alarm)
     await alarm.ask("ring")
@@ -248,7 +250,7 @@ async def test_a_new_leader_lets_jobs_run_while_it_refuses(cluster: Cluster) -> 
 
 
 async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) -> None:
-    """REQUEST-9: the snapshot was taken while there was space, and no command has come since."""
+    """REQUEST-9: The snapshot was taken while there was space, and no command has come since."""
     await cluster.start(3, Machines())
     for number in range(20):
         await commit(cluster, [number, bytes(20_000)])
@@ -263,7 +265,7 @@ async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) 
 async def test_disk_that_stops_reporting_free_space_is_not_considered_full(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REQUEST-9: the last measurement must not stay in force, neither here nor on the other members."""
+    """REQUEST-9: The last measurement must not stay in effect, on this member or on the others."""
     await cluster.start(3, setup)
     await fill(cluster)
     monkeypatch.setattr(FileStorage, "space", Mock(side_effect=OSError))
@@ -274,7 +276,9 @@ async def test_disk_that_stops_reporting_free_space_is_not_considered_full(
 
 
 async def test_equal_disks_do_not_pass_the_leadership_around(cluster: Cluster) -> None:
-    """REQUEST-9: each of them is full for a moment before its compaction."""
+    """REQUEST-9: Each disk is briefly full before its compaction, which must not trigger a
+    leadership transfer.
+    """
     _system, random = await cluster.start(3, Machines()), Random(1)
     for name in NAMES:
         cluster.resize_disk(name, SIZE)
@@ -313,7 +317,7 @@ async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
 def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.statvfs", Mock(side_effect=OSError))
     with closing(FileStorage.open(tmp_path, NodeId("n1"))) as store:
-        store.load()  # it writes a record
+        store.load()  # loading writes a record
         assert store.space().total == 0
 
 
@@ -323,7 +327,9 @@ def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.Monke
 async def test_part_of_the_reserve_counts_as_free_space(
     cluster: Cluster, shortfall: float, shares: list[float]
 ) -> None:
-    """REQUEST-9, PEER-21: the leader has room itself, and the others report their margins."""
+    """REQUEST-9, PEER-21: The leader has free space itself, and judges the followers by the reserves that they
+    report.
+    """
     await cluster.start(3, Machines(), snapshot_every=None)
     await commit(cluster, [0, bytes(100_000)])
     await asyncio.sleep(3)
@@ -339,7 +345,7 @@ async def test_part_of_the_reserve_counts_as_free_space(
 
 
 async def fall_short(cluster: Cluster, name: str, share: float) -> None:
-    """Lets another program take this share of a node's margin."""
+    """Let another program consume the fraction `share` of a node's disk reserve."""
     disks = raft_host_of(cluster.systems[name]).disks
     for _ in range(5):  # the margin depends on the size of the disk
         assert disks.space is not None
@@ -349,7 +355,7 @@ async def fall_short(cluster: Cluster, name: str, share: float) -> None:
 
 
 async def test_leader_without_reserve_transfers_leadership_to_a_full_member_with_one(cluster: Cluster) -> None:
-    """REQUEST-9: a lease needs only the margin, which the majority has."""
+    """REQUEST-9: A lease needs only the reserve, which a majority still has."""
     system = await cluster.start(3, Machines(), snapshot_every=None)
     await commit(cluster, [0, bytes(100_000)])
     await asyncio.sleep(3)

@@ -1,4 +1,4 @@
-"""Members with a wrong clock, a failing computer, or without the callback."""
+"""Members with a wrong clock, a failing machine, or no apply callback."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def with_clocks(cluster: Cluster) -> DistributedActorSystem:
 
 
 async def times(system: DistributedActorSystem, seconds: int) -> list[float]:
-    """The time of a replicated actor, once a second."""
+    """Sample a replicated actor's `ctx.time` once a second."""
     found: list[float] = []
     for _ in range(seconds):
         found.append(await system.ref("clock", Clock).ask(None))
@@ -73,7 +73,7 @@ async def test_the_clock_of_the_leader_alone_does_not_move_the_log(
 
 @pytest.mark.extended
 async def test_a_log_that_is_ahead_of_all_clocks_continues(cluster: Cluster) -> None:
-    """REQUEST-3: also under the next leader."""
+    """REQUEST-3: The log's time keeps advancing, even after a leader change."""
     system = await with_clocks(cluster)
     seen = await times(system, 1)
     for name in cluster.systems:
@@ -158,7 +158,7 @@ async def snapshot_and_restart(cluster: Cluster) -> None:
 
 @pytest.mark.extended
 async def test_an_unused_callback_does_not_prevent_a_rollback(cluster: Cluster) -> None:
-    """REQUEST-5: the snapshots have no state of it."""
+    """REQUEST-5: Snapshots contain no state for a callback that has never been used."""
     members = Members()
     notes = (await cluster.start(3, members)).ref("notes", Notes)
     await notes.ask("kept")
@@ -171,7 +171,7 @@ async def test_an_unused_callback_does_not_prevent_a_rollback(cluster: Cluster) 
 async def test_a_member_without_the_callback_serves_its_store_and_transfers_leadership(
     cluster: Cluster,
 ) -> None:
-    """REQUEST-8, ACTOR-74: it alone has the newest entries, so it must be elected."""
+    """REQUEST-8, ACTOR-74: Only that member has the newest entries, so it must win the election first."""
     members = Members()
     system = await cluster.start(3, members)
     await cluster.kill("n3")

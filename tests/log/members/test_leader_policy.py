@@ -44,14 +44,14 @@ class New(ReplicatedActor[bytes | Added]):
 
 
 async def mixed(cluster: Cluster, new: set[str], leader: str) -> DistributedActorSystem:
-    """Starts three nodes, of which these have the new version."""
+    """Start three members, with the new version on those in `new`, and make `leader` the leader."""
     system = await cluster.start(3, lambda node: node.replicate("it", New if node.node_id in new else Old))
     await system.transfer_leadership(leader)
     return system
 
 
 async def answer(system: DistributedActorSystem, message: object) -> str:
-    """The version that has run the message, or "failed"."""
+    """Ask the actor, and return the name of the version that handled the message, or "failed"."""
     try:
         reply: str = await system.ref("it", ReplicatedActor[Any]).ask(message)
     except ActorFailedError:
@@ -64,7 +64,7 @@ def term(cluster: Cluster) -> int:
 
 
 async def test_message_moves_leadership_to_a_version_that_can_run_it(cluster: Cluster) -> None:
-    """[ACTOR-62], REPLICA-10: the messages keep their order, and a voter that is away is not chosen."""
+    """[ACTOR-62], REPLICA-10: Messages keep their order, and an unreachable voter is never chosen."""
     system = await mixed(cluster, {"n3"}, "n1")
     await cluster.kill("n3")
     await asyncio.sleep(2)
@@ -79,7 +79,7 @@ async def test_message_moves_leadership_to_a_version_that_can_run_it(cluster: Cl
 
 
 async def test_an_obsolete_message_fails_while_newer_ones_are_sent(cluster: Cluster) -> None:
-    """[ACTOR-62], REQUEST-11: a minute after the last of them, it runs."""
+    """[ACTOR-62], REQUEST-11: The obsolete message runs again a minute after the last newer one."""
     system = await mixed(cluster, {"n1", "n2"}, "n1")
     assert [await answer(system, each) for each in (Added(), Removed(), Added())] == ["new", "failed", "new"]
     await asyncio.sleep(61)
@@ -90,7 +90,7 @@ async def test_an_obsolete_message_fails_while_newer_ones_are_sent(cluster: Clus
 async def test_most_capable_application_version_leads(
     cluster: Cluster, share_of_added: float, winner: str
 ) -> None:
-    """[ACTOR-62], REQUEST-11: and if both can run as much, the leadership moves rarely."""
+    """[ACTOR-62], REQUEST-11: If two versions are equally capable, leadership moves only rarely."""
     system = await mixed(cluster, {"n1", "n2"}, "n3" if winner == "new" else "n1")
     first_term, random, answers = term(cluster), Random(1), Counter[str]()
     for _ in range(300):
@@ -101,7 +101,7 @@ async def test_most_capable_application_version_leads(
 
 
 async def test_leadership_is_not_transferred_again_immediately(cluster: Cluster) -> None:
-    """REQUEST-11: its pause doubles."""
+    """REQUEST-11: The delay between transfers doubles each time."""
     system = await mixed(cluster, {"n3"}, "n1")
     for pause in (2, 4, 8):
         assert await answer(system, Added()) == "new"
@@ -112,7 +112,10 @@ async def test_leadership_is_not_transferred_again_immediately(cluster: Cluster)
 
 
 async def test_a_full_disk_counts_more_than_a_message(cluster: Cluster) -> None:
-    """[ACTOR-62], REQUEST-11: that member would hand back at once. It is the last choice of a transfer, too."""
+    """[ACTOR-62], REQUEST-11: A member with a full disk would give leadership straight back.
+
+    It is also a manual transfer's last choice.
+    """
     system = await mixed(cluster, {"n3"}, "n1")
     await answer(system, bytes(470_000))
     cluster.resize_disk("n3", 1_000_000)

@@ -17,8 +17,7 @@ from tests.network.inside import identity_of
 
 
 async def test_wait_ready_waits_for_the_cluster_to_form() -> None:
-    """FORM-6: until entry 1 is committed. It raises TimeoutError after the timeout, and an error at the
-    shutdown."""
+    """FORM-6: The wait lasts until entry 1 commits, and raises on a timeout or a shutdown."""
     async with node(node_id="a") as a:
         with pytest.raises(TimeoutError):
             await a.wait_ready(0.01)
@@ -48,7 +47,9 @@ async def test_two_nodes_need_both() -> None:
 
 @pytest.mark.extended
 async def test_nodes_that_only_join_form_no_cluster_and_hinder_none() -> None:
-    """HELLO-4, FORM-4: they wait until a cluster has formed without them, and can then be added."""
+    """HELLO-4, FORM-4: Nodes with `join_only` wait until a cluster has formed without them, and can then be
+    added.
+    """
     async with (
         node(node_id="j1", join_only=True) as j1,
         node(j1, node_id="j2", join_only=True) as j2,
@@ -69,7 +70,9 @@ async def test_nodes_that_only_join_form_no_cluster_and_hinder_none() -> None:
 
 
 async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Path) -> None:
-    """FORM-5, HELLO-4: another option must not keep it from the cluster that it has promised to form."""
+    """FORM-5, HELLO-4: A changed size option must not keep a node out of the cluster that it has
+    voted to form.
+    """
     store = FileStorage.open(tmp_path / "n1", NodeId("n1"))
     members = ServerId(NodeId("n1"), store.load().store_id), ServerId(NodeId("n2"), StoreId(bytes(16)))
     store.write([Write(1, HardState(Term(1), None, members))])
@@ -80,7 +83,7 @@ async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Pat
 
 @pytest.mark.extended
 async def test_an_extra_node_hosts_actors_and_has_no_log(caplog: pytest.LogCaptureFixture) -> None:
-    """MEMBERS-6: it came after the cluster had formed, and is not added."""
+    """MEMBERS-6: A node that arrives after the cluster has formed is not added automatically."""
     async with cluster() as nodes, node(nodes[0], node_id="extra") as extra:
         await meshed(*nodes, extra)
         await extra.spawn(Echo, name="echo")
@@ -93,7 +96,7 @@ async def test_an_extra_node_hosts_actors_and_has_no_log(caplog: pytest.LogCaptu
 
 
 async def test_a_node_too_many_before_formation_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    """FORM-4, FORM-11: a cluster of two does not form with three connected nodes."""
+    """FORM-4, FORM-11: A cluster of two does not form with three connected nodes."""
     async with node(node_id="a", size=2) as a:  # noqa: SIM117 (reads in the order it happens)
         async with node(a, node_id="b", size=2, election_timeout=5.0) as b:
             async with node(a, node_id="c", size=2, election_timeout=5.0) as c:

@@ -16,7 +16,7 @@ OTHER_TYPE = id_of("stock", "stock/1", b"reserve")
 
 
 class Member:
-    """A detector with a real crash marker and a manual clock."""
+    """A `PoisonDetector` with a real crash marker and a manual clock."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 
 @contextlib.asynccontextmanager
 async def replaced(path: Path) -> AsyncIterator[list[DistributedActorSystem]]:
-    """Members n1 and n2, and a copy in the place of n3, which is away."""
+    """Yield the members n1 and n2, and a learner that took the id of n3 while n3 was down."""
     async with cluster(each=durable(path)) as (n1, n2, n3):
         await append([n1, n2, n3], "before")
         await n3.shutdown()
@@ -31,7 +31,9 @@ async def replaced(path: Path) -> AsyncIterator[list[DistributedActorSystem]]:
 
 
 async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """HELLO-12: although a living learner has the id. So the cluster survives one more failure."""
+    """HELLO-12: The listed member displaces a running learner with its id, so the cluster can survive another
+    failure.
+    """
     async with (
         replaced(tmp_path) as (n1, n2, learner),
         node(n1, node_id="n3", persistence_dir=tmp_path / "n3") as n3,
@@ -47,7 +49,9 @@ async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest
 async def test_two_processes_of_one_id_do_not_displace_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """HELLO-12, HELLO-7: while both live, the listed one stays, and the other is refused."""
+    """HELLO-12, HELLO-7: While both processes run, the listed member stays connected and the other
+    is refused.
+    """
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.2)
     async with (
         replaced(tmp_path) as (n1, n2, learner),
@@ -65,7 +69,7 @@ async def test_two_processes_of_one_id_do_not_displace_each_other(
 
 
 async def test_a_new_node_is_added_although_it_knows_another_process_with_the_leader_s_id() -> None:
-    """HELLO-12: a node without a log accepts the one that has a cluster."""
+    """HELLO-12: A node without a log prefers the process that belongs to a cluster."""
     async with (
         node(node_id="new", join_only=True) as new,
         node(new, node_id="n1", join_only=True) as other,
@@ -82,7 +86,7 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
 
 
 async def test_a_stale_copy_of_the_listed_directory_replaces_no_incumbent(tmp_path: Path) -> None:
-    """HELLO-12, HELLO-11: otherwise it and the learner would displace each other again and again."""
+    """HELLO-12, HELLO-11: Otherwise the stale copy and the learner would keep displacing each other."""
     async with cluster(each=durable(tmp_path)) as (n1, _, n3):
         store_id, boot_id = identity_of(n3).store_id, os.urandom(16)
         await until(lambda: accepted(n1, "n3", "raft"))

@@ -39,7 +39,7 @@ class Rights(enum.Flag):
 
 
 def apply(command: object) -> None:
-    """The apply callback of this module."""
+    """Do nothing. Schemas are derived from the module of this apply callback."""
 
 
 def registry() -> TypeRegistry:
@@ -50,7 +50,7 @@ def registry() -> TypeRegistry:
 
 
 def compatibility(**schemas: Schema | None) -> tuple[MemberSchemas, Callable[[Any], object]]:
-    """That of a leader whose followers have told these schemas, and what reads the commands it fits."""
+    """Return the `MemberSchemas` of a leader whose followers advertised `schemas`, and a command round trip."""
     types = registry()
     codec = ValueCodec(CommonTypes(types), CodecMode.COMMAND)
     made = MemberSchemas(lambda: Schema.of([CALLBACK, STORE], types.common_types()))
@@ -67,7 +67,9 @@ def compatibility(**schemas: Schema | None) -> tuple[MemberSchemas, Callable[[An
 
 
 def test_a_schema_has_the_types_that_commands_may_hold() -> None:
-    """PEER-16: those of the callback's package, nested ones too, and the registered ones by their names."""
+    """PEER-16: A schema lists the types of the callback's package, including nested ones, and the registered
+    types.
+    """
     schema = Schema.of([""], registry().common_types())
     assert schema.types is not None
     assert schema.types["rights"] == Bits(5)
@@ -78,7 +80,7 @@ def test_a_schema_has_the_types_that_commands_may_hold() -> None:
 
 
 def test_a_schema_that_is_too_long_is_sent_without_types() -> None:
-    """PEER-16: it must fit into a frame beside the peers."""
+    """PEER-16: The schema must fit in one frame together with the peer list."""
     types = {f"{at:050}": Bits(0) for at in range(BYTES_MAX // 50)}
     assert Schema.decode(Schema(frozenset({"a"}), types).encode()) == Schema(frozenset({"a"}), None)
 
@@ -96,20 +98,22 @@ def test_a_schema_that_is_too_long_is_sent_without_types() -> None:
     ],
 )
 def test_an_invalid_schema_is_refused(data: bytes) -> None:
-    """PEER-16: the other node gets BAD_PAYLOAD."""
+    """PEER-16: The sender of an invalid schema gets BAD_PAYLOAD."""
     with pytest.raises(ValueError, match="not a list of state machines"):
         Schema.decode(data)
 
 
 def test_a_member_that_says_nothing_stops_no_value() -> None:
-    """REQUEST-6: it was never heard of, tells nothing, has no state yet, or does not tell its types."""
+    """REQUEST-6: A member blocks no command if it is unknown, has no state yet, or advertises no schema or no
+    types.
+    """
     for schemas in ({}, {"n2": None}, {"n2": Schema(frozenset(), {})}, {"n3": Schema(frozenset({""}), None)}):
         _, check = compatibility(**schemas)
         assert check([Rights.READ, 1]) == [Rights.READ, 1]
 
 
 def test_only_members_count() -> None:
-    """REQUEST-6: a server that was removed, or never added, may be of any version."""
+    """REQUEST-6: A server that was removed or never added may run any version."""
     made, check = compatibility(n2=Schema(frozenset({""}), {}))
     with pytest.raises(SerializationError, match=r"this rights \(n2: no such type\)"):
         check({Rights.READ: 1})
@@ -118,7 +122,7 @@ def test_only_members_count() -> None:
 
 
 def test_a_member_with_replicated_actors_and_no_callback_stops_values() -> None:
-    """REQUEST-6: the first command would stop the member from applying the log."""
+    """REQUEST-6: The first command would stop the member from applying the log."""
     classes = {"a": ClassSchema("A", None, frozenset(), migrates=False)}
     _, check = compatibility(
         n2=Schema(frozenset({STORE}), None, classes), n3=Schema(frozenset({STORE, CALLBACK}), None, classes)
@@ -129,7 +133,7 @@ def test_a_member_with_replicated_actors_and_no_callback_stops_values() -> None:
 
 @pytest.mark.parametrize("told", [None, Schema(frozenset({CALLBACK}), None)])
 def test_a_member_without_a_store_stops_batches_while_it_is_a_member(told: Schema | None) -> None:
-    """REQUEST-6: also while it is away. One that was never heard of stops nothing."""
+    """REQUEST-6: A member blocks batches even while it is down, but one that was never seen blocks nothing."""
     assert compatibility()[0].batch_refusal == ""
     made, _ = compatibility(n2=told, n3=Schema(frozenset({STORE}), None))
     made.keep([])
@@ -139,7 +143,7 @@ def test_a_member_without_a_store_stops_batches_while_it_is_a_member(told: Schem
 
 
 def test_servers_that_are_gone_are_forgotten() -> None:
-    """A peer may invent any number of servers. Members are kept while they are away."""
+    """A peer could invent any number of servers. Members are remembered while they are down."""
     made, check = compatibility(n2=Schema(frozenset({""}), {}), n3=Schema(frozenset({""}), {}))
     made.follow(CLUSTER._replace(voters=(N3,)))
     made.keep([])

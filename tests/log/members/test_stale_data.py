@@ -22,12 +22,12 @@ def boot(name: str) -> bytes:
 
 
 def boot_list(*starts: tuple[str, int]) -> tuple[Boot, ...]:
-    """The boots of a directory as a hello lists them: newest first."""
+    """Build a hello's boot list from pairs of boot name and revision, newest first."""
     return tuple(Boot(boot(name), revision) for name, revision in starts)
 
 
 def told(revision: int = 100, name: str = "x") -> StaleDataDetector:
-    """A node that was told of n2's directory by its boot x."""
+    """Return a detector to which the boot `name` of n2 has reported `revision`."""
     rollbacks = StaleDataDetector()
     rollbacks.record(N2, revision, boot(name))
     return rollbacks
@@ -63,7 +63,9 @@ def told(revision: int = 100, name: str = "x") -> StaleDataDetector:
 def test_a_boot_list_shows_whether_a_directory_has_the_reported_revision(
     revision: int | None, boots: tuple[Boot, ...], flaw: str | None
 ) -> None:
-    """HELLO-11: by where the known boot ended in the list, for any later revision of a copy."""
+    """HELLO-11: The revision at which the known boot ended decides, however far a stale copy has advanced
+    since.
+    """
     name = boots[0].boot_id if boots else boot("y")
     rejection = told().rejection(N2, name, revision, boots)
     assert (rejection is None) is (flaw is None)
@@ -71,19 +73,19 @@ def test_a_boot_list_shows_whether_a_directory_has_the_reported_revision(
 
 
 def test_the_rejection_names_the_remedy() -> None:
-    """HELLO-11: for the operator of the other node."""
+    """HELLO-11: The rejection tells the refused node's operator what to do."""
     text = told().rejection(N2, boot("y"), 3) or ""
     assert text.startswith("the data directory of node n2 is stale: ")
     assert text.endswith("restore its latest directory, or delete this one to rejoin as a new server")
 
 
 def test_a_known_boot_may_report_a_lower_revision() -> None:
-    """HELLO-11: its hello may have left before its last report."""
+    """HELLO-11: A hello may have been sent before the same boot's latest report."""
     assert told().rejection(N2, boot("x"), 3, boot_list(("x", 3))) is None
 
 
 def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None:
-    """HELLO-11: it may arrive after the next process was accepted, for example after a power cut."""
+    """HELLO-11: The old hello may arrive after the next process was accepted, for example after a power cut."""
     rollbacks = StaleDataDetector()
     first, second = boot_list(("x", 5)), boot_list(("y", 15), ("x", 5))
     rollbacks.record(N2, 15, boot("y"), second)
@@ -92,7 +94,7 @@ def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None
 
 
 def test_later_boots_of_a_refused_copy_are_refused() -> None:
-    """HELLO-11: with enough starts, a copy can reach any revision."""
+    """HELLO-11: With enough starts, a copy can reach any revision."""
     rollbacks = told()
     boots = boot_list(("y", 52), ("x", 7))
     for at in range(3 * BOOTS_MAX):
@@ -104,20 +106,22 @@ def test_later_boots_of_a_refused_copy_are_refused() -> None:
 
 
 def test_a_full_boot_list_may_lack_the_known_boot() -> None:
-    """HELLO-11: then the revisions decide. A node that was often restarted is accepted."""
+    """HELLO-11: The revisions decide in that case, so a node that has restarted many times is accepted."""
     boots = tuple(Boot(boot(f"y{at}"), 500 - at) for at in range(BOOTS_MAX))
     assert told().rejection(N2, boots[0].boot_id, 500, boots) is None
     assert told(500).rejection(N2, boots[0].boot_id, 500, boots) is not None
 
 
 def test_an_unknown_server_is_accepted() -> None:
-    """HELLO-11: also another store of a known node id, which is another server."""
+    """HELLO-11: A known node id with a different storage id counts as an unknown server."""
     assert StaleDataDetector().rejection(N2, boot("y"), 0, boot_list(("y", 0))) is None
     assert told().rejection(server(2, store=1), boot("y"), 1, boot_list(("y", 1))) is None
 
 
 def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
-    """LEADER-10: with or without a revision, and with all its later boots. The text says what was lost."""
+    """LEADER-10: The refusal holds with or without a revision, extends to later boots, and says
+    what was lost.
+    """
     rollbacks = StaleDataDetector()
     text = rollbacks.record_loss(LostData(N2, boot("y"), Index(7), Term(3)))
     assert "it acknowledged entry 7 to the leader of term 3, and does not have it" in text
@@ -128,7 +132,7 @@ def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
 
 
 def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
-    """LEADER-10, HELLO-11: the reports of the stale copy do not count."""
+    """LEADER-10, HELLO-11: The reports of the stale copy do not count."""
     rollbacks = told(100, "y")
     rollbacks.record_loss(LostData(N2, boot("y"), Index(7), Term(3)))
     right = boot_list(("z", 80), ("x", 7))
@@ -138,7 +142,7 @@ def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
 
 
 def test_only_changes_are_written() -> None:
-    """HELLO-11: all known revisions, once after each change."""
+    """HELLO-11: All known revisions are written once after each change."""
     rollbacks = told()
     known = PeerRevision(N2, 100, boot("x"))
     assert rollbacks.to_write() == (known,)
@@ -152,7 +156,7 @@ def test_only_changes_are_written() -> None:
 
 
 def test_the_remembered_revisions_are_bounded() -> None:
-    """HELLO-11: members and the latest refused boots stay."""
+    """HELLO-11: Members and the most recently refused boots are never evicted."""
     rollbacks = StaleDataDetector()
     rollbacks.keep([N2])
     rollbacks.record(N2, 100, boot("x"))

@@ -30,7 +30,7 @@ STALE = {
 
 
 async def said(**options: Any) -> dict[str, Any]:
-    """The hello of a node that is given these options."""
+    """Start a node with `options`, and return the payload of its hello."""
     async with node(size=3, **options) as n1, peer_of(n1, greet=False) as peer:
         answer = await peer.greet()
         hello: dict[str, Any] = answer.payload
@@ -39,13 +39,13 @@ async def said(**options: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("options", [{}, {"member": False}], ids=["in memory", "no member"])
 async def test_the_hello_of_a_client_has_no_revision(options: dict[str, Any], tmp_path: Path) -> None:
-    """HELLO-10: others do not depend on its data."""
+    """HELLO-10: No other node depends on a client's data."""
     directory = tmp_path if "member" in options else None
     assert not {"revision", "boots"} & (await said(persistence_dir=directory, **options)).keys()
 
 
 async def refused(n1: Any, store_id: bytes, **hello: Any) -> tuple[str, str] | None:
-    """The ERROR that a member's hello under a new boot is answered with; None where it is let in."""
+    """Greet `n1` as a new boot of a member, and return the error's code and text, or None if accepted."""
     async with peer_of(n1, "n2", greet=False) as peer:
         peer.store_id = store_id
         peer.send(peer.hello(member=True, **hello))
@@ -57,7 +57,7 @@ async def refused(n1: Any, store_id: bytes, **hello: Any) -> tuple[str, str] | N
 async def test_a_stale_copy_is_refused_by_members_that_know_a_higher_revision(
     keeps: bool, tmp_path: Path
 ) -> None:
-    """HELLO-11: also by a member without a directory, while it runs."""
+    """HELLO-11: Even a member without a data directory refuses the copy, for as long as it runs."""
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path if keeps else None) as n1:
         assert await refused(n1, store, revision=100) is None
@@ -73,7 +73,7 @@ async def test_a_stale_copy_is_refused_by_members_that_know_a_higher_revision(
 
 
 async def test_the_revisions_of_clients_are_not_compared(tmp_path: Path) -> None:
-    """HELLO-11: members do not depend on their data."""
+    """HELLO-11: Members do not depend on a client's data."""
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path) as n1:
         assert await refused(n1, store, revision=100) is None
@@ -86,7 +86,9 @@ async def test_the_revisions_of_clients_are_not_compared(tmp_path: Path) -> None
 async def test_a_node_with_a_stale_copy_continues_and_logs_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """HELLO-11, ERROR-3: one error for each peer that reports it; `wait_ready` raises it."""
+    """HELLO-11, ERROR-3: The node logs one error for each peer that reports it, and `wait_ready` raises the
+    error.
+    """
     caplog.set_level(logging.ERROR, logger="casty")
     async with node(persistence_dir=tmp_path) as n1, peer_of(n1, "n2", greet=False) as peer:
         waiting = asyncio.create_task(n1.wait_ready())
@@ -106,7 +108,9 @@ async def test_a_node_with_a_stale_copy_continues_and_logs_it(
 
 
 async def test_a_node_that_dials_gets_the_refusal_of_its_data(tmp_path: Path) -> None:
-    """HELLO-1, HELLO-11: as an ERROR instead of a hello, from a known address. One such peer is enough."""
+    """HELLO-1, HELLO-11: A known address answers with an ERROR instead of a hello, and one such
+    peer is enough.
+    """
     async with (
         Listener() as one,
         Listener() as other,
@@ -119,7 +123,7 @@ async def test_a_node_that_dials_gets_the_refusal_of_its_data(tmp_path: Path) ->
 
 
 async def test_reports_of_unknown_peers_and_clients_are_ignored(tmp_path: Path) -> None:
-    """HELLO-11: any process that can connect could send them."""
+    """HELLO-11: Any process that can connect could send such a report."""
     async with node(persistence_dir=tmp_path) as n1, peer_of(n1, greet=False) as stranger:
         stranger.send(frame(p.ERROR, "", STALE))
         await stranger.refused()
@@ -133,7 +137,10 @@ async def test_reports_of_unknown_peers_and_clients_are_ignored(tmp_path: Path) 
 
 
 async def test_a_member_that_lost_data_is_refused(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """LEADER-10: on all its connections, with one log line here. Its next boot is checked again."""
+    """LEADER-10: All of the member's connections are refused, with one log message.
+
+    Its next boot is checked afresh.
+    """
     caplog.set_level(logging.ERROR, logger="casty")
     async with node(persistence_dir=tmp_path) as n1, peer_of(n1, "n2", greet=False) as peer:
         await peer.greet(member=True)
@@ -151,7 +158,7 @@ async def test_a_member_that_lost_data_is_refused(tmp_path: Path, caplog: pytest
 
 @pytest.mark.extended
 async def test_a_cluster_restored_from_one_backup_forms_again(tmp_path: Path) -> None:
-    """HELLO-11: all directories were copied while all nodes were stopped, so none is older than another."""
+    """HELLO-11: All directories were copied while all nodes were stopped, so none is older than another."""
     data, copies = tmp_path / "data", tmp_path / "copies"
 
     async def served(folder: Path) -> None:
@@ -166,7 +173,7 @@ async def test_a_cluster_restored_from_one_backup_forms_again(tmp_path: Path) ->
 
 
 async def test_a_node_reports_its_revision_when_it_ends(tmp_path: Path) -> None:
-    """PEER-11: directories are often copied or restored just after the cluster was stopped."""
+    """PEER-11: Directories are often copied or restored just after the cluster was stopped."""
     async with node(size=1, persistence_dir=tmp_path) as n1:
         await n1.wait_ready(BOUND)
         async with peer_of(n1, "n2", greet=False) as peer:
@@ -178,7 +185,7 @@ async def test_a_node_reports_its_revision_when_it_ends(tmp_path: Path) -> None:
 
 
 async def rest_of(peer: Peer) -> AsyncIterator[Said]:
-    """All that comes until the connection ends."""
+    """Yield the frames that a peer receives until its connection closes."""
     while True:
         try:
             yield await peer.next()

@@ -1,6 +1,6 @@
-"""Members with different versions of a program: which commands enter the log, and what each error says.
+"""Members with different application versions: which commands enter the log, and what each error says.
 
-A class per version stands for the versions of one module: they have the same name on the wire.
+Each version is represented by its own class, and these classes share one name on the wire.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Rights2(enum.Flag):
 
 
 class Ledger:
-    """Counts the commands, and keeps those that it has seen itself."""
+    """A state machine that counts all commands, and lists those that this process has applied."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -112,7 +112,7 @@ def with_ledger(each: DistributedActorSystem, types: Mapping[str, type]) -> Ledg
 
 
 async def append_on(each: DistributedActorSystem, command: object) -> None:
-    """Lets this node lead, and commits the command there."""
+    """Make `each` the leader, and commit `command` there."""
     await within(each.wait_ready())
     if not each.is_leader:
         await within(each.transfer_leadership(each.node_id))
@@ -120,7 +120,7 @@ async def append_on(each: DistributedActorSystem, command: object) -> None:
 
 
 async def told(nodes: list[DistributedActorSystem]) -> None:
-    """Waits until each node has the present schemas of the others."""
+    """Wait until every node knows the current schemas of the others."""
     known = [raft_host_of(each).schemas for each in nodes]
     schemas = {each.node_id: own.here for each, own in zip(nodes, known, strict=True)}
     await until(
@@ -132,7 +132,7 @@ async def told(nodes: list[DistributedActorSystem]) -> None:
 
 
 async def mixed(nodes: list[DistributedActorSystem]) -> tuple[DistributedActorSystem, DistributedActorSystem]:
-    """Gives the leader the new version and the others the old one. Returns the leader and one of the others."""
+    """Give the leader the new version and the followers the old one. Return the leader and a follower."""
     leader = await leader_of(nodes)
     for each in nodes:
         with_ledger(each, NEW if each is leader else OLD)
@@ -152,7 +152,7 @@ async def mixed(nodes: list[DistributedActorSystem]) -> tuple[DistributedActorSy
     ids=repr,
 )
 async def test_a_command_that_some_member_cannot_read_is_not_appended(command: object, why: str) -> None:
-    """REQUEST-6: the error names the nodes, the type and the field."""
+    """REQUEST-6: The error names the nodes, the type and the field."""
     async with cluster() as nodes:
         leader, _ = await mixed(nodes)
         await append_on(leader, "ready")
@@ -164,7 +164,7 @@ async def test_a_command_that_some_member_cannot_read_is_not_appended(command: o
 
 
 async def test_a_new_field_is_left_out_for_old_members_while_it_has_its_default() -> None:
-    """REQUEST-6, COMMIT-6: so new members can work beside old ones."""
+    """REQUEST-6, COMMIT-6: Omitting the field lets new members work alongside old ones."""
     async with cluster() as nodes:
         new = nodes[0]
         ledgers = [with_ledger(each, NEW if each is new else OLD) for each in nodes]
@@ -177,7 +177,10 @@ async def test_a_new_field_is_left_out_for_old_members_while_it_has_its_default(
 
 
 async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path) -> None:
-    """REQUEST-6: it will come back. After it has come back with the new version, the command is appended."""
+    """REQUEST-6: The absent member will return.
+
+    Once it has returned with the new version, the command is appended.
+    """
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
         away, third = others(nodes, leader)
@@ -197,7 +200,10 @@ async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path)
 
 
 async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_shapes(tmp_path: Path) -> None:
-    """COMMIT-5, COMMIT-6: for example if one member goes back to the old version. The others continue."""
+    """COMMIT-5, COMMIT-6: This happens when one member is rolled back, for example.
+
+    The other members continue.
+    """
     async with cluster(each=durable(tmp_path)) as nodes:
         for each in nodes:
             with_ledger(each, NEW)
@@ -224,7 +230,10 @@ class Sum(ReplicatedActor[int]):
 async def test_members_without_a_store_get_plain_values_and_no_batch(
     tells_callback: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REQUEST-6: such are the nodes of other implementations. An ask names them, and has no effect."""
+    """REQUEST-6: Other implementations may have no store.
+
+    An ask then fails with no effect, and names those members.
+    """
     readable = Schema(frozenset({CALLBACK}), None).encode() if tells_callback else None
     monkeypatch.setattr(MemberSchemas, "readable", readable)
     monkeypatch.setattr(MemberSchemas, "checksum", lambda self: 0)
@@ -268,14 +277,14 @@ async def test_new_commands_are_introduced_by_rolling_upgrade(
     after: object,
     tmp_path: Path,
 ) -> None:
-    """REQUEST-6, COMMIT-6: the steps of guides/log.md. Meanwhile all members append commands."""
+    """REQUEST-6, COMMIT-6: The test follows the steps in guides/log.md while all members append commands."""
     async with cluster(each=durable(tmp_path)) as nodes, contextlib.AsyncExitStack() as stack:
         for each in nodes:
             with_ledger(each, old)
         await told(nodes)
         await append_on(nodes[0], before)
         await until(lambda: {each.last_applied for each in nodes} == {nodes[0].commit_index})
-        for each in nodes:  # removing needs it: no member reads the old commands again
+        for each in nodes:  # after a snapshot, no member reads the old commands again
             await within(each.create_snapshot())
         ledgers: list[Ledger] = []
         for number in range(3):
@@ -293,7 +302,10 @@ async def test_new_commands_are_introduced_by_rolling_upgrade(
 
 
 async def test_a_member_does_not_go_back_to_an_earlier_version_of_the_protocol(tmp_path: Path) -> None:
-    """MEMBERS-13: not even if all members do. Here version 3 only adds its number to each configuration."""
+    """MEMBERS-13: A downgrade is refused even if all members attempt it.
+
+    The fake version 3 only adds its number to each configuration.
+    """
     with pytest.MonkeyPatch.context() as later:
         later.setattr(configuration, "VERSION", 3)
         later.setattr("casty.raft.leader.encode_configuration", _of_version_3)
@@ -305,13 +317,13 @@ async def test_a_member_does_not_go_back_to_an_earlier_version_of_the_protocol(t
 
 
 def _of_version_3(plain: Configuration) -> bytes:
-    """The data of an entry with that configuration."""
+    """Encode a configuration as the fake protocol version 3 would."""
     data: bytes = msgpack.packb({**msgpack.unpackb(configuration.encode_configuration(plain)), "version": 3})
     return data
 
 
 async def test_nodes_of_a_later_version_can_join_this_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """HELLO-13: they say version 2 and the newest one that they speak."""
+    """HELLO-13: Later versions announce version 2 together with the newest version that they speak."""
     plain = messages._hello_payload
     monkeypatch.setattr(
         messages, "_hello_payload", lambda hello: msgpack.packb({**msgpack.unpackb(plain(hello)), "newest": 3})
@@ -322,7 +334,7 @@ async def test_nodes_of_a_later_version_can_join_this_one(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("later", [Pay1, Pay2])
 async def test_a_field_with_its_default_does_not_prevent_a_rollback(tmp_path: Path, later: type) -> None:
-    """COMMIT-8: although all members had the field when the command was appended."""
+    """COMMIT-8: The rollback works even though all members had the field when the command was appended."""
     async with node(size=1, node_id="n1", persistence_dir=tmp_path) as new:
         with_ledger(new, NEW)
         await append_on(new, [Pay2(5)])

@@ -60,7 +60,7 @@ class Order(ReplicatedActor[Any]):
                 ctx.stop()
             case "ship":
                 ctx.enqueue(Ship(self.address))
-                for _ in range(200):  # more than a deletion takes the due keys of
+                for _ in range(200):  # more timers than a deletion removes the due keys of
                     ctx.send_after(86_400, self.address)
             case "count":
                 ctx.reply(self.changes)
@@ -80,7 +80,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 
 def holders(cluster: Cluster) -> set[str]:
-    """The nodes that have the secret in a file."""
+    """Return the names of the nodes that have the secret in any file."""
     return {
         name
         for name in cluster.computers.names
@@ -89,7 +89,7 @@ def holders(cluster: Cluster) -> set[str]:
 
 
 def files(cluster: Cluster, node: str) -> list[bytes]:
-    """What the disk has now, and what it may have after a power cut."""
+    """Return the contents of a node's files, including deleted ones that a power cut could bring back."""
     disk = host_of(cluster, node).disk.files
     return [file.cached for file in (disk.durable_names | disk.cached_names).values()]
 
@@ -110,7 +110,9 @@ async def casty_erase(system: DistributedActorSystem, seconds: int = 30) -> tupl
 
 @pytest.mark.slow
 async def test_erasure_leaves_no_copy_while_others_write(cluster: Cluster) -> None:
-    """[ACTOR-92], ERASE-1, STORE-29: in no old snapshot, kept entry, due key or feed, also on a learner."""
+    """[ACTOR-92], ERASE-1, STORE-29: No old snapshot, retained entry, timer key or feed keeps the data, even on
+    a learner.
+    """
     system = await cluster.start(3, setup)
     await system.change_members(learners=(await followers(cluster))[:1])
     order, other = system.ref(f"order/{SECRET}", Order), system.ref("order/other", Order)
@@ -137,7 +139,7 @@ async def test_erasure_leaves_no_copy_while_others_write(cluster: Cluster) -> No
 
 
 async def test_a_repetition_of_an_erased_message_does_not_run(cluster: Cluster) -> None:
-    """[ACTOR-92], ERASE-1: in a session, and with an idempotency key."""
+    """[ACTOR-92], ERASE-1: Retries are recognized both within a session and by idempotency key."""
     system = await cluster.start(3, setup)
     order, gone = system.ref("order/1", Order), system.ref("order/gone", Order)
     async with cluster.connect() as client:
@@ -218,7 +220,9 @@ async def test_work_of_a_deleted_actor_is_named_and_an_ended_job_is_erased(clust
 
 @pytest.mark.slow
 async def test_a_member_that_is_away_is_named_and_erases_later(cluster: Cluster) -> None:
-    """[ACTOR-92], ERASE-1: its transfer of an old snapshot does not hold up the leader."""
+    """[ACTOR-92], ERASE-1: An unfinished transfer of an old snapshot to that member does not block
+    the leader.
+    """
     system = await cluster.start(3, setup, kept_entries=0, max_frame_size=64 << 10)
     order, (away, _) = system.ref("order/1", Order), await followers(cluster)
     await order.ask(SECRET)
@@ -256,7 +260,7 @@ async def test_a_member_that_cannot_take_a_snapshot_is_named(cluster: Cluster) -
 
 @pytest.mark.slow
 async def test_a_backup_in_progress_delays_the_erasure(cluster: Cluster) -> None:
-    """[ACTOR-92]: the member keeps that snapshot until the backup has ended."""
+    """[ACTOR-92] The member keeps that snapshot until the backup has ended."""
     system = await cluster.start(1, setup)
     order = system.ref("order/1", Order)
     await order.ask(SECRET * 100_000)
@@ -272,7 +276,7 @@ async def test_a_backup_in_progress_delays_the_erasure(cluster: Cluster) -> None
     "fault_seconds", [None, *(pytest.param(each, marks=pytest.mark.slow) for each in (1, 2.5, 3.5))]
 )
 async def test_the_option_bounds_the_time(cluster: Cluster, fault_seconds: float | None) -> None:
-    """[ACTOR-92]: also on an idle cluster, and if the leader is killed during an erasure."""
+    """[ACTOR-92] The bound holds on an idle cluster, and when the leader is killed during an erasure."""
     system = await cluster.start(3, setup, erase_every=60)
     await asyncio.sleep(10)
     await store_and_delete(system)

@@ -90,7 +90,7 @@ type Model = dict[Any, list[int]]
 
 
 def operate(table: Table[Any, list[int]], model: Model, random: Random, depth: int = 0) -> None:
-    """Does one random operation on both, and compares them."""
+    """Apply one random operation to both the table and the model, and compare them."""
     row, number, step = random.randint(-4, 4), random.choice((0, 1, True, Level.ONE, 2, 3)), random.random()
     key = random.choice((Seat(row, number), (row, number)))
     if step < 0.45:
@@ -128,7 +128,7 @@ def operate(table: Table[Any, list[int]], model: Model, random: Random, depth: i
 @pytest.mark.extended
 @seeds(10)
 async def test_a_table_is_a_sorted_dict_across_messages_and_savepoints(world: World, seed: int) -> None:
-    """[ACTOR-59], [ACTOR-76], [ACTOR-95], REPLICA-6: also the counts of the samples follow the rows."""
+    """[ACTOR-59], [ACTOR-76], [ACTOR-95], REPLICA-6: The row counts of the samples also stay correct."""
     random, models = Random(seed), list[Model]([{}, {}, {}])
 
     async def script(self: Scripted, ctx: Context) -> None:
@@ -184,7 +184,7 @@ OPERATIONS: dict[str, Callable[[Table[int, int], int], object]] = {
 @pytest.mark.parametrize("is_read", [False, True])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_no_operation_gets_slower_with_the_changes_before_it(name: str, is_read: bool) -> None:
-    """[ACTOR-59]: it counts the lines of Python that run."""
+    """[ACTOR-59] Cost is measured as the number of Python lines executed."""
 
     def lines_for(size: int) -> int:
         table, events = stored_table(size + 10), count()

@@ -40,7 +40,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 @dataclass
 class Copy:
-    """What a reader knows."""
+    """A consumer's copy of the feed's values, with its cursor."""
 
     values: dict[str, Any] = field(default_factory=dict[str, Any])
     cursor: str | None = None
@@ -48,7 +48,7 @@ class Copy:
     async def read(
         self, source: Client | DistributedActorSystem, query: Query[Any] = COUNT, most: int = 10_000
     ) -> bool:
-        """Reads at most the given number of items. Returns whether it is up to date."""
+        """Apply at most `most` feed items, and return whether the copy is up to date."""
         async with aclosing(source.changes("it", query, after=self.cursor)) as items:
             for _ in range(most):
                 item = await anext(items)
@@ -67,7 +67,9 @@ class Copy:
 async def test_a_reader_that_resumes_misses_no_actor(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """[ACTOR-83], CHANGES-1, CHANGES-2: the index is built late, and kept by leaders whose code has none."""
+    """[ACTOR-83], CHANGES-1, CHANGES-2: The feed's index is built late, and maintained even by leaders whose
+    version does not enable it.
+    """
     monkeypatch.setattr(feed, "PAGE_STEPS", 4)
     monkeypatch.setattr(change_index, "BUILD_KEYS", 3)
     random, model, copy, version = Random(seed), dict[str, int](), Copy(), [scripts.setup]
@@ -97,7 +99,7 @@ async def test_a_reader_that_resumes_misses_no_actor(
 
 
 async def test_a_reader_waits_for_changes_and_sees_whole_transactions(cluster: Cluster) -> None:
-    """[ACTOR-83]: also across a failover. Other names have no index."""
+    """[ACTOR-83] The feed continues across a failover. Other actor types get no index."""
     system = await cluster.start(3, setup)
 
     async def both(self: Scripted, ctx: Context) -> None:
@@ -151,7 +153,7 @@ async def test_a_cursor_expires_only_if_a_later_deletion_is_forgotten(cluster: C
 
 
 async def test_repeated_deletions_leave_one_tombstone(cluster: Cluster) -> None:
-    """[ACTOR-83], CHANGES-1: replacing a tombstone expires no cursor, and the last one lasts a full week."""
+    """[ACTOR-83], CHANGES-1: Replacing a tombstone expires no cursor, and the last one lasts a full week."""
     system = await cluster.start(1, setup)
     actor = system.ref("it/door", Scripted)
 

@@ -60,7 +60,7 @@ class Kept(Query[list[Any]]):
 
 
 class Keeper(ReplicatedActor[Keep | Kept]):
-    """Keeps values."""
+    """An actor that stores the values sent to it."""
 
     def __init__(self) -> None:
         self.kept: list[Any] = []
@@ -77,7 +77,7 @@ class Keeper(ReplicatedActor[Keep | Kept]):
 async def member_and_client(
     **options: Any,
 ) -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
-    """A cluster of one member, and a node outside of it."""
+    """Yield the member of a one-member cluster, and a connected non-member node."""
     member = node(size=1, node_id="n1", **options)
     member.replicate("account", Account, start=10)
     member.replicate("keeper", Keeper)
@@ -88,7 +88,7 @@ async def member_and_client(
 
 @pytest.mark.extended
 async def test_no_deposit_is_lost_or_duplicated_when_the_leader_stops() -> None:
-    """[ACTOR-40], REPLICA-8: the asks go on while the leader shuts down."""
+    """[ACTOR-40], REPLICA-8: Asks continue while the leader shuts down."""
     async with cluster(3) as nodes, client(*nodes) as outside:
         await meshed(outside, *nodes)
         for each in nodes:
@@ -124,7 +124,7 @@ async def test_lookup_finds_replicated_actors() -> None:
 
 
 async def test_refs_to_replicated_actors_can_be_sent() -> None:
-    """[ACTOR-45]: in messages, replies, and the state of others."""
+    """[ACTOR-45] Refs can appear in messages, in replies and in other actors' state."""
     async with member_and_client() as (member, outside):
         account = await outside.lookup("account/1", Account)
         await outside.spawn(Echo, name="echo")
@@ -140,7 +140,7 @@ async def test_refs_to_replicated_actors_can_be_sent() -> None:
 
 
 async def test_sent_messages_are_handled_in_order() -> None:
-    """[ACTOR-2], [ACTOR-45]: also before the session is open, and with asks among them."""
+    """[ACTOR-2], [ACTOR-45] Order holds before the session is open, and when sends and asks are mixed."""
     async with member_and_client() as (member, outside):
         for number, each in enumerate((member, outside)):
             keeper = await each.lookup(f"keeper/{number}")
@@ -151,7 +151,7 @@ async def test_sent_messages_are_handled_in_order() -> None:
 
 
 async def test_a_node_that_ends_sends_its_messages_first() -> None:
-    """[ACTOR-45], as to every other actor (ACTOR-26)."""
+    """[ACTOR-45] Shutdown flushes sends to replicated actors, as it does for ordinary ones (ACTOR-26)."""
     async with member_and_client() as (member, outside):
         keeper = await outside.lookup("keeper")
         for value in range(50):
@@ -186,7 +186,7 @@ async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
 
 
 async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> None:
-    """REPLICA-13: a node that knows nothing of replicated actors can ask them, too."""
+    """REPLICA-13: A node that knows nothing of replicated actors can ask them, too."""
     async with member_and_client() as (_, outside):
         account = outside.ref("account/1", node="n1")
         await account.send(Deposit(1))
@@ -214,7 +214,7 @@ async def test_names_have_no_slash() -> None:
 
 
 async def test_a_replicated_actor_cannot_be_spawned() -> None:
-    """[ACTOR-40]: it would live on one node only, under the name of the others."""
+    """[ACTOR-40] A spawned instance would exist on one node only, under a replicated actor's name."""
     async with cluster(1) as (alone,):
         with pytest.raises(TypeError, match=r"declare it with replicate\(\)"):
             await alone.spawn(Account, name="account")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]

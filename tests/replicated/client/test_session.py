@@ -41,7 +41,7 @@ type Runner = Callable[[Callable[[Caller], Awaitable[Any]]], Awaitable[Any]]
 async def anywhere(
     request: pytest.FixtureRequest, cluster: Cluster, system: DistributedActorSystem, client: Client
 ) -> Runner:
-    """Runs a function on each kind of caller."""
+    """Provide a function that runs a coroutine on a leader, follower, non-member or client, by parameter."""
     if request.param in ("node", "client"):
         return lambda work: work(system if request.param == "node" else client)
     node = await cluster.leader() if request.param == "leader" else (await followers(cluster))[0]
@@ -49,7 +49,7 @@ async def anywhere(
 
 
 async def end_sessions(cluster: Cluster) -> None:
-    """Without TLS, all sessions have one owner."""
+    """Close every session from another client, which is allowed because without TLS all share one owner."""
     async with cluster.connect() as other:
         for key in stored(cluster.systems[await cluster.leader()], SESSIONS):
             await RawClient(other).request(CLOSE, session=key[len(SESSIONS) :])
@@ -58,7 +58,9 @@ async def end_sessions(cluster: Cluster) -> None:
 async def test_messages_take_effect_once_and_in_order_whatever_the_leaders_do(
     cluster: Cluster, system: DistributedActorSystem, anywhere: Runner
 ) -> None:
-    """[ACTOR-45], [ACTOR-70], SESSION-2: also those that wait for the session, or for the next session."""
+    """[ACTOR-45], [ACTOR-70], SESSION-2: This includes messages that are waiting for a session to open or
+    reopen.
+    """
     is_over = False
 
     async def work(caller: Caller) -> list[int]:
@@ -81,7 +83,9 @@ async def test_messages_take_effect_once_and_in_order_whatever_the_leaders_do(
 
 
 async def test_a_query_follows_the_earlier_messages_of_its_caller(anywhere: Runner) -> None:
-    """[ACTOR-44], [ACTOR-70], SESSION-9: also those for another actor. `send` does not wait for the log."""
+    """[ACTOR-44], [ACTOR-70], SESSION-9: This includes messages to other actors, although `send` does not wait
+    for the commit.
+    """
 
     async def work(caller: Caller) -> None:
         first, second = caller.ref("it/a", Scripted), caller.ref("it/b", Scripted)
@@ -99,7 +103,9 @@ async def test_a_query_follows_the_earlier_messages_of_its_caller(anywhere: Runn
 
 @pytest.mark.parametrize("how", ["timeout", "cancellation"])
 async def test_a_query_shows_for_good_whether_an_abandoned_ask_took_effect(anywhere: Runner, how: str) -> None:
-    """[ACTOR-70], [ACTOR-75], SESSION-9: a caller that checks and then repeats must not pay twice."""
+    """[ACTOR-70], [ACTOR-75], SESSION-9: A caller that checks the outcome and then retries must not
+    pay twice.
+    """
 
     async def work(caller: Caller) -> None:
         await caller.ref("it/warm", Scripted).ask(ADD)
@@ -123,7 +129,7 @@ async def test_a_query_shows_for_good_whether_an_abandoned_ask_took_effect(anywh
 
 @seeds(6)
 async def test_each_outcome_is_true_under_faults(cluster: Cluster, client: Client, seed: int) -> None:
-    """[ACTOR-70], [ACTOR-75], SESSION-2, SESSION-9: what a query shows of earlier messages is final."""
+    """[ACTOR-70], [ACTOR-75], SESSION-2, SESSION-9: What a query shows about earlier messages is final."""
     random, ref = Random(seed), client.ref("it", Scripted)
     effects: dict[int, str] = {}
     views: list[tuple[int, list[int]]] = []
@@ -175,7 +181,9 @@ async def test_each_outcome_is_true_under_faults(cluster: Cluster, client: Clien
 
 
 async def test_an_error_says_whether_the_message_has_an_effect(cluster: Cluster, anywhere: Runner) -> None:
-    """[ACTOR-45], [ACTOR-75]: each is the same on all callers, comes at once, and delays no later message."""
+    """[ACTOR-45], [ACTOR-75] Each error is the same for all kinds of caller, is raised immediately, and delays
+    no later message.
+    """
     long = bytes(1 << 24)
     errors: list[tuple[str, Any, type[CastyError], str]] = [
         ("it", do(lambda self, ctx: 1 // 0), ActorFailedError, "ZeroDivisionError"),
@@ -201,7 +209,9 @@ async def test_an_error_says_whether_the_message_has_an_effect(cluster: Cluster,
 
 
 async def test_a_cluster_without_classes_refuses_a_message_at_once(cluster: Cluster) -> None:
-    """REPLICA-10: but not just after its start, when its program may still declare one."""
+    """REPLICA-10: The test first waits out the startup period, in which the program may still
+    declare a class.
+    """
     system = await cluster.start(3)
     await asyncio.sleep(3)
     with pytest.raises(ActorNotFoundError):
@@ -209,7 +219,7 @@ async def test_a_cluster_without_classes_refuses_a_message_at_once(cluster: Clus
 
 
 async def test_request_too_large_for_the_leader_does_not_close_the_connection(cluster: Cluster) -> None:
-    """SESSION-8: each attempt would fail all other calls. A reply that fits no frame has its own error."""
+    """SESSION-8: Closing it would fail all other calls on each retry. An oversized reply has its own error."""
     system = await cluster.start(3, setup, max_frame_size=1 << 20)
     async with cluster.connect() as client:
         for ref in (system.ref("it"), client.ref("it")):
@@ -224,7 +234,7 @@ async def test_request_too_large_for_the_leader_does_not_close_the_connection(cl
 
 
 async def test_a_timeout_says_whether_the_message_was_sent(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-75]: and it gives the reason of this message only, not why the session could not be opened."""
+    """[ACTOR-75] The error gives the reason for this message, not an earlier failure to open the session."""
     ref, names = client.ref("it", Scripted), list(cluster.systems)
     for name in names:
         await cluster.kill(name)
@@ -245,7 +255,7 @@ async def test_a_timeout_says_whether_the_message_was_sent(cluster: Cluster, cli
 async def test_outcome_is_unknown_when_the_calling_node_stops(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-75]: the leader has the message already, so it takes effect."""
+    """[ACTOR-75] The leader already has the message, so it takes effect."""
     ref, leader = system.ref("it", Scripted), await cluster.leader()
     await ref.ask(ADD)
     cut(cluster, leader, "test")
@@ -260,7 +270,9 @@ async def test_outcome_is_unknown_when_the_calling_node_stops(
 
 
 async def test_a_message_is_not_repeated_in_the_next_session(cluster: Cluster, client: Client) -> None:
-    """SESSION-3, SESSION-4: its reply is lost with the leader, and the session ends before the copy arrives."""
+    """SESSION-3, SESSION-4: The reply is lost with the leader, and the session expires before the retry
+    arrives.
+    """
     ref, leader = client.ref("it", Scripted), await cluster.leader()
     others = await followers(cluster)
     await ref.ask(ADD)
@@ -279,7 +291,9 @@ async def test_a_message_is_not_repeated_in_the_next_session(cluster: Cluster, c
 
 
 async def test_abandoned_message_does_not_delay_others(cluster: Cluster, client: Client) -> None:
-    """SESSION-2: it never arrives, and the later ones no longer name it."""
+    """SESSION-2: The abandoned message never arrives, and later messages stop naming it as their
+    predecessor.
+    """
     ref, leader = client.ref("it", Scripted), await cluster.leader()
     await ref.ask(note("first"))
     cut(cluster, "test", leader)
@@ -289,12 +303,12 @@ async def test_abandoned_message_does_not_delay_others(cluster: Cluster, client:
     await asyncio.sleep(0.2)
     await cluster.kill(leader)
     assert [type(each) for each in await outcomes] == [float, AskTimeoutError] * 10
-    assert len({each for each in await outcomes if isinstance(each, float)}) <= 2  # they share their batches
+    assert len({each for each in await outcomes if isinstance(each, float)}) <= 2  # the messages share batches
     assert await ref.ask(NOTES) == ["first"]
 
 
 async def test_large_replies_survive_a_failover(cluster: Cluster, system: DistributedActorSystem) -> None:
-    """SESSION-5: the members forget them soon after the client has them, although it sends nothing more."""
+    """SESSION-5: Members discard the replies soon after the client has them, even if it sends nothing more."""
     ref, sizes = system.ref("it", Scripted), [70_000, 1, 2_000_000, 70_001]
     await ref.ask(ADD)
     leader = await cluster.leader()
@@ -312,7 +326,7 @@ async def test_large_replies_survive_a_failover(cluster: Cluster, system: Distri
 async def test_a_reply_that_the_session_has_forgotten_is_uncertain(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-75], SESSION-5: the message may have failed, and does not run again."""
+    """[ACTOR-75], SESSION-5: The message may have succeeded or failed, and it does not run again."""
     monkeypatch.setattr(sessions, "REPLY_BYTES_MAX", 1)
     ref, leader = client.ref("it", Scripted), await cluster.leader()
     await ref.ask(ADD)
@@ -330,7 +344,7 @@ async def test_a_reply_that_the_session_has_forgotten_is_uncertain(
 async def test_a_member_gets_replies_while_it_is_removed_and_added(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-44], [ACTOR-45]: without the log it must not read its own store."""
+    """[ACTOR-44], [ACTOR-45] A removed member no longer receives the log, so it must not read its own store."""
 
     async def work(member: DistributedActorSystem) -> tuple[int, int]:
         return await member.ref("it").ask(ADD), await member.ref("it").ask(COUNT)
@@ -344,7 +358,9 @@ async def test_a_member_gets_replies_while_it_is_removed_and_added(
 
 
 async def test_a_burst_of_sends_loses_nothing(anywhere: Runner) -> None:
-    """[ACTOR-45]: it exceeds the limits of a session and of open sends. An ask behind it is answered."""
+    """[ACTOR-45] The burst exceeds the limits on a session and on sends in flight, and a later ask is still
+    answered.
+    """
 
     async def work(caller: Caller) -> None:
         ref = caller.ref("it", Scripted)

@@ -97,7 +97,7 @@ class Removed:
 async def test_an_unreadable_attribute_fails_only_the_messages_that_use_it(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-43]: catching the error does not let the transaction commit."""
+    """[ACTOR-43] Catching the error does not let the transaction commit."""
 
     def catch(self: Scripted, ctx: Context) -> None:
         self.value = 100

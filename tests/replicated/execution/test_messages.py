@@ -76,7 +76,9 @@ MISTAKES: dict[str, tuple[Script, str]] = {
 
 
 async def test_a_message_that_fails_changes_nothing(world: World) -> None:
-    """[ACTOR-42], [ACTOR-43], [ACTOR-75], REPLICA-1, REPLICA-14: no state, row, send or timer of it remains."""
+    """[ACTOR-42], [ACTOR-43], [ACTOR-75], REPLICA-1, REPLICA-14: A failed message leaves no state, row, sent
+    message or timer behind.
+    """
     await world.start()
     await world.ask("it/a", note(0))
     for script, text in MISTAKES.values():
@@ -97,7 +99,7 @@ async def test_a_message_that_fails_changes_nothing(world: World) -> None:
 
 
 async def test_arbitrary_python_yields_the_same_state_on_all_members(world: World) -> None:
-    """[ACTOR-41], [ACTOR-44]: also after a snapshot, and after queries that change something."""
+    """[ACTOR-41], [ACTOR-44] States stay equal after a snapshot, and after queries that modify the actor."""
     await world.start()
 
     def draw(self: Scripted, ctx: Context) -> object:
@@ -127,7 +129,7 @@ async def test_arbitrary_python_yields_the_same_state_on_all_members(world: Worl
 
 
 async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
-    """[ACTOR-40], [ACTOR-59], [ACTOR-60]: and a table may move or be replaced."""
+    """[ACTOR-40], [ACTOR-59], [ACTOR-60] A table may also be moved to another attribute or replaced."""
     await world.start()
 
     def swap(self: Scripted, ctx: Context) -> None:
@@ -155,7 +157,9 @@ async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("failing_actors")
 async def test_sent_messages_arrive_once_and_in_order(world: World) -> None:
-    """[ACTOR-57], REPLICA-12: one that fails is a dead letter, which an operator sends again or drops."""
+    """[ACTOR-57], REPLICA-12: A message that fails becomes a dead letter, which an operator can
+    retry or drop.
+    """
     await world.start()
 
     def picky(self: Scripted, ctx: Context) -> None:

@@ -18,7 +18,7 @@ _delays: list[Callable[[], None]] = []
 
 @dataclass
 class Costly:
-    """Its next encoding runs what is in `_delays`."""
+    """A value whose next encoding runs a delay from `_delays`."""
 
     padding: bytes
 
@@ -32,11 +32,11 @@ class Costly:
 class Visitor:
     client: Client
     work: Callable[[float], None]
-    """Lets virtual time pass on the leader."""
+    """A function that consumes virtual CPU time on the leader."""
     caplog: pytest.LogCaptureFixture
 
     async def visit(self, size: int, saves: Iterable[float], receive: float = 0) -> list[str]:
-        """Changes an actor of this size once for each time that saving takes. Returns the warnings so far."""
+        """Change an actor of `size` bytes once per duration in `saves`, and return all warnings so far."""
 
         def change(seconds: float, actor: Scripted, ctx: Context) -> None:
             self.work(receive)
@@ -56,7 +56,7 @@ async def visitor(cluster: Cluster, client: Client, caplog: pytest.LogCaptureFix
 
 
 async def test_a_slow_state_is_reported_once(visitor: Visitor) -> None:
-    """[ACTOR-43]: also between the messages for smaller actors of its class."""
+    """[ACTOR-43] The warning appears even if messages to smaller actors of the same class come in between."""
     await visitor.visit(5000, [0])
     for _ in range(10):
         assert await visitor.visit(1100, [0]) == []

@@ -88,7 +88,7 @@ def read_socket() -> None:
 
 
 def deadlock() -> None:
-    """It waits in C, without the GIL, and no signal ends that."""
+    """Block forever in C code, without the GIL, where no signal can interrupt."""
     mutex, libc = ctypes.create_string_buffer(64), ctypes.CDLL(None)
     libc.pthread_mutex_lock(mutex)
     libc.pthread_mutex_lock(mutex)
@@ -244,7 +244,9 @@ async def operate(listen: str, actor: str, message: object) -> Any:
 @pytest.mark.extended
 @pytest.mark.processes
 async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path) -> None:
-    """[ACTOR-85], REPLICA-17: also a query, a constructor, and an actor whose caller catches everything."""
+    """[ACTOR-85], REPLICA-17: The limit also covers queries, constructors, and actors whose caller catches
+    every exception.
+    """
     async with alone(tmp_path) as (member, client):
         buggy = client.ref("buggy/a", Buggy)
         messages: list[Message] = [
@@ -270,7 +272,7 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
 
 @pytest.mark.extended
 def test_a_loop_in_another_thread_is_interrupted(tmp_path: Path) -> None:
-    """[ACTOR-85]: no signal reaches that thread."""
+    """[ACTOR-85] Signals cannot reach an event loop outside the main thread."""
 
     async def serve() -> None:
         quick: dict[str, Any] = {"election_timeout": 0.05, "heartbeat_interval": 0.02}
@@ -320,7 +322,7 @@ async def check_only_faulty_code_fails(caller: Client | DistributedActorSystem, 
 async def test_casty_node_does_not_count_imports_or_other_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-85], [ACTOR-86]: the import and the polling outlast the 3 s after which a stuck node exits."""
+    """[ACTOR-85], [ACTOR-86] The import and the polling outlast the 3 s after which a stuck node exits."""
     write_libraries(tmp_path, 3.4)
     monkeypatch.setenv("SLOW_LIBRARIES", str(tmp_path))
     async with alone(tmp_path) as (_, client):
@@ -331,7 +333,7 @@ async def test_casty_node_does_not_count_imports_or_other_threads(
 def test_a_node_without_signals_does_not_count_imports_or_other_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-85]: as on macOS, no thread can read the CPU clock of another."""
+    """[ACTOR-85] The test mimics macOS, where a thread cannot read another thread's CPU clock."""
     write_libraries(tmp_path, 0.5)
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path)])
     monkeypatch.setattr(time_limit, "IMPORT_SECONDS_MAX", 1.0)
@@ -349,7 +351,7 @@ def test_a_node_without_signals_does_not_count_imports_or_other_threads(
 @pytest.mark.slow
 @pytest.mark.processes
 async def test_timers_that_loop_become_dead_letters_and_hold_up_no_other(tmp_path: Path) -> None:
-    """[ACTOR-85]: without the order of the attempts, the good timer would wait for 40 s."""
+    """[ACTOR-85] If the looping timers' attempts all ran first, the good timer would wait 40 s."""
     async with alone(tmp_path) as (member, client):
         await client.ref("buggy/one", Buggy).ask(Plan("spin", "send"), timeout=BOUND)
         async with asyncio.timeout(BOUND):
@@ -366,7 +368,10 @@ async def test_timers_that_loop_become_dead_letters_and_hold_up_no_other(tmp_pat
 @pytest.mark.slow
 @pytest.mark.processes
 async def test_a_slow_message_may_end_without_a_limit_or_after_a_pause(tmp_path: Path) -> None:
-    """[ACTOR-85]: with a limit, the log names it. A pause of the process is no fault of the message."""
+    """[ACTOR-85] With a limit, the slow message is logged.
+
+    A pause of the process is not blamed on the message.
+    """
     async with alone(tmp_path, "--transaction-timeout", "0") as (member, client):
         assert await client.ref("buggy/a", Buggy).ask(Act("slow"), timeout=BOUND) == 1
     assert "was blocked" not in member.log
@@ -385,7 +390,7 @@ async def test_a_slow_message_may_end_without_a_limit_or_after_a_pause(tmp_path:
 @pytest.mark.processes
 @pytest.mark.parametrize(("is_told", "status"), [(True, 0), (False, 70)])
 async def test_node_exits_if_its_event_loop_stays_blocked(tmp_path: Path, is_told: bool, status: int) -> None:
-    """[ACTOR-86]: here an ordinary actor blocks it."""
+    """[ACTOR-86] The loop is blocked by an ordinary actor."""
     async with alone(tmp_path) as (member, _):
         asking = asyncio.create_task(operate(member.listen, "blocker", "sleep"))
         assert await member.read_line() == "blocks\n"
@@ -407,7 +412,7 @@ async def test_node_exits_if_its_event_loop_stays_blocked(tmp_path: Path, is_tol
 async def test_message_that_crashes_or_hangs_every_leader_is_quarantined(
     tmp_path: Path, what: str, how: str
 ) -> None:
-    """[ACTOR-86], REPLICA-17: a supervisor starts the nodes again."""
+    """[ACTOR-86], REPLICA-17: A supervisor restarts the crashed nodes."""
     ports, ends = [free_port() for _ in range(3)], list[int]()
     seeds = [f"127.0.0.1:{port}" for port in ports]
 
@@ -427,7 +432,7 @@ async def test_message_that_crashes_or_hangs_every_leader_is_quarantined(
         for attempt in count():
             if "for buggy/a repeatedly crashed the process" in logs():
                 break
-            if how in ("ask", "send") or not attempt:  # these end the leader before their commit
+            if how in ("ask", "send") or not attempt:  # these crash the leader before they commit
                 with contextlib.suppress(CastyError):
                     await client.ref("buggy/a", Buggy).ask(Plan(what, how, times=20), timeout=1)
             await asyncio.sleep(0.2)
@@ -441,7 +446,7 @@ async def test_message_that_crashes_or_hangs_every_leader_is_quarantined(
 
 @pytest.mark.extended
 def test_waiting_for_the_disk_does_not_count() -> None:
-    """[ACTOR-85]: the reads take three times the limit."""
+    """[ACTOR-85] The reads take three times the limit."""
 
     async def serve() -> None:
         system = DistributedActorSystem("127.0.0.1", 0, expected_cluster_size=1, transaction_timeout=0.2)

@@ -48,7 +48,7 @@ NAMES = [f"it/{name}" for name in ("a", "a/b", "ab", "b")]
 
 
 def draw(random: Random, depth: int = 0) -> list[Step]:
-    """The steps of one invocation."""
+    """Draw the random steps of one call of `receive`."""
     steps: list[Step] = []
     for kind in random.choices(("set", "delete", "ask", "clear", "stop", "raise"), (8, 3, 6, 1, 1, 1), k=4):
         if kind != "ask":
@@ -71,7 +71,7 @@ def apply(rows: Any, step: Step) -> None:
 
 
 def predict(model: Model, running: list[str], steps: list[Step]) -> list[object]:
-    """Changes the model, unless it raises."""
+    """Apply `steps` to the model and return the expected reply. If they raise, the model is unchanged."""
     draft, seen = deepcopy(model), list[object]()
     rows = draft.pop(running[-1], {})
     for step in steps:
@@ -106,7 +106,9 @@ def message_for(steps: list[Step]) -> Do:
 
 @seeds(3)
 async def test_transactions_do_what_a_model_does(client: Client, seed: int) -> None:
-    """[ACTOR-76], REPLICA-16: with savepoints, and with actors that are asked again, stopped and created."""
+    """[ACTOR-76], REPLICA-16: The random transactions use savepoints, and ask, stop and recreate actors
+    repeatedly.
+    """
     random, model = Random(seed), dict[str, dict[int, int]]()
     for _ in range(150):
         name, steps = random.choice(NAMES), draw(random)
@@ -121,7 +123,9 @@ async def test_transactions_do_what_a_model_does(client: Client, seed: int) -> N
 
 
 async def test_an_asked_actor_that_fails_leaves_no_timer_and_no_message(client: Client) -> None:
-    """[ACTOR-76]: and an ask overtakes a send, gets a copy, and may come while the caller iterates."""
+    """[ACTOR-76] In addition, an ask overtakes a send, passes a copy, and may occur while the
+    caller iterates.
+    """
 
     async def busy(self: Scripted, ctx: Context) -> None:
         ctx.send_after(1, note("timer"))
@@ -158,7 +162,9 @@ async def test_the_error_names_the_chain_and_the_depth_is_limited(client: Client
 
 
 async def test_an_observer_follows_each_actor_that_its_query_has_read(client: Client) -> None:
-    """[ACTOR-76], [ACTOR-60]: also one that does not exist yet, and never half a transaction."""
+    """[ACTOR-76], [ACTOR-60] The observer follows actors that do not exist yet, and never sees half a
+    transaction.
+    """
 
     async def total(self: Scripted, ctx: Context) -> list[int]:
         return [await ctx.ref(name).ask(COUNT) for name in self.notes]
@@ -194,7 +200,10 @@ class Shop(Actor[str]):
 async def test_application_error_is_delivered_like_a_reply(
     cluster: Cluster, system: DistributedActorSystem, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-77], VALUE-9: through other actors, and from an ordinary actor, which keeps its state."""
+    """[ACTOR-77], VALUE-9: The error passes through other actors.
+
+    An ordinary actor can raise one too, and keeps its state.
+    """
     await cluster.run_on("n1", lambda member: member.spawn(Shop, name="shop"))
     nested = do(lambda self, ctx: ctx.ref("it/b").ask(do(sell)))
     shop = await system.lookup("shop", timeout=5)
@@ -225,7 +234,7 @@ async def test_an_error_that_cannot_be_sent_arrives_as_the_base_class(
     caplog: pytest.LogCaptureFixture,
     attribute: str,
 ) -> None:
-    """[ACTOR-77], VALUE-9: a refusal must not look like a lost reply."""
+    """[ACTOR-77], VALUE-9: A refusal must not look like a lost reply."""
     await cluster.run_on("n1", lambda member: member.spawn(Refuser, name="refuser"))
     refuser = await system.lookup("refuser", timeout=5)
     for ref, message in (
@@ -239,7 +248,7 @@ async def test_an_error_that_cannot_be_sent_arrives_as_the_base_class(
 
 
 async def test_an_asker_without_the_class_gets_the_base_class(client: Client) -> None:
-    """[ACTOR-77], VALUE-9: the stored response outlives the class. A frozen dataclass cannot be raised."""
+    """[ACTOR-77], VALUE-9: The stored response outlives the class. A frozen dataclass cannot be raised."""
 
     def refuse(self: Scripted, ctx: Context) -> None:
         kinds.append(type("OldError", (ApplicationError,), {}))
@@ -284,7 +293,7 @@ async def test_only_actors_send_internal_messages(system: DistributedActorSystem
 async def test_a_repeated_key_gets_the_first_response(
     cluster: Cluster, system: DistributedActorSystem, client: Client
 ) -> None:
-    """[ACTOR-78], SESSION-10: from any client, after a failover and after `stop`, for one day."""
+    """[ACTOR-78], SESSION-10: The key works from any client, after a failover and after `stop`, for one day."""
     a, again = client.ref("it/a", Scripted), system.ref("it/a", Scripted)
     refused, divide = do(sell), do(lambda self, ctx: 10 // len(self.notes))
     assert await asyncio.gather(*[ref.ask(ADD, idempotency_key="k") for ref in (a, again)]) == [1, 1]

@@ -31,7 +31,7 @@ class Task(Job[Any]):
 @dataclass(frozen=True)
 class Start:
     names: str
-    """Separated by spaces. Each job's key defaults to the first letter of its name."""
+    """The job names, separated by spaces. Each job's key defaults to the first letter of its name."""
     key: Any = None
 
 

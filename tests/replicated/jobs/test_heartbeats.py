@@ -69,7 +69,7 @@ async def test_an_interrupted_handler_stops(cluster: Cluster, handler: Any) -> N
 async def test_a_thread_sees_the_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_async: bool
 ) -> None:
-    """[ACTOR-80]: the attempt counts as timed out, not as stopped by a shutdown."""
+    """[ACTOR-80] The attempt counts as timed out, not as stopped by a shutdown."""
     monkeypatch.setattr(Task, "timeout", 2)
     monkeypatch.setattr(Task, "max_attempts", 1)
     exited: list[str] = []
@@ -169,7 +169,7 @@ async def test_failed_waits_for_a_lost_attempt_which_can_revive(
 async def test_a_job_that_waits_only_for_a_lost_attempt_frees_its_slot_for_good(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, limit: str, ending: str
 ) -> None:
-    """[ACTOR-81], [ACTOR-100], JOB-7: the slot is freed once, however the lost attempt ends."""
+    """[ACTOR-81], [ACTOR-100], JOB-7: The slot is freed once, however the lost attempt ends."""
     monkeypatch.setattr(Task, limit, 1)
     monkeypatch.setattr(Task, "concurrency_per_key", 1)
     may_end = {name: asyncio.Event() for name in ("a1", "a2", "a3")}
@@ -219,7 +219,7 @@ async def test_a_job_that_waits_only_for_a_lost_attempt_frees_its_slot_for_good(
 
 
 async def test_heartbeats_bypass_a_blocked_session(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-102]: the session's send window stays full, as in an overloaded client."""
+    """[ACTOR-102] The session's send window stays full, as it would in an overloaded client."""
     system, _ = await start(cluster, "a")
     system.worker(Task, sleep_in_task, stop_timeout=0)
     await asyncio.sleep(1)

@@ -55,7 +55,7 @@ class Once(Job[Any]):
 
 @dataclass(frozen=True)
 class Mail(Job[None]):
-    """The actor takes no result of it."""
+    """A job whose result the actor does not accept."""
 
     to: str
 
@@ -144,7 +144,9 @@ async def world(cluster: Cluster) -> World:
 
 
 async def test_a_job_is_a_part_of_its_transaction(world: World) -> None:
-    """[ACTOR-80], [ACTOR-81], [ACTOR-82], JOB-1, JOB-2, JOB-3: and nothing remains of it."""
+    """[ACTOR-80], [ACTOR-81], [ACTOR-82], JOB-1, JOB-2, JOB-3: A failed transaction enqueues nothing, and a
+    finished job leaves nothing in the store.
+    """
     seen: list[JobContext] = []
 
     def pay(job: Pay, ctx: JobContext) -> int:
@@ -164,7 +166,7 @@ async def test_a_job_is_a_part_of_its_transaction(world: World) -> None:
 
 
 async def test_a_worker_gets_no_job_before_its_commit(world: World) -> None:
-    """[ACTOR-80], JOB-3: also a worker on the leader."""
+    """[ACTOR-80], JOB-3: This holds even for a worker on the leader."""
     seen: list[int] = []
 
     def pay(job: Pay, ctx: JobContext) -> int:
@@ -184,7 +186,7 @@ async def test_a_worker_gets_no_job_before_its_commit(world: World) -> None:
 
 
 async def test_jobs_that_hang_or_fail_delay_no_other(world: World) -> None:
-    """[ACTOR-80], JOB-4, JOB-6: the pauses grow to their limit, and the concurrency holds."""
+    """[ACTOR-80], JOB-4, JOB-6: The backoff grows to its maximum, and the concurrency limit is respected."""
     attempts: list[float] = []
     running = Counter[str]()
 
@@ -250,7 +252,7 @@ async def test_failed_says_why_and_whether_an_attempt_may_have_acted(world: Worl
 
 
 async def test_a_cancelled_job_ends_after_its_attempt(world: World) -> None:
-    """[ACTOR-81], JOB-5: so a refund cannot overtake the payment."""
+    """[ACTOR-81], JOB-5: The result waits for the running attempt, so a refund cannot overtake the payment."""
 
     async def pay(job: Pay, ctx: JobContext) -> int:
         await asyncio.sleep(3)
@@ -267,7 +269,7 @@ async def test_a_cancelled_job_ends_after_its_attempt(world: World) -> None:
 
 
 async def test_a_success_after_failed_is_a_dead_letter(world: World) -> None:
-    """[ACTOR-81], JOB-5: the worker was cut off until after the deadline."""
+    """[ACTOR-81], JOB-5: The worker is partitioned until after the attempt's deadline."""
 
     async def act(job: Once, ctx: JobContext) -> str:
         for name in world.cluster.systems:
@@ -287,7 +289,7 @@ async def test_a_success_after_failed_is_a_dead_letter(world: World) -> None:
 
 
 async def test_jobs_survive_their_workers_and_the_leader(cluster: Cluster) -> None:
-    """[ACTOR-80], [ACTOR-81], JOB-4: a new leader waits for the reports of attempts that run."""
+    """[ACTOR-80], [ACTOR-81], JOB-4: A new leader waits for the reports of running attempts."""
     runs: dict[int, list[str]] = {}
 
     def with_worker(system: DistributedActorSystem) -> None:
@@ -312,7 +314,7 @@ async def test_jobs_survive_their_workers_and_the_leader(cluster: Cluster) -> No
 
 
 async def test_a_shutdown_ends_the_attempts(world: World) -> None:
-    """JOB-6: a short one ends, and a long one is cancelled and repeated at once."""
+    """JOB-6: A short attempt finishes, and a long one is cancelled and retried immediately."""
 
     async def pay(job: Pay, ctx: JobContext) -> int:
         await asyncio.sleep(job.cents)
@@ -329,7 +331,7 @@ async def test_a_shutdown_ends_the_attempts(world: World) -> None:
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> None:
-    """[ACTOR-81], JOB-5: a job outlives its actor, and a new actor of that name gets no result."""
+    """[ACTOR-81], JOB-5: A job outlives its actor, and a new actor of that name gets no result."""
     ids: list[str] = []
 
     def refuse(job: Mail | Once, ctx: JobContext) -> None:
@@ -357,7 +359,7 @@ async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> 
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_cancelled_job_is_not_a_dead_letter(world: World) -> None:
-    """[ACTOR-81], JOB-3: an operator could send it again."""
+    """[ACTOR-81], JOB-3: If it were a dead letter, an operator could retry it."""
 
     def refuse(job: Mail, ctx: JobContext) -> None:
         raise DeclinedError
@@ -381,7 +383,7 @@ async def test_an_observer_sees_the_end_of_a_job_whose_result_is_not_taken(world
 
 
 async def test_a_result_that_cannot_be_read_holds_up_no_other(world: World) -> None:
-    """[ACTOR-81], JOB-5: it arrives when the members can read it."""
+    """[ACTOR-81], JOB-5: The result is delivered once the members can read it."""
 
     async def admit(system: DistributedActorSystem) -> None:
         system.register_type(HTTPStatus)
@@ -404,7 +406,7 @@ async def test_a_result_that_cannot_be_read_holds_up_no_other(world: World) -> N
 
 
 async def test_no_attempt_begins_late_or_counts_as_not_begun(world: World) -> None:
-    """[ACTOR-81], JOB-6: the first handler blocks the loop of its worker, and cancels its own task."""
+    """[ACTOR-81], JOB-6: The first handler blocks its worker's event loop, and cancels its own task."""
     began: list[tuple[str, int]] = []
 
     async def act(job: Once, ctx: JobContext) -> str:
@@ -439,7 +441,7 @@ async def test_threads_of_one_job_leave_slots_for_others(world: World) -> None:
 
 
 async def test_results_leave_the_disks_room_for_deleting(world: World) -> None:
-    """REQUEST-9: and then the backlog drains."""
+    """REQUEST-9: Once deletions have freed space, the backlog drains."""
     for name in world.cluster.systems:
         world.cluster.resize_disk(name, 3_000_000)
     await asyncio.sleep(3)
@@ -459,7 +461,7 @@ async def test_results_leave_the_disks_room_for_deleting(world: World) -> None:
 
 
 async def test_a_backlog_refuses_no_message(world: World) -> None:
-    """[ACTOR-80]: also if one transaction enqueues many jobs."""
+    """[ACTOR-80] This holds even if one transaction enqueues many jobs."""
     for _ in range(3):
         await world.begin(*[Mail("ada")] * 4000)
     world.cluster.worker(Pay, lambda job, ctx: job.cents)
@@ -469,7 +471,7 @@ async def test_a_backlog_refuses_no_message(world: World) -> None:
 
 
 async def test_enqueued_job_stays_within_the_limits_of_every_later_step(cluster: Cluster) -> None:
-    """JOB-3: with the smallest frames, a long name, and the largest jobs and errors."""
+    """JOB-3: The test uses the smallest frames, a long name, and the largest jobs and errors."""
 
     def fail(job: Once | Pay, ctx: JobContext) -> int:
         if isinstance(job, Once):
@@ -495,7 +497,7 @@ async def test_enqueued_job_stays_within_the_limits_of_every_later_step(cluster:
 
 
 async def test_jobs_without_a_worker_cause_no_work(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-80], JOB-6: nor does a worker without jobs."""
+    """[ACTOR-80], JOB-6: A worker without jobs causes no work either."""
     world.cluster.worker(Pay, lambda job, ctx: job.cents)
     await world.begin(Pay(1), *[Mail("ada")] * 600)
     await asyncio.sleep(5)
@@ -528,7 +530,7 @@ async def test_a_handler_has_the_context_variables_of_its_request(cluster: Clust
 
 
 async def test_a_class_may_get_its_name_after_its_worker(cluster: Cluster) -> None:
-    """JOB-1: the queue has the name on the wire."""
+    """JOB-1: The queue is named after the class's wire name."""
 
     def setup_with_a_name(system: DistributedActorSystem) -> None:
         system.worker(Pay, lambda job, ctx: job.cents)

@@ -34,7 +34,7 @@ from tests.replicated.jobs.tasks import (
 
 @pytest.mark.parametrize("concurrency", [1, 10])
 async def test_keys_take_turns(cluster: Cluster, concurrency: int) -> None:
-    """[ACTOR-100]: also within one take. Canceled jobs and empty keys leave nothing behind."""
+    """[ACTOR-100] Keys take turns even within one take. Cancelled jobs and empty keys leave nothing behind."""
     started: list[str] = []
 
     async def run(job: Task, ctx: JobContext) -> None:
@@ -51,7 +51,7 @@ async def test_keys_take_turns(cluster: Cluster, concurrency: int) -> None:
 
 
 async def test_a_retrying_job_blocks_only_its_key(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-100]: and `Retry` does not use up an attempt."""
+    """[ACTOR-100] Raising `Retry` does not use up an attempt."""
     monkeypatch.setattr(Task, "concurrency_per_key", 1)
     monkeypatch.setattr(Task, "max_attempts", 1)
     started: list[str] = []
@@ -73,7 +73,7 @@ async def test_a_retrying_job_blocks_only_its_key(cluster: Cluster, monkeypatch:
 async def test_a_lowered_limit_applies_to_the_next_job(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-100]: even though that job was already in the ready queue."""
+    """[ACTOR-100] The new limit applies even to a job that is already in the ready queue."""
     started: list[str] = []
 
     async def run(job: Task, ctx: JobContext) -> None:
@@ -96,7 +96,7 @@ async def test_a_lowered_limit_applies_to_the_next_job(
 async def test_a_raised_limit_unblocks_a_key_at_the_next_retry(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-100]: even though none of the key's jobs is enqueued or finishes."""
+    """[ACTOR-100] The key is unblocked although none of its jobs is enqueued or finishes."""
 
     async def run(job: Task, ctx: JobContext) -> None:
         if job.name == "a1":
@@ -114,7 +114,7 @@ async def test_a_raised_limit_unblocks_a_key_at_the_next_retry(
 
 
 def test_jobs_from_0_3_join_their_keys_in_order() -> None:
-    """[ACTOR-100]: they stay ahead of newer jobs with the same key, and respect its limit."""
+    """[ACTOR-100] Old jobs stay ahead of newer jobs with the same key, and respect the key's limit."""
     revisions = (number.to_bytes(REVISION_BYTES) for number in range(100))
     tables = JobQueue()
     tables.per_key = 1
@@ -151,7 +151,9 @@ async def test_workers_share_the_rate_limit(cluster: Cluster, monkeypatch: pytes
 async def test_no_second_has_much_more_than_the_rate(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, rate: int
 ) -> None:
-    """[ACTOR-101]: neither at first nor after an idle period, and the queue still nearly reaches the rate."""
+    """[ACTOR-101] There is no burst at the start or after an idle period, and the queue still nearly reaches
+    the rate.
+    """
     monkeypatch.setattr(Task, "rate_limit", rate)
     times: list[float] = []
 
@@ -172,7 +174,7 @@ async def test_no_second_has_much_more_than_the_rate(
 async def test_a_throttled_queue_waits_for_its_timer_or_a_higher_limit(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-101]: and does not look unattended meanwhile."""
+    """[ACTOR-101] A throttled queue is not reported as lacking workers."""
     monkeypatch.setattr(Task, "rate_limit", 1 / 600)
     system, board = await start(cluster, "a b c")
     system.worker(Task, lambda job, ctx: "slow")
@@ -189,7 +191,7 @@ async def test_a_throttled_queue_waits_for_its_timer_or_a_higher_limit(
 async def test_long_keys_keep_their_order_and_stay_apart(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-100], JOB-7: the keys differ only at the end, and are cut in the middle of a character."""
+    """[ACTOR-100], JOB-7: The keys differ only at the end, and are cut in the middle of a character."""
     monkeypatch.setattr(Task, "concurrency_per_key", 1)
     started: list[str] = []
 

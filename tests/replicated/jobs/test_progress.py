@@ -47,7 +47,7 @@ async def test_observers_follow_progress_without_changing_the_actor(cluster: Clu
 
 
 async def test_retries_and_the_outcome_see_the_last_progress(cluster: Cluster) -> None:
-    """[ACTOR-103]: the handler runs in a thread."""
+    """[ACTOR-103] The handler runs in a thread."""
 
     def run(job: Task, ctx: JobContext) -> None:
         assert ctx.last_progress(str) is None
@@ -65,7 +65,7 @@ async def test_retries_and_the_outcome_see_the_last_progress(cluster: Cluster) -
 
 
 async def test_invalid_progress_raises_in_the_handler(cluster: Cluster) -> None:
-    """[ACTOR-103]: and the previous value stays."""
+    """[ACTOR-103] The previous progress value is kept."""
 
     async def run(job: Task, ctx: JobContext) -> float | None:
         ctx.report_progress(1)
@@ -90,7 +90,7 @@ async def test_invalid_progress_raises_in_the_handler(cluster: Cluster) -> None:
 async def test_an_uncaught_progress_error_fails_the_job_at_once(
     cluster: Cluster, style: str, value: object, text: str
 ) -> None:
-    """[ACTOR-103]: the actor still gets the last valid value."""
+    """[ACTOR-103] The actor still gets the last valid value."""
 
     def report(job: Task, ctx: JobContext) -> None:
         ctx.report_progress(Step(ctx.attempt))
@@ -114,7 +114,9 @@ async def test_an_uncaught_progress_error_fails_the_job_at_once(
 
 
 async def test_the_same_error_from_another_call_is_retried(cluster: Cluster) -> None:
-    """[ACTOR-80], [ACTOR-103]: even after the handler has caught an error from `report_progress`."""
+    """[ACTOR-80], [ACTOR-103] The job is retried even if the handler had caught an error from
+    `report_progress`.
+    """
 
     async def run(job: Task, ctx: JobContext) -> int:
         with pytest.raises(MessageTooLargeError) as caught:
@@ -130,7 +132,7 @@ async def test_the_same_error_from_another_call_is_retried(cluster: Cluster) -> 
 
 
 async def test_a_full_store_refuses_progress_but_not_heartbeats(cluster: Cluster) -> None:
-    """[ACTOR-102], [ACTOR-103]: progress may not use the reserve that lets queues drain."""
+    """[ACTOR-102], [ACTOR-103] Progress may not use the reserve that lets queues drain."""
 
     async def run(job: Task, ctx: JobContext) -> int:
         await asyncio.sleep(int(job.name))

@@ -75,7 +75,7 @@ def back_up() -> tuple[Snapshot, bytes]:
 
 
 def restore(snapshot: Snapshot, data: bytes) -> None:
-    """Empties the directory, and does what `casty restore` does."""
+    """Empty the data directory and restore a backup into it, as `casty restore` does."""
     disk = platform.current().disk
     assert disk is not None, "virtual time has a disk in memory"
     for name in disk.names(DATA):
@@ -101,7 +101,10 @@ async def ids_by_cause() -> dict[str, str]:
 
 @pytest.mark.extended
 async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time: None) -> None:
-    """[ACTOR-82], JOB-2: so a provider does not charge twice. Only a message without a key is a new cause."""
+    """[ACTOR-82], JOB-2: Stable ids keep a provider from charging twice.
+
+    Only a message without a key counts as a new cause.
+    """
     async with running() as system:
         await system.ref("invoice/1", Invoice).ask("create")
         assert await system.create_snapshot()
@@ -116,7 +119,9 @@ async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time
 
 @pytest.mark.extended
 async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-90], REPAIR-3: also with a backup of a restored cluster that has appended nothing itself."""
+    """[ACTOR-90], REPAIR-3: This holds even for a backup of a restored cluster that has appended nothing
+    itself.
+    """
     async with running() as system:
         for message in ("create", "open"):
             await system.ref("invoice/1", Invoice).ask(message)
@@ -140,7 +145,7 @@ async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pyte
 
 
 async def test_a_job_of_a_backup_may_have_acted(virtual_time: None) -> None:
-    """[ACTOR-81], JOB-5: the restore has forgotten its attempts."""
+    """[ACTOR-81], JOB-5: The restore loses the record of any attempts made after the backup."""
     async with running() as system:
         await system.ref("booking", Booking).ask("pay")
         assert await system.create_snapshot()

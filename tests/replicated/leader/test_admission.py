@@ -23,7 +23,7 @@ def put(size: int = SIZE) -> Do:
 
 
 async def fill(cluster: Cluster, client: Client, message: Callable[[], Do] = put) -> int:
-    """Writes to new actors until no compaction helps any more. Returns how many there are."""
+    """Write to new actors until compaction frees no more space, and return how many were stored."""
     for name in cluster.systems:
         cluster.resize_disk(name, DISK_BYTES)
     await asyncio.sleep(3)
@@ -41,7 +41,10 @@ async def fill(cluster: Cluster, client: Client, message: Callable[[], Do] = put
 
 
 async def test_full_disks_admit_transactions_that_add_no_bytes(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-72], [ACTOR-75], REQUEST-9: also from a new client. A large reply counts, and a lease does not."""
+    """[ACTOR-72], [ACTOR-75], REQUEST-9: New clients are admitted too.
+
+    A large reply counts as growth, and a lease does not.
+    """
     assert await fill(cluster, client) > 10
     async with cluster.connect() as new:
         for growth in (put(2 * SIZE), echo(bytes(SIZE))):
@@ -59,7 +62,7 @@ async def test_full_disks_admit_transactions_that_add_no_bytes(cluster: Cluster,
 
 
 async def test_timers_that_delete_data_free_up_space(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-72], REQUEST-9: also after another program has taken 2 % of each disk."""
+    """[ACTOR-72], REQUEST-9: The timers still fire after another program has taken 2% of each disk."""
 
     def cart(self: Scripted, ctx: Context) -> None:
         self.rows["content"] = bytes(20_000)
@@ -74,7 +77,9 @@ async def test_timers_that_delete_data_free_up_space(cluster: Cluster, client: C
 
 
 async def test_stored_message_that_adds_bytes_waits_for_free_space(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-72], REPLICA-14: it is no dead letter, and holds up no timer that adds nothing."""
+    """[ACTOR-72], REPLICA-14: The waiting message is not dead-lettered, and does not block timers that add
+    nothing.
+    """
 
     @do
     def grow(self: Scripted, ctx: Context) -> None:

@@ -43,7 +43,9 @@ async def fill(system: DistributedActorSystem) -> None:
 
 @pytest.mark.extended
 async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster) -> None:
-    """[ACTOR-91], REQUEST-10: a burst passes the limit by one transaction, and deleting ends the refusals."""
+    """[ACTOR-91], REQUEST-10: A burst exceeds the limit by at most one transaction, and deleting data ends the
+    refusals.
+    """
     system = await cluster.start(3, setup, max_store_size=LIMIT, snapshot_every=None)
     waiting, first = system.ref("it/waiting", Scripted), system.ref("it/0", Scripted)
     await waiting.ask(do(lambda self, ctx: self.rows.update(timer=ctx.send_after(5, note("x" * 1000)))))
@@ -68,7 +70,10 @@ async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster
 
 @pytest.mark.extended
 async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-91], REQUEST-10: also while its member is away, until it is removed. A warning comes before."""
+    """[ACTOR-91], REQUEST-10: A member's limit applies even while it is down, until it is removed.
+
+    A warning comes first.
+    """
     system = await cluster.start(3, setup, snapshot_every=None)
     small = next(name for name, each in cluster.systems.items() if not each.is_leader)
     assert node_of(cluster.systems[small]).options.max_store_size == 1 << 38  # on every real machine

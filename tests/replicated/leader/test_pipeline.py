@@ -31,7 +31,7 @@ pytestmark = pytest.mark.extended
 
 
 async def test_no_reply_is_sent_before_its_batch_is_applied(cluster: Cluster, raw: RawClient) -> None:
-    """REPLICA-8: not a failure, the answer to a copy or "expired", either."""
+    """REPLICA-8: Failures, responses to duplicates and "expired" also wait for the batch."""
     session = await raw.open()
     await raw.message(session, 2, "it", ADD)
     await hold_commits(cluster)
@@ -52,7 +52,9 @@ async def test_no_reply_is_sent_before_its_batch_is_applied(cluster: Cluster, ra
 async def test_a_leader_that_is_cut_off_answers_nothing_from_its_own_state(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """REPLICA-8, REPLICA-11: its transactions are void, and its messages run again after those of the next."""
+    """REPLICA-8, REPLICA-11: The old leader's transactions are discarded, and their messages run again after
+    the new leader's.
+    """
     old, others = await cluster.leader(), await followers(cluster)
     await cluster.run_on(old, lambda member: member.ref("it").ask(ADD))
     cluster.partition([old], others)
@@ -65,7 +67,7 @@ async def test_a_leader_that_is_cut_off_answers_nothing_from_its_own_state(
 
 
 async def test_a_query_needs_a_majority(cluster: Cluster, system: DistributedActorSystem) -> None:
-    """[ACTOR-44], REPLICA-11: a leader or a follower that is cut off may have an old store."""
+    """[ACTOR-44], REPLICA-11: A partitioned leader or follower may have a stale store."""
     cluster.partition(*([name] for name in cluster.systems))
     for name in cluster.systems:
         with pytest.raises(NotExecutedError, match=r"no leader responded within 0\.1 s"):
@@ -76,7 +78,7 @@ async def test_a_query_needs_a_majority(cluster: Cluster, system: DistributedAct
 async def test_only_renewals_go_beyond_the_limit_of_inflight_batches(
     cluster: Cluster, client: Client, raw: RawClient, monkeypatch: pytest.MonkeyPatch, work: str
 ) -> None:
-    """[ACTOR-71], REPLICA-15, LEASE-4: the renewal does not wait for the messages of its client, either."""
+    """[ACTOR-71], REPLICA-15, LEASE-4: A renewal does not wait behind its own client's messages either."""
     monkeypatch.setattr(scheduler, "SLICE_STEPS", 1)
     ref, token = client.ref("it", Scripted), await raw.take("x", 60_000)
 
@@ -107,7 +109,7 @@ async def test_only_renewals_go_beyond_the_limit_of_inflight_batches(
 
 
 async def test_a_batch_ends_between_transactions(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """REPLICA-8: a larger transaction has a batch of its own."""
+    """REPLICA-8: A transaction larger than a batch gets a batch of its own."""
     monkeypatch.setattr(leader_module, "BATCH_BYTES", 10_000)
     batches = calls_of(monkeypatch, Proposals, "propose")
     sizes = [*[3000] * 10, 50_000, *[3000] * 10]
@@ -125,7 +127,9 @@ def fill(size: int) -> Do:
 
 @pytest.mark.parametrize("kind", ["state", "reply"])
 async def test_a_transaction_may_almost_fill_an_entry(cluster: Cluster, kind: str) -> None:
-    """[ACTOR-42], [ACTOR-63], REPLICA-8: each size takes effect or fails, also between other messages."""
+    """[ACTOR-42], [ACTOR-63], REPLICA-8: A transaction of any size either commits or fails, even between other
+    messages.
+    """
     frame = 1 << 17
     await cluster.start(3, setup, max_frame_size=frame)
     leader, outcomes = await cluster.leader(), list[bool]()
@@ -145,7 +149,7 @@ async def test_a_transaction_may_almost_fill_an_entry(cluster: Cluster, kind: st
 
 
 class Picky(ReplicatedActor[int | bytes]):
-    """A number lets it store a message of that size for itself, which fails."""
+    """An actor that, given a number, sends itself a message of that size, and fails on receiving it."""
 
     async def receive(self, msg: int | bytes, ctx: Context) -> None:
         if not isinstance(msg, int):
@@ -158,7 +162,7 @@ class Picky(ReplicatedActor[int | bytes]):
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_stored_message_that_almost_fills_an_entry_can_become_a_dead_letter(cluster: Cluster) -> None:
-    """[ACTOR-57], [ACTOR-58], REPLICA-14: the text of its error is cut."""
+    """[ACTOR-57], [ACTOR-58], REPLICA-14: The error's text is truncated to fit."""
     frame = 1 << 17
     system = await cluster.start(3, lambda system: system.replicate("picky", Picky), max_frame_size=frame)
     for key in ("timer", "outbox"):
@@ -169,7 +173,7 @@ async def test_a_stored_message_that_almost_fills_an_entry_can_become_a_dead_let
 
 
 async def test_a_batch_that_the_core_refuses_loses_and_repeats_nothing(cluster: Cluster) -> None:
-    """REPLICA-8, COMMIT-4: a later, smaller batch is appended, and the store ignores it."""
+    """REPLICA-8, COMMIT-4: A later, smaller batch is still appended, and the store skips it."""
 
     def limit(system: DistributedActorSystem) -> None:
         setup(system)
@@ -191,7 +195,10 @@ async def test_a_batch_that_the_core_refuses_loses_and_repeats_nothing(cluster: 
 async def test_a_step_that_fails_halfway_changes_nothing(
     raw: RawClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REPLICA-8: its writes are in the pending state, but not its serial. The request behind it goes on."""
+    """REPLICA-8: The step fails after its writes but before its sequence number is recorded.
+
+    The next request proceeds.
+    """
 
     def fail_once(*arguments: object) -> None:
         monkeypatch.undo()
@@ -209,7 +216,7 @@ async def test_a_step_that_fails_halfway_changes_nothing(
 async def test_many_messages_do_not_block_the_event_loop(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-4], [ACTOR-71]: a leader that runs them all in one loop iteration may lose its leadership."""
+    """[ACTOR-4], [ACTOR-71] A leader that ran all messages in one loop iteration could lose its leadership."""
     monkeypatch.setattr(scheduler, "SLICE_STEPS", 64)
     await cluster.start(1, setup)
     runs = calls_of(monkeypatch, Executor, "run")

@@ -25,7 +25,7 @@ from tests.support import seeds
 
 @dataclass
 class Model:
-    """SESSION-2 for one session, whose messages count."""
+    """A model of SESSION-2 for one session, whose messages increment a counter."""
 
     replies: dict[int, Response] = field(default_factory=dict[int, Response])
     first_open: int = 0
@@ -51,7 +51,9 @@ class Model:
 @pytest.mark.extended
 @seeds(6)
 async def test_the_leader_decides_as_the_model_does(cluster: Cluster, seed: int) -> None:
-    """SESSION-1, SESSION-2, SESSION-3, SESSION-5: copies, gaps and acknowledgements, also after a restart."""
+    """SESSION-1, SESSION-2, SESSION-3, SESSION-5: The requests include duplicates, gaps and acknowledgments,
+    and the members restart in between.
+    """
     await cluster.start(1, setup)
     random, statuses = Random(seed), set[str]()
     async with cluster.connect() as client:
@@ -83,7 +85,7 @@ async def test_the_leader_decides_as_the_model_does(cluster: Cluster, seed: int)
 
 
 class Table:
-    """Sessions on a pending state, and the store that gets its batches."""
+    """A leader's `Sessions` on a pending state, with the store that receives its batches."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -92,7 +94,7 @@ class Table:
         self.elect()
 
     def elect(self) -> None:
-        """Begins again from the store, as a new leader does."""
+        """Rebuild the sessions from the store, as a new leader does."""
         self.pending = PendingState(self.store, self._revisions)
         self.sessions = Sessions(self.pending, self._random.randbytes)
 
@@ -109,7 +111,7 @@ class Table:
 
 @seeds(10)
 def test_a_session_keeps_the_open_replies_within_its_limits(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """SESSION-5: replies go by batches, so the latest batch and the oldest one may exceed a limit."""
+    """SESSION-5: Replies are evicted a batch at a time, so the newest and oldest batches may exceed a limit."""
     monkeypatch.setattr(sessions, "REPLIES_MAX", 20)
     monkeypatch.setattr(sessions, "REPLY_BYTES_MAX", 3000)
     random, table, replies = Random(seed), Table(), dict[int, bytes]()
@@ -140,7 +142,7 @@ def test_a_session_keeps_the_open_replies_within_its_limits(seed: int, monkeypat
 def test_the_owner_with_the_most_sessions_loses_its_least_recently_used(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-73], SESSION-1, SESSION-4: a new leader knows the same order."""
+    """[ACTOR-73], SESSION-1, SESSION-4: A new leader evicts sessions in the same order."""
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 7)
     random, table = Random(seed), Table()
     owners: dict[bytes, str] = {}  # the least recently used is first
@@ -168,7 +170,7 @@ def test_the_owner_with_the_most_sessions_loses_its_least_recently_used(
 
 @pytest.mark.slow
 async def test_a_session_ends_after_an_idle_hour(cluster: Cluster) -> None:
-    """SESSION-4: a message counts as use."""
+    """SESSION-4: Each message resets the session's idle time."""
     await cluster.start(1, setup, heartbeat_interval=2, election_timeout=10)
     async with cluster.connect() as client:
         raw = RawClient(client)
@@ -184,7 +186,7 @@ async def test_a_session_ends_after_an_idle_hour(cluster: Cluster) -> None:
 async def test_a_client_that_closes_leaves_no_session_and_no_reply(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-67], SESSION-1: otherwise short scripts with large replies would fill the disks."""
+    """[ACTOR-67], SESSION-1: Otherwise short scripts with large replies would fill the disks."""
     for _ in range(3):
         async with cluster.connect() as script:
             await script.ref("it", Scripted).ask(echo(bytes(50_000)))
@@ -196,7 +198,7 @@ async def test_a_client_that_closes_leaves_no_session_and_no_reply(
 
 @pytest.mark.extended
 async def test_a_client_sends_no_more_than_its_session_can_store(cluster: Cluster, client: Client) -> None:
-    """SESSION-5: after a change of the leader it must get all replies that it has missed."""
+    """SESSION-5: After a leader change, the client must be able to get every reply that it missed."""
     ref, size = client.ref("it", Scripted), 2 * REPLIES_MAX
     await ref.ask(ADD)
     leader = await cluster.leader()

@@ -20,7 +20,7 @@ BURST = 80
 
 @pytest.fixture
 async def work(cluster: Cluster, client: Client) -> Script:
-    """A script that keeps the leader busy for 20 ms and increments the count."""
+    """Return a script that keeps the leader busy for 20 ms and increments the count."""
     leader = cluster.computers.programs[host_of(cluster, await cluster.leader())]
 
     def script(actor: Scripted, ctx: Context) -> None:

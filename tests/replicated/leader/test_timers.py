@@ -32,7 +32,7 @@ from tests.support import seeds
 @pytest.mark.slow
 @pytest.mark.usefixtures("failing_actors")
 async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
-    """[ACTOR-58], REPLICA-14: also if the whole cluster was down at their time."""
+    """[ACTOR-58], REPLICA-14: Timers fire even if the whole cluster was down at their deadline."""
     await world.start()
 
     def start(self: Scripted, ctx: Context) -> None:
@@ -72,7 +72,7 @@ async def test_only_messages_reset_an_idle_timer(world: World) -> None:
 
 
 def start(name: int, kind: str, seconds: float) -> Do:
-    """Starts a timer that notes its name, and keeps it in the row with that name."""
+    """Return a message that starts a timer, stores it in the row `name`, and records `name` when it fires."""
     return do(lambda self, ctx: self.rows.update({name: getattr(ctx, kind)(seconds, note(name))}))
 
 
@@ -83,7 +83,10 @@ def cancel(name: int) -> Do:
 @pytest.mark.extended
 @seeds(5)
 async def test_timers_fire_as_in_a_model(cluster: Cluster, seed: int) -> None:
-    """[ACTOR-58], REPLICA-14: once, repeating and idle ones, with `cancel` and `stop`. No key stays behind."""
+    """[ACTOR-58], REPLICA-14: The model covers one-shot, repeating and idle timers, `cancel` and `stop`.
+
+    No key is left behind.
+    """
     system = await cluster.start(1, setup)
     random, ref, loop = Random(seed), system.ref("it", Scripted), asyncio.get_running_loop()
     timers: dict[int, tuple[float, str, float]] = {}  # the next time, the kind and the interval
@@ -146,7 +149,9 @@ async def test_missed_ticks_are_coalesced_and_keep_the_schedule(cluster: Cluster
 
 
 async def test_due_timers_run_before_a_message(cluster: Cluster) -> None:
-    """[ACTOR-71], REPLICA-15: after an outage, also if many timers of other actors are older."""
+    """[ACTOR-71], REPLICA-15: After an outage, an actor's due timers run first, even if other actors have many
+    older ones.
+    """
 
     def start_many(self: Scripted, ctx: Context) -> None:
         for _ in range(500):
@@ -163,7 +168,7 @@ async def test_due_timers_run_before_a_message(cluster: Cluster) -> None:
 
 
 async def test_a_timer_is_not_early_if_the_clock_goes_back_while_a_message_waits(cluster: Cluster) -> None:
-    """[ACTOR-58]: by the time at which the message arrived, the timer was due."""
+    """[ACTOR-58] The timer was due by the clock reading at which the message arrived."""
     await cluster.start(1, setup)
     host = host_of(cluster, "n1")
 
@@ -182,7 +187,7 @@ async def test_a_timer_is_not_early_if_the_clock_goes_back_while_a_message_waits
 
 
 class Journal(ReplicatedActor[str | int]):
-    """Keeps its messages. "start" starts timers with a number and with a text."""
+    """An actor that records its messages. "start" sets one timer with an int and one with a str."""
 
     def __init__(self) -> None:
         self.seen: list[str | int] = []
@@ -201,7 +206,7 @@ class WithoutNumbers(ReplicatedActor[str]):
 
 
 async def test_a_timer_that_cannot_run_holds_up_nothing(cluster: Cluster) -> None:
-    """[ACTOR-61], [ACTOR-71], REPLICA-14: it runs when a version can read its message again."""
+    """[ACTOR-61], [ACTOR-71], REPLICA-14: The timer fires once a version can read its message again."""
     versions: list[type[ReplicatedActor[Any]]] = [Journal]
     system = await cluster.start(1, lambda system: system.replicate("it", versions[-1]))
     refs = [system.ref(f"it/{key}") for key in "ab"]
@@ -224,7 +229,9 @@ async def test_a_timer_that_cannot_run_holds_up_nothing(cluster: Cluster) -> Non
 async def test_the_timers_of_a_deleted_actor_do_not_reach_the_next_one(
     cluster: Cluster, client: Client
 ) -> None:
-    """[ACTOR-40], REPLICA-14: `stop` leaves some due keys, which the leader deletes at their times."""
+    """[ACTOR-40], REPLICA-14: `stop` leaves some due keys behind, which the leader deletes at their
+    deadlines.
+    """
 
     def start_many(self: Scripted, ctx: Context) -> None:
         for _ in range(DUE_KEYS_MAX + 50):
@@ -258,7 +265,7 @@ class Failing(ReplicatedActor[str | bytes]):
 @pytest.mark.extended
 @pytest.mark.parametrize("messages", [["repeat"], ["once", "grow"]], ids=" ".join)
 async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messages: list[str]) -> None:
-    """REPLICA-14: no follower could take the entry, so nothing would be committed any more."""
+    """REPLICA-14: No follower could accept an oversized entry, so nothing would ever commit again."""
     await world.start(lambda system: system.replicate("it", Failing), max_frame_size=65_536)
     for message in messages:
         await world.ask("it/a", message)
@@ -293,7 +300,7 @@ async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize("method", ["send_after", "send_every", "send_when_idle"])
 async def test_a_timer_is_not_early_by_a_difference_of_floats(cluster: Cluster, method: str) -> None:
-    """[ACTOR-58], REPLICA-14: this includes an idle timer that a message has restarted."""
+    """[ACTOR-58], REPLICA-14: This includes an idle timer that a message has restarted."""
     waits: list[tuple[float, float]] = []
 
     class Stopwatch(ReplicatedActor[str]):
@@ -325,7 +332,7 @@ async def test_a_timer_is_not_early_by_a_difference_of_floats(cluster: Cluster, 
 @pytest.mark.extended
 @pytest.mark.parametrize("method", ["send_every", "send_when_idle"])
 async def test_a_repeating_timer_that_stops_its_actor_leaves_nothing(cluster: Cluster, method: str) -> None:
-    """REPLICA-14: the timer's next occurrence is deleted with the actor."""
+    """REPLICA-14: The timer's next occurrence is deleted with the actor."""
     system = await cluster.start(1, setup)
     await system.ref("it/a", Scripted).ask(
         do(lambda self, ctx: self.notes.append(getattr(ctx, method)(1, STOP)))

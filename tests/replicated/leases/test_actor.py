@@ -21,7 +21,9 @@ ID = bytes(16)
 
 
 async def test_a_lease_is_taken_renewed_and_released(cluster: Cluster, raw: RawClient) -> None:
-    """LEASE-1, LEASE-4: only with its token. Nothing is left of it."""
+    """LEASE-1, LEASE-4: Renewal and release need the lease's token, and a released lease leaves nothing in the
+    store.
+    """
     assert await raw.lease("a", "look") is None
     token = await raw.take("a", 5000)
     assert await raw.lease("a", "look") == [token, "n9", b"s" * 16, b"b" * 16]
@@ -46,7 +48,9 @@ async def test_only_a_later_boot_of_the_holder_takes_a_lease_at_once(raw: RawCli
 
 
 async def test_tokens_rise_through_deletions_and_within_one_batch(cluster: Cluster, raw: RawClient) -> None:
-    """[ACTOR-50], LEASE-1: each is also at least the commit index, which rises through a restore."""
+    """[ACTOR-50], LEASE-1: Each token is also at least the commit index, which keeps increasing across a
+    restore.
+    """
     await raw.open()
     index = cluster.systems[await cluster.leader()].commit_index
     tokens = await asyncio.gather(*(raw.take(f"{number}", 5000) for number in range(50)))
@@ -72,7 +76,7 @@ WRONG: list[list[Any]] = [
 
 
 async def test_a_malformed_message_has_no_effect(cluster: Cluster, raw: RawClient) -> None:
-    """LEASE-1: a client cannot end a lease with "expire", nor take one with a query."""
+    """LEASE-1: A client cannot end a lease with "expire", nor take one with a query."""
     for message in WRONG:
         assert (await raw.lease("a", *message)).startswith("ValueError"), message
     assert (await raw.request(QUERY, "$lease/a", pack(["take", 0, "n1", ID, ID, 5000]), None))[0] == FAILED
@@ -87,7 +91,7 @@ class Millis(IntEnum):
 
 
 async def test_no_type_of_the_user_gets_into_a_lease(cluster: Cluster, raw: RawClient) -> None:
-    """LEASE-1: every member reads the duration when it applies the lease."""
+    """LEASE-1: Every member reads the duration when it applies the lease."""
     for member in cluster.systems.values():
         member.register_type(Millis)
     response = await raw.message(await raw.open(), 1, "$lease/a", ["take", 0, "n1", ID, ID, Millis.SECOND])
@@ -99,7 +103,10 @@ async def test_no_type_of_the_user_gets_into_a_lease(cluster: Cluster, raw: RawC
 async def test_the_leader_frees_a_lease_by_its_stored_duration(
     cluster: Cluster, system: DistributedActorSystem, raw: RawClient, changes_leader: bool
 ) -> None:
-    """[ACTOR-52], LEASE-3: also if nothing wants it. The next leader does not count again."""
+    """[ACTOR-52], LEASE-3: The lease expires even if nobody is waiting for it.
+
+    A new leader does not restart the countdown.
+    """
     await raw.take("long", 60_000)
     token = await raw.take("short", 400)
     await asyncio.sleep(0.3)
@@ -113,7 +120,7 @@ async def test_the_leader_frees_a_lease_by_its_stored_duration(
 
 
 async def test_a_lease_is_not_freed_while_its_renewal_is_on_its_way(cluster: Cluster, raw: RawClient) -> None:
-    """LEASE-3: the holder will count from that renewal."""
+    """LEASE-3: The holder will compute its deadline from that renewal."""
     token = await raw.take("a", 400)
     await asyncio.sleep(0.4)
     await hold_commits(cluster)

@@ -25,7 +25,7 @@ KEY = b"a$lease/reports"
 
 
 async def held(system: DistributedActorSystem | Client, seconds: float = 0, **options: Any) -> int:
-    """Holds the lease for so long, and returns its token."""
+    """Hold the lease for `seconds`, and return its fencing token."""
     async with system.lease(NAME, **options) as lease:
         assert lease.is_held
         await asyncio.sleep(seconds)
@@ -33,7 +33,7 @@ async def held(system: DistributedActorSystem | Client, seconds: float = 0, **op
 
 
 async def hold_on(cluster: Cluster, name: str, duration: float) -> tuple[Lease, asyncio.Task[None]]:
-    """Lets a member hold the lease until the task is cancelled."""
+    """Acquire the lease on the member `name`. Return it and the task that holds it until cancelled."""
     leases: list[Lease] = []
 
     async def hold(member: DistributedActorSystem) -> None:
@@ -51,7 +51,7 @@ async def hold_on(cluster: Cluster, name: str, duration: float) -> tuple[Lease, 
 async def test_a_lease_has_one_holder_and_the_next_follows_at_once(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-50], [ACTOR-51]: on all nodes, also one without the log, and in several tasks of one node."""
+    """[ACTOR-50], [ACTOR-51] The contenders are members, a non-member, and several tasks on one node."""
     tokens, holders, began = list[int](), list[Lease](), now()
 
     async def use(system: DistributedActorSystem) -> None:
@@ -71,7 +71,7 @@ async def test_a_lease_has_one_holder_and_the_next_follows_at_once(
 
 @pytest.mark.extended
 async def test_to_wait_for_a_lease_costs_no_entry_in_the_log(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-50]: a taker observes the lease, also after another one was faster. Its error names the holder."""
+    """[ACTOR-50] A waiter observes the lease, even after losing a race for it. Its error names the holder."""
     takers = [asyncio.create_task(held(client, 1000, duration=600)) for _ in range(3)]
     await asyncio.sleep(1)
     index = cluster.systems["n1"].commit_index
@@ -84,7 +84,7 @@ async def test_to_wait_for_a_lease_costs_no_entry_in_the_log(cluster: Cluster, c
 
 @pytest.mark.extended
 async def test_block_is_cancelled_before_the_lease_expires(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-51]: the majority is gone, so nothing renews the lease."""
+    """[ACTOR-51] The majority is gone, so nothing renews the lease."""
     seen = list[object]()
 
     async def use() -> None:
@@ -94,7 +94,7 @@ async def test_block_is_cancelled_before_the_lease_expires(cluster: Cluster, cli
             try:
                 await asyncio.sleep(60)
             finally:
-                await asyncio.sleep(0.2)  # it can still wait
+                await asyncio.sleep(0.2)  # the call can still wait
                 seen.append(lease.is_held)
 
     with pytest.raises(LeaseLostError, match="'reports' was lost: it was not renewed in time"):
@@ -109,7 +109,9 @@ async def test_block_is_cancelled_before_the_lease_expires(cluster: Cluster, cli
 async def test_another_node_takes_over_the_lease_of_a_stalled_holder(
     cluster: Cluster, client: Client, rate: float
 ) -> None:
-    """[ACTOR-52]: after the duration that the holder has chosen. Its clock may be slow, and others may jump."""
+    """[ACTOR-52] The takeover follows the holder's chosen duration, even if its clock is slow or other clocks
+    jump.
+    """
     holder = (await followers(cluster))[0]
     host_of(cluster, holder).clock_rate = rate
     await asyncio.sleep(2)
@@ -124,7 +126,7 @@ async def test_another_node_takes_over_the_lease_of_a_stalled_holder(
 
 
 async def test_a_failed_disk_ends_the_block() -> None:
-    """[ACTOR-51]: the `async with` block of the system raises the reason."""
+    """[ACTOR-51] The system's `async with` block raises the disk error."""
 
     async def use() -> None:
         async with node(size=1) as alone, alone.lease(NAME, duration=600):
@@ -137,7 +139,7 @@ async def test_a_failed_disk_ends_the_block() -> None:
 
 @pytest.mark.extended
 async def test_errors_of_the_block_pass_unchanged(client: Client) -> None:
-    """[ACTOR-51]: also a TimeoutError."""
+    """[ACTOR-51] Even a `TimeoutError` from the block propagates unchanged."""
     for error in (ValueError("mine"), TimeoutError("mine")):
         with pytest.raises(type(error), match="mine"):
             async with client.lease(NAME, timeout=1):
@@ -146,7 +148,9 @@ async def test_errors_of_the_block_pass_unchanged(client: Client) -> None:
 
 
 async def test_a_call_that_is_cancelled_leaves_no_lease_behind(cluster: Cluster) -> None:
-    """[ACTOR-50]: in whichever loop iteration: the take may be on its way, or just answered."""
+    """[ACTOR-50] The cancellation may come in any loop iteration, with the request in flight or
+    just answered.
+    """
     await cluster.start(1)
 
     async def work(member: DistributedActorSystem) -> None:
@@ -166,7 +170,7 @@ async def test_a_call_that_is_cancelled_leaves_no_lease_behind(cluster: Cluster)
 
 
 def delay_next(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, word: bytes, seconds: float) -> None:
-    """Holds the answers of n1 for so long, from the next time that it runs a message with this word."""
+    """Delay n1's responses by `seconds`, starting when it next runs a message that contains `word`."""
     run, network = Executor.run, cluster.computers.network
 
     def run_and_cut(self: Executor, view: Any, address: str, message: bytes, *rest: Any) -> Any:
@@ -182,7 +186,7 @@ def delay_next(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, word: bytes, s
 async def test_the_holder_counts_from_before_it_asked(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LEASE-3: however late the answers come."""
+    """LEASE-3: The holder's deadline does not depend on how late the responses arrive."""
     await cluster.start(1)
     delay_next(cluster, monkeypatch, b"take", 2)
     async with cluster.connect() as client, client.lease(NAME, duration=20) as lease:
@@ -196,7 +200,7 @@ async def test_the_holder_counts_from_before_it_asked(
 async def test_a_late_grant_is_renewed_before_its_block_begins(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, delay: float
 ) -> None:
-    """LEASE-3: if the leader has freed it meanwhile, it is taken again."""
+    """LEASE-3: If the leader has expired the lease in the meantime, it is acquired again."""
     await cluster.start(1)
     delay_next(cluster, monkeypatch, b"take", delay)
     async with cluster.connect() as client, client.lease(NAME, duration=2) as lease:
@@ -218,7 +222,9 @@ async def test_a_refused_renewal_ends_the_lease_at_once(client: Client, raw: Raw
 @pytest.mark.extended
 @pytest.mark.parametrize("is_holder", [False, True])
 async def test_a_lease_in_a_snapshot_still_has_its_holder(cluster: Cluster, is_holder: bool) -> None:
-    """[ACTOR-52], LEASE-3: after a crash of all nodes, others wait. The holder itself does not."""
+    """[ACTOR-52], LEASE-3: After all nodes crash, other nodes must wait for the lease, but its
+    holder need not.
+    """
     system = await cluster.start(1, setup, kept_entries=0)
     lease, _ = await hold_on(cluster, "n1", 20)
     assert await cluster.run_on("n1", DistributedActorSystem.create_snapshot)
@@ -231,7 +237,7 @@ async def test_a_lease_in_a_snapshot_still_has_its_holder(cluster: Cluster, is_h
 
 @pytest.mark.extended
 async def test_a_waiter_that_catches_up_by_a_snapshot_gets_the_free_lease(cluster: Cluster) -> None:
-    """[ACTOR-50], REPLICA-11: no batch tells it of the change."""
+    """[ACTOR-50], REPLICA-11: The waiter never sees the batch that released the lease."""
     await cluster.start(3, setup, kept_entries=0)
     leader, (late, other) = await cluster.leader(), await followers(cluster)
     lease, holding = await hold_on(cluster, leader, 600)
@@ -246,11 +252,11 @@ async def test_a_waiter_that_catches_up_by_a_snapshot_gets_the_free_lease(cluste
 
 
 async def test_a_computer_that_was_suspended_has_lost_its_leases(cluster: Cluster) -> None:
-    """[ACTOR-51]: its timers stand still meanwhile, so it looks at the clock again and again."""
+    """[ACTOR-51] Timers stand still during a suspend, so the holder polls its clock."""
     await cluster.start(3)
     holder = (await followers(cluster))[0]
     lease, holding = await hold_on(cluster, holder, 600)
-    await asyncio.sleep(1)  # the next renewal is due in 149 s of its timers
+    await asyncio.sleep(1)  # by its timers, the next renewal is due in 149 s
     host_of(cluster, holder).clock_rate = 1000
     assert not lease.is_held
     with pytest.raises(LeaseLostError):
@@ -261,7 +267,9 @@ async def test_a_computer_that_was_suspended_has_lost_its_leases(cluster: Cluste
 async def test_a_node_that_shuts_down_gives_its_leases_back(
     system: DistributedActorSystem, client: Client
 ) -> None:
-    """[ACTOR-51]: those of tasks that still run. Calls that wait for one end, too."""
+    """[ACTOR-51] Shutdown releases the leases of running tasks, and fails the calls that are
+    waiting for one.
+    """
     using = asyncio.create_task(held(system, 60, duration=600))
     await asyncio.sleep(1)
     waiting, next_one = asyncio.create_task(held(system)), asyncio.create_task(held(client, timeout=3))
@@ -276,7 +284,9 @@ async def test_a_node_that_shuts_down_gives_its_leases_back(
 
 @pytest.mark.extended
 async def test_stopped_node_holds_no_lease(system: DistributedActorSystem) -> None:
-    """[ACTOR-51]: although the block still cleans up. The node may have started again meanwhile."""
+    """[ACTOR-51] The lease is lost even while its block is still cleaning up, and even if the node has
+    restarted.
+    """
     seen = list[Lease]()
 
     async def use() -> None:
@@ -297,7 +307,9 @@ async def test_stopped_node_holds_no_lease(system: DistributedActorSystem) -> No
 
 
 async def test_a_removed_member_loses_its_leases_and_a_learner_holds_one(cluster: Cluster) -> None:
-    """[ACTOR-50], [ACTOR-51]: it could go on renewing them, as a client."""
+    """[ACTOR-50], [ACTOR-51] The removed member loses its leases although it could keep renewing them as a
+    client.
+    """
     system = await cluster.start(3)
     _, holding = await hold_on(cluster, "n3", 10)
     await system.change_members(remove=["n3"])
@@ -322,11 +334,11 @@ async def test_invalid_calls() -> None:
 
 
 def test_the_clock_counts_while_the_computer_is_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-51]: Linux has a clock of its own for that."""
+    """[ACTOR-51] Linux provides a separate clock that includes suspended time."""
     monkeypatch.setattr(time, "clock_gettime", lambda clock: clock)
     assert Platform().uptime() == getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def test_a_lease_shows_its_name_and_token() -> None:
-    """For log lines."""
+    """The representation is meant for log messages."""
     assert repr(Lease("a", 7, LeaseDeadlines(1, 0), float)) == "<Lease 'a', token 7>"

@@ -1,4 +1,4 @@
-"""The argument in `casty.replicated.leases.timing`, attacked with random clocks, delays and pauses."""
+"""The safety argument of `casty.replicated.leases.timing`, tested with random clocks, delays and pauses."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support import seeds
 
 DURATION = 10.0
 RATES = (0.9, 1.1)
-"""How fast a clock runs at least and at most: what Linux allows while it corrects a clock."""
+"""The slowest and fastest clock rates, which are what Linux allows while it adjusts a clock."""
 SECONDS = 600.0
 
 
 class World:
-    """Real time, and a leader with one lease."""
+    """A discrete-event simulation of true time, three nodes, and a leader with one lease."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -27,7 +27,7 @@ class World:
         self.grants = 0
         self.expiries = 0
         self._token = 0
-        """0 while the lease is free."""
+        """The current fencing token, or 0 while the lease is free."""
         self._changes = 0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
@@ -36,7 +36,7 @@ class World:
         heapq.heappush(self._events, (self.now + seconds, next(self._order), act))
 
     def delay(self) -> float:
-        """Short as a rule, and sometimes longer than a lease."""
+        """Draw a network delay, which is usually short but sometimes longer than a lease."""
         return self.rng.expovariate(5) if self.rng.random() < 0.95 else self.rng.uniform(0, 2 * DURATION)
 
     def run(self) -> None:
@@ -48,7 +48,7 @@ class World:
             act()
 
     def ask(self, node: Node, token: int, then: Callable[[int], None]) -> None:
-        """Renews the lease with this token, or takes it with 0. The request is late, and so is its answer."""
+        """Renew the lease with `token`, or acquire it if that is 0. Both request and response are delayed."""
 
         def run() -> None:
             result = self._grant() if token == self._token else 0
@@ -69,13 +69,13 @@ class World:
             self.expiries += 1
 
     def check(self, holder: Node) -> None:
-        """Called whenever a node begins to believe, or believes for longer, that it holds the lease."""
+        """Assert that no node but `holder` believes that it holds the lease."""
         for other in self.nodes:
             assert other is holder or not other.believes, f"two hold the lease at {self.now}"
 
 
 class Node:
-    """Follows the rules for holders."""
+    """A simulated node with a drifting clock, which follows the rules for lease holders."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -103,7 +103,7 @@ class Node:
         self.world.after(max(0.0, clock - self.clock) / self.rate, self.when_awake(act))
 
     def pause_later(self) -> None:
-        """Stops the process now and then, or the whole computer."""
+        """Freeze this node for a random time, and schedule its next pause."""
         rng = self.world.rng
         self.paused_until = self.world.now + rng.choice((0.1, DURATION / 2, 2 * DURATION)) * rng.random()
         self.world.after(rng.uniform(0, 10 * DURATION), self.pause_later)
@@ -132,7 +132,7 @@ class Node:
                 self.world.check(self)
             if is_renewed and self.clock < deadlines.stops_at and self.world.rng.random() < 0.95:
                 self.at(deadlines.renews_at, lambda: self.renew(token))
-            else:  # it acts until the very end, and is forgotten
+            else:  # it acts until its deadline, without releasing the lease
                 self.at(deadlines.ends_at, self.contend)
 
         self.world.ask(self, token, end)
@@ -140,7 +140,7 @@ class Node:
 
 @seeds(40)
 def test_two_nodes_never_hold_one_lease(seed: int) -> None:
-    """LEASE-3: with clocks of different rates, slow messages, and processes that are stopped for a while."""
+    """LEASE-3: The lease stays exclusive with drifting clocks, slow messages and paused processes."""
     world = World(seed)
     world.run()
     assert world.grants >= 3
@@ -148,7 +148,7 @@ def test_two_nodes_never_hold_one_lease(seed: int) -> None:
 
 
 def test_the_times_of_a_lease() -> None:
-    """LEASE-3: they count from the last renewal that succeeded."""
+    """LEASE-3: A lease's deadlines count from the last successful renewal."""
     deadlines = LeaseDeadlines(8.0, 100.0)
     assert (deadlines.renews_at, deadlines.stops_at, deadlines.ends_at, free_at(8.0, 100.0)) == (
         102.0,

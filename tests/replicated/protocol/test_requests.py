@@ -61,7 +61,7 @@ def is_taken(frame: object) -> bool:
 
 @for_each("kind", ITEMS)
 def test_each_field_of_a_request_has_one_type(kind: str) -> None:
-    """SESSION-8: only context, key, known and cursor may be nil. A token only has to be an integer."""
+    """SESSION-8: Only context, key, known and cursor may be nil. A token only has to be an integer."""
     item = ITEMS[kind]
     optional = {"message": (5, 6), "query": (3,), "forward": (3,), "observe": (3, 4), "changes": (3, 4)}
     for place, right in enumerate(item):
@@ -101,7 +101,7 @@ def test_damaged_bytes_raise_only_a_protocol_error(kind: str, start: int, size: 
     "answers", [None, {}, [1], [[1, "ok"]], [[1, b"ok", b""]], [[1, "ok", b""]] * (ITEMS_MAX + 1)], ids=type
 )
 def test_responses_of_another_form_are_refused(answers: object) -> None:
-    """SESSION-8: so is a status that the client does not know."""
+    """SESSION-8: A response with an unknown status is refused too."""
     with pytest.raises(ProtocolError, match=r"RESPONSES\.responses"):
         decode_answers(pack(answers))
     assert isinstance(outcome_of("new", b""), ProtocolError)
@@ -125,7 +125,9 @@ def test_a_malformed_frame_is_refused_before_it_becomes_many_objects(items: list
 async def test_invalid_content_fails_only_its_own_request(
     raw: RawClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """SESSION-3, SESSION-10, REPLICA-1, REPLICA-11, CHANGES-2, LEASE-4: a refusal uses no serial."""
+    """SESSION-3, SESSION-10, REPLICA-1, REPLICA-11, CHANGES-2, LEASE-4: A refused request consumes no sequence
+    number.
+    """
     session = await raw.open()
     for address in ("/a", "it/", "it/a\0b", "it/" + "x" * 255):
         with pytest.raises(SerializationError):
@@ -157,7 +159,7 @@ async def test_invalid_content_fails_only_its_own_request(
 async def test_a_malformed_frame_closes_its_connection_and_reaches_no_log(
     cluster: Cluster, client: Client, raw: RawClient
 ) -> None:
-    """SESSION-8: no member could write this serial."""
+    """SESSION-8: No member could store this sequence number."""
     session, leader = await raw.open(), cluster.systems[await cluster.leader()]
     index = leader.commit_index
     with pytest.raises(CommitUncertainError, match="no longer connected"):
@@ -168,7 +170,10 @@ async def test_a_malformed_frame_closes_its_connection_and_reaches_no_log(
 
 @pytest.mark.extended
 async def test_waiting_requests_are_limited_per_client(cluster: Cluster, raw: RawClient) -> None:
-    """MSG-10, SESSION-3: the others are refused at once, and may be repeated. Another client is not refused."""
+    """MSG-10, SESSION-3: Excess requests are refused immediately and can be retried.
+
+    Other clients are unaffected.
+    """
     session, calls = await raw.open(), list[asyncio.Task[Any]]()
     for system in cluster.systems.values():
         mesh_of(system).admission._pools[0].limit = 5000
@@ -192,7 +197,7 @@ async def test_waiting_requests_are_limited_per_client(cluster: Cluster, raw: Ra
 async def test_the_reads_of_a_connection_that_has_ended_get_no_refusals(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There may be 250,000 of them, and all would be refused in one step."""
+    """A closed connection may have 250,000 queued reads, and refusing them all would block the loop."""
     await cluster.start(1, setup)
     monkeypatch.setattr(request_queues.RequestQueue, "resume", _stay_queued)
     refused = calls_of(monkeypatch, request_queues.QueuedFrame, "refuse")
@@ -204,4 +209,4 @@ async def test_the_reads_of_a_connection_that_has_ended_get_no_refusals(
 
 
 def _stay_queued(queue: request_queues.RequestQueue) -> None:
-    """Gives the scheduler no work."""
+    """Replace `RequestQueue.resume`, so that requests stay in their queue."""

@@ -22,7 +22,9 @@ USER: ContextVar[str] = ContextVar("user", default="")
 @pytest.mark.extended
 @pytest.mark.parametrize("is_member", [False, True])
 async def test_an_observer_follows_the_actor_over_failovers(world: World, is_member: bool) -> None:
-    """[ACTOR-60], REPLICA-11: a quiet actor yields nothing, and a slow reader skips."""
+    """[ACTOR-60], REPLICA-11: An unchanged actor yields nothing, and a slow reader skips
+    intermediate replies.
+    """
     await world.start()
     seen: list[int] = []
 
@@ -49,7 +51,9 @@ async def test_an_observer_follows_the_actor_over_failovers(world: World, is_mem
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_each_kind_of_change_wakes_an_observer(client: Client) -> None:
-    """[ACTOR-60], REPLICA-4: also a row, the end of a timer that has failed, and the deletion."""
+    """[ACTOR-60], REPLICA-4: Row changes, the completion of a failed timer, and deletion all count
+    as changes.
+    """
     ref = client.ref("it", Scripted)
     state = read(lambda self, ctx: (ctx.is_new, len(self.rows), self.value and self.value.is_done))
     failing = do(lambda self, ctx: 1 // 0)
@@ -73,7 +77,7 @@ async def test_each_kind_of_change_wakes_an_observer(client: Client) -> None:
 
 @pytest.mark.extended
 async def test_equal_observers_share_one_run(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-71], REPLICA-11: but not if their context variables differ."""
+    """[ACTOR-71], REPLICA-11: Observers whose context variables differ do not share a run."""
     await cluster.start(3, setup, context=[USER])
     query, counts = read(lambda self, ctx: (USER.get(), self.value)), {"ann": 500, "bob": 500}
     async with cluster.connect() as first, cluster.connect() as second:
@@ -94,7 +98,7 @@ async def test_equal_observers_share_one_run(cluster: Cluster, monkeypatch: pyte
 async def test_one_change_with_many_observers_does_not_block_the_event_loop(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-71], REPLICA-15: each has another query, so each needs a run."""
+    """[ACTOR-71], REPLICA-15: Each observer has a different query, so each needs its own run."""
     monkeypatch.setattr(scheduler, "SLICE_STEPS", 64)
     ref = client.ref("it", Scripted)
     browsers = [ref.observe(read(lambda self, ctx: self.value)) for _ in range(500)]
@@ -117,7 +121,7 @@ async def test_one_change_with_many_observers_does_not_block_the_event_loop(
 
 
 async def test_a_shared_answer_is_never_older_than_its_observer(client: Client) -> None:
-    """[ACTOR-60], REPLICA-11: neither in its state nor in its time."""
+    """[ACTOR-60], REPLICA-11: Neither the state nor the time of a shared reply predates the observer."""
     ref, time = client.ref("it", Scripted), read(lambda self, ctx: ctx.time)
     times: list[float] = []
     for count in range(1, 6):

@@ -33,7 +33,7 @@ from tests.support import logged, seeds
 
 
 class Bench(SliceObserver):
-    """A scheduler on a loop that the test turns. Each step takes `step_seconds`."""
+    """A scheduler on a fake event loop that the test drives. Each step takes `step_seconds`."""
 
     def __init__(self, step_seconds: float) -> None:
         self.slices: list[list[tuple[Kind, int]]] = []
@@ -58,7 +58,7 @@ class Bench(SliceObserver):
         self.scheduler.add(kind, step)
 
     def run(self) -> list[tuple[Kind, int]]:
-        """Turns the loop until it is idle. Returns all steps so far."""
+        """Run the loop until it is idle, and return all steps so far."""
         while self._due:
             (run_slice,) = self._due
             self._due.clear()
@@ -69,7 +69,9 @@ class Bench(SliceObserver):
 @seeds(5)
 @pytest.mark.parametrize("step_seconds", [0, 0.0001, 0.004])
 def test_kinds_get_equal_shares_and_so_do_their_sources(seed: int, step_seconds: float) -> None:
-    """[ACTOR-71], REPLICA-15: until the first source has ended, none is more than two turns ahead."""
+    """[ACTOR-71], REPLICA-15: Until the first source runs out of work, no source is more than two
+    turns ahead.
+    """
     random, bench = Random(seed), Bench(step_seconds)
     sources = {kind: random.choice((2, 3, 10)) for kind in random.sample(list(Kind), 3)}
     for kind, size in sources.items():
@@ -129,7 +131,7 @@ def test_one_blocking_connection_leaves_half_of_the_time_to_the_rest_of_its_iden
 
 
 def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:
-    """REPLICA-15: the limit of open batches needs that."""
+    """REPLICA-15: The limit on batches in flight relies on pausing the scheduler."""
     bench, done = Bench(0), count(1)
 
     def step() -> bool:
@@ -149,7 +151,7 @@ def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:
 
 
 async def test_a_step_that_raises_stops_no_other(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    """It is a bug in Casty, so the log says that."""
+    """An exception in a step is a bug in Casty, and the log says so."""
     scheduler = Scheduler(client_parts(client))
     scheduler.add(Kind.TIMERS, lambda: 1 // 0 > 0)
     assert await scheduler.run(Kind.TIMERS, lambda: 7) == 7
@@ -158,7 +160,7 @@ async def test_a_step_that_raises_stops_no_other(client: Client, caplog: pytest.
 
 @pytest.mark.slow
 async def test_busy_clients_delay_no_timer_and_no_sent_message(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-71], REPLICA-15: 2,000 asks a second keep several batches open all the time."""
+    """[ACTOR-71], REPLICA-15: The load of 2,000 asks a second keeps several batches in flight at all times."""
     stamp = do(lambda self, ctx: self.notes.append(ctx.time))
 
     async def start(self: Scripted, ctx: Context) -> None:
@@ -181,7 +183,7 @@ async def test_busy_clients_delay_no_timer_and_no_sent_message(cluster: Cluster,
 
 @pytest.mark.slow
 async def test_endless_timers_and_sent_messages_starve_no_client(client: Client) -> None:
-    """[ACTOR-71], REPLICA-15: not even a client of the same actor."""
+    """[ACTOR-71], REPLICA-15: Even a client of the same actor is served."""
     ref = client.ref("it", Scripted)
     tick: Any = do(lambda self, ctx: self.notes or ctx.send_after(0, tick).is_done)
     send: Any = do(lambda self, ctx: self.notes or ctx.self_ref.send(send))
@@ -194,7 +196,7 @@ async def test_endless_timers_and_sent_messages_starve_no_client(client: Client)
 
 @pytest.mark.extended
 async def test_a_client_with_slow_messages_leaves_half_of_the_time(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-85]: but alone it gets nearly all of it."""
+    """[ACTOR-85] Without competition, the slow client gets nearly all of the leader's time."""
     leader = cluster.computers.programs[host_of(cluster, await cluster.leader())].process.loop
     slow = do(lambda self, ctx: leader.work(0.4))
     began = now()

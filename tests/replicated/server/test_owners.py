@@ -1,4 +1,4 @@
-"""Sessions and leases belong to the role and the name of a certificate. With TLS, on real sockets."""
+"""Sessions and leases belong to a certificate's role and name. These tests use TLS on real sockets."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MINUTE = 60_000
 
 
 class Secured:
-    """One member, and clients with new certificates."""
+    """A one-member TLS cluster that issues a new certificate to each client."""
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
         self._authority = authority(directory)
@@ -52,7 +52,7 @@ class Secured:
         return RawClient(await self._stack.enter_async_context(client))
 
     async def strangers(self) -> list[RawClient]:
-        """Those that differ from the client `web` in their name or in their role."""
+        """Connect two clients that differ from the client "web", one in its name and one in its role."""
         return [await self.connect("other"), await self.connect("web", "administrator")]
 
 
@@ -66,7 +66,10 @@ async def secured(directory: Path) -> AsyncGenerator[Secured]:
 
 
 async def test_a_foreign_session_can_be_neither_read_nor_used(tmp_path: Path) -> None:
-    """[ACTOR-73], SESSION-1: not even with its id. A renewed certificate keeps it."""
+    """[ACTOR-73], SESSION-1: Knowing a session's id is not enough to use it.
+
+    Its owner keeps it after renewing a certificate.
+    """
     async with secured(tmp_path) as cluster:
         web = await cluster.connect("web")
         session = await web.open()
@@ -81,7 +84,10 @@ async def test_a_foreign_session_can_be_neither_read_nor_used(tmp_path: Path) ->
 
 
 async def test_a_foreign_lease_can_be_neither_renewed_nor_ended(tmp_path: Path) -> None:
-    """[ACTOR-73], LEASE-1, LEASE-4: not even with its token and its ids. A renewed certificate keeps it."""
+    """[ACTOR-73], LEASE-1, LEASE-4: Knowing a lease's token and ids is not enough.
+
+    Its owner keeps it after renewing a certificate.
+    """
     async with secured(tmp_path) as cluster:
         token = await (await cluster.connect("web")).take("job", MINUTE)
         for stranger in await cluster.strangers():
@@ -95,7 +101,9 @@ async def test_a_foreign_lease_can_be_neither_renewed_nor_ended(tmp_path: Path) 
 
 
 async def test_only_members_hold_the_lease_of_a_singleton(tmp_path: Path) -> None:
-    """[ACTOR-53], [ACTOR-73], LEASE-1: a client can neither take it first, nor end it."""
+    """[ACTOR-53], [ACTOR-73], LEASE-1: A client can neither acquire a singleton's lease first nor
+    release it.
+    """
     name = "$singleton/payments"
     async with secured(tmp_path) as cluster:
         strangers = [await cluster.connect("n1", role) for role in ("client", "administrator")]
@@ -113,7 +121,7 @@ async def test_only_members_hold_the_lease_of_a_singleton(tmp_path: Path) -> Non
 async def test_a_client_that_opens_many_sessions_ends_only_its_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-73], SESSION-4: although that of the other client is the oldest."""
+    """[ACTOR-73], SESSION-4: The other client's session survives, although it is the oldest."""
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 4)
     async with secured(tmp_path) as cluster:
         web, greedy = await cluster.connect("web"), await cluster.connect("greedy")
@@ -162,7 +170,7 @@ async def test_only_members_forward_queries(tmp_path: Path) -> None:
 async def test_a_forbidden_request_is_refused_without_being_decoded(
     address: str, operation: str, error: bytes, kind: str, tmp_path: Path
 ) -> None:
-    """HELLO-15: decoding this message would fail with another error, because its second element is invalid."""
+    """HELLO-15: Decoding this message would fail with another error, because its second element is invalid."""
     longest_format = b"\xdd" + (2).to_bytes(4) + b"\xdb" + len(operation).to_bytes(4) + operation.encode()
     async with secured(tmp_path) as cluster:
         web = await cluster.connect("web")

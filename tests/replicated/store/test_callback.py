@@ -16,8 +16,10 @@ from tests.replicated.scripts import ADD, COUNT, setup
 
 
 class Commands(dict[str, list[Any]]):
-    """A `setup` with replicated actors and a callback. It lists the commands of each node; each takes as many
-    seconds as it says."""
+    """A `setup` function that adds replicated actors and an apply callback, and lists each node's commands.
+
+    Each command is the number of seconds that applying it takes.
+    """
 
     def __call__(self, system: DistributedActorSystem) -> None:
         seen = self[str(system.node_id)] = []
@@ -37,7 +39,7 @@ def restore(seen: list[Any], data: bytes) -> None:
 
 
 async def append(cluster: Cluster, *commands: float) -> None:
-    """Appends commands, and does not wait until they are applied."""
+    """Append commands on the leader without waiting for them to be applied."""
 
     async def work(leader: DistributedActorSystem) -> None:
         calls = [asyncio.ensure_future(leader.append_command(each, timeout=None)) for each in commands]
@@ -54,7 +56,10 @@ async def append(cluster: Cluster, *commands: float) -> None:
 async def test_actors_and_leases_do_not_wait_for_the_callback(
     cluster: Cluster, commands: list[float], on_leader: bool
 ) -> None:
-    """[ACTOR-74], [ACTOR-51], LEASE-4, REPLICA-11: not under the next leader, either. `read_barrier` does."""
+    """[ACTOR-74], [ACTOR-51], LEASE-4, REPLICA-11: This still holds after a leader change.
+
+    Only `read_barrier` waits for the callback.
+    """
     system = await cluster.start(3, seen := Commands())
     node = await cluster.leader() if on_leader else (await followers(cluster))[0]
     await append(cluster, *commands)
@@ -80,7 +85,7 @@ async def test_actors_and_leases_do_not_wait_for_the_callback(
 @pytest.mark.extended
 @pytest.mark.parametrize("has_callback", [False, True])
 async def test_a_lease_outlasts_a_leader_whose_callback_is_behind(cluster: Cluster, has_callback: bool) -> None:
-    """[ACTOR-74], LEASE-4: it applies its log again, or has no callback for it."""
+    """[ACTOR-74], LEASE-4: The new leader is either replaying its log or has no callback for it."""
     commands = Commands()
 
     async def hold(member: DistributedActorSystem) -> None:
@@ -102,7 +107,10 @@ async def test_a_lease_outlasts_a_leader_whose_callback_is_behind(cluster: Clust
 
 
 async def test_a_snapshot_has_the_store_and_the_callback_after_one_entry(cluster: Cluster) -> None:
-    """[ACTOR-43], [ACTOR-74], REQUEST-5: although the store was ahead. A restart keeps the positions."""
+    """[ACTOR-43], [ACTOR-74], REQUEST-5: Both parts reflect the same index, although the store was ahead.
+
+    A restart keeps the log positions.
+    """
     system = await cluster.start(1, seen := Commands(), kept_entries=0)
     for count in (1, 2, 3):
         await append(cluster, 5)
@@ -121,7 +129,7 @@ async def test_a_snapshot_has_the_store_and_the_callback_after_one_entry(cluster
 
 @pytest.mark.extended
 async def test_a_read_after_a_barrier_misses_nothing(cluster: Cluster) -> None:
-    """READ-1: on every member. Without a majority it fails in time."""
+    """READ-1: The barrier works on every member, and fails within its timeout if there is no majority."""
     await cluster.start(3, seen := Commands())
     leader = await cluster.leader()
     for count, node in enumerate([*seen] * 4, 1):
@@ -153,7 +161,7 @@ async def test_the_callback_may_ask_a_replicated_actor_but_cannot_wait_for_itsel
 
 @pytest.mark.extended
 async def test_an_estimate_of_slow_commands_refuses_no_later_work(cluster: Cluster) -> None:
-    """COMMIT-4, [ACTOR-74]: messages never look at it. An idle leader forgets it."""
+    """COMMIT-4, [ACTOR-74] Messages to actors ignore the estimate, and an idle leader forgets it."""
     await cluster.start(3, Commands())
 
     async def work(leader: DistributedActorSystem) -> None:

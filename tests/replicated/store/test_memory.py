@@ -31,7 +31,7 @@ async def write(system: DistributedActorSystem, keys: Iterable[int], byte: bytes
 
 
 class Saves:
-    """Makes the snapshots of chosen members hang or fail."""
+    """A patch that makes snapshots hang or fail on chosen members."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.hanging: set[str] = set()
@@ -58,7 +58,9 @@ def member(cluster: Cluster, *, leads: bool) -> str:
 async def test_a_slow_snapshot_delays_writes(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, leads: bool
 ) -> None:
-    """[ACTOR-91], REQUEST-10: memory stays bounded, leases are renewed, and a follower delays only itself."""
+    """[ACTOR-91], REQUEST-10: Memory stays bounded, leases are renewed, and a slow follower delays
+    only itself.
+    """
     saves = Saves(monkeypatch)
     system = await cluster.start(3, setup, max_store_size=LIMIT)
     slow = member(cluster, leads=leads)
@@ -82,7 +84,9 @@ async def test_a_slow_snapshot_delays_writes(
 async def test_failing_snapshots_make_the_store_full(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, leads: bool
 ) -> None:
-    """[ACTOR-91], REQUEST-10: overwrites are bounded too, deletes work, and the limit ends by itself."""
+    """[ACTOR-91], REQUEST-10: Overwrites are bounded too, deletes still work, and the store recovers without
+    intervention.
+    """
     saves = Saves(monkeypatch)
     system = await cluster.start(3, setup, max_store_size=LIMIT)
     await write(system, range(100))
@@ -108,7 +112,7 @@ async def test_failing_snapshots_make_the_store_full(
 
 @pytest.mark.extended
 async def test_a_full_store_does_not_wait_for_the_apply_callback(cluster: Cluster) -> None:
-    """[ACTOR-74]: the callback holds up the snapshot."""
+    """[ACTOR-74] The apply callback is what blocks the snapshot."""
     is_blocked = True
 
     async def apply(*arguments: object) -> None:

@@ -34,7 +34,7 @@ async def start_paged(cluster: Cluster, size: int) -> DistributedActorSystem:
 
 
 async def test_erasure_waits_for_a_removed_file_that_is_open(cluster: Cluster) -> None:
-    """[ACTOR-92], STORE-29, REQUEST-9: until it is closed, the file also counts as used space."""
+    """[ACTOR-92], STORE-29, REQUEST-9: Until it is closed, a removed file also counts as used space."""
     system = await start_paged(cluster, 1)
     member = cluster.systems["n1"]
     disks = raft_host_of(member).disks
@@ -83,7 +83,7 @@ async def test_deleting_frees_a_disk_that_is_too_full_for_a_snapshot(cluster: Cl
 
 
 async def test_check_backfill_and_migration_outlast_their_snapshot(cluster: Cluster) -> None:
-    """[ACTOR-96], [ACTOR-97]: the migration rewrites more than fits in memory."""
+    """[ACTOR-96], [ACTOR-97] The migration rewrites more than fits in memory."""
     deploy = await Deploy(cluster, Cart).start(size=1, max_store_size=30_000)
     for key in range(300):
         await deploy.ask(f"cart/{key}")

@@ -30,7 +30,7 @@ def tiny_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class File:
-    """The saved contents of a map."""
+    """An in-memory file with the blocks and index of a saved map."""
 
     def __init__(self, data: OrderedMap) -> None:
         self.content = bytearray(HEAD)
@@ -134,7 +134,7 @@ def test_paged_map_equals_sorted_map(seed: int) -> None:
 
 @pytest.mark.parametrize("use", [contents, File])
 def test_every_damaged_byte_is_detected(use: Callable[[OrderedMap], object]) -> None:
-    """[ACTOR-105]: both when a block is read, and when it is copied to the next snapshot."""
+    """[ACTOR-105] Damage is detected both when a block is read and when it is copied to the next snapshot."""
     file = File(numbered(20))
     for offset in range(len(HEAD), len(file.content)):
         file.content[offset] ^= 1

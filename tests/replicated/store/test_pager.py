@@ -72,7 +72,7 @@ def damage_value(cluster: Cluster, node: str, key: int) -> str:
 
 
 async def test_store_outgrows_its_limit(cluster: Cluster) -> None:
-    """[ACTOR-104]: also on a member that installs a snapshot, and after restarts."""
+    """[ACTOR-104] Paging also works on a member that installs a snapshot, and after restarts."""
     system = await cluster.start(3, setup, max_store_size=LIMIT, kept_entries=0)
     await cluster.kill("n3")
     await fill(system)
@@ -92,7 +92,7 @@ async def test_small_store_stays_in_memory(cluster: Cluster) -> None:
 
 
 async def test_moves_lose_no_concurrent_write(cluster: Cluster) -> None:
-    """[ACTOR-104]: rows are added and ranges deleted while snapshots are saved and batches are in flight."""
+    """[ACTOR-104] Rows are added and ranges deleted while snapshots are saved and batches are in flight."""
     system = await cluster.start(3, setup, max_store_size=LIMIT, snapshot_every=5)
     await fill(system)
     append = do(lambda self, ctx: self.rows.setdefault(len(self.rows), len(self.rows)))
@@ -163,7 +163,7 @@ def swallow_errors(self: Scripted, ctx: Context) -> object:
 async def test_bad_block_stops_only_its_member(
     cluster: Cluster, caplog: pytest.LogCaptureFixture, kind: Callable[..., Any]
 ) -> None:
-    """[ACTOR-105]: another member answers, although `receive` catches the error."""
+    """[ACTOR-105] Another member answers, although `receive` catches the error."""
     system = await cluster.start(3, setup, max_store_size=LIMIT)
     await fill(system)
     leader = await cluster.leader()
@@ -178,7 +178,7 @@ async def test_bad_block_stops_only_its_member(
 
 @pytest.mark.parametrize("key", [3, 100], ids=["applying", "saving"])
 async def test_bad_block_stops_a_follower(cluster: Cluster, key: int) -> None:
-    """[ACTOR-105]: the damage never reaches a new snapshot."""
+    """[ACTOR-105] The damage never reaches a new snapshot."""
     system = await cluster.start(3, setup, max_store_size=LIMIT)
     await fill(system)
     follower = next(name for name, each in cluster.systems.items() if not each.is_leader)
@@ -190,7 +190,7 @@ async def test_bad_block_stops_a_follower(cluster: Cluster, key: int) -> None:
 
 
 async def test_metrics_outlive_the_file(cluster: Cluster) -> None:
-    """A program may still be scraped after its node has stopped."""
+    """Metrics may still be scraped after the node has stopped."""
     system = await cluster.start(3, setup, max_store_size=LIMIT)
     await fill(system)
     leader = await cluster.leader()

@@ -1,4 +1,4 @@
-"""The store, its batches and snapshots, and the pending state of the leader against a dict."""
+"""The store, its batches and snapshots, and the leader's pending state, compared with a dict."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def small_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def random_writes(random: Random) -> Writes:
-    """Keys of users and of Casty. The ranges do not overlap, like those of a transaction."""
+    """Draw writes to user and internal keys. As in a real transaction, deleted ranges do not overlap."""
     writes = Writes()
     for space in random.sample(b"artosd", random.choice((0, 0, 0, 1, 2))):
         writes.delete_prefix(bytes([space, *random.choices(b"xyz", k=random.randint(0, 2))]))
@@ -58,7 +58,9 @@ def restored(store: Store) -> Store:
 
 @seeds(20)
 def test_the_batches_lead_the_store_to_the_pending_state(seed: int) -> None:
-    """REPLICA-3, REPLICA-5, REPLICA-8: however the transactions are cut into batches, and through snapshots."""
+    """REPLICA-3, REPLICA-5, REPLICA-8: The result is the same however transactions are split into batches, and
+    across snapshots.
+    """
     random, store, model = Random(seed), Store(), dict[bytes, bytes]()
     pending = PendingState(store, revisions(Index(1)))
     for _ in range(60):
@@ -96,7 +98,9 @@ def test_growth_is_the_net_bytes_of_users_data(seed: int) -> None:
 
 
 def test_a_batch_after_a_lost_one_changes_nothing() -> None:
-    """REPLICA-3, REPLICA-4: nor does a batch of an earlier pending state, even if that had the same content."""
+    """REPLICA-3, REPLICA-4: A batch from an earlier pending state is skipped too, even if that state had the
+    same content.
+    """
     store, numbers = Store(), revisions(Index(1))
 
     def batch_of(pending: PendingState, key: bytes, time: int) -> bytes:
@@ -116,7 +120,7 @@ def test_a_batch_after_a_lost_one_changes_nothing() -> None:
 
 
 def test_a_snapshot_has_the_state_of_its_call() -> None:
-    """REPLICA-5: it is written while later batches are applied."""
+    """REPLICA-5: The snapshot is written while later batches are applied."""
     store = Store()
     pending = PendingState(store, revisions(Index(1)))
     pending.set(b"a", b"old")

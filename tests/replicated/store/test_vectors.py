@@ -1,4 +1,4 @@
-"""The golden vectors of replicated actors, on the store and the dictionary of `casty node`."""
+"""The golden vectors for replicated actors, run against the store and the dictionary of `casty node`."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def having(key: str, result: str) -> list[Vector]:
 
 
 class Member:
-    """Both states of a member that begins with this snapshot."""
+    """A member's store and dictionary, optionally restored from a snapshot."""
 
     def __init__(self, snapshot: bytes | None = None) -> None:
         self.store = Store()
@@ -82,8 +82,9 @@ class Member:
 
 @pytest.mark.parametrize("vector", having("entries", "valid"), ids=id_of)
 def test_each_log_has_its_snapshot(vector: Vector) -> None:
-    """REQUEST-1, REQUEST-3, REQUEST-5, RESTORE-2, REPLICA-2, REPLICA-3, REPLICA-5: with a snapshot restored
-    after each entry."""
+    """REQUEST-1, REQUEST-3, REQUEST-5, RESTORE-2, REPLICA-2, REPLICA-3, REPLICA-5: The member is restored from
+    a snapshot after each entry.
+    """
     member = Member()
     for entry in vector["entries"]:
         data = bytes.fromhex(entry["data"])
@@ -95,7 +96,10 @@ def test_each_log_has_its_snapshot(vector: Vector) -> None:
 
 
 def test_timers_and_stored_messages_have_their_bytes() -> None:
-    """REPLICA-6: the library reads them, and writes the same keys again. Cases check the other kinds."""
+    """REPLICA-6: The library decodes and re-encodes these records exactly.
+
+    Conformance cases check the other kinds.
+    """
     data = Member(bytes.fromhex(BY_ID["STORE-KINDS"]["snapshot"])).store.data
     writes = Writes()
     for key, value in data.with_prefix(store_keys.TIMERS):
@@ -123,7 +127,7 @@ class Charge(Job[None]):
 
 
 class Order(ReplicatedActor[str | Done[Charge]]):
-    """Makes the ids of the vector IDS-CHAIN."""
+    """An actor that produces the job ids in the vector IDS-CHAIN."""
 
     async def receive(self, msg: str | Done[Charge], ctx: ReplicatedContext[str | Done[Charge]]) -> None:
         if msg == "checkout":
@@ -136,7 +140,7 @@ class Order(ReplicatedActor[str | Done[Charge]]):
 
 
 async def test_jobs_have_the_ids_of_their_causes(cluster: Cluster) -> None:
-    """JOB-2: an idempotency key, a sent message, two kinds of timers, and the outcome of a job."""
+    """JOB-2: The causes are an idempotency key, a sent message, two kinds of timer, and a job's outcome."""
     ids: list[str] = []
 
     async def charge(job: Charge, ctx: JobContext) -> None:
@@ -186,7 +190,7 @@ class Outcomes(ReplicatedActor[Outcome]):
 
 
 async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> None:
-    """JOB-1, JOB-3, JOB-5, VALUE-9: the job that waits is done, and the actor gets both outcomes."""
+    """JOB-1, JOB-3, JOB-5, VALUE-9: The waiting job completes, and the actor gets both outcomes."""
     batch = Batch.decode(bytes.fromhex(BY_ID["STORE-JOBS"]["entries"][0]["data"]))
     data = batch.writes.keys
 

@@ -46,7 +46,7 @@ NODES = ("n1", "n2", "n3")
 
 
 class Cart(ReplicatedActor[int]):
-    """The message is the number of its rows."""
+    """An actor whose message is the number of rows to write."""
 
     def __init__(self) -> None:
         self.items = 0
@@ -57,11 +57,11 @@ class Cart(ReplicatedActor[int]):
 
 
 class Commented(Cart):
-    """Other code that reads the same."""
+    """A version of `Cart` with different source code that reads the same data."""
 
 
 class Renamed(Cart):
-    """It cannot read a `Cart`, and the reverse."""
+    """A version of `Cart` with a renamed attribute, so that neither can read the other's state."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -113,7 +113,7 @@ class Deploy:
 
 
 async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(cluster: Cluster) -> None:
-    """[ACTOR-96], CHECK-1, CHECK-2: a restart does not help, but a repair does."""
+    """[ACTOR-96], CHECK-1, CHECK-2: Restarting the member does not help, but repairing the record does."""
     deploy = await Deploy(cluster, Cart).start(carts=5)
     for _ in range(2):
         await deploy.roll(Renamed, "n1")
@@ -141,11 +141,11 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
 
 
 async def test_a_leader_keeps_its_place_during_a_short_check(cluster: Cluster) -> None:
-    """REQUEST-11: a tick may come between an election and the end of the check."""
+    """REQUEST-11: A health tick may fall between an election and the end of the compatibility check."""
     await Deploy(cluster, Cart).start()
     await asyncio.sleep(3)
     parts = node_parts(cluster.systems[leader := await cluster.leader()])
-    for seconds, stays in ((1, True), (2, False)):  # so many ticks meet it
+    for seconds, stays in ((1, True), (2, False)):  # one tick sees the check running, or two
         parts.raft_host.health.is_ready = False
         await asyncio.sleep(seconds)
         parts.raft_host.health.is_ready = True
@@ -164,7 +164,7 @@ async def test_records_that_no_member_can_read_do_not_block_a_deploy(cluster: Cl
 async def test_more_unreadable_records_than_are_tracked(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96]: repairing the records whose keys the member has kept does not hide the others."""
+    """[ACTOR-96] Repairing the records whose keys the member has kept does not hide the others."""
     monkeypatch.setattr("casty.replicated.upgrades.scanner.UNREADABLE_KEYS_MAX", 1)
     deploy = await Deploy(cluster, Cart).start(carts=3)
     await deploy.roll(Renamed, "n1")
@@ -193,7 +193,7 @@ def stall_complete_passes(patch: pytest.MonkeyPatch) -> None:
 async def test_forced_rollback_continues_and_lists_the_unreadable_records(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seconds: float, is_complete: bool
 ) -> None:
-    """[ACTOR-96]: a check that takes `seconds` is awaited briefly, and is reported even if it is unfinished."""
+    """[ACTOR-96] A check that takes `seconds` is awaited briefly, and is reported even if it is unfinished."""
     deploy = await Deploy(cluster, Renamed).start(carts=3, accept_unreadable=True)
     await asyncio.sleep(3)
     node, _ = await followers(cluster)
@@ -295,7 +295,7 @@ async def test_filtered_pass_finds_a_rare_class_in_a_row(
 async def test_background_pass_of_a_peer_does_not_fail_the_deploy(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96]: until the peer has finished, it is unknown whether any member can read the record."""
+    """[ACTOR-96] Until the peer has finished, it is unknown whether any member can read the record."""
     deploy = await Deploy(cluster, Renamed).start(carts=1)
     await deploy.roll(Cart)
     with monkeypatch.context() as patch:
@@ -347,7 +347,7 @@ async def test_later_writes_by_another_version_change_only_the_status(cluster: C
 async def test_members_with_the_same_version_do_not_reread_records(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CHECK-1. With other code, a new row does not make a member read the whole table."""
+    """CHECK-1: Even with different versions, a new row does not make a member reread the whole table."""
     deploy = await Deploy(cluster, Cart).start()
     await deploy.ask("cart/large", 20 * STEP_ROWS)
     await asyncio.sleep(3)
@@ -371,7 +371,7 @@ class WithDict(Cart):
 async def test_a_conversion_is_not_repeated_for_each_step(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CHECK-1: the time would be quadratic."""
+    """CHECK-1: Repeating the conversion would take quadratic time."""
     deploy = await Deploy(cluster, Cart).start(size=1)
     await deploy.ask("cart/large", 20 * STEP_ROWS)
     reads = calls_of(monkeypatch, StoreScanner, "read")
@@ -419,9 +419,9 @@ async def test_code_that_hangs_or_crashes_the_process_is_tried_only_twice(
 
 
 def shop(stage: int) -> tuple[Setup, Any]:
-    """Stage 1 renames an attribute, a field, a member of an enum and a class. Stage 2 drops the old names.
+    """Return the setup and classes of one version of a shop, whose carts store each message in every way.
 
-    Also returns a function that makes a note. Each cart stores its message in all places.
+    Stage 1 renames an attribute, a field, an enum member and a class. Stage 2 drops the old names.
     """
     make_enum: Any = enum.Enum
     colour = make_enum("Colour", [{"RED": 1}, {"CRIMSON": 1, "RED": 1}, {"CRIMSON": 1}][stage])
@@ -465,7 +465,7 @@ def shop(stage: int) -> tuple[Setup, Any]:
 
 
 async def start_shop(cluster: Cluster, carts: int, **options: Any) -> Deploy:
-    """The job of the first cart has failed, those of the others wait, and the last message is held."""
+    """Start stage 0 of the shop with one failed job, other jobs waiting, and the last message paused."""
     setup, (note, mail) = shop(0)
     deploy = await Deploy(cluster, setup).start(**options)
     setup(deploy.system)
@@ -484,7 +484,7 @@ async def start_shop(cluster: Cluster, carts: int, **options: Any) -> Deploy:
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_after_a_migration_the_old_names_can_go(cluster: Cluster) -> None:
-    """[ACTOR-97], REPAIR-6: before it, each kind of stored thing needs them."""
+    """[ACTOR-97], REPAIR-6: Before the migration, every kind of stored record needs the old names."""
     deploy = await start_shop(cluster, 3)
     middle, last = shop(1)[0], shop(2)[0]
     await deploy.roll(last, "n1")
@@ -557,7 +557,7 @@ async def test_a_migration_outlives_its_command_and_its_leader(
 async def test_a_migration_begins_again_after_a_deploy(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-97], REPAIR-6: its first steps have written what the old code writes."""
+    """[ACTOR-97], REPAIR-6: The migration's earlier steps wrote records in the old version's form."""
     monkeypatch.setattr("casty.replicated.scheduling.scheduler.SLICE_STEPS", 1)
     monkeypatch.setattr("casty.replicated.leader.pipeline.BATCH_BYTES", 1)
     deploy = await Deploy(cluster, Cart).start(100, size=1)

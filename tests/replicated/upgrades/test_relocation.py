@@ -27,7 +27,7 @@ from tests.replicated.inside import followers, stored
 from tests.replicated.scripts import World
 
 type Version = dict[str, Any]
-"""The classes of a program, by their names on the wire."""
+"""An application version: its classes by wire name."""
 
 
 def version(*names: str, members: str = "OPEN PAID", result: object = int) -> Version:
@@ -45,7 +45,7 @@ def version(*names: str, members: str = "OPEN PAID", result: object = int) -> Ve
 
 
 class Shelf(ReplicatedActor[Any]):
-    """Keeps its messages, enqueues jobs, and replies with all that it has."""
+    """An actor that stores its messages, enqueues those that are jobs, and replies with its contents."""
 
     def __init__(self) -> None:
         self.items: list[Any] = []
@@ -96,7 +96,9 @@ async def ask(client: Client, message: object = None, key: str | None = None) ->
 
 @pytest.mark.extended
 async def test_a_moved_class_is_read_by_all_versions(world: World) -> None:
-    """[ACTOR-94], [VALUE-10], [VALUE-11]: also in a rollback, and as the repetition of a message with a key."""
+    """[ACTOR-94], [VALUE-10], [VALUE-11] The class is also read after a rollback, and recognized in a retry
+    with an idempotency key.
+    """
     old, new = version("a:Parcel", "a:Stage"), version("b:Parcel", "b:Stage", members="OPEN LOST PAID")
     await start(world, old)
     clients = [(connect(world, each), [cls for _, cls in sorted(each.items())]) for each in (old, new)]
@@ -110,7 +112,9 @@ async def test_a_moved_class_is_read_by_all_versions(world: World) -> None:
 
 @pytest.mark.extended
 async def test_classes_with_colliding_names_are_never_confused(world: World) -> None:
-    """[ACTOR-94], [VALUE-11]: not for a client that has one of them, and not after one was removed."""
+    """[ACTOR-94], [VALUE-11] The classes stay distinct for a client that has only one of them, and after one is
+    removed.
+    """
     await start(world, version("a:Parcel"))
     first, other = version("a:Parcel"), version("b:Parcel")
     await ask(client := connect(world, first), first["a:Parcel"](1))
@@ -125,7 +129,7 @@ async def test_classes_with_colliding_names_are_never_confused(world: World) -> 
 
 
 async def test_leader_stores_name_collisions_when_its_first_class_is_registered(world: World) -> None:
-    """[VALUE-11]: so they are not younger than its first transaction."""
+    """[VALUE-11] The collisions are therefore stored no later than the leader's first transaction."""
     await world.start(lambda system: register(system, version("a:Parcel", "b:Parcel")), trusted_modules=[])
     await asyncio.sleep(5)
 
@@ -154,7 +158,9 @@ async def test_leader_stores_name_collisions_that_appear_later(world: World) -> 
 
 @pytest.mark.extended
 async def test_old_and_new_workers_run_the_jobs_of_a_moved_class(world: World) -> None:
-    """[ACTOR-94], [VALUE-11]: also one that has waited before there was a queue, or gets its name late."""
+    """[ACTOR-94], [VALUE-11] This includes a job enqueued before its queue existed, and a class that gets its
+    name late.
+    """
     old, new = version("a:Post"), version("b:Post")
     await start(world, old)
     client, done = connect(world, old), list[int]()
@@ -175,7 +181,9 @@ async def test_old_and_new_workers_run_the_jobs_of_a_moved_class(world: World) -
 
 @pytest.mark.extended
 async def test_a_result_of_another_type_waits(world: World) -> None:
-    """[ACTOR-61], [VALUE-12]: but not one that had the wrong type for its worker, too."""
+    """[ACTOR-61], [VALUE-12] A result that already had the wrong type for its worker is delivered without
+    waiting.
+    """
     await start(world, version("a:Post", result=str))
     client = connect(world, old := version("a:Post", result=int))
     client.worker(post := old["a:Post"], lambda job, ctx: job.size)
@@ -189,7 +197,7 @@ async def test_a_result_of_another_type_waits(world: World) -> None:
 
 
 async def test_the_version_leads_whose_moved_enum_has_the_member(world: World) -> None:
-    """[ACTOR-62], [ACTOR-94]: the keys of a table keep their rows, too."""
+    """[ACTOR-62], [ACTOR-94] Table keys of the moved enum also keep their rows."""
     await start(world, version("a:Stage"))
     client = connect(world, own := version("a:Stage", members="OPEN PAID LOST"))
     assert await ask(client, own["a:Stage"].PAID) == 1

@@ -58,7 +58,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 @pytest.fixture
 def upgraded(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """The nodes that run the next release. Restart a node after adding or removing it."""
+    """Return the set of nodes that run the next release. Restart a node after adding or removing it."""
     names = set[str]()
 
     def supported() -> tuple[int, ...]:
@@ -85,7 +85,7 @@ def format_of(system: DistributedActorSystem) -> int:
 
 @pytest.mark.extended
 async def test_a_cluster_can_be_upgraded_and_rolled_back(cluster: Cluster, upgraded: set[str]) -> None:
-    """[ACTOR-106], FORMAT-1: either release may lead, and upgrading every member activates nothing."""
+    """[ACTOR-106], FORMAT-1: Either release may lead, and upgrading every member activates nothing."""
     system = await cluster.start(3, setup)
     notes = system.ref("notes/1", Notes)
     for change in (upgraded.add, upgraded.remove):
@@ -103,7 +103,7 @@ async def test_a_cluster_can_be_upgraded_and_rolled_back(cluster: Cluster, upgra
 
 @pytest.mark.extended
 async def test_activation_needs_every_member(cluster: Cluster, upgraded: set[str]) -> None:
-    """[ACTOR-106], FORMAT-2: the leader and learners count too, and there is no way back."""
+    """[ACTOR-106], FORMAT-2: The leader and learners count too, and activation cannot be undone."""
     upgraded.update(("n1", "n2"))
     system = await cluster.start(3, setup)
     await system.transfer_leadership("n3")
@@ -190,7 +190,7 @@ def test_an_activation_cannot_be_skipped() -> None:
 def test_a_newer_backup_is_refused_rather_than_called_corrupt(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """[ACTOR-107], FORMAT-1: whatever follows the record of the format."""
+    """[ACTOR-107], FORMAT-1: The refusal does not depend on what follows the format record."""
     head = map(pack, [bytes(16), bytes(8), b"$format", (5).to_bytes(8)])
     data = SnapshotData(iter([*head, b"\xc1 is not msgpack"]), None).whole()
     voters = (ServerId(NodeId("n1"), StoreId(bytes(16))),)
@@ -222,7 +222,7 @@ def test_a_later_release_may_extend_its_advertisement() -> None:
 
 
 async def test_a_later_release_may_extend_the_hello(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLIENT-3: both the client and the member ignore an offer of a later request format."""
+    """CLIENT-3: Both the client and the member ignore an offer of a later request format."""
     offers: list[bool] = []
 
     def pack_with_offer(fields: dict[str, Any]) -> bytes:

@@ -41,7 +41,7 @@ type Version = type[ReplicatedActor[Any]]
 
 
 def version(migrate: Callable[[dict[str, Any]], object] | None = None, **attributes: object) -> Version:
-    """A class whose constructor sets these attributes."""
+    """Return an actor class whose constructor sets `attributes`."""
     methods: dict[str, object] = {"__init__": lambda self: self.__dict__.update(attributes)}
     return type("It", (Scripted,), methods | ({"migrate": staticmethod(migrate)} if migrate else {}))
 
@@ -51,7 +51,7 @@ def rename(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def program(kind: Version | None, *, has_changes: bool = False) -> Setup:
-    """It has this class for the name `it`, or retires that name."""
+    """Return a setup function that replicates `kind` as "it", or retires that actor type if `kind` is None."""
 
     def setup(system: DistributedActorSystem) -> None:
         system.replicate("other", Scripted)
@@ -64,7 +64,10 @@ def program(kind: Version | None, *, has_changes: bool = False) -> Setup:
 
 
 async def test_attributes_can_be_added_and_removed_without_loss(world: World) -> None:
-    """[ACTOR-61]: the constructor gives new ones, others are kept, and a kept one is no sign of a rename."""
+    """[ACTOR-61] New attributes come from the constructor.
+
+    Unknown ones are preserved, and not mistaken for a rename.
+    """
     await world.start(program(version(a=1, rows={1: 2})))
     await world.ask("it", TOUCH)
     for kind, expected in (
@@ -81,7 +84,7 @@ async def test_attributes_can_be_added_and_removed_without_loss(world: World) ->
 
 
 async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-61], [ACTOR-57]: asks fail, timers and sent messages wait up to a limit, and nothing is lost."""
+    """[ACTOR-61], [ACTOR-57] Asks fail, timers and sent messages wait up to a limit, and nothing is lost."""
     monkeypatch.setattr(client_writes, "OUTBOX_MAX", 1)
     await world.start(program(version(a=Table({1: 2}), notes=[])))
     await world.ask("it", do(lambda self, ctx: [bool(ctx.send_after(100 + n, note(n))) for n in range(2)]))
@@ -115,7 +118,9 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
 
 
 async def test_no_except_hides_a_state_that_cannot_be_read(world: World) -> None:
-    """[ACTOR-76], REPLICA-16: the caller would decide by a fault of the deploy."""
+    """[ACTOR-76], REPLICA-16: Otherwise the calling actor would base a decision on an error that a deploy
+    caused.
+    """
 
     async def careless(self: Scripted, ctx: Context) -> None:
         with suppress(BaseException):
@@ -131,7 +136,7 @@ async def test_no_except_hides_a_state_that_cannot_be_read(world: World) -> None
 
 
 async def test_a_migration_that_would_repeat_fails(world: World) -> None:
-    """[ACTOR-61]: without the check, each message would get the old value again."""
+    """[ACTOR-61] Without the check, each message would get the old value again."""
     await world.start(program(version(a=1)))
     await world.ask("it", TOUCH)
     await world.deploy(program(version(lambda stored: stored | {"b": stored["a"]}, b=0)))
@@ -148,7 +153,7 @@ async def test_a_migration_that_would_repeat_fails(world: World) -> None:
 
 
 async def after_deploy(world: World, old: Version, new: Version, change: Do = TOUCH) -> Any:
-    """The state after a message for each version, or the error."""
+    """Write with `old`, deploy `new`, and return the actor's state after one message, or the error's text."""
     await world.start(program(old))
     await world.ask("it", change)
     await world.deploy(program(new))
@@ -202,7 +207,7 @@ def assign(value: object) -> Do:
 async def test_a_new_type_is_converted_or_refused(
     world: World, old: object, change: Do, new: object, expected: object
 ) -> None:
-    """[ACTOR-95]: but not a type that `receive` has chosen."""
+    """[ACTOR-95] A type that `receive` chose, rather than the constructor, is left alone."""
     state = await after_deploy(world, version(a=old), version(a=new), change)
     assert expected in state if isinstance(expected, str) else repr(state) == repr({"a": expected})
 
@@ -214,7 +219,7 @@ async def test_migrate_converts_a_type_once(world: World) -> None:
 
 
 async def test_a_result_of_migrate_that_cannot_be_saved_is_unreadable(world: World) -> None:
-    """[ACTOR-61]: so a timer would wait."""
+    """[ACTOR-61] The record counts as unreadable, so its timers wait instead of failing."""
     new = version(lambda stored: {"a": Money(stored["a"].bit_count)}, a=Money(0))
     assert "cannot be read: attribute 'a' of It cannot be saved" in await after_deploy(world, version(a=7), new)
 
@@ -229,7 +234,9 @@ async def test_a_result_of_migrate_that_cannot_be_saved_is_unreadable(world: Wor
     ],
 )
 async def test_a_table_whose_keys_have_moved_needs_migrate(world: World, old: Any, new: Any) -> None:
-    """[ACTOR-95], REPLICA-6: also after a version without the table; and not if those rows are gone."""
+    """[ACTOR-95], REPLICA-6: `migrate` is needed even after a version without the table, but not if the
+    affected rows are gone.
+    """
     kind = old
 
     def key() -> object:
@@ -268,7 +275,7 @@ async def test_a_new_placeholder_date_needs_no_migrate(world: World, placeholder
 @pytest.mark.parametrize("initial", [count().__next__, date.today])
 @pytest.mark.parametrize("migrate", [None, lambda stored: stored | {"id": 1}])
 async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate: Any, initial: Any) -> None:
-    """[ACTOR-61]: also one that stays the same until midnight."""
+    """[ACTOR-61] This includes a value that stays the same until midnight."""
     new = type("It", (version(migrate),), {"__init__": lambda self: setattr(self, "id", initial())})
     state = await after_deploy(world, version(), new)
     assert state == {"id": 1} if migrate else "the initial value of 'id' may differ each time" in state
@@ -297,7 +304,7 @@ async def test_migrate_keeps_what_it_has_not_read(world: World, migrate: Any, is
 async def test_a_timer_waits_without_work_for_a_conversion_that_is_too_large(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-61], [ACTOR-95]: it runs after a deploy, or after a change of its actor."""
+    """[ACTOR-61], [ACTOR-95] The timer fires after a deploy, or after its actor changes."""
     await world.start(program(old := version(rows=Table(), notes=[])), max_frame_size=1 << 20)
     for name in "it", "it/deleted":
         for _ in range(3):
@@ -321,7 +328,7 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
     """[ACTOR-95], [ACTOR-85]."""
 
     def spin(stored: dict[str, Any]) -> None:
-        """Virtual time has no limit, so this does what the alarm does."""
+        """Interrupt the handler as the time limit's alarm would, since virtual time has no signals."""
         limits = [engine_of(each).time_limit for each in world.cluster.systems.values()]
         next(limit for limit in limits if limit._is_running).interrupted_at = "migrate"
         raise TimeLimitExceeded
@@ -337,7 +344,7 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
 
 
 async def test_one_mutable_object_in_two_places_fails(world: World) -> None:
-    """[ACTOR-95]: an immutable one may be shared."""
+    """[ACTOR-95] An immutable object may be shared."""
     await world.start()
     await world.ask("it", do(lambda self, ctx: self.notes.extend([(1, TOUCH)] * 2)))
     with pytest.raises(ActorFailedError, match=r"self\.notes and self\.rows\['a'\]\[0\] are the same list"):
@@ -345,7 +352,9 @@ async def test_one_mutable_object_in_two_places_fails(world: World) -> None:
 
 
 async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
-    """[ACTOR-62], [ACTOR-83], REPLICA-11, CHANGES-2: also that of a reader of changes. The leader stays."""
+    """[ACTOR-62], [ACTOR-83], REPLICA-11, CHANGES-2: A change feed's query is routed the same way, and
+    leadership does not move.
+    """
     await world.start(program(version(a=1), has_changes=True))
     for address in ("it/first", "it"):
         await world.ask(address, TOUCH)
