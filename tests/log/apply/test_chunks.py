@@ -86,9 +86,8 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
             await until(lambda: two.path.read_bytes() == one.path.read_bytes())
             assert raft_of(n2).snapshot_index > 1
     async with member(tmp_path / "n1", again, node_id="n1"):
-        await until(
-            lambda: again.path.read_bytes() == at_snapshot
-        )  # without a majority, it commits nothing more
+        # Without a majority, the node commits nothing more.
+        await until(lambda: again.path.read_bytes() == at_snapshot)
     assert len(sizes) > 20
     assert max(sizes) <= CHUNK
     assert threading.main_thread() not in (*two.threads["restore"], *again.threads["restore"])
