@@ -13,7 +13,7 @@ PAUSE_SECONDS = 0.1
 """The delay between status polls, each of which costs the nodes a noticeable amount of time."""
 
 
-class Done(NamedTuple):
+class CommandResult(NamedTuple):
     """The exit status and output of a command."""
 
     status: int
@@ -21,14 +21,14 @@ class Done(NamedTuple):
     err: str
 
 
-async def casty(*arguments: str) -> Done:
+async def casty(*arguments: str) -> CommandResult:
     """Run a `casty` command and capture its output. It runs in a thread because it has its own event loop."""
     with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
         status = await asyncio.to_thread(_main, arguments)
-    return Done(status, out.getvalue(), err.getvalue())
+    return CommandResult(status, out.getvalue(), err.getvalue())
 
 
-async def casty_until(status: int, *arguments: str) -> Done:
+async def casty_until(status: int, *arguments: str) -> CommandResult:
     """Run a `casty` command repeatedly until it exits with `status`."""
     while (done := await casty(*arguments)).status != status:
         await asyncio.sleep(PAUSE_SECONDS)

@@ -69,7 +69,8 @@ async def with_output() -> dict[Path, str]:
 
 
 async def _run_page(page: str, machines: Machines) -> str:
-    written, end = "", 0
+    written = ""
+    end = 0
     for step in STEP.finditer(page):
         if step["event"] == "fill":
             await machines.fill()
@@ -157,7 +158,10 @@ class Machines:
                 done = await casty(*arguments)
             assert not done.err or "--restarted" in arguments, done  # That option reports long waits.
             output = asked + QUESTION.sub(rf"\1{typed}", _replaced(done.out, names))
-            if settled(output) == settled(expected) or arguments[0] not in ("members", "status"):
+            if normalize_output(output) == normalize_output(expected) or arguments[0] not in (
+                "members",
+                "status",
+            ):
                 return output
             if time.monotonic() > end or "--restarted" in arguments:
                 return output
@@ -173,7 +177,7 @@ def _replaced(text: str, names: dict[str, str]) -> str:
     return text
 
 
-def settled(text: str) -> str:
+def normalize_output(text: str) -> str:
     """Mask what differs from run to run: the leader, the length of the log, disk use, versions and dates."""
     text = re.sub(r"until \d{4}-\d\d-\d\d", "until DATE", text)
     text = re.sub(r" leader | voter  ", " voter ", text)

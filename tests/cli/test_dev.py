@@ -21,7 +21,7 @@ from casty.cli.dev.cluster import LocalCluster
 from casty.cli.main import main
 from casty.cli.supervisor import STOP_SECONDS
 from casty.node.address import parse_address
-from tests.conformance.nodes import Mark, marked, strays_of, until
+from tests.conformance.nodes import Mark, leaked_processes, marked, until
 from tests.monitoring.test_http import get
 from tests.support import DOCS
 
@@ -162,7 +162,7 @@ def dev(*options: str) -> Generator[Dev]:
                 yield Dev(run, mark, run.stdin, run.stdout)
             finally:
                 run.kill()
-        until(lambda: not strays_of(mark), "all descendants have ended")
+        until(lambda: not leaked_processes(mark), "all descendants have ended")
         until(lambda: not list(Path().glob("casty-dev-*")), "the data is deleted")
 
 
@@ -203,7 +203,7 @@ def test_the_last_command_or_a_failed_one_ends_the_run_with_its_status(shop: Pat
     with dev("--run", "sh -c 'sleep 600 &'", "--run", "sleep 600", "--run", "python ask.py") as run:
         assert "dev | run3 exited with status 7" in run.process.communicate()[0]
         assert run.process.returncode == 7
-        assert not strays_of(run.mark)
+        assert not leaked_processes(run.mark)
     with dev("--run", "sh -c 'exit 3'", "--run", "sleep 600") as run:
         assert run.process.wait(60) == 3
     with dev("--port=65533", "--http=65533") as run:
@@ -264,7 +264,7 @@ def test_an_aborted_run_fails_and_leaves_nothing(number: signal.Signals, shop: P
         else:
             os.killpg(run.process.pid, number)
         assert run.process.wait(60) == (-number if number == signal.SIGKILL else 128 + number)
-        assert number == signal.SIGKILL or not strays_of(run.mark)
+        assert number == signal.SIGKILL or not leaked_processes(run.mark)
     assert {path.name for path in shop.parent.glob("*.ended")} == {"program.ended", "daemon.ended"}
 
 

@@ -45,7 +45,7 @@ async def system(cluster: Cluster) -> DistributedActorSystem:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_seeds_with_other_addresses_tha_nodes_do_not_disturb(seed: int) -> None:
+def test_status_works_when_seeds_are_aliases_of_the_node_addresses(seed: int) -> None:
     """[PEER-7] With seeds such as DNS names, a second connection to a node replaces the one that carried the
     request.
     """

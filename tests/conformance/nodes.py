@@ -37,7 +37,7 @@ def casty() -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class RunResult:
     """The exit status and output of a run of the suite."""
 
     status: int
@@ -86,7 +86,7 @@ def case_runner(command: Sequence[str], out: Path) -> Callable[[str], str]:
 
 def conformance_run(
     out: Path, cases: Sequence[str], node: Sequence[str], *options: str, **variables: str
-) -> Ended:
+) -> RunResult:
     """Run `conformance run` with one worker and extra environment variables, and assert that no
     process leaks.
     """
@@ -99,8 +99,8 @@ def conformance_run(
             timeout=200,
             check=False,
         )
-        assert strays_of(mark) == []
-    return Ended(done.returncode, done.stdout, done.stderr)
+        assert leaked_processes(mark) == []
+    return RunResult(done.returncode, done.stdout, done.stderr)
 
 
 @contextmanager
@@ -121,7 +121,7 @@ def marked(monkeypatch: pytest.MonkeyPatch | None = None) -> Iterator[Mark]:
                 os.kill(pid, 9)
 
 
-def strays_of(mark: Mark) -> list[str]:
+def leaked_processes(mark: Mark) -> list[str]:
     """Return the command lines of the running processes that carry `mark`."""
     return [command for _, command in _marked(mark)]
 

@@ -41,7 +41,7 @@ class Socket:
         async with asyncio.timeout(BOUND):
             await self._writer.drain()
 
-    async def take(self, *parts: Frame | bytes) -> None:
+    async def expect(self, *parts: Frame | bytes) -> None:
         """Read from the connection, and assert that exactly these frames or bytes come next."""
         wanted = stream(*parts)
         async with asyncio.timeout(BOUND):
@@ -52,7 +52,7 @@ class Socket:
         async with asyncio.timeout(BOUND):
             return await self._reader.read(size)
 
-    async def rest(self) -> tuple[bytes, Literal["fin", "reset"]]:
+    async def read_to_end(self) -> tuple[bytes, Literal["fin", "reset"]]:
         """Read until the connection ends, and return the data and whether it ended with a FIN or a reset."""
         got = b""
         try:
@@ -69,7 +69,7 @@ class Socket:
     def close(self) -> None:
         self._writer.close()
 
-    async def abandon(self) -> None:
+    async def abort(self) -> None:
         """Abort the connection, and wait until its socket is closed."""
         self._writer.transport.abort()
         with contextlib.suppress(OSError):
@@ -110,7 +110,7 @@ class Server:
         assert self._server is not None
         self._server.close()
         for end in self._all:
-            await end.abandon()
+            await end.abort()
 
 
 @dataclass(slots=True)
@@ -132,7 +132,7 @@ class Pair:
         near = await self.dial()
         near.write(hello(name, lane))
         far = await self.server.accept()
-        await far.take(hello(name, lane))
+        await far.expect(hello(name, lane))
         return near, far
 
     @property
@@ -177,7 +177,7 @@ async def pair(seed: int = 1) -> AsyncIterator[Pair]:
         async with asyncio.timeout(BOUND):
             await network.close()
             for end in pair.dialled:
-                await end.abandon()
+                await end.abort()
             await server.close()
 
 

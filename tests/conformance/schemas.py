@@ -9,24 +9,24 @@ from typing import Any, Final
 _TYPES: Final[dict[str, type | tuple[type, ...]]] = {
     "object": dict, "array": list, "string": str, "boolean": bool, "integer": int, "number": (int, float),
 }  # fmt: skip
-_SAID_ONLY: Final = {"$schema", "$defs", "title", "description"}
+_ANNOTATION_KEYWORDS: Final = {"$schema", "$defs", "title", "description"}
 
 
-def mistakes(
+def validation_errors(
     value: Any, schema: dict[str, Any], root: dict[str, Any] | None = None, at: str = "$"
 ) -> list[str]:
     """Validate `value` against a JSON schema, and return a message for each violation."""
-    return list(_mistakes(value, schema, schema if root is None else root, at))
+    return list(_validation_errors(value, schema, schema if root is None else root, at))
 
 
-def _mistakes(value: Any, schema: dict[str, Any], root: dict[str, Any], at: str) -> Iterator[str]:
+def _validation_errors(value: Any, schema: dict[str, Any], root: dict[str, Any], at: str) -> Iterator[str]:
     for keyword, wanted in schema.items():
         match keyword:
             case "$ref":
-                yield from _mistakes(value, root["$defs"][wanted.rpartition("/")[2]], root, at)
+                yield from _validation_errors(value, root["$defs"][wanted.rpartition("/")[2]], root, at)
             case "type":
                 if not isinstance(value, _TYPES[wanted]) or (isinstance(value, bool) and wanted != "boolean"):
-                    yield f"{at} is {value!r:.40}, no {wanted}"
+                    yield f"{at} is {value!r:.40}, not of type {wanted}"
             case "const":
                 if value != wanted:
                     yield f"{at} is {value!r:.40}, not {wanted!r}"
@@ -49,16 +49,16 @@ def _mistakes(value: Any, schema: dict[str, Any], root: dict[str, Any], at: str)
                 yield from (f"{at} lacks {name}" for name in wanted if name not in value)
             case "items":
                 for number, item in enumerate(value):
-                    yield from _mistakes(item, wanted, root, f"{at}[{number}]")
+                    yield from _validation_errors(item, wanted, root, f"{at}[{number}]")
             case "properties":
                 for name, rule in wanted.items():
                     if name in value:
-                        yield from _mistakes(value[name], rule, root, f"{at}.{name}")
+                        yield from _validation_errors(value[name], rule, root, f"{at}.{name}")
             case "additionalProperties":
                 for name in value.keys() - schema.get("properties", {}).keys():
                     if wanted is False:
                         yield f"{at} has {name}, which the schema does not list"
                     else:
-                        yield from _mistakes(value[name], wanted, root, f"{at}.{name}")
+                        yield from _validation_errors(value[name], wanted, root, f"{at}.{name}")
             case _:
-                assert keyword in _SAID_ONLY, f"{at}: {keyword} is not known here"
+                assert keyword in _ANNOTATION_KEYWORDS, f"{at}: {keyword} is not a supported keyword"

@@ -30,7 +30,7 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class SentRequest:
     """A request that was added to the trace, with the connection on which to answer it."""
 
     connection: int
@@ -58,13 +58,13 @@ class Script:
         """The encoded configurations after entry 1, by log index."""
         self.fate: Fate = "passed"
         """What the proxy does with the frames that are added from now on, such as passing or holding them."""
-        self._lines: dict[tuple[str, str], int] = {}
+        self._connection_ids: dict[tuple[str, str], int] = {}
         self._connections = 0
         self._seq = 0
         for node in scripted:
             self.mark(node, "scripted")
 
-    def found(self, *, complete: bool = True) -> list[str]:
+    def violated_invariants(self, *, complete: bool = True) -> list[str]:
         """Check the trace, and return the distinct ids of the violated invariants in order of detection."""
         return list(dict.fromkeys(violation.invariant for violation in self.violations(complete=complete)))
 
@@ -79,21 +79,21 @@ class Script:
     def restart(self, node: str) -> None:
         """Kill a node and restart it with the same disk, which resets its connections."""
         self.nodes[node].boot += 1
-        self._hang_up(node)
+        self._reset_connections(node)
 
     def wipe(self, node: str) -> None:
         """Kill a node and restart it with an empty disk, which gives it a new storage id."""
         self.nodes[node].server = Server(node, bytes([self.nodes[node].server.store_id[0] + 100]) * 16)
         self.restart(node)
 
-    def _hang_up(self, node: str) -> None:
-        for pair in [pair for pair in self._lines if node in pair]:
-            self.records.append(Closed(self._now(), self._lines.pop(pair), node, "reset"))
+    def _reset_connections(self, node: str) -> None:
+        for pair in [pair for pair in self._connection_ids if node in pair]:
+            self.records.append(Closed(self._now(), self._connection_ids.pop(pair), node, "reset"))
 
-    def new_line(self, source: str, target: str) -> int:
+    def new_connection(self, source: str, target: str) -> int:
         """Open a new connection with both hellos, and return its id. Later requests from `source` use it."""
         self._connections += 1
-        self._lines[source, target] = self._connections
+        self._connection_ids[source, target] = self._connections
         for who, other in ((source, target), (target, source)):
             self._send(self._connections, who, other, encode(self._hello(who)))
         return self._connections
@@ -104,24 +104,24 @@ class Script:
         return valid("PEER_LIST.hello", name, **ids, expected_size=len(self.members))
 
     def raw(self, source: str, target: str, data: bytes) -> None:
-        line = self._lines.get((source, target)) or self.new_line(source, target)
-        self.records.append(Raw(self._now(), line, source, target, data, "no frame"))
+        connection = self._connection_ids.get((source, target)) or self.new_connection(source, target)
+        self.records.append(Raw(self._now(), connection, source, target, data, "no frame"))
 
     def frame(self, source: str, target: str, frame: Frame, detail: str = "") -> None:
         """Add an arbitrary frame, valid or not, on the connection from `source` to `target`."""
-        line = self._lines.get((source, target)) or self.new_line(source, target)
-        self._send(line, source, target, frame, detail)
+        connection = self._connection_ids.get((source, target)) or self.new_connection(source, target)
+        self._send(connection, source, target, frame, detail)
 
     # ---------------------------------------------------------------------------------- requests
 
-    def ask(self, kind: str, source: str, target: str, **fields: Any) -> Asked:
+    def ask(self, kind: str, source: str, target: str, **fields: Any) -> SentRequest:
         """Add a request on the connection from `source` to `target`, and return it so that it can
         be answered.
         """
-        line = self._lines.get((source, target)) or self.new_line(source, target)
+        connection = self._connection_ids.get((source, target)) or self.new_connection(source, target)
         self._seq += 1
-        asked = Asked(line, source, target, message(kind, source, **{"seq": self._seq} | fields))
-        self._send(line, source, target, encode(asked.message))
+        asked = SentRequest(connection, source, target, message(kind, source, **{"seq": self._seq} | fields))
+        self._send(connection, source, target, encode(asked.message))
         return asked
 
     def ask_vote(
@@ -135,7 +135,7 @@ class Script:
         pre: bool = False,
         members: Sequence[Server] | None = None,
         **fields: Any,
-    ) -> Asked:
+    ) -> SentRequest:
         """Add a vote request. `term` is the election's term, or the candidate's current term for a pre-vote."""
         return self.ask(
             "PRE_VOTE_REQUEST" if pre else "VOTE_REQUEST",
@@ -160,7 +160,7 @@ class Script:
         commit: int = 0,
         salt: str = "",
         **fields: Any,
-    ) -> Asked:
+    ) -> SentRequest:
         """Add an AppendEntries request with one entry after `prev` for each of `terms`.
 
         Entries with the same index and term have the same data, unless `salt` differs.
@@ -189,7 +189,7 @@ class Script:
             return Entry(term, "members", self.changes[index])
         return Entry(term, "command", f"command {index} of term {term}{salt}".encode())
 
-    def snapshot(self, source: str, target: str, term: int, last: tuple[int, int]) -> Asked:
+    def snapshot(self, source: str, target: str, term: int, last: tuple[int, int]) -> SentRequest:
         """Add an InstallSnapshot request that carries a whole snapshot, up to position `last`, in one chunk."""
         return self.ask(
             "INSTALL_SNAPSHOT_REQ",
@@ -209,37 +209,37 @@ class Script:
 
     # --------------------------------------------------------------------------------- responses
 
-    def answer(self, kind: str, asked: Asked, *, term: int | None = None, **fields: Any) -> None:
+    def answer(self, kind: str, asked: SentRequest, *, term: int | None = None, **fields: Any) -> None:
         """Add a response to `asked`. `term` is the responder's term, which defaults to that of the request."""
         term = asked.term if term is None else term
         given = {"term": term, "request_term": asked.term, "seq": asked.message["seq"]} | fields
         response = message(kind, asked.target, **given)
         self._send(asked.connection, asked.target, asked.source, encode(response))
 
-    def grant(self, asked: Asked, *, granted: bool = True, **fields: Any) -> None:
+    def grant(self, asked: SentRequest, *, granted: bool = True, **fields: Any) -> None:
         kind = asked.message.kind.replace("REQUEST", "RESPONSE")
         self.answer(kind, asked, vote_granted=granted, **fields)
 
-    def deny(self, asked: Asked, **fields: Any) -> None:
+    def deny(self, asked: SentRequest, **fields: Any) -> None:
         self.grant(asked, granted=False, **fields)
 
-    def ack(self, asked: Asked, match: int | None = None, **fields: Any) -> None:
+    def ack(self, asked: SentRequest, match: int | None = None, **fields: Any) -> None:
         """Acknowledge a request's entries, by default all of them, or report that its snapshot was
         installed.
         """
-        said = asked.message
-        if said.kind == "INSTALL_SNAPSHOT_REQ":
-            last = said["last_included_index"]
+        request = asked.message
+        if request.kind == "INSTALL_SNAPSHOT_REQ":
+            last = request["last_included_index"]
             self.answer(
                 "INSTALL_SNAPSHOT_RES", asked, last_included_index=last, offset=0, installed=True, **fields
             )
             return
-        end = said["prev_log_index"] + len(said["entries"])
+        end = request["prev_log_index"] + len(request["entries"])
         self.answer(
             "APPEND_ENTRIES_RES", asked, success=True, match_index=end if match is None else match, **fields
         )
 
-    def refuse(self, asked: Asked, hint: tuple[int, int | None] | None = None, **fields: Any) -> None:
+    def refuse(self, asked: SentRequest, hint: tuple[int, int | None] | None = None, **fields: Any) -> None:
         """Reject an AppendEntries request. `hint` is the pair (conflict_index, conflict_term)."""
         hints: dict[str, Any] = {} if hint is None else {"conflict_index": hint[0]}
         if hint is not None and hint[1] is not None:
@@ -278,8 +278,8 @@ class Script:
         self.replicate(leader, 1, (0, 0), [1], *others)
         self.replicate(leader, 1, (1, 1), [], *others, commit=1)
 
-    def _send(self, line: int, source: str, target: str, frame: Frame, detail: str = "") -> None:
-        self.records.append(Sent(self._now(), line, source, target, frame, self.fate, detail))
+    def _send(self, connection: int, source: str, target: str, frame: Frame, detail: str = "") -> None:
+        self.records.append(Sent(self._now(), connection, source, target, frame, self.fate, detail))
 
     def _now(self) -> float:
         return len(self.records) / 1000

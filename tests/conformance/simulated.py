@@ -28,11 +28,13 @@ class Recorder:
     Late records of different connections may be in a different order than the frames were sent.
     """
 
-    def __init__(self, world: World, tell: Callable[[Record], None], *, late: bool) -> None:
+    def __init__(self, world: World, on_record: Callable[[Record], None], *, late: bool) -> None:
         self._world = world
-        self._tell = tell
+        self._on_record = on_record
         network: Any = world.network
-        self._say_hello, self._send, self._arrive = network._say_hello, network._send, network._arrive
+        self._say_hello = network._say_hello
+        self._send = network._send
+        self._arrive = network._arrive
         network._say_hello = self.say_hello
         if late:
             network._arrive = self.arrive
@@ -80,7 +82,7 @@ class Recorder:
         assert frame is not None
         target = connection.other(source).server.node_id
         time = self._world.schedule.now / 1000
-        self._tell(Sent(time, connection.number, source.server.node_id, target, frame))
+        self._on_record(Sent(time, connection.number, source.server.node_id, target, frame))
 
 
 def simulate(seed: int, sent: Callable[[Record], None], arrived: Callable[[Record], None]) -> str:

@@ -16,14 +16,14 @@ from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Fate, Marked, Sent
 from conformance.trace.store import Trace
 from conformance.wire.message import encode
-from tests.conformance.test_history_client import Stand, ok
+from tests.conformance.test_history_client import StubNode, ok
 from tests.conformance.valid_messages import valid
 from tests.support import run
 
 SOON = 0.01
 
 
-class Wires:
+class ObservedTrace:
     """A handwritten trace, together with the `TraceObserver` that watches it."""
 
     def __init__(self, size: int = 3) -> None:
@@ -43,7 +43,7 @@ class Wires:
 
 
 def test_node_acknowledged_by_a_majority_is_the_leader() -> None:
-    wires = Wires(5)
+    wires = ObservedTrace(5)
     wires.follow("n2", "n1", 3)
     wires.follow("n2", "n1", 3)  # the same follower counts once
     with pytest.raises(ExpectationFailed, match="expected a leader acknowledged by 2 other nodes"):
@@ -53,7 +53,7 @@ def test_node_acknowledged_by_a_majority_is_the_leader() -> None:
 
 
 def test_followers_of_two_terms_or_two_leaders_are_not_added_up() -> None:
-    wires = Wires(5)
+    wires = ObservedTrace(5)
     wires.follow("n2", "n1", 3)
     wires.follow("n3", "n1", 4)
     wires.follow("n4", "n5", 4)
@@ -63,7 +63,7 @@ def test_followers_of_two_terms_or_two_leaders_are_not_added_up() -> None:
 
 @pytest.mark.parametrize("fate", ["dropped", "held"])
 def test_answers_that_never_arrived_make_no_leader(fate: Fate) -> None:
-    wires = Wires()
+    wires = ObservedTrace()
     wires.follow("n2", "n1", 3, fate=fate)
     wires.follow("n3", "n1", 3, success=False)
     with pytest.raises(ExpectationFailed):
@@ -71,7 +71,7 @@ def test_answers_that_never_arrived_make_no_leader(fate: Fate) -> None:
 
 
 def test_ineligible_nodes_and_earlier_traffic_are_ignored() -> None:
-    wires = Wires()
+    wires = ObservedTrace()
     wires.follow("n2", "n1", 3)
     with pytest.raises(ExpectationFailed, match="other than n1"):
         run(wires.observer.leader(since=0, excluding=["n1"]))
@@ -80,7 +80,7 @@ def test_ineligible_nodes_and_earlier_traffic_are_ignored() -> None:
 
 
 def test_rounds_of_pre_votes_are_told_apart_by_their_seq() -> None:
-    wires = Wires()
+    wires = ObservedTrace()
     for seq in (1, 1, 2):
         wires.ask_around("n1", seq)
     wires.ask_around("n2", 1)
@@ -91,7 +91,7 @@ def test_rounds_of_pre_votes_are_told_apart_by_their_seq() -> None:
 
 
 def test_attempts_at_a_node_that_is_down_are_counted() -> None:
-    wires = Wires()
+    wires = ObservedTrace()
     for node in ("n2", "n3", "n2"):
         wires.trace.append(Marked(wires.trace.now(), node, "refused", "no listener"))
     run(wires.observer.refused("n2", 2, since=0))
@@ -101,7 +101,7 @@ def test_attempts_at_a_node_that_is_down_are_counted() -> None:
 
 def test_mesh_is_complete_when_every_pair_has_dialed() -> None:
     with pytest.raises(ExpectationFailed, match="no hello n1→n2"):
-        run(Wires().observer.connected([("n1", "n2")]))
+        run(ObservedTrace().observer.connected([("n1", "n2")]))
 
 
 # ---------------------------------------------------------------------------------------------------- histories
@@ -149,8 +149,8 @@ async def test_progress_counts_what_was_begun_since_and_succeeded() -> None:
 
 async def test_clients_work_until_the_block_is_left() -> None:
     load = Load(clients=2, pause=(0.0, 0.001))
-    async with Stand("n1", lambda _, said: ok(None)) as stand:
-        addresses = {"n1": stand.address}
+    async with StubNode("n1", lambda _, said: ok(None)) as stub:
+        addresses = {"n1": stub.address}
         async with run_clients(
             addresses, Trace(), random.Random(1), scale=30.0, timeout=60.0, load=load
         ) as done:

@@ -22,12 +22,19 @@ from tests.conformance.nodes import (
     conformance_run,
     fake_node,
     ignore_lag,
+    leaked_processes,
     marked,
-    strays_of,
     suite,
     until,
 )
-from tests.conformance.test_golden_failures import FAKE_NODES, SHORT_SCALE, SILENT, golden, played, told
+from tests.conformance.test_golden_failures import (
+    FAKE_NODES,
+    SHORT_SCALE,
+    SILENT,
+    console_report,
+    golden,
+    run_against,
+)
 
 pytestmark = pytest.mark.processes
 
@@ -60,15 +67,15 @@ def test_each_node_bug_is_reported_and_nothing_leaks(
     if name != "never_ready":
         monkeypatch.setattr("conformance.harness.env.READY_SECONDS", 200.0)
     with marked(monkeypatch) as mark:
-        outcome = played(name, case, tmp_path)
-        assert strays_of(mark) == []
+        outcome = run_against(name, case, tmp_path)
+        assert leaked_processes(mark) == []
     assert (outcome.state, got in outcome.got) == ("FAIL", True), outcome
     kept = tmp_path / "out" / "cases" / case
     assert outcome.artifacts == str(kept)
     assert {"case.json", "repro.sh", "wire.jsonl", "wire.pcap", "picture.html"} <= set(os.listdir(kept))
     assert (kept / "nodes" / "n1" / "argv.txt").read_text().strip().endswith(f"conformance.fake_nodes {name}")
     if (name, case) in FAKE_NODES:
-        assert told(name, case, outcome) == golden(name, case).read_text(encoding="utf-8")
+        assert console_report(name, case, outcome) == golden(name, case).read_text(encoding="utf-8")
 
 
 def test_each_fake_node_with_a_golden_text_is_run() -> None:
@@ -132,7 +139,7 @@ def test_untestable_command_is_reported_immediately(
             ended = main(["run", "E-01", "--scale", scale_for(node), f"--out={out}", "--", *node])
         except SystemExit as stop:
             ended = stop.code  # type: ignore[assignment] # The suite always exits with an int.
-        assert strays_of(mark) == []
+        assert leaked_processes(mark) == []
     printed = capfd.readouterr()
     assert (ended, printed.out) == (status, "")
     assert said in printed.err
@@ -156,7 +163,7 @@ def test_a_node_that_does_not_start_is_not_waited_for_in_every_case(
     (out / "results.json").write_text("of a run before this one")
     with marked(monkeypatch) as mark:
         assert main(["run", "--scale", scale_for([name]), f"--out={out}", "--", *fake_node(name)]) == 1
-        assert strays_of(mark) == []
+        assert leaked_processes(mark) == []
     printed = capfd.readouterr()
     assert printed.out == ""
     assert "expected a READY line" in printed.err and got in printed.err
@@ -208,13 +215,13 @@ def test_interrupted_run_leaks_no_process_and_keeps_partial_results(
 ) -> None:
     with marked() as mark:
         with endless_run(tmp_path, mark, workers, where) as process:
-            assert any("ignores_sigterm" in command for command in strays_of(mark))
+            assert any("ignores_sigterm" in command for command in leaked_processes(mark))
             if number == signal.SIGINT:
                 os.killpg(process.pid, number)  # A terminal signals the whole process group.
             else:
                 process.send_signal(number)
             out, err = process.communicate(timeout=30)
-        until(lambda: not strays_of(mark), "the end of all processes", 10)
+        until(lambda: not leaked_processes(mark), "the end of all processes", 10)
     assert process.returncode == (-9 if number == signal.SIGKILL else 130)
     assert json.loads((tmp_path / "cases" / "R-25" / "case.json").read_text())["outcome"] is None
     if number != signal.SIGKILL:
@@ -233,7 +240,7 @@ def test_killed_worker_is_reported_as_a_suite_error(tmp_path: Path) -> None:
                 os.kill(int(worker.stem), signal.SIGKILL)
             # xdist starts replacement workers, which have no cases left to run.
             out, err = process.communicate(timeout=60)
-        assert strays_of(mark) == []
+        assert leaked_processes(mark) == []
     assert process.returncode == 3
     assert "the suite failed" in out
     assert "conformance: R-25: worker 'gw" in err
@@ -263,5 +270,7 @@ def test_a_missing_tool_is_a_reason_to_skip(tmp_path: Path, options: tuple[str, 
     ended = conformance_run(tmp_path, ["E-01", "P-06"], fake_node("always_grants"), *options, PATH=str(bare))
     assert ended.status == status
     assert "1 × SKIP: strace is not installed" in ended.out
-    told = "conformance: P-06 did not run, but the baseline requires it: SKIP: strace is not installed"
-    assert (told in ended.err) is bool(options)
+    console_report = (
+        "conformance: P-06 did not run, but the baseline requires it: SKIP: strace is not installed"
+    )
+    assert (console_report in ended.err) is bool(options)

@@ -52,7 +52,7 @@ SHORT_SCALE: Final = 0.3
 """The factor that shortens all timeouts in tests with a node that never responds."""
 
 
-def played(name: str, case_id: str, folder: Path) -> Outcome:
+def run_against(name: str, case_id: str, folder: Path) -> Outcome:
     """Run a case against the fake node or mutant `name`, with artifacts in `folder / "out"`. Return the
     outcome.
     """
@@ -66,7 +66,7 @@ def played(name: str, case_id: str, folder: Path) -> Outcome:
     return run_case(load()[case_id], settings_for(command, folder / "out", caps=CAPS, seed="5eed", scale=scale))
 
 
-def told(name: str, case_id: str, outcome: Outcome) -> str:
+def console_report(name: str, case_id: str, outcome: Outcome) -> str:
     """Return the console's failure report, with fixed values for everything that differs between runs."""
     outcome = replace(outcome)
     outcome.artifacts = f"conformance-results/cases/{case_id}" if outcome.artifacts else ""
@@ -76,10 +76,10 @@ def told(name: str, case_id: str, outcome: Outcome) -> str:
     outcome.steps = [re.sub(r"^[\d.]+s", "0.28s", step) for step in steps]
     outcome.got = outcome.got.replace(sys.executable, "python")  # Do this before the lines are wrapped.
     text = failure(load()[case_id], outcome)
-    return _alike(text, keeps_last_words=(name, case_id) in FAKE_NODES) + "\n"
+    return _normalize(text, keeps_last_words=(name, case_id) in FAKE_NODES) + "\n"
 
 
-def _alike(text: str, *, keeps_last_words: bool) -> str:
+def _normalize(text: str, *, keeps_last_words: bool) -> str:
     if not keeps_last_words:
         text = re.sub(r"\n  note   n\d said: .*(\n {9}\S.*)*", "", text)
     for pattern, instead in (
@@ -99,8 +99,8 @@ def test_failure_output_matches_the_golden_text(
     tmp_path: Path, name: str, case_id: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ignore_lag(monkeypatch)
-    outcome = played(name, case_id, tmp_path)
-    assert told(name, case_id, outcome) == golden(name, case_id).read_text(encoding="utf-8")
+    outcome = run_against(name, case_id, tmp_path)
+    assert console_report(name, case_id, outcome) == golden(name, case_id).read_text(encoding="utf-8")
 
 
 def test_no_golden_text_is_left_over() -> None:
@@ -117,7 +117,7 @@ def main() -> None:
     for name, case_id in (*FAKE_NODES, *MUTANTS):
         path = golden(name, case_id)
         with tempfile.TemporaryDirectory() as folder:
-            text = told(name, case_id, played(name, case_id, Path(folder)))
+            text = console_report(name, case_id, run_against(name, case_id, Path(folder)))
         if not path.exists() or path.read_text(encoding="utf-8") != text:
             path.write_text(text, encoding="utf-8")
             print(os.path.relpath(path))

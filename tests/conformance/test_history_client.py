@@ -18,7 +18,7 @@ from conformance.wire.frame import FrameReader
 from conformance.wire.message import Message, decode, encode, message
 from tests.support import run
 
-type Answering = Callable[["Stand", Message], dict[str, Any] | None]
+type Answering = Callable[["StubNode", Message], dict[str, Any] | None]
 
 
 def ok(value: Any, index: int = 5, term: int = 2) -> dict[str, Any]:
@@ -63,7 +63,7 @@ LONG = 30.0
 """A timeout in seconds that a busy machine does not reach."""
 
 
-class Stand:
+class StubNode:
     """A stub node that completes the handshake and answers asks with a function that the test provides."""
 
     def __init__(self, name: str, answering: Answering) -> None:
@@ -75,7 +75,7 @@ class Stand:
         self._answering = answering
         self._server: asyncio.Server | None = None
 
-    async def __aenter__(self) -> Stand:
+    async def __aenter__(self) -> StubNode:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         return self
 
@@ -121,31 +121,31 @@ class Stand:
                 raise AssertionError(f"a client says {kind}")
 
 
-def do(stands: list[Stand], act: Callable[[Client], Awaitable[Operation]]) -> Operation:
+def do(stubs: list[StubNode], act: Callable[[Client], Awaitable[Operation]]) -> Operation:
     """Run one client operation against the stub nodes, starting with the first, and return the operation."""
 
     async def main() -> Operation:
-        for stand in stands:
-            await stand.__aenter__()
-        addresses = {stand.name: stand.address for stand in stands}
+        for stub in stubs:
+            await stub.__aenter__()
+        addresses = {stub.name: stub.address for stub in stubs}
         client = Client(1, addresses, time.monotonic, random.Random(1), attempt_seconds=LONG, timeout=LONG)
-        client._favourite = stands[0].name  # pyright: ignore[reportPrivateUsage] -- so that the first try is known
+        client._favourite = stubs[0].name  # pyright: ignore[reportPrivateUsage] -- so that the first try is known
         try:
             return await act(client)
         finally:
             await client.close()
-            for stand in stands:
-                await stand.__aexit__()
+            for stub in stubs:
+                await stub.__aexit__()
 
     return run(main())
 
 
 def test_a_client_says_it_is_one_answers_pings_and_asks_kv() -> None:
-    stand = Stand("n1", lambda _, said: ok(None))
-    operation = do([stand], lambda client: client.run("put", "x", 1))
-    assert stand.hello is not None
-    assert (stand.hello["member"], stand.hello["lane"], stand.pongs) == (False, "actor", 1)
-    [asked] = stand.asked
+    stub = StubNode("n1", lambda _, said: ok(None))
+    operation = do([stub], lambda client: client.run("put", "x", 1))
+    assert stub.hello is not None
+    assert (stub.hello["member"], stub.hello["lane"], stub.pongs) == (False, "actor", 1)
+    [asked] = stub.asked
     assert (asked.name, asked["message"]) == ("$kv", {"op": "put", "key": "x", "value": 1})
     assert (operation.outcome, operation.index, operation.term, operation.node) == ("ok", 5, 2, "n1")
     assert operation.returned is not None
@@ -153,20 +153,20 @@ def test_a_client_says_it_is_one_answers_pings_and_asks_kv() -> None:
 
 
 def test_a_follower_s_refusal_leads_to_the_leader_within_one_operation() -> None:
-    follower = Stand("n1", lambda _, said: no("not_leader", definite=True, leader="n2"))
-    leader = Stand("n2", lambda _, said: ok(7))
+    follower = StubNode("n1", lambda _, said: no("not_leader", definite=True, leader="n2"))
+    leader = StubNode("n2", lambda _, said: ok(7))
     operation = do([follower, leader], lambda client: client.run("get", "x"))
     assert (operation.outcome, operation.value, operation.node) == ("ok", 7, "n2")
-    assert [len(stand.asked) for stand in (follower, leader)] == [1, 1]
+    assert [len(stub.asked) for stub in (follower, leader)] == [1, 1]
 
 
 def test_timed_out_request_has_unknown_outcome_and_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    def let_the_time_pass(_stand: Stand, _said: Message) -> None:
+    def let_the_time_pass(_stand: StubNode, _said: Message) -> None:
         loop = asyncio.get_running_loop()
         clock = loop.time
         monkeypatch.setattr(loop, "time", lambda: clock() + LONG)
 
-    silent, other = Stand("n1", let_the_time_pass), Stand("n2", lambda _, said: ok(7))
+    silent, other = StubNode("n1", let_the_time_pass), StubNode("n2", lambda _, said: ok(7))
     operation = do([silent, other], lambda client: client.run("incr", "x", 1))
     assert (operation.outcome, operation.returned, operation.value) == ("unknown", None, None)
     assert (len(silent.asked), len(other.asked)) == (1, 0)
@@ -180,8 +180,8 @@ async def test_a_node_that_cannot_be_reached_has_certainly_done_nothing() -> Non
     assert operation.returned is not None
 
 
-def hang_up(stand: Stand, _: Message) -> None:
-    stand.hangs_up = True
+def hang_up(stub: StubNode, _: Message) -> None:
+    stub.hangs_up = True
 
 
 @pytest.mark.parametrize(
@@ -193,9 +193,9 @@ def hang_up(stand: Stand, _: Message) -> None:
     ],
 )
 def test_a_refusal_for_good_and_an_unknown_outcome_are_not_repeated(answering: Answering, outcome: str) -> None:
-    stand = Stand("n1", answering)
-    operation = do([stand], lambda client: client.run("incr", "x", 1))
-    assert (operation.outcome, len(stand.asked)) == (outcome, 1)
+    stub = StubNode("n1", answering)
+    operation = do([stub], lambda client: client.run("incr", "x", 1))
+    assert (operation.outcome, len(stub.asked)) == (outcome, 1)
 
 
 # --------------------------------------------------------------------------------------------------- workloads
@@ -239,8 +239,8 @@ async def test_a_workload_ends_when_it_has_enough_and_finishes_what_it_began() -
     def is_enough(history: list[Operation]) -> bool:
         return len(history) >= 40
 
-    async with Stand("n1", lambda _, said: ok(None)) as stand:
-        addresses = {"n1": stand.address}
+    async with StubNode("n1", lambda _, said: ok(None)) as stub:
+        addresses = {"n1": stub.address}
         history = await run_workload(
             addresses, random.Random(1), time.monotonic, is_enough, attempt_seconds=LONG
         )

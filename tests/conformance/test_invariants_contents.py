@@ -48,9 +48,9 @@ def test_different_state_after_a_restart_is_a_violation() -> None:
     script = formed()
     script.mark("n2", "digest", digest(5, "a"))
     script.restart("n2")
-    script.new_line("n2", "n1")
+    script.new_connection("n2", "n1")
     script.mark("n2", "digest", digest(5, "b"))
-    assert script.found() == ["W11"]
+    assert script.violated_invariants() == ["W11"]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_equal_states_and_forged_states_are_not_a_violation(
     script.mark("n1", "digest", digest(5, "a"))
     script.mark("n2", "digest", digest(5, "b" if scripted or tampered else "a"))
     script.mark("n2", "digest", digest(6, "c"))
-    assert script.found() == []
+    assert script.violated_invariants() == []
 
 
 def test_states_of_two_clusters_are_not_compared() -> None:
@@ -77,7 +77,7 @@ def test_states_of_two_clusters_are_not_compared() -> None:
     script.form("n2")
     script.mark("n2", "digest", digest(5, "b"))
     script.mark("n1", "digest", digest(5, "b"))
-    assert script.found() == []
+    assert script.violated_invariants() == []
 
 
 def test_a_digest_that_the_suite_recorded_wrongly_raises() -> None:
@@ -93,7 +93,7 @@ def test_two_snapshots_that_end_at_one_index_end_with_one_term() -> None:
     script.snapshot("n1", "n3", 4, (3, 2))
     script.elect("n2", 5, "n3", last=(9, 4))
     script.snapshot("n2", "n3", 5, (3, 3))
-    assert script.found() == ["W11"]
+    assert script.violated_invariants() == ["W11"]
 
 
 def test_snapshots_of_one_state_may_have_any_bytes() -> None:
@@ -103,7 +103,7 @@ def test_snapshots_of_one_state_may_have_any_bytes() -> None:
     script.ask(
         "INSTALL_SNAPSHOT_REQ", "n1", "n2", **{**first.message.fields, "seq": 700, "data": b"{}", "size": 2}
     )
-    assert script.found() == []
+    assert script.violated_invariants() == []
 
 
 # -------------------------------------------------------------------------------------------------------- W12
@@ -151,7 +151,7 @@ def test_only_single_frame_checks_apply_without_a_hello() -> None:
     script.records = [record for record in script.records if script.records.index(record) > 20]
     script.elect("n1", 2, "n2", last=(1, 1))
     script.frame("n1", "n2", odd_frame())
-    assert script.found() == ["W12"]
+    assert script.violated_invariants() == ["W12"]
 
 
 def test_a_peer_that_takes_a_node_s_name_is_not_taken_for_it() -> None:
@@ -160,7 +160,7 @@ def test_a_peer_that_takes_a_node_s_name_is_not_taken_for_it() -> None:
     """
     script = formed()
     script.wipe("n3")
-    line = script.new_line("n3", "n1")
+    line = script.new_connection("n3", "n1")
     hellos = [n for n, record in enumerate(script.records) if getattr(record, "connection", None) == line]
     hello = script.records[hellos[0]]
     assert isinstance(hello, Sent)
@@ -168,7 +168,7 @@ def test_a_peer_that_takes_a_node_s_name_is_not_taken_for_it() -> None:
     script.ask_vote("n3", "n1", 5, (1, 1))
     script.ask_vote("n3", "n1", 4, (1, 1))
     script.append("n3", "n1", 1, (1, 1), [1])
-    assert script.found() == []
+    assert script.violated_invariants() == []
 
 
 def test_later_violations_are_only_counted() -> None:

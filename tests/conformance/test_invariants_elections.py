@@ -196,7 +196,7 @@ def test_the_same_candidate_asks_again(script: Script) -> None:
     asked = script.ask_vote("n1", "n3", 2, (1, 1))
     script.grant(asked)
     script.grant(asked)
-    script.new_line("n1", "n3")
+    script.new_connection("n1", "n3")
     script.grant(script.ask_vote("n1", "n3", 2, (1, 1)))
     script.restart("n1")
     script.grant(script.ask_vote("n1", "n3", 2, (1, 1)))
@@ -315,4 +315,4 @@ def test_two_leaders_of_one_term_are_seen_and_so_is_who_voted_twice() -> None:
     assert (vote.invariant, vote.node, leader.invariant, leader.node) == ("W2", "n3", "W1", "n4")
     first, then = leader.records
     assert leader.text == f"n1 leads term 2 (record {first}), and so does n4 (record {then})"
-    assert two_leaders().found(complete=False) == ["W2", "W1"]
+    assert two_leaders().violated_invariants(complete=False) == ["W2", "W1"]

@@ -197,7 +197,7 @@ def test_a_refusal_of_what_it_never_had(script: Script) -> None:
 def test_a_refusal_that_crossed_the_acknowledgement(script: Script) -> None:
     """The request left before n2 acknowledged; its answer came later, on another connection."""
     early = script.append("n1", "n2", 1, (3, 1), [], commit=1)
-    script.new_line("n1", "n2")
+    script.new_connection("n1", "n2")
     script.replicate("n1", 1, (1, 1), [1, 1], "n2", commit=1)
     script.refuse(early, hint=(2, None))
 

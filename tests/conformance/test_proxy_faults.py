@@ -24,15 +24,15 @@ async def test_a_fault_touches_only_its_source_target_and_kinds() -> None:
         net.network.add(Fault(Drop(), "n1", "n2", VOTES))
         for end in (near, other):
             end.write(ping(1), vote(1), ping(2))
-        await far.take(ping(1), ping(2))
-        await other_far.take(ping(1), vote(1), ping(2))
+        await far.expect(ping(1), ping(2))
+        await other_far.expect(ping(1), vote(1), ping(2))
         assert [fate for source, _, _, fate in net.fates[2:] if source == "n1"] == [
             "passed",
             "dropped",
             "passed",
         ]
         far.write(vote(2))
-        await near.take(vote(2))
+        await near.expect(vote(2))
 
 
 async def test_a_held_frame_and_all_behind_it_wait_for_the_release() -> None:
@@ -41,14 +41,14 @@ async def test_a_held_frame_and_all_behind_it_wait_for_the_release() -> None:
         held = Fault(Hold(), kinds=VOTES)
         net.network.add(held)
         near.write(ping(1), vote(1), ping(2))
-        await far.take(ping(1))
+        await far.expect(ping(1))
         near.write(vote(2), ping(3))
         near.finish()
         await net.ended("fin")
         far.write(ping(9))
-        await near.take(ping(9))
+        await near.expect(ping(9))
         assert await net.network.release(held) == 2
-        assert await far.rest() == (stream(vote(1), ping(2), vote(2), ping(3)), "fin")
+        assert await far.read_to_end() == (stream(vote(1), ping(2), vote(2), ping(3)), "fin")
 
 
 async def test_a_release_goes_on_holding_what_comes_later() -> None:
@@ -59,11 +59,11 @@ async def test_a_release_goes_on_holding_what_comes_later() -> None:
         near.write(vote(1))
         await net.seen("held")
         assert await net.network.release(held) == 1
-        await far.take(vote(1))
+        await far.expect(vote(1))
         near.write(vote(2))
         await net.recorded(vote(2))
         assert await net.network.release(held) == 1
-        await far.take(vote(2))
+        await far.expect(vote(2))
 
 
 async def test_healing_releases_what_is_held_and_ends_all_faults() -> None:
@@ -75,7 +75,7 @@ async def test_healing_releases_what_is_held_and_ends_all_faults() -> None:
         await net.recorded(vote(2))
         net.network.heal()
         near.write(ping(2))
-        await far.take(vote(1), vote(2), ping(2))
+        await far.expect(vote(1), vote(2), ping(2))
         marks = [record.event for record in net.trace if isinstance(record, Marked)]
         assert marks == ["fault", "fault", "heal", "heal"]
 
@@ -86,9 +86,9 @@ async def test_a_delayed_frame_arrives_later_and_nothing_overtakes_it() -> None:
         net.network.add(Fault(Delay(0.05, 0.1), kinds=VOTES))
         began = time.monotonic()
         near.write(vote(1), ping(1), vote(2), ping(2))
-        await far.take(vote(1))
+        await far.expect(vote(1))
         assert time.monotonic() - began >= 0.05
-        await far.take(ping(1), vote(2), ping(2))
+        await far.expect(ping(1), vote(2), ping(2))
         delays = [record.detail for record in net.trace if isinstance(record, Sent) and record.detail]
         assert len(delays) == 2
         assert all(0.05 <= float(delay.removesuffix(" s")) <= 0.1 for delay in delays)
@@ -101,7 +101,7 @@ async def test_close_does_not_overtake_a_delayed_frame() -> None:
         near.write(vote(1))
         await net.seen("delayed")
         near.reset()
-        assert await far.rest() == (vote(1).encode(), "reset")
+        assert await far.read_to_end() == (vote(1).encode(), "reset")
 
 
 async def test_a_throttled_frame_takes_its_time() -> None:
@@ -111,7 +111,7 @@ async def test_a_throttled_frame_takes_its_time() -> None:
         frame = Frame(1, b"a", bytes(4000))
         began = time.monotonic()
         near.write(frame, ping(1))
-        await far.take(frame, ping(1))
+        await far.expect(frame, ping(1))
         assert 0.15 < time.monotonic() - began < BOUND / 2
 
 
@@ -134,11 +134,11 @@ async def test_a_frame_of_which_a_part_has_gone_is_not_touched_any_more() -> Non
         near, far = await net.connect()
         data = vote(1).encode()
         near.write(data[:10])
-        await far.take(data[:10])
+        await far.expect(data[:10])
         net.network.add(Fault(Drop()))
         near.write(data[10:], vote(2))
         await net.seen("dropped")
-        await far.take(data[10:])
+        await far.expect(data[10:])
         assert [fate[3] for fate in net.fates[1:]] == ["passed", "dropped"]
 
 
@@ -148,7 +148,7 @@ async def test_faults_add_up_in_the_order_of_their_addition() -> None:
         for action in (Duplicate(), Delay(0, 0.001)):
             net.network.add(Fault(action, kinds=VOTES))
         near.write(vote(2), ping(1))
-        await far.take(vote(2), vote(2), ping(1))
+        await far.expect(vote(2), vote(2), ping(1))
         sent = await net.seen("duplicated")
         assert isinstance(sent, Sent) and sent.detail.startswith("delayed 0.00")
         assert [fate for *_, fate in net.fates[1:]] == ["duplicated", "passed"]
@@ -162,7 +162,7 @@ async def test_faults_without_a_kind_filter_apply_to_garbage() -> None:
         garbage = b"\x16\x00\x00\xff\xff\xff\xff" * 6
         near.write(garbage)
         far = await net.server.accept()
-        await far.take(garbage)
+        await far.expect(garbage)
         net.network.add(Fault(Drop(), target="n2"))
         near.write(garbage)
         await net.trace.wait(
@@ -172,7 +172,7 @@ async def test_faults_without_a_kind_filter_apply_to_garbage() -> None:
         # A stream that has lost bytes stays blocked, because the receiver would misparse what follows.
         near.write(garbage)
         near.finish()
-        assert await far.rest() == (b"", "fin")
+        assert await far.read_to_end() == (b"", "fin")
 
 
 @settings(max_examples=20)
@@ -198,7 +198,7 @@ def test_undropped_data_arrives_in_order_however_it_is_split(
                 await near.drain()
                 await settle()
             near.finish()
-            got = await (await net.server.accept()).rest()
+            got = await (await net.server.accept()).read_to_end()
             records = [record for record in net.trace if isinstance(record, Sent)]
             assert [record.frame for record in records] == [hello("n1"), *frames]
             assert got == (stream(*(r.frame for r in records if r.fate != "dropped")), "fin")

@@ -27,14 +27,14 @@ async def test_a_partition_lets_nothing_through_either_way_and_heals() -> None:
         far.write(ping(1))
         await net.seen("dropped", "PING")
         other.write(vote(2))
-        await other_far.take(vote(2))
+        await other_far.expect(vote(2))
         late = await net.dial()
         late.write(hello("n1"))
         await net.seen("dropped", "PEER_LIST")
         assert not net.server.has_waiting
         net.network.heal()
         near.write(vote(3))
-        await far.take(vote(3))
+        await far.expect(vote(3))
 
 
 async def test_connection_with_undelivered_hello_closes_when_its_dialer_gives_up() -> None:
@@ -44,7 +44,7 @@ async def test_connection_with_undelivered_hello_closes_when_its_dialer_gives_up
         near.write(hello("n1"))
         await net.seen("dropped", "PEER_LIST")
         near.finish()
-        assert await near.rest() == (b"", "fin")
+        assert await near.read_to_end() == (b"", "fin")
         assert not net.server.has_waiting
 
 
@@ -54,9 +54,9 @@ async def test_a_reset_by_the_network_ends_both_sides_of_the_connections_of_a_pa
         other, other_far = await net.connect("n3")
         assert await net.network.reset("n2", "n1") == 2
         for end in [end for both in ends for end in both]:
-            assert await end.rest() == (b"", "reset")
+            assert await end.read_to_end() == (b"", "reset")
         other.write(vote(1))
-        await other_far.take(vote(1))
+        await other_far.expect(vote(1))
         assert net.ends == [(None, "reset")] * 2
 
 
@@ -68,16 +68,16 @@ async def test_frames_of_a_cut_connection_arrive_late_while_a_new_one_is_in_use(
         near.write(vote(1), vote(2))
         await net.recorded(vote(2))
         assert await net.network.cut("n1", "n2") == 1
-        assert await near.rest() == (b"", "reset")
+        assert await near.read_to_end() == (b"", "reset")
         again, again_far = await net.connect()
         again.write(ping(1))
-        await again_far.take(ping(1))
+        await again_far.expect(ping(1))
         far.write(ping(7))
         await net.seen("dropped", "PING")
         assert await net.network.release(held) == 2
-        await far.take(vote(1), vote(2))
+        await far.expect(vote(1), vote(2))
         far.finish()
-        assert await far.rest() == (b"", "fin")
+        assert await far.read_to_end() == (b"", "fin")
 
 
 async def test_answers_of_a_cut_listener_arrive_late() -> None:
@@ -88,11 +88,11 @@ async def test_answers_of_a_cut_listener_arrive_late() -> None:
         far.write(ping(1))
         await net.seen("held", "PING")
         assert await net.network.cut("n2", "n1") == 1
-        assert await far.rest() == (b"", "reset")
+        assert await far.read_to_end() == (b"", "reset")
         assert await net.network.release(held) == 1
-        await near.take(ping(1))
+        await near.expect(ping(1))
         near.finish()
-        assert await near.rest() == (b"", "fin")
+        assert await near.read_to_end() == (b"", "fin")
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
@@ -106,9 +106,9 @@ async def test_a_held_hello_dials_when_it_is_released(is_cut: bool) -> None:
         assert not net.server.has_waiting
         if is_cut:
             assert await net.network.cut("n1", "n2") == 1
-            assert await near.rest() == (b"", "reset")
+            assert await near.read_to_end() == (b"", "reset")
         assert await net.network.release(held) == 1
-        await (await net.server.accept()).take(hello("n1"))
+        await (await net.server.accept()).expect(hello("n1"))
 
 
 async def test_a_hello_that_comes_in_two_parts_is_waited_for_while_a_fault_may_concern_it() -> None:
@@ -121,7 +121,7 @@ async def test_a_hello_that_comes_in_two_parts_is_waited_for_while_a_fault_may_c
         await settle()
         assert not net.server.has_waiting
         near.write(data[20:], vote(1), ping(1))
-        await (await net.server.accept()).take(hello("n1", "raft"), ping(1))
+        await (await net.server.accept()).expect(hello("n1", "raft"), ping(1))
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ async def test_a_dialler_is_known_by_the_name_of_its_hello(first: Frame, dialler
     async with pair() as net:
         near = await net.dial()
         near.write(first)
-        await (await net.server.accept()).take(first)
+        await (await net.server.accept()).expect(first)
         opened = net.trace[0]
         assert isinstance(opened, Opened)
         assert (opened.dialler, opened.lane) == (dialler, None)
@@ -151,7 +151,7 @@ async def test_a_node_that_is_down_ends_a_connection_whose_hello_was_read() -> N
         net.network.serve("n2", None)
         near = await net.dial()
         near.write(hello("n1"))
-        assert await near.rest() == (b"", "reset")
+        assert await near.read_to_end() == (b"", "reset")
         assert net.fates == [("n1", "n2", "PEER_LIST", "passed")]
         assert net.ends == [("n2", "reset")]
 
@@ -166,4 +166,4 @@ async def test_a_sender_that_dies_leaves_its_held_frames_behind() -> None:
         near.reset()
         await net.ended("reset")
         net.network.remove(held)
-        assert await far.rest() == (vote(1).encode(), "reset")
+        assert await far.read_to_end() == (vote(1).encode(), "reset")

@@ -26,9 +26,9 @@ async def test_frames_pass_in_both_directions_and_are_recorded_before_they_arriv
     async with pair() as net:
         near, far = await net.connect("n1", "raft")
         near.write(vote(3), ping(1))
-        await far.take(vote(3), ping(1))
+        await far.expect(vote(3), ping(1))
         far.write(ping(1))
-        await near.take(ping(1))
+        await near.expect(ping(1))
         opened, *sent = net.trace
         assert isinstance(opened, Opened)
         assert (opened.dialler, opened.listener, opened.lane) == ("n1", "n2", "raft")
@@ -65,9 +65,9 @@ def test_any_stream_in_any_pieces_arrives_byte_for_byte(
             far = await net.server.accept()
             for piece in pieces:
                 near.write(piece)
-                await far.take(piece)
+                await far.expect(piece)
             near.finish()
-            assert await far.rest() == (b"", "fin")
+            assert await far.read_to_end() == (b"", "fin")
             records = [record for record in net.trace if isinstance(record, Sent | Raw)]
             assert stream(*(each.frame if isinstance(each, Sent) else each.data for each in records)) == sent
             assert [each.frame for each in records if isinstance(each, Sent)][: len(frames)] == frames
@@ -81,7 +81,7 @@ async def test_large_frames_pass_in_both_directions_at_once() -> None:
         there, back = Frame(1, b"a", b"x" * 3_000_000), Frame(6, b"", b"y" * 3_000_000)
         near.write(there)
         far.write(back)
-        await asyncio.gather(near.drain(), far.drain(), near.take(back), far.take(there))
+        await asyncio.gather(near.drain(), far.drain(), near.expect(back), far.expect(there))
         assert {fate[2:] for fate in net.fates[1:]} == {("ACTOR_MSG", "passed"), ("ASK_RES", "passed")}
 
 
@@ -91,13 +91,13 @@ async def test_bytes_that_are_not_frames_pass_and_are_recorded_as_they_are(data:
         near = await net.dial()
         near.write(data)
         far = await net.server.accept()
-        await far.take(data)
+        await far.expect(data)
         far.write(data)
-        await near.take(data)
+        await near.expect(data)
         near.finish()
-        assert await far.rest() == (b"", "fin")
+        assert await far.read_to_end() == (b"", "fin")
         far.finish()
-        assert await near.rest() == (b"", "fin")
+        assert await near.read_to_end() == (b"", "fin")
         opened, *others = net.trace
         assert isinstance(opened, Opened)
         assert (opened.dialler, opened.listener) == (None, "n2")
@@ -113,7 +113,7 @@ async def test_a_frame_over_the_limit_passes_as_bytes_and_so_does_what_follows()
         near, far = await net.connect()
         head = b"\x01\x00\x00" + (FRAME_BYTES_MAX - 6).to_bytes(4)
         near.write(vote(3), head, b"some", vote(4))
-        await far.take(vote(3), head, b"some", vote(4))
+        await far.expect(vote(3), head, b"some", vote(4))
         assert net.fates[1:] == [("n1", "n2", "VOTE_REQUEST", "passed")]
         last = net.trace[-1]
         assert isinstance(last, Raw)
@@ -126,7 +126,7 @@ async def test_frame_truncated_by_close_is_recorded_as_bytes() -> None:
         near, far = await net.connect()
         near.write(vote(3).encode()[:-1])
         near.finish()
-        assert await far.rest() == (vote(3).encode()[:-1], "fin")
+        assert await far.read_to_end() == (vote(3).encode()[:-1], "fin")
         raw, closed = net.trace[-2:]
         assert isinstance(raw, Raw)
         assert raw.problem == f"the stream ends within a frame, after {vote(3).size - 1} bytes of it"
@@ -138,11 +138,11 @@ async def test_a_half_closed_connection_still_carries_the_answer() -> None:
         near, far = await net.connect()
         near.write(vote(3))
         near.finish()
-        assert await far.rest() == (vote(3).encode(), "fin")
+        assert await far.read_to_end() == (vote(3).encode(), "fin")
         far.write(ping(1))
-        await near.take(ping(1))
+        await near.expect(ping(1))
         far.finish()
-        assert await near.rest() == (b"", "fin")
+        assert await near.read_to_end() == (b"", "fin")
         assert net.ends == [("n1", "fin"), ("n2", "fin")]
 
 
@@ -152,7 +152,7 @@ async def test_a_reset_arrives_as_a_reset(by: str) -> None:
         near, far = await net.connect()
         one, other = (near, far) if by == "n1" else (far, near)
         one.reset()
-        assert await other.rest() == (b"", "reset")
+        assert await other.read_to_end() == (b"", "reset")
         assert net.ends == [(by, "reset")]
 
 
@@ -160,7 +160,7 @@ async def test_a_full_close_arrives_as_a_fin_and_what_is_written_after_it_as_a_r
     async with pair() as net:
         near, far = await net.connect()
         near.close()
-        assert await far.rest() == (b"", "fin")
+        assert await far.read_to_end() == (b"", "fin")
         # The dialler's kernel answers these bytes with a RST, which the relay must pass on.
         far.write(ping(1))
         await net.ended("reset")
@@ -194,11 +194,11 @@ async def test_a_connection_to_a_node_that_does_not_listen_is_reset() -> None:
     async with pair() as net:
         net.network.serve("n2", None)
         near = await net.dial()
-        assert await near.rest() == (b"", "reset")
+        assert await near.read_to_end() == (b"", "reset")
         await net.server.close()
         net.network.serve("n2", net.server.address)
         near = await net.dial()
-        assert await near.rest() == (b"", "reset")
+        assert await near.read_to_end() == (b"", "reset")
         marks = [record for record in net.trace if isinstance(record, Marked)]
         assert [(mark.node, mark.event) for mark in marks] == [("n2", "refused")] * 2
 
@@ -211,7 +211,7 @@ async def test_a_restarted_node_is_reached_under_the_old_address() -> None:
         net.network.serve("n2", again.address)
         near = await net.dial()
         near.write(hello("n1"))
-        await (await again.accept()).take(hello("n1"))
+        await (await again.accept()).expect(hello("n1"))
         await again.close()
 
 
@@ -221,7 +221,7 @@ async def test_many_connections_at_once_keep_apart() -> None:
         for number, (near, _) in enumerate(ends):
             near.write(vote(number))
         for number, (_, far) in enumerate(ends):
-            await far.take(vote(number))
+            await far.expect(vote(number))
         opened = [record for record in net.trace if isinstance(record, Opened)]
         assert len({record.connection for record in opened}) == 30
 
@@ -232,7 +232,7 @@ async def test_closing_the_network_resets_what_is_open() -> None:
         silent = await net.dial()
         await net.server.accept()
         await net.network.close()
-        assert [(await end.rest())[1] for end in (near, far, silent)] == ["reset"] * 3
+        assert [(await end.read_to_end())[1] for end in (near, far, silent)] == ["reset"] * 3
 
 
 async def test_a_relay_alone_needs_no_network_and_keeps_nothing() -> None:
@@ -245,9 +245,9 @@ async def test_a_relay_alone_needs_no_network_and_keeps_nothing() -> None:
     near = await dial(await relay.start())
     near.write(hello("n1"), vote(1))
     far: Socket = await server.accept()
-    await far.take(hello("n1"), vote(1))
+    await far.expect(hello("n1"), vote(1))
     await relay.close()
-    await near.abandon()
+    await near.abort()
     await server.close()
     assert [type(record) for record in tapped] == [Opened, Sent, Sent, Closed]
     assert len(trace) == 0

@@ -26,7 +26,7 @@ from conformance.report.results import badge, read_results
 from conformance.report.text import failure, printable
 from tests.conformance.nodes import casty, conformance_run, fake_node, suite
 from tests.conformance.pages import Outline
-from tests.conformance.schemas import mistakes
+from tests.conformance.schemas import validation_errors
 from tests.support.needs import browser
 
 pytestmark = pytest.mark.processes
@@ -53,7 +53,7 @@ def found(folder: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_the_results_are_as_their_schema_says(found: dict[str, Any]) -> None:
-    assert mistakes(found, SCHEMA) == []
+    assert validation_errors(found, SCHEMA) == []
     assert [each["verdict"] for each in found["safety"]] == ["not tested", "FAIL", *["not tested"] * 3]
     assert found["summary"] == {"PASS": 1, "FAIL": 1, "UNSUPPORTED": 1}
     assert (found["verdict"], found["impl"], found["seed"]) == (
@@ -76,7 +76,7 @@ def test_the_results_are_as_their_schema_says(found: dict[str, Any]) -> None:
     ],
 )
 def test_the_schema_finds_what_is_wrong(found: dict[str, Any], changed: dict[str, Any], said: str) -> None:
-    assert any(each.startswith(said) for each in mistakes(found | changed, SCHEMA))
+    assert any(each.startswith(said) for each in validation_errors(found | changed, SCHEMA))
 
 
 def test_junit_holds_each_case_and_the_text_of_each_failure(folder: Path) -> None:

@@ -17,7 +17,7 @@ from conformance._protocol import TYPE_NAMES
 from conformance.case import load
 from conformance.suite.selection import select
 from conformance.wire.message import Server, decode, encode, encode_configuration, message
-from tests.conformance.nodes import Ended, case_runner, conformance_run
+from tests.conformance.nodes import RunResult, case_runner, conformance_run
 from tests.support import ROOT
 
 PAGE = (ROOT / "conformance" / "TUTORIAL.md").read_text(encoding="utf-8")
@@ -74,7 +74,7 @@ def assemble(step: Step, folder: Path) -> Path:
     return folder / step.script
 
 
-def run_suite(cases: list[str], script: Path) -> Ended:
+def run_suite(cases: list[str], script: Path) -> RunResult:
     return conformance_run(script.parent / "results", cases, [sys.executable, str(script)])
 
 

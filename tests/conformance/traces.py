@@ -14,9 +14,9 @@ type Steps = Callable[[Script], None]
 type Position = tuple[int, int]
 """The index and the term of an entry."""
 
-_NEED_THE_BEGINNING = ("W1", "W6", "W8", "W9")
+_NEED_COMPLETE_TRACE = ("W1", "W6", "W8", "W9")
 """Invariants that need a complete trace, because an uncaptured frame could explain an apparent violation."""
-_CITE_MORE_THAN_THEY_NAME = ("W5", "W6")
+_MAY_OMIT_RECORDS = ("W5", "W6")
 """Invariants whose violation messages need not mention every record that they cite."""
 
 
@@ -38,7 +38,7 @@ def expect(script: Script, invariant: str | None, node: str = "") -> None:
     that is None.
     """
     violations = script.violations()
-    assert script.found() == ([invariant] if invariant else []), list(map(str, violations))
+    assert script.violated_invariants() == ([invariant] if invariant else []), list(map(str, violations))
     assert len(violations) <= (2 if invariant == "W5" else 1), list(map(str, violations))
     for violation in violations:
         assert violation.node == node
@@ -46,10 +46,12 @@ def expect(script: Script, invariant: str | None, node: str = "") -> None:
         assert set(violation.rules) <= RULES.keys()
         assert violation.records
         assert all(0 <= record < len(script.records) for record in violation.records)
-        if invariant not in _CITE_MORE_THAN_THEY_NAME:
+        if invariant not in _MAY_OMIT_RECORDS:
             assert all(f"record {record}" in violation.text for record in violation.records), violation.text
     if invariant:
-        assert script.found(complete=False) == ([] if invariant in _NEED_THE_BEGINNING else [invariant])
+        assert script.violated_invariants(complete=False) == (
+            [] if invariant in _NEED_COMPLETE_TRACE else [invariant]
+        )
 
 
 def breaks(invariant: str | None, node: str, start: Start = formed) -> Callable[[Steps], Callable[[], None]]:

@@ -32,7 +32,7 @@ class Terminal:
     def type(self, line: str) -> None:
         os.write(self._keyboard, f"{line}\n".encode())
 
-    async def shows(self, pattern: str) -> re.Match[str]:
+    async def wait_for_line(self, pattern: str) -> re.Match[str]:
         """Read the output until a line matches `pattern`, and return the match."""
         assert self.process.stdout is not None
         async with asyncio.timeout(2 * BOUND):
@@ -42,7 +42,7 @@ class Terminal:
                     return found
         raise AssertionError(f"the program ended without {pattern!r}")
 
-    async def ends(self, status: int = 0) -> None:
+    async def wait_for_exit(self, status: int = 0) -> None:
         """Read the remaining output, and assert that the process exits with `status` and without a
         traceback.
         """

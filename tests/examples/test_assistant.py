@@ -199,7 +199,7 @@ async def send(panel: Locator, prompt: str) -> None:
 @pytest.mark.needs("chromium")
 async def test_browser_streams_and_stops_answers_and_shows_ordered_webhooks(tmp_path: Path) -> None:
     async with started("assistant", tmp_path, commands_of("assistant")[0]) as server:
-        url = (await server.shows(r"Uvicorn running on (\S+)"))[1]
+        url = (await server.wait_for_line(r"Uvicorn running on (\S+)"))[1]
         async with page_at(url) as page:
             acme = page.locator("#acme")
             await send(acme, "Tell me a <b>story</b>")
@@ -229,5 +229,5 @@ async def test_browser_streams_and_stops_answers_and_shows_ordered_webhooks(tmp_
             await expect(page.locator("#globex").locator(".prompt, li")).to_have_count(0)
 
             server.process.send_signal(signal.SIGINT)
-            await server.shows("Application shutdown complete")  # The open page does not block it.
-            await server.ends()
+            await server.wait_for_line("Application shutdown complete")  # The open page does not block it.
+            await server.wait_for_exit()

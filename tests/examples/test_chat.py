@@ -22,7 +22,7 @@ def printed(output: str) -> list[str]:
 
 async def test_the_command_prints_what_the_page_says(tmp_path: Path) -> None:
     async with started("chat", tmp_path, [*commands_of("chat")[0], f"--port={free_port()}"]) as both:
-        await both.ends()
+        await both.wait_for_exit()
     assert printed(both.output) == LINES
 
 
@@ -30,9 +30,9 @@ async def test_two_processes_of_one_script_chat(tmp_path: Path) -> None:
     """[VALUE-2] Both processes run the same script as `__main__`, so its types need no registration."""
     command = ["python", "-u", "chat.py", f"--port={free_port()}"]
     async with started("chat", tmp_path, [*command, "host"]) as host:
-        await host.shows("started")
+        await host.wait_for_line("started")
         async with started("chat", tmp_path, [*command, "guest"]) as guest:
-            await guest.ends()
-        await host.ends()
+            await guest.wait_for_exit()
+        await host.wait_for_exit()
     assert printed(guest.output) == ["guest sees ['guest', 'host']"]
     assert printed(host.output + guest.output) == LINES

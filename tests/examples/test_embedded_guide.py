@@ -48,14 +48,14 @@ class Reader:
         (self._folder / "web.py").write_text(code + ENABLE_LOG)
         server = await self.start(SERVE)
         if call == WITH_PORT:
-            self._ports["8001"] = (await server.shows(r"n1 listens on [\d.]+:(\d+)"))[1]
-        self._ports["8000"] = (await server.shows(r"running on http://[\d.]+:(\d+)"))[1]
+            self._ports["8001"] = (await server.wait_for_line(r"n1 listens on [\d.]+:(\d+)"))[1]
+        self._ports["8000"] = (await server.wait_for_line(r"running on http://[\d.]+:(\d+)"))[1]
         return server
 
     async def start_node(self, command: str) -> Terminal:
         (port,) = re.findall(r"--port (\d+)", command)
         node = await self.start(command)
-        self._ports[port] = (await node.shows(r'^READY .*"listen": "[\d.]+:(\d+)"'))[1]
+        self._ports[port] = (await node.wait_for_line(r'^READY .*"listen": "[\d.]+:(\d+)"'))[1]
         return node
 
     async def like(self) -> int:
@@ -73,9 +73,9 @@ async def test_fastapi_application_survives_a_kill_and_grows_to_three_nodes(tmp_
         assert await reader.like() == 1
 
         second_server = await reader.start(SERVE)
-        await second_server.shows(rf"in use by process {server.process.pid}.*Waiting up to 15 s")
+        await second_server.wait_for_line(rf"in use by process {server.process.pid}.*Waiting up to 15 s")
         server.process.kill()
-        await second_server.shows("running on http")
+        await second_server.wait_for_line("running on http")
         second_server.process.kill()
         await second_server.process.wait()
 
@@ -88,7 +88,7 @@ async def test_fastapi_application_survives_a_kill_and_grows_to_three_nodes(tmp_
         assert await reader.like() == 3
 
         server.process.terminate()
-        await server.shows("Application shutdown complete")
+        await server.wait_for_line("Application shutdown complete")
         first_node = await reader.start_node(MOVE)
         await reader.start_server(AS_CLIENT)
         assert await reader.like() == 4

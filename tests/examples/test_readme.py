@@ -40,7 +40,7 @@ async def test_durable_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> N
     """[ACTOR-98]"""
     (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
     async with running(["python", "-c", KILL_AT_PRINT], tmp_path) as crashing:
-        await crashing.ends(-9)
+        await crashing.wait_for_exit(-9)
         assert crashing.output == "50\n"
     assert await output_of("python bank.py", tmp_path) == "100"
 
@@ -49,10 +49,10 @@ async def test_cluster_keeps_its_state_when_the_leader_is_killed(tmp_path: Path)
     (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
     (command,) = re.findall(r"`(casty dev [^`]+)`", README)
     async with running([*command.split(), *FREE_PORTS], tmp_path) as dev:
-        seeds = (await dev.shows(r"CASTY_SEEDS=(\S+)"))[1].split(",")
+        seeds = (await dev.wait_for_line(r"CASTY_SEEDS=(\S+)"))[1].split(",")
         client = re.sub(r'\["127.*?\]', repr(seeds), PROGRAMS["cluster"][0])
         (tmp_path / "client.py").write_text(client)
         assert await output_of("python client.py", tmp_path) == "50"
         dev.type("kill")
-        await dev.shows(KILLED)
+        await dev.wait_for_line(KILLED)
         assert await output_of("python client.py", tmp_path) == "100"

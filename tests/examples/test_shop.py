@@ -58,17 +58,17 @@ async def test_the_commands_of_the_page_print_what_it_shows_although_the_leader_
     first, second = commands_of("shop")
     (function, _), *steps = re.findall(r"^\$ (.*)\n([^$]*)", block_of("shop", "console"), re.MULTILINE)
     async with started("shop", tmp_path, first) as providers:
-        monkeypatch.setenv("PROVIDERS", (await providers.shows(r"Uvicorn running on (\S+)"))[1])
+        monkeypatch.setenv("PROVIDERS", (await providers.wait_for_line(r"Uvicorn running on (\S+)"))[1])
         async with started("shop", tmp_path, [*second, *FREE_PORTS]) as dev:
-            address = (await dev.shows(r"Uvicorn running on http://(\S+)"))[1]
+            address = (await dev.wait_for_line(r"Uvicorn running on http://(\S+)"))[1]
             for command, shown in steps:
                 if "the same order again" in command:
                     dev.type("kill")
-                    await dev.shows(KILLED)
+                    await dev.wait_for_line(KILLED)
                 script = f"{function}\n{command}".replace("127.0.0.1:8000", address)
                 pattern = re.escape(shown.strip()).replace("…", ".*")
                 assert re.fullmatch(pattern, printed := await output_of(script, tmp_path)), (command, printed)
-        await providers.shows("^refunds")
+        await providers.wait_for_line("^refunds")
     actions = re.findall(r"^(\w+) \{", providers.output, re.MULTILINE)
     assert actions == ["charges", "shipments", "charges", "recalls", "refunds"]
 

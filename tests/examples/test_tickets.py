@@ -23,7 +23,7 @@ from tickets import Booking, Charge, Event, Hold, Pay, Seats
 async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path) -> None:
     """[ACTOR-64] The browser never reloads the page, and no request fails."""
     async with started("tickets", tmp_path) as dev:
-        url = (await dev.shows(r"Uvicorn running on (\S+)"))[1]
+        url = (await dev.wait_for_line(r"Uvicorn running on (\S+)"))[1]
         async with page_at(url) as page:
             status, seats = page.get_by_role("status"), page.locator("#seats button")
             await seats.nth(40).click()
@@ -33,7 +33,7 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
             await page.get_by_text("Let a crowd in").click()
             await expect(seats.nth(2)).to_have_class(re.compile("sold"))
             dev.type("kill")
-            leader = (await dev.shows(KILLED))[1]
+            leader = (await dev.wait_for_line(KILLED))[1]
             assert await page.locator("#seats .free").count() > 0
             await page.get_by_label("Speed").fill("20")
             await expect(status).to_contain_text(re.compile(rf"^96 of 96 seats sold · leader: (?!{leader})n"))
@@ -41,8 +41,10 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
             log = await page.locator("#log li").all_inner_texts()
             owners: list[str] = await seats.evaluate_all("seats => seats.map(seat => seat.title)")
             dev.type("quit")
-            await dev.shows("Application shutdown complete")  # The open page does not block the shutdown.
-            await dev.ends(130)
+            await dev.wait_for_line(
+                "Application shutdown complete"
+            )  # The open page does not block the shutdown.
+            await dev.wait_for_exit(130)
     assert owners[40] == "you"
     assert sorted(line for line in log if "too late" not in line) == sorted(
         f"{owner} {verb} seat {seat}" for seat, owner in enumerate(owners, 1) for verb in ("holds", "pays")

@@ -48,16 +48,16 @@ async def test_each_visit_counts_once_while_the_leader_is_killed(tmp_path: Path)
     gracefully.
     """
     async with started("visits", tmp_path) as dev:
-        load = Load((await dev.shows(r"Listening at: (\S+)"))[1] + "/visits/home")
+        load = Load((await dev.wait_for_line(r"Listening at: (\S+)"))[1] + "/visits/home")
         async with asyncio.TaskGroup() as group:
             for _ in range(8):
                 group.create_task(load.visit())
             workers = await load.served_by_all()
             dev.type("kill")
-            await dev.shows(KILLED)
+            await dev.wait_for_line(KILLED)
             assert await load.served_by_all() == workers
             load.is_over = True
         dev.type("quit")
-        await dev.shows("Shutting down: Master")
-        await dev.ends(130)
+        await dev.wait_for_line("Shutting down: Master")
+        await dev.wait_for_exit(130)
     assert sorted(each["visit"] for each in load.answers) == list(range(1, len(load.answers) + 1))

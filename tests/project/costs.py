@@ -89,13 +89,13 @@ class Meter:
     @contextmanager
     def running(self) -> Iterator[None]:
         before = sys.getprofile()
-        threading.setprofile_all_threads(self._note)
+        threading.setprofile_all_threads(self._on_event)
         try:
             yield
         finally:
             threading.setprofile_all_threads(before)
 
-    def _note(self, frame: FrameType, event: str, _: object) -> None:
+    def _on_event(self, frame: FrameType, event: str, _: object) -> None:
         code = frame.f_code
         if event != "call" or not code.co_filename.startswith(LIBRARY) or code.co_name == "<genexpr>":
             return  # Python 3.12 also reports the end of a generator expression, and 3.13 does not
@@ -119,7 +119,8 @@ def _frames(data: Any) -> int:
 
 async def costs_of(operation: Operation, nodes: dict[str, str]) -> dict[str, Counts]:
     """The counts of one operation, without those of this measurement. `nodes` are their names by address."""
-    found, idle = await _counts(operation), await _counts(_nothing)
+    found = await _counts(operation)
+    idle = await _counts(_nothing)
     costs: dict[str, Counts] = {}
     for address, name in nodes.items():
         counts = {what: found[address, what] - idle[address, what] for what in MEANING}
@@ -181,7 +182,8 @@ async def _client() -> Costs:
     """Messages of a light client for a replicated actor: one, and a batch of 64."""
     cluster = Cluster()
     await cluster.start(3, lambda system: system.replicate("sum", Sum))
-    computers, leader = cluster.computers, await cluster.leader()
+    computers = cluster.computers
+    leader = await cluster.leader()
     for host in computers.hosts:
         host.disk.sync_seconds = FAST_SYNC
     nodes = {_address(): "client", computers.hosts[computers.names.index(leader)].address: "leader"}
@@ -249,7 +251,8 @@ def differences(found: Costs, expected: Costs) -> list[str]:
         for node in found.get(operation, {}) | expected.get(operation, {}):
             counts, limits = (costs.get(operation, {}).get(node, {}) for costs in (found, expected))
             for what, meaning in MEANING.items():
-                count, limit = counts.get(what, 0), limits.get(what, 0)
+                count = counts.get(what, 0)
+                limit = limits.get(what, 0)
                 if abs(count - limit) > (limit * CALLS_TOLERANCE if what == "calls" else 0):
                     sentences.append(f"{operation}, {node}: {count} {meaning}; {FILE.name} expects {limit}")
     return sentences

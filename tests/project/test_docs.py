@@ -22,7 +22,7 @@ from casty import ActorSystem, DistributedActorSystem
 from casty.cli.admin.backup import back_up
 from casty.log.apply.skips import name_of
 from casty.raft.types import Index
-from tests.cli.page import SECONDS, settled, with_output
+from tests.cli.page import SECONDS, normalize_output, with_output
 from tests.cluster.harness import pair
 from tests.log.inside import core_of, raft_host_of
 from tests.network.inside import mesh_of, node_of
@@ -349,4 +349,4 @@ async def test_the_guide_s_code_does_what_the_guide_says(name: str) -> None:
 def test_the_commands_for_operators_print_what_the_page_says() -> None:
     """`casty/docs/operations/`. `python -m tests.cli.page` writes the output into the pages."""
     for page, text in run(with_output(), timeout=SECONDS).items():
-        assert settled(text) == settled(page.read_text()), page.name
+        assert normalize_output(text) == normalize_output(page.read_text()), page.name

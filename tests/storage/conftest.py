@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from casty.testing.sim.files import SimulatedDisk
-from tests.storage.stores import SOMEWHERE, FailingDisk, Machine, MachineWithFiles, MachineWithMemory
+from tests.storage.stores import SIMULATED_PATH, FailingDisk, Machine, MachineWithFiles, MachineWithMemory
 
 
 @pytest.fixture(params=["files", "simulated files", "memory"])
@@ -15,6 +15,6 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Machine:
         case "files":
             return MachineWithFiles(tmp_path / "store", FailingDisk())
         case "simulated files":
-            return MachineWithFiles(SOMEWHERE, SimulatedDisk())
+            return MachineWithFiles(SIMULATED_PATH, SimulatedDisk())
         case _:
             return MachineWithMemory()

@@ -21,7 +21,7 @@ from tests.storage.stores import file_store
 FIRST = "0000000001.open"
 SNAPSHOT = re.compile(r"\d{20}-[0-9a-f]{8}\.snap")
 
-ROLLED = tuple(append(1 + 2 * n, *commands(2, 900)) for n in range(6))
+THREE_SEGMENTS = tuple(append(1 + 2 * n, *commands(2, 900)) for n in range(6))
 """A sequence of writes that fills three segments."""
 
 
@@ -50,7 +50,7 @@ def contents_of(path: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in path.iterdir() if file.name != "lock"}
 
 
-def refusal(path: Path) -> str:
+def load_error(path: Path) -> str:
     """Return the error from loading a bad data directory, without the path and the suggested remedy.
 
     Also assert that loading changes no file, and that a second attempt fails too.

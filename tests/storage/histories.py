@@ -32,7 +32,7 @@ ORIGIN = SERVERS[:2]
 CONFIGURATION = Configuration(ClusterId(b"c" * 16), SERVERS, ORIGIN, SERVERS[1:], SERVERS[2:])
 
 
-KNOWN = tuple(PeerRevision(server, 1, b"b" * 16, (b"r" * 16,) * 30) for server in SERVERS)
+PEER_REVISIONS = tuple(PeerRevision(server, 1, b"b" * 16, (b"r" * 16,) * 30) for server in SERVERS)
 """Peer revisions that take more than a kilobyte on disk."""
 
 
@@ -56,7 +56,7 @@ def snapshot(index: int, data: bytes = b"state", term: int = 1) -> Snapshot:
     return with_data(Snapshot(Index(index), Term(term), ORIGIN, CONFIGURATION), data)
 
 
-def arrived(snapshot: Snapshot, *, chunk_bytes: int = 1 << 20) -> tuple[SnapshotChunk, ...]:
+def chunks_of(snapshot: Snapshot, *, chunk_bytes: int = 1 << 20) -> tuple[SnapshotChunk, ...]:
     """Split a snapshot's data into the chunks that a leader would send."""
     data = DATA[snapshot]
     starts = range(0, max(1, len(data)), chunk_bytes)
@@ -69,11 +69,11 @@ def compact(index: int, data: bytes = b"state", term: int = 1, *, base: int | No
     """
     kept = None if base is None else LogBase(Index(base), Term(1))
     taken = snapshot(index, data, term)
-    return Write(0, snapshot=taken, base=kept, chunks=arrived(taken))
+    return Write(0, snapshot=taken, base=kept, chunks=chunks_of(taken))
 
 
 @dataclass
-class Account:
+class StorageModel:
     """A naive in-memory model of what the storage should contain after a sequence of writes."""
 
     hard_state: HardState = field(default_factory=HardState)
@@ -117,27 +117,27 @@ class Account:
         return Recovered(store_id, self.hard_state, self.snapshot, entries, kept_from, self.peers)
 
 
-def account(*writes: Write) -> Account:
-    total = Account()
+def model_after(*writes: Write) -> StorageModel:
+    total = StorageModel()
     for write in writes:
         total.add(write)
     return total
 
 
-def next_write(random: Random, so_far: Account) -> Write:
+def next_write(random: Random, model: StorageModel) -> Write:
     """Return a random write that is valid in the state `model`, with any combination of changes."""
-    write = _next_change(random, so_far)._replace(peers=_peers(random) if random.random() < 0.2 else None)
+    write = _next_change(random, model)._replace(peers=_peers(random) if random.random() < 0.2 else None)
     if write.snapshot is None:
         return write
-    return write._replace(chunks=arrived(write.snapshot, chunk_bytes=random.choice((500, 5000))))
+    return write._replace(chunks=chunks_of(write.snapshot, chunk_bytes=random.choice((500, 5000))))
 
 
-def _next_change(random: Random, so_far: Account) -> Write:
+def _next_change(random: Random, model: StorageModel) -> Write:
     state = _hard_state(random) if random.random() < 0.3 else None
-    taken = _snapshot(random, so_far) if random.random() < 0.15 else None
-    first = (taken.last_included_index if taken is not None else so_far.covered) + 1
-    last = max(so_far.last_index, first - 1)
-    base = _base(random, so_far, taken) if taken is not None and random.random() < 0.5 else None
+    taken = _snapshot(random, model) if random.random() < 0.15 else None
+    first = (taken.last_included_index if taken is not None else model.covered) + 1
+    last = max(model.last_index, first - 1)
+    base = _base(random, model, taken) if taken is not None and random.random() < 0.5 else None
     match random.choice(("none", "append", "append", "append", "rewrite", "truncate")):
         case "append":
             return Write(0, state, taken, Index(last + 1), _entries(random, random.randint(1, 6)), base)
@@ -149,13 +149,13 @@ def _next_change(random: Random, so_far: Account) -> Write:
             return Write(0, state, taken, base=base)
 
 
-def _base(random: Random, so_far: Account, taken: Snapshot) -> LogBase | None:
+def _base(random: Random, model: StorageModel, taken: Snapshot) -> LogBase | None:
     """Choose a random log base to keep with a new snapshot, or None if the log ends before the snapshot."""
     end = taken.last_included_index
-    if end > so_far.last_index:
+    if end > model.last_index:
         return None
-    index = random.randint(so_far.base.index, end)
-    return so_far.base if index == so_far.base.index else LogBase(Index(index), Term(random.randrange(9)))
+    index = random.randint(model.base.index, end)
+    return model.base if index == model.base.index else LogBase(Index(index), Term(random.randrange(9)))
 
 
 def _hard_state(random: Random) -> HardState:
@@ -168,8 +168,8 @@ def _peers(random: Random) -> tuple[PeerRevision, ...]:
     return tuple(PeerRevision(server, random.randrange(2**63), random.randbytes(16)) for server in chosen)
 
 
-def _snapshot(random: Random, so_far: Account) -> Snapshot:
-    index = random.randint(so_far.covered + 1, so_far.last_index + 5)
+def _snapshot(random: Random, model: StorageModel) -> Snapshot:
+    index = random.randint(model.covered + 1, model.last_index + 5)
     return snapshot(index, random.randbytes(random.choice((0, 1, 600, 3000))), random.randrange(9))
 
 

@@ -18,7 +18,7 @@ from tests.storage.histories import ME
 SMALL = Sizes(segment_bytes_max=4096, room_bytes=1024, step_bytes=1000)
 """File sizes small enough that a short test creates and deletes segments."""
 
-SOMEWHERE = Path("store")
+SIMULATED_PATH = Path("store")
 """The path to use on a simulated disk, which has only one directory."""
 
 
@@ -80,7 +80,7 @@ class MachineWithMemory:
         self.store.fail_next_sync()
 
 
-def file_store(disk: Disk, path: Path = SOMEWHERE, random: Random | None = None) -> FileStorage:
+def file_store(disk: Disk, path: Path = SIMULATED_PATH, random: Random | None = None) -> FileStorage:
     random_bytes = (random or Random(0)).randbytes
     return FileStorage.open(path, ME, sizes=SMALL, disk=disk, random_bytes=random_bytes, threaded=False)
 
@@ -91,7 +91,7 @@ def loaded(machine: Machine) -> Storage:
     return store
 
 
-def found(machine: Machine) -> Recovered:
+def recover(machine: Machine) -> Recovered:
     """Open, load and close the machine's storage, and return the state that it recovered."""
     store = machine.open()
     try:

@@ -21,7 +21,16 @@ from casty.errors import StorageError
 from casty.raft.types import Recovered, StoreId, Write
 from casty.storage.files import FileStorage
 from casty.testing.sim.files import SimulatedDisk, State, disk_with
-from tests.storage.histories import KNOWN, Account, append, command, commands, compact, hard_state, next_write
+from tests.storage.histories import (
+    PEER_REVISIONS,
+    StorageModel,
+    append,
+    command,
+    commands,
+    compact,
+    hard_state,
+    next_write,
+)
 from tests.storage.stores import file_store
 from tests.support import SEEDS_FACTOR, seeds
 from tests.support.snapshots import save
@@ -30,7 +39,7 @@ CUTS_MAX = 100
 """The maximum number of post-crash disk states to try before each system call. There are rarely more."""
 BATCHES = 20 if SEEDS_FACTOR > 1 else 8
 """The number of batches in a random history. Each batch takes longer to explore than the one before."""
-USED_SHARE = 0.3 if SEEDS_FACTOR > 1 else 0.1
+EXERCISED_FRACTION = 0.3 if SEEDS_FACTOR > 1 else 0.1
 """The fraction of crash states that also get a power cut during recovery, followed by new writes."""
 
 
@@ -47,25 +56,25 @@ class Progress:
     `models[n]` is the expected state after the first `n` writes.
     """
 
-    accounts: list[Account] = field(default_factory=lambda: [Account()])
+    models: list[StorageModel] = field(default_factory=lambda: [StorageModel()])
     store_id: StoreId | None = None
     """The storage id, once `load` has returned it."""
-    promised: int = 0
+    completed: int = 0
     """The number of writes for which `write` has returned."""
     attempted: int = 0
 
     def attempt(self, batch: list[Write]) -> None:
         for write in batch:
-            so_far = self.accounts[-1]
-            self.accounts.append(replace(so_far, log=dict(so_far.log)))
-            self.accounts[-1].add(write)
+            model = self.models[-1]
+            self.models.append(replace(model, log=dict(model.log)))
+            self.models[-1].add(write)
         self.attempted += len(batch)
 
     def allows(self, found: Recovered) -> bool:
-        allowed = self.accounts[self.promised : self.attempted + 1]
+        allowed = self.models[self.completed : self.attempted + 1]
         if found.store_id != self.store_id:
-            allowed = [account for account in allowed if account.is_fresh]  # FORM-14
-        return any(found == account.recovered(found.store_id) for account in allowed)
+            allowed = [model for model in allowed if model.is_fresh]  # FORM-14
+        return any(found == model.recovered(found.store_id) for model in allowed)
 
 
 type History = list[list[Write]]
@@ -81,7 +90,7 @@ def perform(history: History, disk: SimulatedDisk, progress: Progress) -> None:
             if write.snapshot is not None:
                 save(store, write.snapshot)
         store.write(batch)
-        progress.promised = progress.attempted
+        progress.completed = progress.attempted
 
 
 def explore(history: History, random: Random, disabled: str | None = None) -> int:
@@ -111,7 +120,7 @@ def check(disk: SimulatedDisk, progress: Progress, random: Random) -> None:
     """Check that recovery returns an allowed state. For a sample, also interrupt recovery and then write."""
     recovered = load(disk.state())
     assert progress.allows(recovered)
-    if random.random() < USED_SHARE:
+    if random.random() < EXERCISED_FRACTION:
         check_cuts_while_loading(disk.after_power_cut(), recovered, random)
         store = file_store(disk)
         store.load()
@@ -166,7 +175,10 @@ PURGES: History = [
     [compact(15, b"p" * 600)],
     [append(17, command()), compact(16)],
 ]
-FRESH: History = [*[[hard_state(term)._replace(peers=KNOWN)] for term in range(1, 6)], [append(1, command())]]
+FRESH: History = [
+    *[[hard_state(term)._replace(peers=PEER_REVISIONS)] for term in range(1, 6)],
+    [append(1, command())],
+]
 """A history that fills several segments before its first vote or log entry."""
 
 
@@ -180,13 +192,13 @@ def test_a_power_cut_loses_nothing_that_was_promised(history: History) -> None:
 
 
 def random_history(random: Random, length: int) -> History:
-    so_far = Account()
+    model = StorageModel()
     history: History = []
     while len(history) < length:
         batch: list[Write] = []
         for _ in range(random.choice((1, 1, 3))):
-            batch.append(next_write(random, so_far))
-            so_far.add(batch[-1])
+            batch.append(next_write(random, model))
+            model.add(batch[-1])
         history.append(batch)
     return history
 

@@ -17,7 +17,15 @@ from casty.storage.files import FileStorage
 from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
 from casty.storage.records import Chain, RecordType, scan
 from casty.storage.replayed_state import Change
-from tests.storage.directories import FIRST, ROLLED, SNAPSHOT, contents_of, recovered_from, refusal, store_with
+from tests.storage.directories import (
+    FIRST,
+    SNAPSHOT,
+    THREE_SEGMENTS,
+    contents_of,
+    load_error,
+    recovered_from,
+    store_with,
+)
 from tests.storage.histories import ME, append, command, commands, compact, hard_state
 
 
@@ -26,20 +34,20 @@ def test_a_missing_segment_is_noticed(tmp_path: Path, name: str) -> None:
     """[STORE-10] A gap in the numbers reveals a missing middle segment, and a closed last segment a missing
     newest one.
     """
-    path = store_with(tmp_path / "store", *ROLLED)
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS)
     names = sorted(contents_of(path))
     assert names == ["0000000001.log", "0000000002.log", "0000000003.open"]
     (path / name).unlink()
     names.remove(name)
-    assert refusal(path) == f"segment {int(name[:10])} is missing; found {', '.join(names)}"
+    assert load_error(path) == f"segment {int(name[:10])} is missing; found {', '.join(names)}"
 
 
 def test_a_missing_first_segment_is_noticed(tmp_path: Path) -> None:
     """[STORE-10] The first segment may be missing only if a snapshot covers its entries."""
-    path = store_with(tmp_path / "store", *ROLLED)
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS)
     (path / "0000000001.log").unlink()
-    assert refusal(path) == "segment 1 is missing: the log begins at entry 1, the segments at entry 5"
-    path = store_with(tmp_path / "covered", *ROLLED, compact(4))
+    assert load_error(path) == "segment 1 is missing: the log begins at entry 1, the segments at entry 5"
+    path = store_with(tmp_path / "covered", *THREE_SEGMENTS, compact(4))
     assert "0000000001.log" not in contents_of(path)
     assert len(recovered_from(path).entries) == 8
 
@@ -48,7 +56,7 @@ def test_a_missing_log_beside_a_snapshot_is_noticed(tmp_path: Path) -> None:
     """[STORE-10] A snapshot alone is not enough, because the term and the vote are stored in the log."""
     path = store_with(tmp_path / "store", append(1, *commands(3)), compact(2))
     (path / FIRST).unlink()
-    assert refusal(path) == "found snapshots, but no log segments"
+    assert load_error(path) == "found snapshots, but no log segments"
 
 
 def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
@@ -65,15 +73,15 @@ def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
 
 def test_a_copied_segment_is_noticed(tmp_path: Path) -> None:
     """[STORE-10] Loading fails if two segments share a number, or if a file name disagrees with its header."""
-    path = store_with(tmp_path / "store", *ROLLED)
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS)
     content = (path / "0000000003.open").read_bytes()
     (path / "0000000003.log").write_bytes(content)
     both = ["0000000001.log", "0000000002.log", "0000000003.log", "0000000003.open"]
-    assert refusal(path) == f"two segments have the same number; found {', '.join(both)}"
+    assert load_error(path) == f"two segments have the same number; found {', '.join(both)}"
     (path / "0000000003.log").unlink()
     (path / "0000000004.open").write_bytes(content)
     text = "0000000004.open: corrupt at offset 0: number is 3; expected 4 from the preceding segments"
-    assert refusal(path) == text
+    assert load_error(path) == text
 
 
 @pytest.mark.parametrize("content", [b"", bytes(700), b"garbage that is no record", b"\1"])
@@ -83,7 +91,7 @@ def test_a_segment_without_a_header_is_refused(tmp_path: Path, content: bytes) -
     """
     path = store_with(tmp_path / "store", hard_state(5))
     (path / FIRST).write_bytes(content)
-    assert refusal(path).startswith("0000000001.open: corrupt at offset 0: ")
+    assert load_error(path).startswith("0000000001.open: corrupt at offset 0: ")
 
 
 @pytest.mark.extended
@@ -91,7 +99,7 @@ def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
     """[STORE-7] A flipped byte in any file is detected, and for a segment the error gives the
     record's offset.
     """
-    path = store_with(tmp_path / "store", *ROLLED, compact(3))
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS, compact(3))
     files = contents_of(path)
     assert {bool(SNAPSHOT.fullmatch(name)) for name in files} == {True, False}
     for name, content in files.items():
@@ -99,7 +107,7 @@ def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
         offsets = [record.offset for record in scan(content).records]
         for at in Random(name).sample(range(len(used)), 60):
             (path / name).write_bytes(content[:at] + bytes([content[at] ^ 0x10]) + content[at + 1 :])
-            text = refusal(path)
+            text = load_error(path)
             if SNAPSHOT.fullmatch(name):
                 assert text.startswith(f"{name}: corrupt: ")
             else:
@@ -111,14 +119,16 @@ def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
 
 def test_a_closed_segment_is_not_cut(tmp_path: Path) -> None:
     """[STORE-6] A closed segment was durable before its successor existed, so a short one has lost data."""
-    path = store_with(tmp_path / "store", *ROLLED)
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS)
     first = path / "0000000001.log"
     content = first.read_bytes()
     offsets = [record.offset for record in scan(content).records]
     first.write_bytes(content[: offsets[-1] + 100])
-    assert refusal(path).startswith(f"{first.name}: corrupt at offset {offsets[-1]}: truncated payload: 84 of ")
+    assert load_error(path).startswith(
+        f"{first.name}: corrupt at offset {offsets[-1]}: truncated payload: 84 of "
+    )
     first.write_bytes(content[: offsets[-1]])
-    text = refusal(path)
+    text = load_error(path)
     assert text.startswith("0000000002.log: corrupt at offset 0: previous_checksum is ")
 
 
@@ -157,7 +167,7 @@ def damaged_snapshot(tmp_path: Path, change: bytes | None, *, rest: slice = slic
         file.unlink()
     else:
         file.write_bytes(change + content[rest])
-    text = refusal(path)
+    text = load_error(path)
     assert text.startswith(f"{file.name}: ")
     return text.removeprefix(f"{file.name}: ")
 
@@ -230,7 +240,7 @@ def test_intact_records_with_invalid_content_are_refused(
     chain = Chain()
     path = store_with(tmp_path / "store")
     (path / FIRST).write_bytes(b"".join(chain.append(kind, payload) for kind, payload in records))
-    assert refusal(path).startswith(f"0000000001.open: corrupt at offset {offset}: {text}")
+    assert load_error(path).startswith(f"0000000001.open: corrupt at offset {offset}: {text}")
 
 
 def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None:
@@ -238,7 +248,7 @@ def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None
     path = store_with(tmp_path / "store")
     newer = Chain().append(RecordType.SEGMENT, b"\x93\x07\xc0\xc0")
     (path / FIRST).write_bytes(newer + b"whatever version 7 writes")
-    assert refusal(path) == (
+    assert load_error(path) == (
         "0000000001.open: has format 7, and this version of Casty reads formats 5 to 6. Keep it: "
         "a newer version wrote it, so use that version; to change the version of a member, start it with "
         "another, empty directory and replace it"

@@ -22,8 +22,16 @@ from casty.raft.types import HardState, NodeId, StoreId, Term, Write
 from casty.storage.directory import PIECE_BYTES, SYNC_BYTES, Directory
 from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
-from tests.storage.directories import FIRST, ROLLED, SNAPSHOT, contents_of, opened, recovered_from, store_with
-from tests.storage.histories import KNOWN, ME, append, commands, compact, hard_state, snapshot
+from tests.storage.directories import (
+    FIRST,
+    SNAPSHOT,
+    THREE_SEGMENTS,
+    contents_of,
+    opened,
+    recovered_from,
+    store_with,
+)
+from tests.storage.histories import ME, PEER_REVISIONS, append, commands, compact, hard_state, snapshot
 from tests.storage.stores import file_store
 from tests.support.snapshots import save
 
@@ -34,7 +42,7 @@ def test_everything_is_for_the_owner_alone(tmp_path: Path) -> None:
     """[STORE-1] Files and new parent directories are private to their owner, even with a permissive umask."""
     before = os.umask(0)
     try:
-        path = store_with(tmp_path / "a" / "b", *ROLLED, compact(3))
+        path = store_with(tmp_path / "a" / "b", *THREE_SEGMENTS, compact(3))
     finally:
         os.umask(before)
     assert [place.stat().st_mode & 0o777 for place in (path.parent, path)] == [0o700] * 2
@@ -247,12 +255,12 @@ def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
     names = ("notes.txt", "1.log", "00000000000000000001.snap", "00000000001.open", "notes.tmp")
     for name in names:
         (path / name).write_text("mine")
-    store_with(path, *ROLLED, compact(11))
+    store_with(path, *THREE_SEGMENTS, compact(11))
     assert len(recovered_from(path).entries) == 1
     assert [(path / name).read_text() for name in names] == ["mine"] * len(names)
 
 
-def test_a_segment_larger_tha_limit_holds_one_record(tmp_path: Path) -> None:
+def test_a_segment_larger_than_the_limit_holds_one_record(tmp_path: Path) -> None:
     """[STORE-10] [STORE-18] An oversized record gets its own segment, and none is left empty. The first holds
     the boot record.
     """
@@ -282,7 +290,7 @@ def test_partially_created_storage_is_removed_after_a_crash(tmp_path: Path) -> N
 
 def test_superseded_files_are_removed(tmp_path: Path) -> None:
     """[STORE-13] The segments and snapshots that a newer snapshot covers are removed immediately."""
-    path = store_with(tmp_path / "store", *ROLLED, compact(3), compact(9))
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS, compact(3), compact(9))
     assert sorted(contents_of(path))[1:] == ["0000000003.log", "0000000004.open"]
     assert len(contents_of(path)) == 3
     assert len(recovered_from(path).entries) == 3
@@ -346,11 +354,11 @@ def test_a_store_without_promises_replaces_its_segments(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with opened(path) as store:
         for _ in range(5):
-            store.write([Write(0, peers=KNOWN)])
+            store.write([Write(0, peers=PEER_REVISIONS)])
         save(store, snapshot(5))
     snapshot_name, *segments = sorted(contents_of(path))
     assert SNAPSHOT.fullmatch(snapshot_name)
     assert len(segments) > 2
     recovered = recovered_from(path)
-    assert recovered.peers == KNOWN
+    assert recovered.peers == PEER_REVISIONS
     assert sorted(contents_of(path)) == segments[-1:]

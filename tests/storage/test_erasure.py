@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from casty.raft.types import Index, Write
 from casty.testing.sim.files import SimulatedDisk
-from tests.storage.histories import append, arrived, command, commands, compact, snapshot
+from tests.storage.histories import append, chunks_of, command, commands, compact, snapshot
 from tests.storage.stores import file_store
 
 SECRET = b"1 Secret Street"
@@ -22,7 +22,7 @@ def test_overwritten_entries_and_unfinished_snapshots_delay_an_erasure() -> None
     store.write([append(3, *commands(2, 1, term=2))])
     store.write([compact(3, base=1)])
     unneeded = snapshot(2, SECRET + bytes(100))
-    store.write([Write(0, chunks=arrived(unneeded, chunk_bytes=50)[:1])])
+    store.write([Write(0, chunks=chunks_of(unneeded, chunk_bytes=50)[:1])])
     names, needed = store.begin_erasure(Index(3))
     assert ([name.rpartition(".")[2] for name in names], needed) == (["open", "tmp"], 3)
     store.write([Write(0, snapshot=snapshot(3))])

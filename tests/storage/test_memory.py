@@ -9,7 +9,7 @@ import pytest
 from casty.errors import StorageError
 from casty.raft.types import Recovered, Write
 from casty.storage.memory import MemoryStorage
-from tests.storage.histories import account, append, commands, hard_state, snapshot
+from tests.storage.histories import append, commands, hard_state, model_after, snapshot
 from tests.support.snapshots import save
 
 
@@ -27,7 +27,7 @@ def test_process_exit_loses_no_staged_data() -> None:
     store = memory_store()
     store.stage(STAGED)
     recovered = store.load()
-    assert recovered == account(*STAGED).recovered(recovered.store_id)
+    assert recovered == model_after(*STAGED).recovered(recovered.store_id)
     store.crash()
     assert store.load() == recovered
 
@@ -48,7 +48,7 @@ def test_a_failed_sync_may_have_kept_what_was_staged(kept: int) -> None:
         store.sync()
     store.crash(kept)
     recovered = store.load()
-    assert recovered == account(*STAGED[:kept]).recovered(recovered.store_id)
+    assert recovered == model_after(*STAGED[:kept]).recovered(recovered.store_id)
 
 
 def test_staged_snapshots_stay_if_an_older_one_is_saved_again() -> None:

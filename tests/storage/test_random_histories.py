@@ -8,45 +8,45 @@ from casty.raft.log import Log, size_of
 from casty.raft.types import EntryKind, Index, Recovered, Write
 from casty.storage.api import Storage
 from casty.storage.memory import MemoryStorage
-from tests.storage.histories import Account, account, next_write
+from tests.storage.histories import StorageModel, model_after, next_write
 from tests.storage.stores import Machine, loaded
 from tests.support import seeds
 from tests.support.snapshots import save
 
 
-def next_batch(random: Random, so_far: Account) -> list[Write]:
+def next_batch(random: Random, model: StorageModel) -> list[Write]:
     """Return one to four random writes, and apply them to `model`."""
     batch: list[Write] = []
     for _ in range(random.choice((1, 1, 1, 2, 4))):
-        batch.append(next_write(random, so_far))
-        so_far.add(batch[-1])
+        batch.append(next_write(random, model))
+        model.add(batch[-1])
     return batch
 
 
-def read_some(random: Random, store: Storage, so_far: Account) -> None:
+def read_some(random: Random, store: Storage, model: StorageModel) -> None:
     """Read entries from a random index, and check the result against the contract of `Storage.read_entries`."""
-    first, bytes_max = random.randint(1, so_far.last_index + 1), random.choice((1, 500, 1 << 20))
+    first, bytes_max = random.randint(1, model.last_index + 1), random.choice((1, 500, 1 << 20))
     entries = store.read_entries(Index(first), bytes_max)
-    assert list(entries) == [so_far.log[first + place] for place in range(len(entries))]
-    is_last = first + len(entries) > so_far.last_index
-    assert is_last or first not in so_far.log or sum(map(size_of, entries)) >= bytes_max
+    assert list(entries) == [model.log[first + place] for place in range(len(entries))]
+    is_last = first + len(entries) > model.last_index
+    assert is_last or first not in model.log or sum(map(size_of, entries)) >= bytes_max
 
 
-def require_summary(recovered: Recovered, so_far: Account) -> None:
+def require_summary(recovered: Recovered, model: StorageModel) -> None:
     """Assert that `recovered` gives the Raft core a correct summary of the entries that were left on disk."""
     base = recovered.base
     log = Log(recovered.entries, base_index=base.index, base_term=base.term, older=recovered.older)
-    assert [log.term_at(Index(index)) for index in sorted(so_far.log)] == [
-        so_far.log[index].term for index in sorted(so_far.log)
+    assert [log.term_at(Index(index)) for index in sorted(model.log)] == [
+        model.log[index].term for index in sorted(model.log)
     ]
     assert (recovered.last_index, recovered.entries) == (
-        so_far.last_index,
-        tuple(so_far.log[index] for index in range(log.memory_base + 1, so_far.last_index + 1)),
+        model.last_index,
+        tuple(model.log[index] for index in range(log.memory_base + 1, model.last_index + 1)),
     )
     if recovered.older is not None:
-        left = {index: each for index, each in so_far.log.items() if so_far.covered < index <= log.memory_base}
+        left = {index: each for index, each in model.log.items() if model.covered < index <= log.memory_base}
         members = {index: each for index, each in left.items() if each.kind is EntryKind.MEMBERS}
-        assert {index: each for index, each in recovered.older.members if index > so_far.covered} == members
+        assert {index: each for index, each in recovered.older.members if index > model.covered} == members
 
 
 @seeds(5)
@@ -55,16 +55,16 @@ def test_a_store_reads_every_entry_again(machine: Machine, seed: int) -> None:
     log on disk.
     """
     random = Random(seed)
-    so_far = Account()
+    model = StorageModel()
     store = loaded(machine)
     for _ in range(80):
-        store.write(next_batch(random, so_far))
+        store.write(next_batch(random, model))
         for _ in range(3):
-            read_some(random, store, so_far)
+            read_some(random, store, model)
         if random.random() < 0.15:
             store.close()
             store = machine.open()
-            require_summary(store.load(random.choice((1, 1000, 5000))), so_far)
+            require_summary(store.load(random.choice((1, 1000, 5000))), model)
     store.close()
 
 
@@ -74,10 +74,10 @@ def test_storage_matches_a_naive_model(machine: Machine, seed: int) -> None:
     same history.
     """
     random = Random(seed)
-    so_far = Account()
+    model = StorageModel()
     store = loaded(machine)
     for _ in range(80):
-        batch = next_batch(random, so_far)
+        batch = next_batch(random, model)
         if random.random() < 0.5:
             for write in batch:
                 if write.snapshot is not None:
@@ -87,7 +87,7 @@ def test_storage_matches_a_naive_model(machine: Machine, seed: int) -> None:
             store.close()
             store = machine.open()
             recovered = store.load()
-            assert recovered == so_far.recovered(recovered.store_id)
+            assert recovered == model.recovered(recovered.store_id)
     store.close()
 
 
@@ -103,7 +103,7 @@ def test_memory_disk_keeps_a_prefix_of_unsynced_writes(seed: int) -> None:
     for _ in range(60):
         staged: list[Write] = []
         for _ in range(random.randrange(4)):
-            batch = next_batch(random, account(*durable, *staged))
+            batch = next_batch(random, model_after(*durable, *staged))
             store.stage(batch)
             staged += batch
         if random.random() < 0.5:
@@ -114,4 +114,4 @@ def test_memory_disk_keeps_a_prefix_of_unsynced_writes(seed: int) -> None:
             store.crash(kept)
             durable += staged[:kept]
             recovered = store.load()
-            assert recovered == account(*durable).recovered(recovered.store_id)
+            assert recovered == model_after(*durable).recovered(recovered.store_id)

@@ -10,12 +10,12 @@ from pathlib import Path
 from casty.base import _protocol
 from casty.raft.types import Boot, PeerRevision, Write
 from casty.storage.replayed_state import BOOTS_MAX
-from tests.storage.directories import ROLLED, contents_of, opened, recovered_from, store_with
-from tests.storage.histories import SERVERS, account, append, commands, compact, hard_state
-from tests.storage.stores import Machine, found, loaded
+from tests.storage.directories import THREE_SEGMENTS, contents_of, opened, recovered_from, store_with
+from tests.storage.histories import SERVERS, append, commands, compact, hard_state, model_after
+from tests.storage.stores import Machine, loaded, recover
 
-ROLLED_END = account(*ROLLED).last_index
-KNOWN = tuple(
+THREE_SEGMENTS_END = model_after(*THREE_SEGMENTS).last_index
+PEER_REVISIONS = tuple(
     PeerRevision(server, 7 + at, bytes([at]) * 16, (b"r" * 16,) * at) for at, server in enumerate(SERVERS)
 )
 
@@ -42,14 +42,14 @@ def loaded_and_closed(machine: Machine) -> int:
 
 def test_a_revision_outlives_the_segments_it_was_counted_in(tmp_path: Path) -> None:
     """[STORE-18] Each segment header stores the number of records that came before it."""
-    path = store_with(tmp_path / "store", *ROLLED)
+    path = store_with(tmp_path / "store", *THREE_SEGMENTS)
     segments = len(contents_of(path))
     with opened(path) as store:
-        assert store.revision == len(ROLLED) + 2
-        store.write([compact(ROLLED_END)])
+        assert store.revision == len(THREE_SEGMENTS) + 2
+        store.write([compact(THREE_SEGMENTS_END)])
     assert len([name for name in contents_of(path) if name.endswith((".log", ".open"))]) < segments
     with opened(path) as store:
-        assert store.revision == len(ROLLED) + 4
+        assert store.revision == len(THREE_SEGMENTS) + 4
 
 
 def test_a_stale_copy_has_a_lower_revision(tmp_path: Path) -> None:
@@ -89,15 +89,15 @@ def test_a_store_remembers_its_latest_boots(machine: Machine) -> None:
 def test_peer_revisions_are_remembered(machine: Machine) -> None:
     """[STORE-19] The latest list of peer revisions replaces the previous one, and survives unrelated writes."""
     with closing(loaded(machine)) as store:
-        store.write([Write(0, peers=KNOWN[:1])])
-        store.write([append(1, *commands(1)), Write(0, peers=KNOWN)])
+        store.write([Write(0, peers=PEER_REVISIONS[:1])])
+        store.write([append(1, *commands(1)), Write(0, peers=PEER_REVISIONS)])
         store.write([append(2, *commands(1))])
-    assert found(machine).peers == KNOWN
+    assert recover(machine).peers == PEER_REVISIONS
 
 
 def test_peer_revisions_outlive_their_segment(tmp_path: Path) -> None:
     """[STORE-19] Every segment header repeats the peer revisions."""
-    path = store_with(tmp_path / "store", Write(0, peers=KNOWN), *ROLLED, compact(3))
+    path = store_with(tmp_path / "store", Write(0, peers=PEER_REVISIONS), *THREE_SEGMENTS, compact(3))
     with opened(path) as store:
-        store.write([compact(ROLLED_END + 3)])
-    assert recovered_from(path).peers == KNOWN
+        store.write([compact(THREE_SEGMENTS_END + 3)])
+    assert recovered_from(path).peers == PEER_REVISIONS

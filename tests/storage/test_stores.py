@@ -15,16 +15,16 @@ from casty.storage.files import FileStorage
 from casty.storage.memory import MemoryStorage
 from tests.storage.histories import (
     SERVERS,
-    account,
     append,
-    arrived,
+    chunks_of,
     command,
     commands,
     compact,
     hard_state,
+    model_after,
     snapshot,
 )
-from tests.storage.stores import Machine, found, loaded
+from tests.storage.stores import Machine, loaded, recover
 from tests.support.snapshots import save
 
 
@@ -33,11 +33,11 @@ def after(machine: Machine, *writes: Write) -> Recovered:
     with closing(loaded(machine)) as store:
         for write in writes:
             store.write([write])
-    return found(machine)
+    return recover(machine)
 
 
 def expected(machine: Machine, *writes: Write) -> Recovered:
-    return account(*writes).recovered(found(machine).store_id)
+    return model_after(*writes).recovered(recover(machine).store_id)
 
 
 @pytest.mark.parametrize("kind", [FileStorage, MemoryStorage])
@@ -54,7 +54,7 @@ def test_a_store_has_the_methods_of_the_contract(kind: type[FileStorage | Memory
 
 def test_a_new_store_has_an_id_and_nothing_else(machine: Machine) -> None:
     """STORE-1."""
-    recovered = found(machine)
+    recovered = recover(machine)
     assert recovered == Recovered(recovered.store_id)
     assert len(recovered.store_id) == 16
 
@@ -64,7 +64,7 @@ NO_PROMISE = Write(0, HardState(Term(7)), peers=(PeerRevision(SERVERS[1], 7, b"b
 
 def test_a_store_without_promises_gets_another_id_at_each_start(machine: Machine) -> None:
     """[FORM-14] [STORE-20] Only the id changes: the term and the peer revisions are kept."""
-    first = found(machine)
+    first = recover(machine)
     for _ in range(2):
         again = after(machine, NO_PROMISE)
         assert again.store_id != first.store_id
@@ -89,7 +89,7 @@ def test_a_store_keeps_its_id_after_the_first_promise(machine: Machine, promise:
     before = store.load().store_id
     store.write([promise])
     store.close()
-    assert [found(machine).store_id, found(machine).store_id] == [before, before]
+    assert [recover(machine).store_id, recover(machine).store_id] == [before, before]
 
 
 def test_hard_state_is_remembered_whole(machine: Machine) -> None:
@@ -138,7 +138,7 @@ def test_a_call_makes_all_its_writes_durable(machine: Machine) -> None:
     with closing(loaded(machine)) as store:
         store.write([])
         store.write(writes)
-    assert found(machine) == expected(machine, *writes)
+    assert recover(machine) == expected(machine, *writes)
 
 
 def test_a_snapshot_that_was_saved_counts_only_once_it_is_written(machine: Machine) -> None:
@@ -146,11 +146,11 @@ def test_a_snapshot_that_was_saved_counts_only_once_it_is_written(machine: Machi
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(5))])
         save(store, snapshot(4, b"saved"))
-    assert found(machine).snapshot is None
+    assert recover(machine).snapshot is None
     with closing(loaded(machine)) as store:
         save(store, snapshot(4, b"saved"))
         store.write([compact(4, b"saved")])
-    assert found(machine).snapshot == snapshot(4, b"saved")
+    assert recover(machine).snapshot == snapshot(4, b"saved")
 
 
 def test_a_snapshot_that_was_saved_never_replaces_the_one_in_use(machine: Machine) -> None:
@@ -158,7 +158,7 @@ def test_a_snapshot_that_was_saved_never_replaces_the_one_in_use(machine: Machin
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(5)), compact(3, b"same")])
         save(store, snapshot(3, b"same", term=2))
-    assert found(machine).snapshot == snapshot(3, b"same")
+    assert recover(machine).snapshot == snapshot(3, b"same")
 
 
 def test_an_older_snapshot_stays_while_it_is_needed(machine: Machine) -> None:
@@ -181,8 +181,8 @@ def test_a_snapshot_arrives_in_the_chunks_of_several_writes(machine: Machine) ->
     """
     with closing(loaded(machine)) as store:
         whole = snapshot(9, b"0123456789")
-        first, second, third = arrived(whole, chunk_bytes=4)
-        (other,) = arrived(snapshot(20, b"other"))
+        first, second, third = chunks_of(whole, chunk_bytes=4)
+        (other,) = chunks_of(snapshot(20, b"other"))
         revision = store.revision
         store.write([Write(1, chunks=(other, first)), Write(2, chunks=(second,))])
         assert store.revision == revision
@@ -190,7 +190,7 @@ def test_a_snapshot_arrives_in_the_chunks_of_several_writes(machine: Machine) ->
         assert store.read_chunk(whole, 0, 10) == b"0123456789"
         with pytest.raises(ValueError, match="a chunk at offset 4; expected 5"):
             store.write([Write(4, chunks=(second,))])
-    assert found(machine).snapshot == whole
+    assert recover(machine).snapshot == whole
 
 
 def test_a_snapshot_can_be_saved_while_the_log_is_written(machine: Machine) -> None:
@@ -205,7 +205,7 @@ def test_a_snapshot_can_be_saved_while_the_log_is_written(machine: Machine) -> N
             store.write([write])
         saving.join()
         store.write([Write(0, snapshot=large)])
-    assert found(machine) == expected(machine, append(1, *commands(50)), *writes, Write(0, snapshot=large))
+    assert recover(machine) == expected(machine, append(1, *commands(50)), *writes, Write(0, snapshot=large))
 
 
 def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) -> None:
@@ -217,7 +217,7 @@ def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) 
             save(store, each)
         store.write([Write(0, snapshot=damaged)])
         store.write([Write(0, snapshot=intact)])
-    assert found(machine).snapshot == intact
+    assert recover(machine).snapshot == intact
 
 
 @pytest.mark.parametrize(
@@ -252,7 +252,7 @@ def test_a_write_that_does_not_fit_is_refused(machine: Machine, write: Write, te
         with pytest.raises(ValueError, match=f"^{text}$"):
             store.write([hard_state(5), write])
         store.write([append(6, command(b"sixth"))])
-    assert found(machine) == expected(machine, *before, append(6, command(b"sixth")))
+    assert recover(machine) == expected(machine, *before, append(6, command(b"sixth")))
 
 
 def test_a_failed_sync_is_final(machine: Machine) -> None:
@@ -271,7 +271,7 @@ def test_a_failed_sync_is_final(machine: Machine) -> None:
                 StorageError, match="the operation was not performed because the storage has stopped"
             ):
                 save(store, snapshot(1))
-    assert found(machine).entries[:2] == commands(2)
+    assert recover(machine).entries[:2] == commands(2)
 
 
 def test_a_closed_store_does_nothing(machine: Machine) -> None:
@@ -287,7 +287,7 @@ def test_a_closed_store_does_nothing(machine: Machine) -> None:
 
 def test_a_store_that_was_opened_can_be_closed_unread(machine: Machine) -> None:
     machine.open().close()
-    assert found(machine).entries == ()
+    assert recover(machine).entries == ()
 
 
 def test_a_record_may_be_larger_than_a_segment(machine: Machine) -> None:

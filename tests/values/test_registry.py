@@ -364,7 +364,7 @@ def test_no_name_from_the_network_is_imported(tmp_path: Path, monkeypatch: pytes
     assert "shop_canary" not in sys.modules
 
 
-def test_the_decoder_of_old_would_have_run_a_command(tmp_path: Path) -> None:
+def test_a_type_name_cannot_run_a_command(tmp_path: Path) -> None:
     """[VALUE-2] [T-01] Only dataclasses and enums are instantiated, even from a trusted package."""
     canary = tmp_path / "canary"
     registry = TypeRegistry(("subprocess", "os", "builtins"))

@@ -61,7 +61,7 @@ class Zone(dt.tzinfo):
         return "somewhere"
 
 
-def trouble(value: object) -> str:
+def encoding_error(value: object) -> str:
     """Return the message of the error that encoding `value` raises."""
     with pytest.raises(SerializationError) as caught:
         value_codec().encode(value)
@@ -147,7 +147,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
 )
 def test_error_gives_the_path_to_the_unsendable_value(value: object, text: str) -> None:
     """[VALUE-1] The error names the value, its path and the remedy."""
-    said = trouble(value)
+    said = encoding_error(value)
     assert text in said
     assert not said.endswith(".")
 
@@ -161,9 +161,10 @@ def test_a_circle_is_cut_short() -> None:
     node = Node()
     node.next = {"back": node}
     assert (
-        trouble(items) == "list" + "[1]" * 38 + "[1…: nested deeper than 256 levels; perhaps it contains itself"
+        encoding_error(items)
+        == "list" + "[1]" * 38 + "[1…: nested deeper than 256 levels; perhaps it contains itself"
     )
-    assert trouble(node).startswith("Node.next['back'].next['back'].next")
+    assert encoding_error(node).startswith("Node.next['back'].next['back'].next")
 
 
 @pytest.mark.parametrize("levels", [255, 256, 257, 300, 600])
@@ -177,7 +178,7 @@ def test_lists_nest_to_the_limit_and_no_further(levels: int) -> None:
         assert value_codec().encode(value) == data
         assert value_codec().decode(data) == value
     else:
-        assert "nested deeper than 256 levels" in trouble(value)
+        assert "nested deeper than 256 levels" in encoding_error(value)
         with pytest.raises(SerializationError, match="nested"):
             value_codec().decode(data)
 
@@ -191,7 +192,7 @@ def test_a_dataclass_is_three_levels(nodes: int, fits: bool) -> None:
     if fits:
         assert round_trip(value) == value
     else:
-        assert trouble(value).endswith("nested deeper than 256 levels; perhaps it contains itself")
+        assert encoding_error(value).endswith("nested deeper than 256 levels; perhaps it contains itself")
 
 
 def test_a_scalar_extension_fits_where_nothing_else_would() -> None:
@@ -200,7 +201,7 @@ def test_a_scalar_extension_fits_where_nothing_else_would() -> None:
     for _ in range(127):
         value = (value,)
     assert round_trip(value) == value
-    assert "256" in trouble([value])
+    assert "256" in encoding_error([value])
 
 
 def test_a_codec_can_be_entered_while_it_works() -> None:
@@ -228,7 +229,10 @@ def test_a_field_that_is_gone_is_named() -> None:
     """[VALUE-1] The sender refuses an instance that lacks a field which its constructor requires."""
     half = Half(1, 2)
     del half.right
-    assert trouble([half]) == "list[0]: tests.values.test_unsendable:Half has no value for its field 'right'"
+    assert (
+        encoding_error([half])
+        == "list[0]: tests.values.test_unsendable:Half has no value for its field 'right'"
+    )
 
 
 def test_value_near_the_recursion_limit_is_too_deep_and_codec_stays_usable() -> None:

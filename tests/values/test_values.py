@@ -207,7 +207,7 @@ def packed_set(items: bytes) -> bytes:
     return data
 
 
-def test_keys_of_any_kind_make_no_value_dear() -> None:
+def test_nested_maps_with_non_string_keys_decode_in_linear_time() -> None:
     """[VALUE-6] Nested maps with non-string keys are decoded at most twice in total, not twice per level."""
     made = 0
 

@@ -158,7 +158,7 @@ def test_a_second_hello_is_not_a_peer_list() -> None:
     )
 
 
-def test_no_more_peers_are_taken_tha_limit() -> None:
+def test_peers_beyond_the_limit_are_dropped() -> None:
     """[PEER-5] Only the first 1,024 entries of a list of 10,000 peers are kept."""
     codec = new_node().messages
     many = [[f"n{number}", f"h:{number}"] for number in range(10_000)]

@@ -28,7 +28,8 @@ def written(name: str, flags: int = 0, folder: int | None = None) -> int:
 
 
 def write_all() -> None:
-    libc, numbers = ctypes.CDLL(None, use_errno=True), seccomp.numbers_on(os.uname().machine)
+    libc = ctypes.CDLL(None, use_errno=True)
+    numbers = seccomp.numbers_on(os.uname().machine)
     written("before-syncfs")
     libc.syncfs(os.open(".", os.O_RDONLY))
     written("never")
@@ -73,7 +74,8 @@ class RacingDisk(Disk):
 
 
 def main(folder: Path) -> None:
-    disk, (ours, theirs) = RacingDisk(folder), socket.socketpair()
+    disk = RacingDisk(folder)
+    (ours, theirs) = socket.socketpair()
     disk.follow(ours)
     command = [sys.executable, seccomp.__file__, str(theirs.fileno()), sys.executable, __file__]
     subprocess.run(command, pass_fds=[theirs.fileno()], cwd=folder, check=True)

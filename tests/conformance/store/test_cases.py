@@ -22,7 +22,7 @@ from conformance.store.node import LOG_BYTES_MAX
 from conformance.suite.run import RunOptions, run_suite
 from conformance.suite.runner import run_case, run_here
 from conformance.suite.settings import Settings
-from tests.conformance.nodes import conformance_run, marked, strays_of, suite, until
+from tests.conformance.nodes import conformance_run, leaked_processes, marked, suite, until
 from tests.support import ROOT
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("namespaces")]
@@ -187,10 +187,10 @@ def test_without_namespaces_the_run_has_no_result_and_says_what_to_do(
 def test_nothing_outlives_the_suite(number: signal.Signals, tmp_path: Path) -> None:
     command = suite("run", "--profile=store", "pause", "isolate", f"--out={tmp_path}", "--", *TOY, "daemon")
     with marked() as mark, subprocess.Popen(command, env=mark.environment, stdout=subprocess.DEVNULL) as run:
-        until(lambda: sum("sleep" in line for line in strays_of(mark)) >= 3, "nodes run")
+        until(lambda: sum("sleep" in line for line in leaked_processes(mark)) >= 3, "nodes run")
         run.send_signal(number)
         run.wait()
-        until(lambda: not strays_of(mark), "all processes have ended")
+        until(lambda: not leaked_processes(mark), "all processes have ended")
 
 
 def test_the_adapters_are_short() -> None:

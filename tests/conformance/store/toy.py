@@ -55,7 +55,8 @@ def execute(op: str, key: str, value: str = "", expect: str | None = None) -> ob
 
 def forward(request: dict[str, Any], sent: float) -> object:
     global answered_at
-    is_read, key = request["op"] == "get", request["key"]
+    is_read = request["op"] == "get"
+    key = request["key"]
     if is_read and "cache" in FAULTS and key in values:
         return values[key]
     if is_read and "cache-if-late" in FAULTS and time.monotonic() - sent > 0.05:
@@ -117,7 +118,8 @@ def node() -> None:
         sys.exit("the port is missing")
     with contextlib.suppress(FileNotFoundError):
         values.update(map(json.loads, LOG.read_text().splitlines()))
-    ThreadingTCPServer.allow_reuse_address, ThreadingTCPServer.request_queue_size = True, 100
+    ThreadingTCPServer.allow_reuse_address = True
+    ThreadingTCPServer.request_queue_size = 100
     ThreadingTCPServer((HOST, 8000), Handler).serve_forever()
 
 
@@ -129,7 +131,8 @@ def client() -> None:
     sys.stdout.flush()
     is_broken = False
     for request in map(json.loads, sys.stdin):
-        is_load, op = request["key"].startswith("k"), request["op"]
+        is_load = request["key"].startswith("k")
+        op = request["op"]
         answer: dict[str, object]
         try:
             if is_broken or (is_load and op != "get" and "read-only" in FAULTS):
