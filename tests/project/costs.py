@@ -1,7 +1,7 @@
-"""What one operation costs, in counts that are the same on every machine.
+"""Measures the cost of basic operations in counts that are the same on every machine.
 
-Each operation runs in virtual time, so the speed and the load of the machine do not matter.
-`tests/project/costs.toml` holds the counts; `./tools/dev run python -m tests.project.costs` renews the file.
+Each operation runs in virtual time, so the speed and load of the machine do not matter. The expected counts
+are in `tests/project/costs.toml`. Regenerate it with `./tools/dev run python -m tests.project.costs`.
 """
 
 from __future__ import annotations
@@ -35,21 +35,20 @@ RENEW: Final = "./tools/dev run python -m tests.project.costs"
 LIBRARY: Final = f"{Path(casty.__file__).parent}/"
 SIMULATION: Final = f"{LIBRARY}testing/"
 TRIES: Final = 15
-"""Something else, such as a heartbeat, may happen during an operation. So the median of several counts."""
+"""How many times to measure each operation. The median hides unrelated work, such as a heartbeat."""
 QUIET_SECONDS: Final = 0.02
-"""The virtual time after which all that an operation causes on other nodes has happened."""
+"""The virtual seconds to wait for an operation's effects on other nodes to finish."""
 
 FAST_SYNC: Final = 0.0001, 0.0002
-"""The seconds that a sync takes, at least and at most, as on a good disk."""
+"""The minimum and maximum duration of a simulated sync in seconds, as on a fast disk."""
 CALLS_TOLERANCE: Final = 0.2
-"""Calls may differ from the file by this fraction, because each refactoring changes them. Other counts are
-exact."""
+"""The fraction by which function calls may differ, since refactoring changes them. Other counts are exact."""
 COMMAND: Final = {"op": "put", "key": "key-000001", "value": "0123456789abcdef"}
 
 type Operation = Callable[[], Awaitable[object]]
 type Counts = dict[str, int]
 type Costs = dict[str, dict[str, Counts]]
-"""The counts by operation and node."""
+"""The counts for each operation and node."""
 
 MEANING: Final = {
     "calls": "calls of the library's functions",
@@ -76,15 +75,15 @@ SIMULATED: Final = {
     SimulatedDisk.write.__code__: "writes",
     SimulatedDisk._sync.__code__: "syncs",
 }
-"""The functions of the simulation that stand for something that costs time on a real system."""
+"""The simulator functions that stand for expensive real operations, and the count that each increments."""
 
 
 class Meter:
-    """Counts what happens on each node."""
+    """A profiler that counts function calls and simulated system calls on each node."""
 
     def __init__(self) -> None:
         self.counts: Counter[tuple[str, str]] = Counter()
-        """By the address of the node and the name of the count."""
+        """The counts, keyed by node address and count name."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -98,7 +97,7 @@ class Meter:
     def _on_event(self, frame: FrameType, event: str, _: object) -> None:
         code = frame.f_code
         if event != "call" or not code.co_filename.startswith(LIBRARY) or code.co_name == "<genexpr>":
-            return  # Python 3.12 also reports the end of a generator expression, and 3.13 does not
+            return  # Python 3.12 reports an extra call when a generator expression ends.
         what = SIMULATED.get(code) if code.co_filename.startswith(SIMULATION) else "calls"
         if what == "turns":
             self.counts[frame.f_locals["self"]._interface.host, what] += 1
@@ -111,14 +110,14 @@ class Meter:
 
 
 def _frames(data: Any) -> int:
-    """How many frames these bytes are."""
+    """Return the number of complete frames in `data`."""
     decoder = FrameDecoder()
     decoder.receive_data(data)
     return sum(1 for _ in iter(decoder.next_frame, None))
 
 
 async def costs_of(operation: Operation, nodes: dict[str, str]) -> dict[str, Counts]:
-    """The counts of one operation, without those of this measurement. `nodes` are their names by address."""
+    """Return an operation's counts on each node, minus the idle overhead. `nodes` maps addresses to names."""
     found = await _counts(operation)
     idle = await _counts(_nothing)
     costs: dict[str, Counts] = {}
@@ -146,7 +145,7 @@ async def _nothing() -> None:
 
 
 class Adder(Actor[int]):
-    """Counts its messages. Replies with the count to a negative number."""
+    """An actor that counts its messages, and replies with the count when it receives a negative number."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -159,7 +158,7 @@ class Adder(Actor[int]):
 
 
 async def _actors() -> Costs:
-    """On one node."""
+    """Measure sending, asking and spawning in a local actor system."""
     async with ActorSystem() as system:
         counter = await system.spawn(Adder)
         here = {_address(): "caller"}
@@ -179,7 +178,7 @@ class Sum(ReplicatedActor[int]):
 
 
 async def _client() -> Costs:
-    """Messages of a light client for a replicated actor: one, and a batch of 64."""
+    """Measure a client's asks to a replicated actor: a single one, and 64 at once."""
     cluster = Cluster()
     await cluster.start(3, lambda system: system.replicate("sum", Sum))
     computers = cluster.computers
@@ -196,7 +195,7 @@ async def _client() -> Costs:
 
 
 async def _cluster() -> Costs:
-    """On the leader and a follower of three nodes, and between the leader and another node."""
+    """Measure a remote ask, a log append and a replicated ask in a cluster of three nodes."""
 
     async def prepare(system: DistributedActorSystem) -> None:
         system.set_apply_callback(lambda command: None)
@@ -217,7 +216,7 @@ async def _cluster() -> Costs:
         follower = next(name for name in addresses if name != leader)
         members = {addresses[leader]: "leader", addresses[follower]: "follower"}
         total = system.ref("sum", Sum)
-        await total.ask(1)  # opens the session
+        await total.ask(1)  # This opens the session.
         return {
             "append": await costs_of(lambda: system.append_command(COMMAND), members),
             "replicated-ask": await costs_of(lambda: total.ask(1), members),
@@ -227,25 +226,25 @@ async def _cluster() -> Costs:
 
 
 def _address() -> str:
-    """The address of the simulated computer that runs this."""
+    """Return the address of the simulated computer that is running the caller."""
     process = platform.current()
     assert isinstance(process, Process)
     return process.host.address
 
 
 def measure() -> Costs:
-    """The counts of each operation now."""
-    with patch.object(Process, "checks_states", new=False):  # a real node does not pay for that
+    """Measure every operation with the current code."""
+    with patch.object(Process, "checks_states", new=False):  # Real nodes skip this check.
         return run(_actors) | run(_cluster) | run(_client)
 
 
 def allowed() -> Costs:
-    """The counts in the file."""
+    """Return the expected counts from `costs.toml`."""
     return tomllib.loads(FILE.read_text(encoding="utf-8"))
 
 
 def differences(found: Costs, expected: Costs) -> list[str]:
-    """A sentence for each count that differs from the expected one."""
+    """Return a message for each count that differs from the expected one by more than its tolerance."""
     sentences: list[str] = []
     for operation in found | expected:
         for node in found.get(operation, {}) | expected.get(operation, {}):
@@ -259,7 +258,7 @@ def differences(found: Costs, expected: Costs) -> list[str]:
 
 
 def text_of(costs: Costs) -> str:
-    """The file."""
+    """Format the counts as the content of `costs.toml`."""
     lines = [f"# {line}".rstrip() for line in HEADER.splitlines()]
     for operation, nodes in costs.items():
         lines += ["", f"[{operation}]"]
@@ -269,7 +268,7 @@ def text_of(costs: Costs) -> str:
 
 
 def main() -> None:
-    """Renews the file, and says what has changed."""
+    """Regenerate `costs.toml`, and print the counts that changed."""
     found = measure()
     for sentence in differences(found, allowed() if FILE.exists() else {}):
         print(sentence)

@@ -14,12 +14,12 @@ PAGE = (DOCS / "reference" / "guarantees.md").read_text()
 
 
 def rules() -> list[str]:
-    """The rules of the page, in its order."""
+    """Return the rule ids in guarantees.md, in page order."""
     return re.findall(r"^### (ACTOR-\d+)$", PAGE, flags=re.MULTILINE)
 
 
 def cited() -> set[str]:
-    """The rules that the docstrings of tests cite."""
+    """Return the ACTOR rule ids that test docstrings cite."""
     found: set[str] = set()
     for path in (ROOT / "tests").rglob("test_*.py"):
         for node in ast.walk(syntax_tree(path)):
@@ -30,12 +30,11 @@ def cited() -> set[str]:
 
 @pytest.mark.extended
 def test_every_rule_is_cited_by_a_test_and_every_citation_is_a_rule() -> None:
-    """In both directions."""
     assert cited() == set(rules())
 
 
 def test_the_rules_are_numbered_in_order() -> None:
-    """So that one finds them. Only the numbers that the page calls withdrawn are missing."""
+    """Rule numbers are consecutive, except for those that the page lists as withdrawn."""
     (listed,) = re.findall(r"These rules are withdrawn: (.*)\.", PAGE)
     withdrawn = {int(number) for number in listed.split(",")}
     numbers = range(1, len(rules()) + len(withdrawn) + 1)

@@ -9,13 +9,13 @@ from tests.project.costs import FILE, RENEW, allowed, differences, measure, text
 
 @pytest.mark.extended
 def test_no_operation_costs_more_than_before() -> None:
-    """CONTRIBUTING.md, Costs. A change that makes an operation more expensive edits the file on purpose."""
+    """A change that makes an operation more expensive must update `costs.toml` deliberately."""
     wrong = differences(measure(), allowed())
     assert not wrong, "\n".join([*wrong, f"If this is intended, renew the file: {RENEW}"])
 
 
 def test_a_difference_is_explained() -> None:
-    """Only calls have a tolerance."""
+    """Each difference gets its own message, and only function calls have a tolerance."""
     expected = {"ask": {"caller": {"calls": 100, "sends": 1}}}
     assert differences({"ask": {"caller": {"calls": 120, "sends": 1}}}, expected) == []
     assert differences({"ask": {"caller": {"calls": 121}}, "tell": {"caller": {"turns": 1}}}, expected) == [
@@ -26,5 +26,5 @@ def test_a_difference_is_explained() -> None:
 
 
 def test_the_file_is_written_as_it_is_read() -> None:
-    """So that renewing it without a change changes nothing."""
+    """Regenerating `costs.toml` from unchanged counts produces no diff."""
     assert text_of(allowed()) == FILE.read_text(encoding="utf-8")

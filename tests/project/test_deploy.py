@@ -1,4 +1,4 @@
-"""The files in `casty/docs/deploy` fit the code. `tools/dev deploy-check` tries them with other programs."""
+"""The files in `casty/docs/deploy` match the code. `tools/dev deploy-check` runs them with real tools."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from stress.nodes import CheckError
 
 
 def settings_of(launch: files.Launch, command: str = "node") -> Settings:
-    """`casty node` ignores a variable that it does not know, so this function refuses one."""
+    """Parse a deployment's settings, and fail on unknown variables, which `casty node` would
+    silently ignore.
+    """
     known = {setting.variable for setting in SETTINGS.values()}
     assert {name for name in launch.environment if name.startswith(("CASTY_", "CF_"))} <= known
     arguments = parse(launch.arguments)
@@ -25,7 +27,7 @@ def settings_of(launch: files.Launch, command: str = "node") -> Settings:
 
 
 def test_the_rules_name_only_metrics_that_exist() -> None:
-    """Prometheus accepts any name, and the alert would never fire."""
+    """Prometheus accepts any metric name, so an alert with a misspelled one would never fire."""
     known = {f"casty_{name}" for name in METRICS}
     known |= {f"casty_{name}_bucket" for name, metric in METRICS.items() if metric.kind == "histogram"}
     named = set(re.findall(r"casty_\w+", files.text_of("alerts.yml")))

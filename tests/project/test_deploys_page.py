@@ -32,11 +32,11 @@ FAST = [
     ROWS["move a class to another module"],
     ROWS["rename a field of a reply"],
 ]
-"""A deploy that works, one that is refused, one that old clients notice, and one that does harm."""
+"""The rows in the quick tier: a deploy that works, is refused, affects old clients, or does harm."""
 
 
 class Simulated:
-    """A `Site` in virtual time."""
+    """A deployment `Site` that runs in virtual time."""
 
     operator: DistributedActorSystem
 
@@ -57,7 +57,7 @@ class Simulated:
 
     async def start(self, version: Version) -> None:
         self.versions = dict.fromkeys(NODES, version)
-        version.enter()  # a new process inherits it, also for the callbacks of its connections
+        version.enter()  # A new simulated process inherits the version, even in its connection callbacks.
         self.operator = await self.cluster.start(len(NODES), self.setup)
 
     async def restart(self, node: str, version: Version) -> None:
@@ -68,7 +68,7 @@ class Simulated:
         await self.has_started.wait()
 
     async def start_again(self, node: str) -> None:
-        """Waits until the node is ready."""
+        """Restart a node with its assigned version, and wait until it is ready."""
         self.versions[node].enter()
         await self.cluster.restart(node)
 

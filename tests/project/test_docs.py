@@ -42,23 +42,25 @@ BLOCK = re.compile(r"(?:<!-- test: (\w+) -->\n)?```python\n(.*?)```(?:\n\n```tex
 
 
 def blocks(page: str) -> dict[str, tuple[str, str]]:
-    """The page's code by marker, each with the output the page shows for it."""
+    """Return a page's Python blocks by marker name, each with the output that the page shows for it."""
     return {name: (code, output) for name, code, output in BLOCK.findall(page)}
 
 
 def namespace(code: str, **more: object) -> dict[str, Any]:
     """Run a code block and return its globals. `more` supplies fakes and the reader's own names."""
-    module = sys.modules["casty_docs"] = ModuleType("casty_docs")  # where messages say they come from
+    module = sys.modules["casty_docs"] = ModuleType("casty_docs")  # Message types are looked up here.
     names: dict[str, Any] = vars(module)
     names |= more
     program = code.replace("asyncio.run(main())", "")
     exec(compile(program, "<docs>", "exec", dont_inherit=True), names)
-    names |= more  # also in place of what the block imports
+    names |= more  # The fakes also override what the block imports.
     return names
 
 
 def loopback(*args: Any, **options: Any) -> DistributedActorSystem:
-    """A node of one where the page says three, quick to elect, at an address of this machine."""
+    """Stand in for a page's `DistributedActorSystem`, with a one-node cluster on loopback that
+    elects quickly.
+    """
     _, _, *seeds = args
     quick: dict[str, Any] = {"heartbeat_interval": 0.02, "election_timeout": 0.05} | options
     quick["expected_cluster_size"] = 1
@@ -66,7 +68,7 @@ def loopback(*args: Any, **options: Any) -> DistributedActorSystem:
 
 
 async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
-    """Its parts are private."""
+    """Every public attribute of a running node appears in the manual, so its components must be private."""
     pages = [page for page in DOCS.rglob("*.md") if page.parent.name != "internals"]
     code = " ".join(re.findall(r"```.*?```|`[^`]+`", "".join(map(Path.read_text, pages)), re.DOTALL))
     async with loopback("", 0, []) as system:
@@ -76,7 +78,7 @@ async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
 
 
 def test_every_link_leads_somewhere() -> None:
-    """Files exist, and so do the anchors in them."""
+    """Every relative link names an existing file, and an existing anchor if it has one."""
     missing: list[str] = []
     for page in [
         ROOT / "README.md",
@@ -95,7 +97,7 @@ def test_every_link_leads_somewhere() -> None:
 
 
 def test_every_module_that_a_page_names_exists() -> None:
-    """By its whole path or by the end of it."""
+    """Each Python file that the contributor pages name matches the end of a real path."""
     modules = [
         f"/{path}"
         for top in ("casty", "conformance", "spec", "tests", "tools")
@@ -122,7 +124,7 @@ async def guide_actors() -> None:
 
 
 async def guide_supervision() -> None:
-    """The first connection fails once; the next one works."""
+    """Run the supervision example with a first connection that fails and a second one that works."""
     connections: list[Connection] = []
 
     class Connection:
@@ -196,14 +198,14 @@ async def guide_snapshot() -> None:
             assert await names["compact"](system, state) is True
         state = {"later": "gone"}
         async with loopback("", 0, [], persistence_dir=directory) as system:
-            assert await names["compact"](system, state) is False  # nothing is new
+            assert await names["compact"](system, state) is False  # Nothing has changed.
             system.set_apply_callback(lambda command: pytest.fail("the snapshot has this command"))
             await system.wait_ready()
     assert state == {"x": 42}
 
 
 async def guide_disk() -> None:
-    """The state of one member is that of a member that comes later, and that of its next start."""
+    """Check that the example's on-disk state survives a snapshot and a restart."""
     names = namespace(blocks(GUIDE)["disk"][0])
     found: list[list[tuple[str, str]]] = []
     with tempfile.TemporaryDirectory() as directory:
@@ -221,7 +223,7 @@ async def guide_disk() -> None:
 
 
 async def guide_outside() -> None:
-    """A node that is not a member reaches the singleton of the other guide."""
+    """Check that a non-member node reaches the singleton from the guide to leases."""
 
     def outside(_: str, port: int, seeds: list[str], **options: Any) -> DistributedActorSystem:
         return DistributedActorSystem("127.0.0.1", port, seeds, **options)
@@ -239,7 +241,7 @@ async def guide_skip() -> None:
         async with loopback("", 0, [], persistence_dir=directory) as system:
             await system.wait_ready()
             outcome = asyncio.Future[casty.CastyError | None]()
-            raft_host_of(system).proposals.propose(b"\xc7", outcome.set_result)  # a value that is cut short
+            raft_host_of(system).proposals.propose(b"\xc7", outcome.set_result)  # A truncated value.
             assert await outcome is None
             index = Index(system.commit_index)
             entry = name_of(index, core_of(system).log.entry(index))
@@ -259,7 +261,7 @@ async def guide_tls() -> None:
 
 
 def in_virtual_time(before: str, name: str, test: str) -> None:
-    """Runs a test of the guide as its fixtures do."""
+    """Run the example test `test` from the blocks `before` and `name`, as the `cluster` fixture would."""
     names = namespace(blocks(GUIDE)[before][0] + blocks(GUIDE)[name][0])
     cluster = casty.testing.Cluster()
     casty.testing.run(lambda: names[test](cluster))
@@ -282,7 +284,7 @@ def guide_advance() -> None:
 
 
 def guide_faults() -> None:
-    """With one seed instead of a hundred."""
+    """Run the guide's fault injection example with one seed instead of a hundred."""
 
     def run_one(*call: Any, seeds: range) -> None:
         assert len(seeds) == 100
@@ -329,7 +331,7 @@ VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
     "faults": guide_faults,
     "check_backup": guide_check_backup,
 }
-"""They run in virtual time, without an event loop around them."""
+"""The guide tests that start their own virtual time, and so must run outside an event loop."""
 
 
 @pytest.mark.parametrize("name", VIRTUAL_TESTS)
@@ -339,7 +341,7 @@ def test_the_guide_s_tests_pass(name: str) -> None:
 
 @pytest.mark.parametrize("name", GUIDE_TESTS)
 async def test_the_guide_s_code_does_what_the_guide_says(name: str) -> None:
-    """Each block is executed and used."""
+    """Each code block in the guides is executed, and what it defines is exercised."""
     async with asyncio.timeout(20):
         await GUIDE_TESTS[name]()
 
@@ -347,6 +349,6 @@ async def test_the_guide_s_code_does_what_the_guide_says(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_commands_for_operators_print_what_the_page_says() -> None:
-    """`casty/docs/operations/`. `python -m tests.cli.page` writes the output into the pages."""
+    """If the output changes on purpose, `python -m tests.cli.page` updates `casty/docs/operations/`."""
     for page, text in run(with_output(), timeout=SECONDS).items():
         assert normalize_output(text) == normalize_output(page.read_text()), page.name

@@ -1,6 +1,7 @@
-"""Each page of `guides/` and `operations/` is in its index, and each of its blocks of Python has a test.
+"""Each page of `guides/` and `operations/` is in its index, and each of its Python blocks has a test.
 
-A block that begins with an import is a whole program if the page shows its output. It prints that.
+A block that begins with an import and is followed by its output is a whole program, which must print that
+output.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ PROGRAMS = {
 
 
 CODE_OF_ROWS = "migrate", "split"
-"""Blocks that the rows of `test_deploys_page.py` put into the shop."""
+"""The blocks that `test_deploys_page.py` tests by inserting them into the shop example."""
 
 ELSEWHERE = {
     "batches": "project/test_deploys_page.py",
@@ -43,7 +44,7 @@ ELSEWHERE = {
     "spans": "test_otel.py",
     "fields": "test_log_fields.py",
 }
-"""Blocks that run among the tests of their subject."""
+"""The blocks that are tested in other packages, with the file that tests each."""
 
 
 def test_every_block_has_a_test() -> None:

@@ -27,7 +27,7 @@ TESTS: dict[str, Test] = {}
 
 
 def code(*names: str, **more: object) -> dict[str, Any]:
-    """What the blocks define. `more` are the names of the reader's own program."""
+    """Run the named code blocks and return their globals. `more` supplies names from the reader's program."""
     return namespace("".join(blocks(GUIDE)[name][0] for name in names), **more)
 
 
@@ -37,7 +37,7 @@ def of_block(test: Test) -> Test:
 
 
 async def start(cluster: Cluster, names: dict[str, Any], *classes: str) -> DistributedActorSystem:
-    """Runs the `setup` of the blocks, if they have one, and replicates these classes, too."""
+    """Start three members that run the blocks' `setup`, if there is one, and replicate `classes`."""
 
     def setup(system: DistributedActorSystem) -> None:
         if "setup" in names:
@@ -129,12 +129,12 @@ async def observe(cluster: Cluster) -> None:
 
 @of_block
 async def leases(cluster: Cluster) -> None:
-    """The last holder of each lease may write, and those before it may not."""
+    """Check that the latest holder of each lease can write, and that earlier holders are fenced off."""
     names = code("leases")
     system = await cluster.start(3, names["setup"])
     await asyncio.sleep(1)
     assert await names["schedule"](system, "a job") is True
-    await names["report"](system)  # its lease is younger, so its token is higher
+    await names["report"](system)  # This lease is newer, so its token is higher.
     assert await names["schedule"](system, "another job") is True
     async with system.lease("reports") as old:
         pass
@@ -143,7 +143,7 @@ async def leases(cluster: Cluster) -> None:
 
 
 async def free_seats(system: DistributedActorSystem, names: dict[str, Any], keys: str) -> list[int]:
-    """Each letter is the key of an event."""
+    """Return the number of free seats of each event, whose keys are the letters of `keys`."""
     return [await system.ref(f"event/{key}").ask(names["FreeSeats"]()) for key in keys]
 
 
@@ -205,7 +205,10 @@ async def idempotency(cluster: Cluster) -> None:
 
 
 class Provider:
-    """It needs a second. It declines 13 cents, and loses each answer for 7 and the first for other amounts."""
+    """A fake payment provider that takes one second per charge.
+
+    It declines 13 cents, loses every response for 7 cents, and loses the first response for other amounts.
+    """
 
     def __init__(self) -> None:
         self.payments: dict[str, int] = {}
@@ -247,7 +250,10 @@ async def outcome(cluster: Cluster) -> None:
 
 @of_block
 async def undo(cluster: Cluster) -> None:
-    """Only 1 stays paid. 2 is cancelled in its first attempt, 3 in the one that succeeds, and 7 gives up."""
+    """Check that only payment 1 is kept, and that 2, 3 and 7 are refunded.
+
+    Payment 2 is cancelled during its first attempt, 3 during its successful one, and 7 runs out of attempts.
+    """
     names = code("job", "undo", provider=(provider := Provider()))
     names["Charge"].retry_delay = names["Charge"].max_retry_delay = 0.01
     system = await start(cluster, names, "Booking")
@@ -265,7 +271,7 @@ async def undo(cluster: Cluster) -> None:
 
 @of_block
 async def webhooks(cluster: Cluster) -> None:
-    """[ACTOR-100], [ACTOR-101]: a throttled URL keeps its order and does not delay the other one."""
+    """[ACTOR-100] [ACTOR-101] A throttled URL keeps its order, and does not delay the other one."""
     received: dict[str, list[str]] = {"busy": [], "idle": []}
     throttled = {"busy"}
 
@@ -292,7 +298,7 @@ async def webhooks(cluster: Cluster) -> None:
 
 @of_block
 async def progress(cluster: Cluster) -> None:
-    """[ACTOR-102], [ACTOR-103]: a retry resumes the text, and an interrupted answer keeps what it has."""
+    """[ACTOR-102] [ACTOR-103] A retry resumes the text, and an interrupted answer keeps what it has so far."""
     streamed: list[str] = []
 
     async def stream(prompt: str, resume: str) -> AsyncIterator[str]:
@@ -334,12 +340,12 @@ async def workers(cluster: Cluster) -> None:
 
 @of_block
 async def changes(cluster: Cluster) -> None:
-    """The reader is stopped and started for each look. At the end it meets another cluster."""
+    """Check that the change feed reader resumes after each restart, and starts over with another cluster."""
     names = code("model", "changes")
     receive = names["Event"].receive
 
     async def receive_more(event: Any, msg: Any, ctx: Any) -> None:
-        """A sale of 0 deletes the event, and it cannot tell that 13 seats are free."""
+        """Extend the event so that selling 0 seats deletes it, and it fails while 13 seats are free."""
         if msg == names["Sell"](0):
             ctx.stop()
         elif event.free == 13:

@@ -20,7 +20,7 @@ TESTS: dict[str, Callable[[], Awaitable[None]]] = {}
 
 
 def code(name: str, **more: object) -> dict[str, Any]:
-    """What the block defines. `more` are the names of the reader's own program."""
+    """Run a code block and return its globals. `more` supplies names from the reader's program."""
     return namespace(blocks(GUIDE)[name][0], **more)
 
 
@@ -31,7 +31,7 @@ def of_block(test: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None
 
 @of_block
 async def overload() -> None:
-    """The second order waits, so that 100 more fit; of the prices, the last ten are shown."""
+    """Check that a full mailbox refuses the order after 100 waiting ones, and keeps the last ten prices."""
     go, shown = asyncio.Event(), list[float]()
 
     async def store(msg: str) -> str:
@@ -69,7 +69,7 @@ async def blocking() -> None:
 
 @of_block
 async def retries() -> None:
-    """The first reply is lost, but the payment is made once."""
+    """Check that a payment is made only once, although its first reply is lost."""
     names = code("retries")
     account = names["Account"](100)
 
@@ -87,7 +87,7 @@ async def retries() -> None:
 
 @of_block
 async def context() -> None:
-    """The line that an actor logs has the id of the request."""
+    """Check that a line logged by an actor carries the id of the request."""
 
     class Logging(Actor[str]):
         async def receive(self, msg: str, ctx: Context[str]) -> None:
@@ -116,7 +116,7 @@ class Add(Request[int]):
 
 
 class Counter(Actor[Add]):
-    """The actor of both web applications."""
+    """The counter actor that both web applications use."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -128,7 +128,7 @@ class Counter(Actor[Add]):
 
 @of_block
 async def starlette() -> None:
-    """The application starts twice, as it does in a user's tests."""
+    """Start the Starlette application twice, as a user's tests would."""
     app = code("starlette", Add=Add, Counter=Counter)["app"]
     for _ in range(2):
         await serve_asgi(app)
@@ -160,7 +160,7 @@ async def serve_asgi(app: Any) -> None:
 
 @of_block
 async def aiohttp() -> None:
-    """The application starts twice, as it does in a user's tests."""
+    """Start the aiohttp application twice, as a user's tests would."""
     create_app = code("aiohttp", Add=Add, Counter=Counter)["create_app"]
     for _ in range(2):
         async with TestClient(TestServer(create_app())) as client:
@@ -171,6 +171,6 @@ async def aiohttp() -> None:
 
 @pytest.mark.parametrize("name", TESTS)
 async def test_the_code_does_what_the_page_says(name: str) -> None:
-    """Each block is executed and used."""
+    """Each code block in the guides is executed, and what it defines is exercised."""
     async with asyncio.timeout(120):
         await TESTS[name]()

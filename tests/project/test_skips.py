@@ -44,7 +44,7 @@ def test_with_a_need(): pass
 def test_each_test_that_does_not_run_fails_in_ci(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So does a module that skips itself. Without the option, the run only lists them."""
+    """With the option, any skipped test or module fails the run. Without it, they are only listed."""
     monkeypatch.setattr(needs, "lacking", lambda name: f"{name} is not installed")
     pytester.makepyfile(
         test_ways=LEFT_OUT, test_module="import pytest; pytest.skip('no', allow_module_level=True)"
@@ -65,14 +65,14 @@ def test_ci_accepts_deselected_tests_but_not_skipped_ones(pytester: pytest.Pytes
 
 @pytest.mark.extended
 def test_pytest_finds_each_function_that_is_called_a_test() -> None:
-    """A module of another name, a nested function or a second one of the same name would not be run."""
+    """Pytest silently ignores a test that is nested, is defined twice, or is in a wrongly named module."""
     lost: list[str] = []
     paths = sorted(TESTS.rglob("*.py"))
     assert Path(__file__).resolve() in paths
     for path in paths:
         found = re.findall(r"^( *)(?:async )?def (test_\w+)", path.read_text(encoding="utf-8"), re.MULTILINE)
         if path.name.startswith("test_") and len({name for indent, name in found if not indent}) == len(found):
-            continue  # to parse all takes seconds
+            continue  # Parsing every file would take seconds.
         tree = syntax_tree(path)
         seen: set[str] = set()
         collected = tree.body if path.name.startswith("test_") else []

@@ -25,7 +25,7 @@ SPEC = ROOT / "spec"
 PROTOCOL: dict[str, Any] = tomllib.loads((SPEC / "protocol.toml").read_text())
 RULES = {rule["id"]: rule for rule in PROTOCOL["rules"]}
 INVENTED = {"FORM-99", "VOTE-99"}
-"""Ids that tests use to see that an unknown rule is refused."""
+"""Nonexistent rule ids, which tests use to check that an unknown rule is refused."""
 
 
 # Generated files.
@@ -33,7 +33,7 @@ INVENTED = {"FORM-99", "VOTE-99"}
 
 @pytest.mark.extended
 def test_no_generated_file_is_stale() -> None:
-    """It runs from any directory."""
+    """`spec/generate.py --check` passes, whatever the working directory is."""
     command = [sys.executable, str(SPEC / "generate.py"), "--check"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, cwd="/")
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
@@ -41,7 +41,7 @@ def test_no_generated_file_is_stale() -> None:
 
 @pytest.mark.extended
 def test_a_stale_file_is_named_with_the_difference(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """--check exits with 1 and writes nothing. Without it all files are written and then up to date."""
+    """`--check` exits with status 1 and writes nothing. Without it, the files are brought up to date."""
     spec = copy_of_spec(tmp_path)
     protocol = spec / "protocol.toml"
     protocol.write_text(protocol.read_text().replace("value = 16777216", "value = 4194304"))
@@ -83,7 +83,9 @@ def test_the_changes_name_each_rule_in_one_version() -> None:
 
 
 def copy_of_spec(folder: Path) -> Path:
-    """The sources of the generated files and one of these, below an empty folder."""
+    """Copy the specification's sources and some generated files into `folder`, and return the copy
+    of `spec`.
+    """
     sources = ("protocol.toml", *(page.name for page in SPEC.glob("*.md")))
     for name in set(sources) - {"pitfalls.md"}:
         shutil.copy(SPEC / name, ensured(folder / "spec"))
@@ -154,7 +156,7 @@ def ensured(folder: Path) -> Path:
     ],
 )
 def test_a_source_that_contradicts_itself_is_refused(old: str, new: str, problem: str, tmp_path: Path) -> None:
-    """Each id is used once, and each name refers to something."""
+    """The generator rejects duplicate ids, and names that refer to nothing."""
     spec = copy_of_spec(tmp_path)
     protocol = spec / "protocol.toml"
     text = protocol.read_text()
@@ -178,7 +180,7 @@ def test_a_source_that_contradicts_itself_is_refused(old: str, new: str, problem
     ],
 )
 def test_a_wrong_marker_is_refused(text: str, problem: str, tmp_path: Path) -> None:
-    """A page names the tables that belong in it."""
+    """A page's markers must name tables that the generator can produce."""
     spec = copy_of_spec(tmp_path)
     (spec / "page.md").write_text(text)
     with pytest.raises(ValueError, match=problem):
@@ -198,7 +200,7 @@ def test_a_row_of_pitfalls_names_only_what_exists(tmp_path: Path) -> None:
 
 
 def test_every_rule_has_an_anchor_on_its_page() -> None:
-    """spec/raft.md#vote-3 leads to VOTE-3."""
+    """A link such as spec/raft.md#vote-3 leads to the heading of VOTE-3."""
     for rule in RULES.values():
         folder = DOCS / "internals" if rule["page"] == "leader" else SPEC
         page = folder / f"{rule['page']}.md"
@@ -213,7 +215,7 @@ def test_every_rule_that_a_file_cites_exists() -> None:
     pages = (DOCS / "reference" / "guarantees.md").read_text() + (DOCS / "internals" / "storage.md").read_text()
     known: set[str] = {*RULES, *re.findall(r"^(?:\*\*|### )([A-Z]+-\d+)", pages, re.MULTILINE)}
     families = "|".join({id.partition("-")[0] for id in known})
-    citation = re.compile(rf"(?<![\w-])(?:{families})-\d+(?![\w-])")  # not a part of the id of a vector
+    citation = re.compile(rf"(?<![\w-])(?:{families})-\d+(?![\w-])")  # Skip the ids of vectors.
     root = SPEC.parent
     folders = ("casty", "conformance", "spec", "tests", "tools")
     unknown = {
@@ -250,7 +252,7 @@ def test_the_cddl_defines_each_name_once() -> None:
 
 
 def invalid_by(schema: dict[str, Any], value: Any, root: dict[str, Any], place: str = "$") -> list[str]:
-    """Where the value breaks the JSON Schema; as much of it as these schemas use."""
+    """Validate `value` against the subset of JSON Schema that the vectors use, and return the violations."""
     if "$ref" in schema:
         return invalid_by(root["$defs"][schema["$ref"].removeprefix("#/$defs/")], value, root, place)
     if "oneOf" in schema:
@@ -291,7 +293,7 @@ def invalid_by(schema: dict[str, Any], value: Any, root: dict[str, Any], place: 
     "path", sorted((SPEC / "vectors").glob("*/*.json")), ids=lambda path: f"{path.parent.name}-{path.stem}"
 )
 def test_the_vector_files_match_their_schema(path: Path) -> None:
-    """So that another language's tests can rely on it."""
+    """Test suites in other languages can rely on the JSON schema of the vector files."""
     schema = json.loads((SPEC / "schemas" / "vectors.json").read_text())
     assert invalid_by(schema, json.loads(path.read_text()), schema) == []
 
@@ -300,7 +302,7 @@ def test_the_vector_files_match_their_schema(path: Path) -> None:
 
 
 def test_ids_are_used_once_and_rules_exist() -> None:
-    """Lists of vectors, such as those of expected failures, rest on their ids."""
+    """Vector ids must be unique, because lists such as the expected failures refer to them."""
     vectors = VALID + INVALID
     assert [id for id, times in Counter(map(id_of, vectors)).items() if times > 1] == []
     assert {rule for vector in vectors for rule in vector["rules"]} <= RULES.keys()
@@ -309,7 +311,7 @@ def test_ids_are_used_once_and_rules_exist() -> None:
 
 
 def test_the_vectors_of_kv_are_consistent() -> None:
-    """KV-4 to KV-6: each command is the bytes of its JSON, with a value or an error; the digest is the hash."""
+    """[KV-4] to [KV-6] Each command's bytes match its JSON, and each digest is the hash of its snapshot."""
     vectors = json.loads((SPEC / "vectors" / "kv.json").read_text())["vectors"]
     assert [id for id, times in Counter(map(id_of, vectors)).items() if times > 1] == []
     assert any(vector["commands"] for vector in vectors)
@@ -322,7 +324,7 @@ def test_the_vectors_of_kv_are_consistent() -> None:
 
 
 def test_every_wire_rule_has_a_vector() -> None:
-    """FRAME-*, PAYLOAD-*, VALUE-*: each is shown by bytes."""
+    """[FRAME-*] [PAYLOAD-*] [VALUE-*] Each of these rules is illustrated by at least one vector."""
     shown = {rule for vector in VALID + INVALID for rule in vector["rules"]}
     wanted = {id for id in RULES if id.startswith(("FRAME-", "PAYLOAD-", "VALUE-"))}
     assert "FRAME-1" in wanted
@@ -330,7 +332,7 @@ def test_every_wire_rule_has_a_vector() -> None:
 
 
 def test_every_type_and_extension_and_error_has_a_vector() -> None:
-    """What the tables list, the vectors show: each type of frame, extension value, and code of an ask."""
+    """Every frame type, extension code and ask error in the tables appears in a valid vector."""
     assert {type["id"] for type in PROTOCOL["types"]} == {vector["frame"]["type"] for vector in VALID}
     text = json.dumps([vector["frame"] for vector in VALID])
     codes = {int(code) for code in re.findall(r'"\$ext": \{"code": (\d+)', text)}
@@ -342,16 +344,16 @@ def test_every_type_and_extension_and_error_has_a_vector() -> None:
     "vectors", [VALID, [v for v in INVALID if v["stage"] == "semantic"]], ids=["valid", "semantic"]
 )
 def test_vectors_with_valid_fields_match_the_tables(vectors: list[Vector]) -> None:
-    """The stages are told apart by the tables alone, read anew here."""
+    """An independent reading of the tables accepts the fields of valid and semantically invalid vectors."""
     assert vectors
     for vector in vectors:
         if vector["wire"].startswith("09") or vector["id"] == "BAD-FIRST-VERSION-ALONE":
-            continue  # the legacy type has any payload; hellos of other versions have unknown fields
+            continue  # The legacy type takes any payload, and other versions' hellos have unknown fields.
         assert mismatches(vector) == [], vector["id"]
 
 
 def test_vectors_with_invalid_fields_do_not_match_the_tables() -> None:
-    """Otherwise a vector would show something else than it says."""
+    """A vector of the `schema` stage must really violate the tables, or it would test something else."""
     vectors = [each for each in INVALID if each["stage"] == "schema" and each["error"] == ["BAD_PAYLOAD"]]
     assert vectors
     for vector in vectors:
@@ -359,7 +361,7 @@ def test_vectors_with_invalid_fields_do_not_match_the_tables() -> None:
 
 
 def mismatches(vector: Vector) -> list[str]:
-    """Where the payload breaks the tables of its type."""
+    """Return the ways in which a vector's payload violates the field table of its frame type."""
     wire = wire_of(vector)
     payload_start = 7 + int.from_bytes(wire[1:3])
     payload = msgpack.unpackb(
@@ -391,7 +393,7 @@ def map_mismatches(fields: list[dict[str, Any]], value: Any) -> list[str]:
 
 
 def fits(field: dict[str, Any], value: Any) -> bool:
-    """Whether a value is of the field's type, as the header of the table of types describes it."""
+    """Return whether `value` has the type that `protocol.toml` declares for `field`."""
     kind = field["type"]
     structs = {struct["name"]: struct for struct in PROTOCOL["structs"]}
     if kind.startswith("list<"):

@@ -19,9 +19,9 @@ PROGRAMS = ROOT / "tests" / "typing"
 @pytest.mark.slow
 @pytest.mark.needs("mypy")
 def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) -> None:
-    """Line by line: a wrong line that is accepted is an unused ignore, and that is an error.
+    """mypy reports exactly one error, which is the one that the README promises.
 
-    The only complaint is the one that the README promises.
+    Each invalid line has an ignore comment, so accepting it would produce an "unused ignore" error.
     """
     programs = blocks(README)
     wrong = "greeter.send(42)"
@@ -30,7 +30,7 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
     readme.write_text(programs["local"][0].replace('greeter.send("world")', wrong))
     (tmp_path / "bank.py").write_text(programs["durable"][0])
     (tmp_path / "client.py").write_text(programs["cluster"][0])
-    # Without a cache, for several runs at a time must not share one; silent about all but the programs.
+    # Concurrent runs must not share a cache, and errors outside the programs are irrelevant here.
     mypy = (sys.executable, "-m", "mypy", "--cache-dir=/dev/null", "--follow-imports=silent")
     found, *_, total = _check(*mypy, str(PROGRAMS), *map(str, tmp_path.glob("*.py"))).splitlines()
     assert found.startswith(f"{readme}:")
@@ -41,7 +41,7 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
 @pytest.mark.slow
 @pytest.mark.needs("basedpyright")
 def test_basedpyright_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) -> None:
-    """As above; here mypy's ignores count for nothing."""
+    """basedpyright rejects exactly the lines with a `pyright: ignore` comment, disregarding mypy's comments."""
     config = tmp_path / "pyrightconfig.json"
     settings = {
         "include": [str(PROGRAMS)],
@@ -62,5 +62,5 @@ def _check(*command: str) -> str:
 
 
 def _script(name: str) -> str:
-    """The script that belongs to this interpreter, else the one on the path."""
+    """Return the path of a script in this interpreter's environment, or just `name` to search PATH."""
     return shutil.which(name, path=str(Path(sys.executable).parent)) or name

@@ -75,7 +75,7 @@ class RacingDisk(Disk):
 
 def main(folder: Path) -> None:
     disk = RacingDisk(folder)
-    (ours, theirs) = socket.socketpair()
+    ours, theirs = socket.socketpair()
     disk.follow(ours)
     command = [sys.executable, seccomp.__file__, str(theirs.fileno()), sys.executable, __file__]
     subprocess.run(command, pass_fds=[theirs.fileno()], cwd=folder, check=True)
