@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Follows the tutorial as its reader does, with the `python` and `casty` of one environment.
+"""Runs the tutorial's commands with the `python` and `casty` of one environment, and checks their output.
 
-Only the ports differ from the page, and the counting is faster. The leader may be any node.
+The only changes to the page are free ports and a faster counting loop. Any node may be the leader.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ PAGE = Path(__file__).resolve().parent.parent / "casty" / "docs" / "tutorial.md"
 FILE = re.compile(r"<!-- file: (\S+) -->\n```python\n(.*?)```", re.DOTALL)
 STEP = re.compile(r"^([$>]) (.*)\n((?:(?![$>] |```).*\n)*)", re.MULTILINE)
 SECONDS = 200.0
-"""Many times what all steps take. Then all processes are killed."""
+"""The generous time limit for the whole tutorial, after which all its processes are killed."""
 
 
 def free_ports() -> Iterator[int]:
-    """The first of three free ports, below those that the system gives to connections."""
+    """Yield ports that each start a run of three free ports, below the system's ephemeral range."""
     for first in Random().sample(range(10_000, 30_000, 3), 100):
         with ExitStack() as stack:
             try:
@@ -41,7 +41,10 @@ def free_ports() -> Iterator[int]:
 
 
 def expect(process: subprocess.Popen[str], wanted: list[str], *, is_exact: bool) -> None:
-    """Reads until all these lines have come. Unless `is_exact`, others may come between them."""
+    """Read a process's output until the `wanted` lines have appeared in order, ignoring node ids and URL ports.
+
+    Other lines may come between them unless `is_exact` is true. Raise AssertionError on a mismatch.
+    """
     assert process.stdout is not None
     for line in wanted:
         pattern, seen = re.sub(r"\bn\d\b|(?<=:)\d+(?=/)", r"\\w+", re.escape(line)), list[str]()
@@ -57,7 +60,9 @@ def kill_all(processes: list[subprocess.Popen[str]]) -> None:
 
 
 def follow(programs: Path, folder: Path) -> None:
-    """Raises AssertionError where the output is not that of the page."""
+    """Run the tutorial in `folder` with the executables in `programs`. Raise AssertionError if any output
+    differs.
+    """
     ports = free_ports()
     port, http, page = next(ports), next(ports), PAGE.read_text(encoding="utf-8")
     page = re.sub(r":800(\d)", lambda found: f":{port + int(found[1]) - 1}", page)
@@ -106,7 +111,7 @@ def follow(programs: Path, folder: Path) -> None:
 
 @program
 def main() -> int:
-    """The only argument is the folder with the programs; by default that of this Python."""
+    """Check the tutorial. An optional argument names the directory with `python` and `casty`."""
     with tempfile.TemporaryDirectory() as folder:
         follow(Path(sys.argv[1]) if sys.argv[1:] else Path(sys.executable).parent, Path(folder))
     return 0

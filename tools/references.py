@@ -88,7 +88,7 @@ def _subclasses(cls: type[Exception], depth: int = 0) -> Iterator[tuple[type[Exc
 
 
 def errors() -> Iterator[str]:
-    """The docstring of `casty.errors` has a row for each class."""
+    """Yield the lines of the errors page, based on the table in the docstring of `casty.errors`."""
     rows = re.findall(r"(\w+Error) +(no|yes|maybe) +(.*)", casty.errors.__doc__ or "")
     said = {name: (effect, meaning) for name, effect, meaning in rows}
     yield "# Errors\n"
@@ -109,7 +109,7 @@ def errors() -> Iterator[str]:
 
 
 def _commands(parser: argparse.ArgumentParser) -> dict[str, tuple[argparse.ArgumentParser, str]]:
-    """The subcommands, each with its line of help."""
+    """Return the parser and one-line help of each subcommand, by name."""
     return {
         choice.dest: (action.choices[choice.dest], choice.help or "")
         for action in parser._actions
@@ -124,7 +124,7 @@ def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
 
 
 def _spelling(action: argparse.Action) -> str:
-    """Not from the formatter of argparse, whose text differs between versions of Python."""
+    """Format an argument's flags and metavar. argparse's own formatting varies between Python versions."""
     value = str(action.metavar or action.dest.upper().rpartition("_")[2])
     value = {0: "", "?": f"[{value}]", "*": f"[{value} …]", "+": f"{value} …"}.get(
         "" if action.nargs is None else action.nargs, value

@@ -1,4 +1,4 @@
-"""`python tools/bench`: its statistics, its chart, and a short run of all groups."""
+"""Tests of the benchmark's statistics, chart and command line, and short runs of its groups."""
 
 from __future__ import annotations
 
@@ -28,12 +28,14 @@ COMMAND = [sys.executable, str(ROOT / "tools" / "bench")]
 
 
 def complaints(stderr: str) -> str:
-    """The text without the true warnings of a busy machine."""
+    """Return `stderr` without the slow-disk and blocked-loop warnings that a busy machine
+    legitimately causes.
+    """
     return re.sub(r"(?m)^the (disk of \S+ is slow|event loop of node \S+ was blocked)\b.*\n", "", stderr)
 
 
 def sample(rate: float, **cpu: float) -> Sample:
-    """What a system did in two seconds."""
+    """Build a two-second sample with the given operations per second, and CPU seconds by role."""
     count = int(rate * 2)
     return {"count": count, "seconds": 2.0, "median": 1 / rate, "durations": {str(1 / rate): count}, "cpu": cpu}
 
@@ -61,14 +63,14 @@ def test_quartiles_need_a_value() -> None:
 
 
 def test_ratios_compare_samples_of_the_same_round() -> None:
-    """Because the load of the machine changes between the rounds."""
+    """Ratios pair samples by round, because the machine's load changes between rounds."""
     assert RESULT.ratio("Casty", "etcd & co") == (1.5, 2.0, 3.0)
     assert RESULT.rate("Casty").median == 200
     assert RESULT.duration("etcd & co") == 0.01
 
 
 def test_percentile_covers_all_rounds() -> None:
-    """So a pause in one round counts."""
+    """A stall in a single round must show up in the high percentiles."""
     rounds: list[Sample] = [sample(1), sample(1), sample(1)]
     for each, durations in zip(rounds, ({"2": 49}, {"2": 49}, {"10": 1, "3": 1}), strict=True):
         each["durations"] = durations
@@ -77,7 +79,7 @@ def test_percentile_covers_all_rounds() -> None:
 
 
 def test_cpu_time_is_per_operation() -> None:
-    """A role that some samples lack is left out."""
+    """A process role that is missing from some samples is omitted from the CPU times."""
     assert RESULT.cpu("Casty") == {"leader": 0.005}
     assert RESULT.cpu("etcd & co") == {"client": 0.005}
 
@@ -92,7 +94,7 @@ def test_the_table_has_a_line_for_each_system() -> None:
 
 
 def test_the_chart_shows_the_fastest_first() -> None:
-    """And is valid XML, whatever the names are."""
+    """The chart sorts its bars by throughput, and escapes names so that it remains valid XML."""
     root = ElementTree.fromstring(chart_of({"log": publish.section_of([RESULT], [], ["a < b"])}))
     texts = [text.text for text in root.iter("{http://www.w3.org/2000/svg}text")]
     assert texts == [
@@ -106,7 +108,9 @@ def test_the_chart_shows_the_fastest_first() -> None:
 
 
 def test_the_chart_and_the_limits_are_written_from_the_results(tmp_path: Path) -> None:
-    """So no figure in them is edited by hand. A run of one group keeps the others."""
+    """The published chart and tables match the stored results, and publishing one group preserves
+    the others.
+    """
     names = (publish.RESULTS, publish.CHART, publish.PAGE, publish.CAPACITY_PAGE)
     for name in names:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -237,7 +241,7 @@ def test_peers_are_chosen_by_name() -> None:
 
 
 def test_each_system_has_a_module_with_its_setups() -> None:
-    """Their packages are not installed here, so their text is read."""
+    """The adapters are checked as source text, because the packages that they import are not installed."""
     setups = {each.setup or group for group, operations in compare.GROUPS.items() for each in operations}
     assert setups == {*systems.SHOP.setups, *systems.CASTY.setups}
     for system in (systems.SHOP, systems.CASTY, *systems.PEERS):
@@ -254,7 +258,7 @@ def test_each_system_has_a_module_with_its_setups() -> None:
 def test_a_short_run_measures_everything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """One round, with TLS. The file has the samples, and the processor time of each process."""
+    """One round with TLS writes a JSON file with every workload's samples and each process's CPU time."""
     for name, operations in compare.GROUPS.items():
         monkeypatch.setitem(compare.GROUPS, name, tuple(each._replace(seconds=0.01) for each in operations))
     monkeypatch.setenv("TMPDIR", os.environ.get("TMPDIR", ""))  # `main` sets it for its processes
@@ -289,7 +293,7 @@ def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> None:
-    """For the leader and for a follower, where they differ."""
+    """The `replicated`, `jobs` and `check` groups print and save a positive value for every figure."""
     file = tmp_path / "a.json"
     command = [*COMMAND, "replicated", "jobs", "check", "--actors=1500", "--rounds=1", "--json", str(file)]
     ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
@@ -321,7 +325,7 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
 @pytest.mark.slow
 @pytest.mark.processes
 def test_an_interrupted_run_keeps_what_it_has(tmp_path: Path) -> None:
-    """Ctrl-C ends it with status 130, and the file has the operations that were measured."""
+    """After Ctrl-C, the benchmark saves the workloads measured so far and exits with status 130."""
     file = tmp_path / "a.json"
     command = [*COMMAND, "local", "remote", "log", "--rounds", "1", "--json", str(file)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, encoding="utf-8") as run:

@@ -36,7 +36,7 @@ OUR_OWN = {
     "conformance/minimal/disk.py": "uses nothing of this project",
     "conformance/minimal/peers.py": "uses nothing of this project",
 }
-"""Programs that need no console, and why."""
+"""The programs that are exempt from using the console module, each with the reason."""
 
 CASTY = [sys.executable, "-m", "casty"]
 CONFORMANCE = [sys.executable, "-m", "conformance"]
@@ -54,7 +54,10 @@ def ran(
     given: bytes = b"",
     around: str = "",
 ) -> subprocess.CompletedProcess[bytes]:
-    """Runs a command; `around` is what a shell does with it, such as `"$@" | head`."""
+    """Run a command in a UTF-8 locale, unless `environment` overrides it, and capture its output.
+
+    `stdin` is its input. `shell` is an optional Bash script that wraps the command, such as `"$@" | head`.
+    """
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("LC_", "PYTHONIO"))}
     words = ["bash", "-c", around, "bash", *command] if around else command
     return subprocess.run(
@@ -77,7 +80,7 @@ def ran(
 def test_a_terminal_shows_equivalents_of_the_characters_that_it_lacks(
     command: list[str], encoding: str
 ) -> None:
-    """The locale C is ASCII, and terminals of Windows have code pages."""
+    """Output falls back to plain equivalents in the ASCII-only C locale and in Windows code pages."""
     full, narrow = ran(command), ran(command, BARE | {"PYTHONIOENCODING": f"{encoding}:strict"})
     assert (full.returncode, narrow.returncode, narrow.stderr) == (0, 0, b"")
     assert narrow.stdout == full.stdout.decode().encode(encoding, "casty.plain") != b""
@@ -85,7 +88,7 @@ def test_a_terminal_shows_equivalents_of_the_characters_that_it_lacks(
 
 @pytest.mark.slow
 def test_json_is_equal_in_every_encoding() -> None:
-    """Escapes, not equivalents: it is read by machines."""
+    """JSON is read by programs, so unencodable characters are escaped rather than approximated."""
     frame = '{"type": "ACTOR_MSG", "name": "é→☃", "payload": {"text": "é→𝄞"}}'
     encoded = ran([*DUMP, "encode", frame], BARE)
     assert encoded.stdout == ran([*DUMP, "encode", frame]).stdout
@@ -104,7 +107,7 @@ def test_json_is_equal_in_every_encoding() -> None:
 
 
 def test_json_from_standard_input_is_utf_8() -> None:
-    """The error shows the first other byte and its place."""
+    """Input that is not UTF-8 is rejected with the first invalid byte and its position."""
     told = ran([*DUMP, "encode", "-"], given=b'\n{"type": "\xff"}\n')
     assert told.returncode == 64
     assert told.stderr == b"wire-dump: line 2: expected UTF-8, got byte ff in column 11\n"
@@ -112,7 +115,7 @@ def test_json_from_standard_input_is_utf_8() -> None:
 
 @pytest.mark.extended
 def test_arguments_are_utf_8_in_every_locale(tmp_path: Path) -> None:
-    """A filter finds the same frames."""
+    """A filter with non-ASCII text matches the same frame in the UTF-8 and C locales."""
     frame = '{"type": "ACTOR_MSG", "name": "a", "payload": {"text": "é→"}}'
     (tmp_path / "said").write_bytes(bytes.fromhex(ran([*DUMP, "encode", frame]).stdout.decode()))
     for environment in ({}, BARE):
@@ -122,7 +125,7 @@ def test_arguments_are_utf_8_in_every_locale(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_file_may_have_any_name(tmp_path: Path) -> None:
-    """A name that is not UTF-8 can be read, written and shown in an error."""
+    """A file whose name is not valid UTF-8 can be read, written and named in an error message."""
     folder = os.fsencode(tmp_path)
     capture, picture, page = (folder + name for name in (b"/\xff\xfe.pcap", b"/\xff.svg", b"/\xff.html"))
     Path(os.fsdecode(capture)).write_bytes((DATA / "cluster.pcap").read_bytes())
@@ -145,7 +148,7 @@ def test_a_file_may_have_any_name(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_streams_may_be_closed_full_or_without_a_reader() -> None:
-    """A program ends quietly without a reader, and with status 74 if it cannot write."""
+    """A program exits quietly if its output is closed or unread, and with status 74 if the device is full."""
     for around in ('"$@" >&-', '"$@" >&- 2>&- <&-', '"$@" 2> >(true)', 'set -o pipefail; "$@" | true'):
         told = ran(SHOW, around=around)
         assert (told.returncode, told.stderr) == (0, b""), around
@@ -156,7 +159,7 @@ def test_streams_may_be_closed_full_or_without_a_reader() -> None:
 
 @pytest.mark.extended
 def test_errors_go_only_to_standard_error() -> None:
-    """If that is closed, the text is lost, but the status stays."""
+    """If standard error is closed, the error message is lost but the exit status is unchanged."""
     for closed in ("2>&-", "2> >(true)", ">&- 2>&-"):
         told = ran([*DUMP, "no such file"], around=f'"$@" {closed}')
         assert (told.returncode, told.stdout) == (66, b"")
@@ -166,7 +169,7 @@ def test_errors_go_only_to_standard_error() -> None:
 
 @pytest.mark.extended
 def test_a_node_without_a_reader_of_its_log_ends_normally() -> None:
-    """Standard error is a pipe without a reader, or closed."""
+    """A node exits with status 0 even if an output stream is closed or is a pipe that nobody reads."""
     for closed in ("2> >(true)", "2>&-", ">&-"):
         command = [*CASTY, "node", "--expected-cluster-size", "1", "--log-level", "debug"]
         told = ran(command, {"CASTY_EXIT_ON_EOF": "1"}, around=f'"$@" {closed}')
@@ -175,7 +178,7 @@ def test_a_node_without_a_reader_of_its_log_ends_normally() -> None:
 
 @pytest.mark.extended
 def test_text_files_and_pipes_have_an_explicit_encoding() -> None:
-    """Otherwise they depend on the locale. The tests run in UTF-8, and would not notice."""
+    """The default encoding depends on the locale, which other tests would miss because they run in UTF-8."""
     wrong: list[str] = []
     opened_as_text = re.compile(r"(?:^|\.)(?:open|fdopen)\((?:.*, )?['\"](?:r|w|a|x|r\+|w\+)['\"]")
     telling = re.compile(r"(?:read_text|write_text|open)\(|\btext=")
@@ -204,7 +207,7 @@ def source_files() -> list[Path]:
 
 @pytest.mark.extended
 def test_each_of_our_characters_has_an_ascii_equivalent() -> None:
-    """A new one in a text of the programs is put into the table, or is an example of what users write."""
+    """Every non-ASCII character in a string literal has an entry in `PLAIN`, unless it is sample user data."""
     examples = {"ß", "ö", "ñ", "é", "☃", "𝄞", "😀", "́", "\uffff", "\u202e", "\ufdfd", "\ud800"}
     known = {*map(chr, range(128)), *PLAIN, *examples}
     found: dict[str, str] = {}
@@ -220,7 +223,7 @@ def test_each_of_our_characters_has_an_ascii_equivalent() -> None:
 
 
 def test_every_program_uses_the_console_module() -> None:
-    """What can be started as a script or a module, or is installed as a command."""
+    """The `main` of every script, runnable module and installed command is decorated with `@program`."""
     scripts: dict[str, str] = {}
     for project in (ROOT, ROOT / "conformance"):
         scripts |= tomllib.loads((project / "pyproject.toml").read_text(encoding="utf-8"))["project"]["scripts"]

@@ -22,7 +22,7 @@ SAYS = """#!/bin/sh
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A checkout in which every command prints its directory and its arguments."""
+    """Create a fake checkout whose installed commands only print their working directory and arguments."""
     root = tmp_path.resolve() / "a checkout"
     programs = root / ".venv" / "bin"
     programs.mkdir(parents=True)
@@ -88,7 +88,7 @@ def test_ci_refuses_an_unknown_step(checkout: Path) -> None:
 
 @pytest.mark.extended
 def test_paths_are_relative_to_the_caller(checkout: Path) -> None:
-    """Without a path, `test` runs the quick tests."""
+    """Commands resolve paths against the caller's directory, and `test` without a path runs the quick tests."""
     here, dev = checkout / "tests" / "raft", "../../tools/dev"
     assert output_of(dev, "run", "python", "x.py", cwd=here) == f"python in {here}: x.py"
     assert output_of(dev, "demo", "--keep", "x", cwd=here) == f"casty in {here}: demo --keep x"
@@ -119,12 +119,12 @@ case "$1 $2" in
     ;;
 esac
 """
-"""Imitates Python: creates environments and installs Casty. Real Python locks the environment."""
+"""A shell script that fakes `python -m venv` and `python -m pip`, but uses the real Python for file locking."""
 
 
 @pytest.fixture
 def machine(tmp_path: Path) -> dict[str, str]:
-    """The environment variables of a machine with only this Python and no home directory."""
+    """Return an environment with no home directory, whose PATH has only basic utilities and the fake Python."""
     programs = tmp_path / "programs"
     programs.mkdir()
     for name in (
@@ -148,14 +148,14 @@ def machine(tmp_path: Path) -> dict[str, str]:
 
 
 def errors_of(checkout: Path, environment: dict[str, str], *arguments: str) -> str:
-    """The standard error of `tools/dev`."""
+    """Run `tools/dev`, check that it succeeds, and return its standard error."""
     command = [str(checkout / "tools" / "dev"), *arguments]
     ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     return ended.stderr
 
 
 def test_a_moved_or_copied_checkout_gets_its_own_environment(checkout: Path, machine: dict[str, str]) -> None:
-    """The copied environment would run the code at the old place, or nothing."""
+    """A copied environment must be recreated, because it still points to the original checkout."""
     shutil.rmtree(checkout / ".venv")
     errors_of(checkout, machine, "demo")
     copy = checkout.with_name("a copy")

@@ -1,4 +1,4 @@
-"""The pages that Sphinx gets. `tools/dev docs` builds them, and fails if a reference or an anchor is broken."""
+"""Tests of the pages prepared for Sphinx. `tools/dev docs` builds the site and checks its links."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_the_reference_describes_each_public_name_once() -> None:
 
 
 def test_a_node_shows_the_methods_of_its_mixins() -> None:
-    """Those of `ActorSystem` are on its own page."""
+    """The API reference lists every public member of `DistributedActorSystem`, there or under `ActorSystem`."""
     shown = api.public_members("casty.DistributedActorSystem").keys() | api.public_members("casty.ActorSystem")
     assert shown == {name for name in dir(DistributedActorSystem) if not name.startswith("_")}
 

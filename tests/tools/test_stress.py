@@ -1,4 +1,4 @@
-"""`python tools/stress`: its plans, its checks, and short runs."""
+"""Tests of the stress tool's fault plans and consistency checks, and short runs of it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def test_the_short_run_has_each_kind_of_change() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_short_run_passes(tmp_path: Path) -> None:
-    """ACTOR-57, ACTOR-58, ACTOR-62, ACTOR-80, ACTOR-81. Its faults are those that this process draws."""
+    """[ACTOR-57, ACTOR-58, ACTOR-62, ACTOR-80, ACTOR-81] The run injects the faults that its seed
+    determines.
+    """
     command = [sys.executable, str(ROOT / "tools" / "stress"), "transfers", "--seed", str(SEED), "--busy"]
     command += ["--rounds", str(ROUNDS), "--keep", str(tmp_path)]
     hashes = os.environ | {"PYTHONHASHSEED": "random"}
@@ -62,7 +64,7 @@ def test_a_short_run_passes(tmp_path: Path) -> None:
 def test_a_failed_run_prints_the_command_that_repeats_its_faults(
     error: Exception, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With the seed that was drawn, and with rounds instead of seconds."""
+    """The printed replay command has the randomly chosen seed, and a number of rounds instead of a duration."""
     runs: list[list[object]] = []
 
     async def fail_in_round_three(_: Path, plan: Iterator[object], **options: object) -> None:
@@ -86,7 +88,7 @@ def test_a_number_of_rounds_replaces_the_time() -> None:
 
 
 def test_a_plan_never_loses_the_disks_of_a_majority() -> None:
-    """Such a cluster is lost for good."""
+    """A cluster that loses a majority of its disks cannot recover, so no plan may wipe that many."""
     voters = frozenset({"n1", "n2", "n3"})
     for planned in islice(draw_plan(3), 1000):
         assert 2 * len(voters - planned.wiped) > len(voters)
@@ -95,9 +97,10 @@ def test_a_plan_never_loses_the_disks_of_a_majority() -> None:
 
 
 def write_journal(folder: Path, name: str, history: str, *, before: str = "") -> None:
-    """Writes one run, for example "1a 2b" for the first two commands.
+    """Write a node's journal of applied commands, ending in a torn line as if the process had been killed.
 
-    "2-" is a snapshot with the two commands in `before`. At last, the process is killed while it writes.
+    In `history`, "1a 2b" means that commands a and b were applied at indexes 1 and 2. "2-" means that a
+    snapshot was restored at index 2, containing the commands in `before`.
     """
     checksum = 0
     for command in before:
@@ -122,7 +125,7 @@ def write_journal(folder: Path, name: str, history: str, *, before: str = "") ->
 def test_a_difference_between_two_nodes_is_found(
     tmp_path: Path, first: str, second: str, before: str, violation: str | None
 ) -> None:
-    """COMMIT-3."""
+    """[COMMIT-3]"""
     write_journal(tmp_path, "n1", first)
     write_journal(tmp_path, "n2", second, before=before)
     journals = Journals(tmp_path)
@@ -132,7 +135,7 @@ def test_a_difference_between_two_nodes_is_found(
 
 
 def test_a_history_joins_the_clients_of_all_nodes(tmp_path: Path) -> None:
-    """SESSION-2: the second client must count the increment of the first."""
+    """[SESSION-2] The second client's result must include the increment that the first made on another node."""
     first = Operation(1, "incr", "counter-1", 1, 1.0, None, "unknown")
     ended = Operation(1, "incr", "counter-1", 1, 1.0, 2.0, "ok", 1)
     later = Operation(2, "incr", "counter-1", 1, 4.0, 5.0, "ok", 1)

@@ -1,4 +1,4 @@
-"""`python tools/stress checkouts`: short runs, and its audit."""
+"""Tests of `python tools/stress checkouts`: short runs, and the audit of their results."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def short_run(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_short_run_passes(tmp_path: Path) -> None:
-    """ACTOR-76, ACTOR-78, ACTOR-80, ACTOR-81, ACTOR-83."""
+    """[ACTOR-76, ACTOR-78, ACTOR-80, ACTOR-81, ACTOR-83]"""
     victims = {victim for planned in islice(draw_plan(SEED), ROUNDS) for victim in planned.victims}
     assert victims == SHARES.keys()
     ended = short_run(tmp_path)

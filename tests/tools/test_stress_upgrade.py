@@ -1,4 +1,4 @@
-"""`python tools/stress upgrade`: which revisions it accepts, and that its checks can fail."""
+"""Tests of which revisions `python tools/stress upgrade` accepts, and of whether its checks can fail."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_a_process_that_falls_back_to_the_installed_library_fails_the_run(tmp_pa
 @pytest.mark.slow
 @pytest.mark.processes
 def test_an_incompatible_change_fails_the_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The planted version stores idempotency keys under other names. It works until the checkout takes over."""
+    """A version that stores idempotency keys differently passes until its first node is upgraded."""
     planted = tmp_path / "planted"
     shutil.copytree(ROOT / "casty", planted / "casty", ignore=shutil.ignore_patterns("__pycache__"))
     module = planted / "casty/replicated/execution/idempotency.py"

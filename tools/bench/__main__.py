@@ -1,4 +1,4 @@
-"""`python tools/bench` and `python -m bench`."""
+"""The entry point for `python tools/bench` and `python -m bench`."""
 
 from bench.cli import main
 

@@ -1,4 +1,4 @@
-"""The results as an SVG picture, on a light and on a dark background."""
+"""Draws the benchmark results as an SVG bar chart that suits both light and dark backgrounds."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ WIDTH: Final = 800
 COLUMNS: Final = 2
 GAP: Final = 40
 NAMES: Final = 84
-"""The width of the names on the left of the bars."""
+"""The width in pixels of the system names to the left of the bars."""
 VALUES: Final = 165
-"""The width of the figures on the right of the longest bar."""
+"""The width in pixels reserved for the label to the right of the longest bar."""
 ROW: Final = 19
 TITLE: Final = 26
 
@@ -32,28 +32,28 @@ rect.ours{fill:var(--ours)}
 
 
 class Bar(TypedDict):
-    """One operation in one system. The times have their units."""
+    """The published result of one workload on one system. Times are formatted with their units."""
 
     rate: float
     median: str
     p99: str
     leader: str
-    """The processor time of the leader; empty without one."""
+    """The leader's CPU time per operation, or an empty string if there is no leader."""
 
 
 class Section(TypedDict):
-    """What is published of one group."""
+    """The published results of one benchmark group."""
 
     panels: dict[str, dict[str, Bar]]
-    """By the title of the operation and the name of the system."""
+    """The results by workload title, and then by system name."""
     figures: dict[str, str]
     notes: list[str]
 
 
 def chart_of(sections: Mapping[str, Section]) -> str:
-    """A bar for each system, as long as its operations a second. The notes are lines below all bars.
+    """Return an SVG chart with a panel per workload and a throughput bar per system, followed by the notes.
 
-    It leaves out the operations that only Casty has.
+    Workloads that were measured on only one system are omitted.
     """
     shown = [
         (title, dict(sorted(bars.items(), key=lambda bar: -bar[1]["rate"])))
@@ -103,5 +103,5 @@ def _label(bar: Bar) -> str:
 
 
 def rounded(rate: float) -> str:
-    """With two digits, because more would only be noise."""
+    """Format a rate with two significant digits, because further digits would be noise."""
     return f"{float(f'{rate:.2g}'):,.0f}"

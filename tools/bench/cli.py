@@ -158,7 +158,7 @@ def works(text: str) -> list[str]:
 
 
 def peers(text: str) -> tuple[System, ...]:
-    """The peers with these names."""
+    """Parse the comma-separated names in `--peers` into the systems to compare with Casty."""
     names = text.split(",")
     known = {peer.module: peer for peer in PEERS}
     for name in names:
@@ -168,7 +168,7 @@ def peers(text: str) -> tuple[System, ...]:
 
 
 class Run:
-    """All results of one run."""
+    """One invocation of the benchmark, which runs the selected groups and collects their results."""
 
     def __init__(self, parsed: argparse.Namespace) -> None:
         self.parsed = parsed
@@ -254,14 +254,14 @@ class Run:
         print(table_of(result), flush=True)
 
     def notes(self) -> list[str]:
-        """What the systems are, and what differs from Casty."""
+        """Return a line for each measured peer that gives its version and how it differs from Casty."""
         peers = [system for system in self._measured() if system.note]
         return [
             f"{peer.name}, version {version_of(peer)}: {peer.note}" for peer in peers
         ] + self._client_notes()
 
     def sections(self) -> dict[str, Section]:
-        """What is published, by group."""
+        """Return the results in their published form, by group name."""
         return {
             group: section_of(
                 [result for result in self.results if result.group == group],
@@ -272,7 +272,7 @@ class Run:
         }
 
     def _chart_notes(self, group: str) -> list[str]:
-        """How the figures of a group were measured, and what the other systems do differently."""
+        """Return a group's chart footnotes, which describe the setup and how the other systems differ."""
         if group == "client":
             machine = (
                 f"{os.cpu_count()} cores, with Python {platform.python_version()}, in {time.strftime('%B %Y')}"
@@ -285,14 +285,14 @@ class Run:
         return [f"{each.name}: {each.client_note}" for each in self._measured("client") if each.client_note]
 
     def _measured(self, *groups: str) -> list[System]:
-        """In these groups, or else in any."""
+        """Return the systems that have results in the given groups, or in any group if none is given."""
         names = {
             name for result in self.results if result.group in (groups or GROUPS) for name in result.samples
         }
         return [system for system in self.systems if system.name in names]
 
     def as_json(self) -> dict[str, Any]:
-        """The results, and the conditions of the measurement."""
+        """Return all results as a JSON object, together with the machine and options that produced them."""
         return {
             "python": platform.python_version(),
             "machine": f"{platform.system()} {platform.machine()}",

@@ -19,14 +19,16 @@ from bench.worker import TIMEOUT_SECONDS, Options, Request, Sample, ask
 
 
 class Operation(NamedTuple):
-    """Something that is measured."""
+    """A workload to measure, with its concurrency, batch size and duration per round."""
 
     name: str
     in_flight: int = 1
     batch: int = 1
     seconds: float = 0.1
     setup: str = ""
-    """The function that starts a system for it, if that is not named after the group."""
+    """The function in a system's `bench.peers` module that prepares this workload. Defaults to the
+    group name.
+    """
 
 
 GROUPS: Final = {
@@ -51,14 +53,14 @@ GROUPS: Final = {
 
 
 class Running(NamedTuple):
-    """The process of a system."""
+    """A running worker process for one of the systems being compared."""
 
     system: System
     child: Child
     errors: IO[bytes]
 
     async def measure(self, operation: Operation) -> Sample:
-        """Raises MissingError if the process fails."""
+        """Have the worker run one round of a workload. Raise UnavailableError if it fails or times out."""
         name, in_flight, batch, seconds, _ = operation
         request = Request(work=name, in_flight=in_flight, batch=batch, seconds=seconds)
         try:
@@ -70,7 +72,7 @@ class Running(NamedTuple):
             raise MissingError(self.last_error()) from error
 
     def last_error(self) -> str:
-        """The last line that the process wrote to standard error."""
+        """Return the last line that the worker wrote to standard error."""
         self.errors.seek(0)
         lines = self.errors.read().decode(errors="replace").strip().splitlines()
         return lines[-1] if lines else "it ended without a message"
@@ -78,7 +80,9 @@ class Running(NamedTuple):
 
 @asynccontextmanager
 async def running(system: System, setup: str, options: Options) -> AsyncIterator[Running]:
-    """Runs a system until the end of the block. Raises MissingError if it does not start."""
+    """Run a system's worker process for the duration of the block. Raise UnavailableError if it
+    fails to start.
+    """
     python = await asyncio.to_thread(python_of, system)
     can_choose = not system.package or "uvloop" in system.package.split()
     settings = options if can_choose else {**options, "uvloop": False}
@@ -99,7 +103,7 @@ async def running(system: System, setup: str, options: Options) -> AsyncIterator
 
 
 class Comparison:
-    """Measures operations of one group in several systems."""
+    """A benchmark that runs one group's workloads on several systems in alternating rounds."""
 
     def __init__(
         self, group: str, operations: Iterable[Operation], rounds: int, complain: Callable[[str], None]
@@ -111,7 +115,7 @@ class Comparison:
         self._running: list[Running] = []
 
     async def run(self, systems: Sequence[System], options: Options, show: Callable[[Result], None]) -> None:
-        """Calls `show` after each operation, also after one that was interrupted."""
+        """Measure each workload and pass its result to `show`, including a partial result if interrupted."""
         for setup, operations in groupby(self._operations, lambda operation: operation.setup or self._group):
             async with AsyncExitStack() as stack:
                 self._running.clear()

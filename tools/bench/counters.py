@@ -15,18 +15,20 @@ from bench.worker import Request, Roles, Sample, Worker, repeated
 
 KEYS: Final = 1000
 IN_FLIGHT: Final = 64
-"""At most this many calls are open at a time."""
+"""The maximum number of concurrent calls."""
 CLIENTS: Final = 32
 """The number of clients in `add_by_clients`, each with one call in flight."""
 OBSERVERS: Final = 1000
 
 
 class Counters:
-    """Measures the counters of a system, and checks them against the acknowledged increments.
+    """The counter workload, which times a system and verifies its counters against the acknowledged increments.
 
-    `add` adds one to the counter with a number below KEYS, and `read` returns it. Each counter starts at zero.
-    `servers` tells the processes of the servers before each measurement. `add_alone` is `add` by a client
-    without another open call, if that differs.
+    Args:
+        add: Increments the counter with a given key below `KEYS`. Counters start at zero.
+        read: Returns the value of a counter.
+        servers: Returns the servers' process ids by role. It is called before each measurement.
+        add_alone: Like `add`, but through a client with no other call in flight. Defaults to `add`.
     """
 
     def __init__(
@@ -43,7 +45,7 @@ class Counters:
         self._keys = cycle(Random(0).choices(range(KEYS), k=100 * KEYS))
 
     async def measure(self, request: Request) -> Sample | None:
-        """Raises RuntimeError if a counter is wrong. Only the requested work is timed."""
+        """Time the requested workload, then verify the counters. Raise RuntimeError if one is wrong."""
         if not any(self._acknowledged):  # so that no measurement creates a counter
             await for_each(range(KEYS), lambda key: self._increment(self._add, key))
         works = {

@@ -1,7 +1,7 @@
-"""The group `large`: one member whose store is 17 times its memory limit, and one that keeps it in memory.
+"""The `large` group, which compares a store 17 times its memory limit with one held entirely in memory.
 
 Filling the store with messages would take most of an hour, so its snapshot is generated and restored like a
-backup. `main` runs a member.
+backup. `main` runs a cluster member.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from casty.values.packing import pack_values
 
 KEYS: Final = 10_000_000
 KEYS_MIN: Final = 20_000
-"""Fewer keys would hardly exceed LIMIT_BYTES_MIN."""
+"""The smallest allowed `--keys`. A store with fewer keys would barely exceed `LIMIT_BYTES_MIN`."""
 LIMIT_BYTES: Final = 256 << 20
 """The `max_store_size` for KEYS keys. It scales with the number of keys."""
 LIMIT_BYTES_MIN: Final = 2 << 20
 UNLIMITED_BYTES: Final = 1 << 40
 
 VALUE_BYTES: Final = 424
-"""With its key and framing, a row takes about 470 bytes."""
+"""The size of each row's value. With its key and framing, a row takes about 470 bytes."""
 ROWS_PER_MESSAGE: Final = 20
 MESSAGES_IN_FLIGHT: Final = 16
 
@@ -56,7 +56,7 @@ TRANSFERS: Final = 300
 
 
 class Archive(ReplicatedActor[list[int]]):
-    """Read and change the given rows of a large table. The first message creates row 0."""
+    """An actor that reads and updates the given rows of a large table. Its first message creates row 0."""
 
     def __init__(self) -> None:
         self.rows = Table[str, bytes]()

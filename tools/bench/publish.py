@@ -18,7 +18,7 @@ CHART: Final = "casty/docs/figures/speed.svg"
 PAGE: Final = "casty/docs/reference/limits.md"
 CAPACITY_PAGE: Final = "casty/docs/operations/capacity.md"
 BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-"""A part of a page that is written from the results. It names its function in `block_of`, and groups."""
+"""A generated block in a manual page. Its marker names a table kind from `block_of`, followed by groups."""
 
 
 def section_of(results: Sequence[Result], figures: Sequence[Figure], notes: list[str]) -> Section:
@@ -42,7 +42,7 @@ def _bar_of(result: Result, name: str) -> Bar:
 
 
 def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
-    """Replaces these groups in the results, keeps the others, and writes the chart and the pages."""
+    """Merge the measured groups into `published.json`, and regenerate the chart and the manual's tables."""
     sections: dict[str, Section] = json.loads((root / RESULTS).read_text(encoding="utf-8")) | measured
     for page in (root / PAGE, root / CAPACITY_PAGE):
         text = BLOCK.sub(

@@ -1,6 +1,6 @@
-"""The groups `replicated`, `check` and `jobs`: what many actors, rows, timers and jobs cost, and the targets.
+"""The `replicated`, `check` and `jobs` groups, which measure the cost of many actors, rows, timers and jobs.
 
-Each measurement has a new cluster with default options. `main` runs one of its members.
+Each measurement starts a new cluster with default options. `main` runs one of its members.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ from casty import (
 from casty.cli.console import program
 
 ACTORS: Final = 1_000_000
-"""The targets are for this many actors, and for a tenth as many rows and timers."""
+"""The number of actors that the targets assume. They assume a tenth as many rows and timers."""
 
 BATCH_SIZE: Final = 1000
-"""One message creates at most this many actors or rows."""
+"""The maximum number of actors or rows that one message creates."""
 
 MESSAGES: Final = 200
-"""In one round with a table."""
+"""The number of messages per round when comparing CPU costs."""
 
 JOBS: Final = 1000
 JOB_SECONDS: Final = 0.3
 CONCURRENCY: Final = 100
 
 JOBS_PER_MESSAGE: Final = 100
-"""Few enough to stay within the transaction timeout on a busy machine."""
+"""The number of jobs that one message enqueues, which must fit in the transaction timeout on a busy machine."""
 
 LONG_BACKLOG: Final = 20_000
 SHORT_BACKLOG: Final = 100
@@ -77,7 +77,7 @@ class Device(ReplicatedActor[float]):
 
 
 class Factory(ReplicatedActor[tuple[int, float]]):
-    """Send one message to each of several new devices, whose keys start with this actor's key."""
+    """An actor that creates `count` devices by sending each a message. Their keys start with its own key."""
 
     async def receive(self, msg: tuple[int, float], ctx: ReplicatedContext[tuple[int, float]]) -> None:
         count, message = msg
@@ -86,7 +86,7 @@ class Factory(ReplicatedActor[tuple[int, float]]):
 
 
 class Ledger(ReplicatedActor[tuple[int, ...]]):
-    """Adds one to each of these rows."""
+    """An actor that increments each table row named in a message."""
 
     def __init__(self) -> None:
         self.rows = Table[int, int]()
@@ -105,14 +105,16 @@ class Call(Job[None]):
 
 @dataclass(frozen=True)
 class Finished(Query[int]):
-    """How many calls have succeeded."""
+    """A query for the number of a caller's jobs that have finished."""
 
 
 type CallerMessage = tuple[int, float] | Done[Call] | Finished
 
 
 class Caller(ReplicatedActor[CallerMessage]):
-    """Enqueue a number of provider calls of the given duration."""
+    """An actor that enqueues `count` simulated provider calls of a given duration, and counts those that
+    finish.
+    """
 
     def __init__(self) -> None:
         self.finished = 0
@@ -129,7 +131,7 @@ class Caller(ReplicatedActor[CallerMessage]):
 
 
 class Cluster(NamedTuple):
-    """Members in processes of their own, and a node in this process that is not a member."""
+    """A cluster whose members run in subprocesses, with a non-member node in this process as its client."""
 
     members: list[Child]
     client: DistributedActorSystem
@@ -139,7 +141,7 @@ class Cluster(NamedTuple):
         await actor.ask(message, timeout=TIMEOUT_SECONDS)
 
     async def create(self, count: int, message: float) -> None:
-        """Returns when this many devices have handled the message."""
+        """Create `count` device actors by sending each `message`, and wait until they all exist."""
         for key, batch in enumerate(batched(range(count), BATCH_SIZE)):
             await self.ask(f"factory/{key}", (len(batch), message))
             async with asyncio.timeout(TIMEOUT_SECONDS):
@@ -158,7 +160,7 @@ class Cluster(NamedTuple):
         return [await member.command("report") for member in self.members]
 
     async def cpu_seconds(self) -> float:
-        """Of all members together."""
+        """Return the total CPU time that all members have used, in seconds."""
         return float(sum(report["cpu"] for report in await self.reports()))
 
 
@@ -180,7 +182,10 @@ async def cluster_of(nodes: int, system: System = CASTY) -> AsyncIterator[Cluste
 
 
 async def many_actors(cluster: Cluster, count: int) -> list[Figure]:
-    """One member after the other takes a snapshot, while messages follow each other without a pause."""
+    """Measure peak memory, message delay during snapshots, and failover time with `count` actors.
+
+    Each member takes a snapshot in turn while the client sends messages back to back.
+    """
     await cluster.create(count, 0.0)
     longest = 0.0
     for member in cluster.members:
@@ -226,7 +231,9 @@ async def failover_seconds(cluster: Cluster) -> dict[str, float]:
 
 
 async def checks(cluster: Cluster, count: int) -> list[Figure]:
-    """The leader and a follower check their stores, while messages follow each other without a pause."""
+    """Measure the compatibility check of `count` actors on the leader and a follower, under continuous
+    messages.
+    """
     await cluster.create(count, 0.0)
     figures: list[Figure] = []
     members = {
@@ -249,7 +256,7 @@ async def checks(cluster: Cluster, count: int) -> list[Figure]:
 
 
 async def large_table(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
-    """The two actors take turns. Each message changes one random row."""
+    """Compare the CPU cost of updating a random row in a table of `count` rows with that in a table of ten."""
     rng, sizes = Random(0), {"ledger/small": 10, "ledger/large": count}
     for name, size in sizes.items():
         for rows in batched(range(size), BATCH_SIZE):
@@ -266,7 +273,7 @@ async def large_table(cluster: Cluster, count: int, rounds: int) -> list[Figure]
 
 
 async def waiting_timers(cluster: Cluster, count: int, seconds: float) -> list[Figure]:
-    """Each timer belongs to another actor, and is due in a day."""
+    """Measure the idle CPU usage of a cluster in which `count` actors each have a timer due in a day."""
     await cluster.create(count, 86_400.0)
     await asyncio.sleep(seconds / 5)  # the followers apply the last entries
     before = await cluster.reports()
@@ -280,14 +287,16 @@ async def waiting_timers(cluster: Cluster, count: int, seconds: float) -> list[F
 
 
 def by_role(reports: list[dict[str, Any]], name: str) -> list[tuple[str, float]]:
-    """The value of the leader, and the highest one of a follower."""
+    """Return the maximum of the report field `name` for each role, with the leader first."""
     roles = sorted({report["role"] for report in reports}, reverse=True)
     return [(role, max(report[name] for report in reports if report["role"] == role)) for role in roles]
 
 
 async def many_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
-    """From the enqueueing to the last `Done`. The worker is a light client; a job that hangs has one more
-    place."""
+    """Measure the time to enqueue and finish `count` jobs, both alone and beside a job that hangs.
+
+    The worker runs in a client, and gets one extra slot for the hanging job.
+    """
 
     async def call(job: Call, ctx: JobContext) -> None:
         await asyncio.sleep(job.seconds)
@@ -313,7 +322,9 @@ async def many_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
 
 
 async def waiting_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
-    """Two clusters take turns. Neither has a worker, and one has the backlog."""
+    """Compare the CPU cost of messages in a cluster with a backlog of `count` jobs with that in an
+    empty one.
+    """
     for number, batch in enumerate(batched(range(count), BATCH_SIZE)):
         await cluster.enqueue(f"caller/{number}", len(batch))
 
@@ -379,7 +390,7 @@ async def start_position(cluster: Cluster, caller: str) -> int:
 
 
 type Part = Callable[[Cluster, int, int], Awaitable[list[Figure]]]
-"""A measurement. It gets the number of actors, and the rounds."""
+"""A benchmark function, which takes a fresh cluster, the number of actors and the number of rounds."""
 
 GROUPS: Final[dict[str, list[Part]]] = {
     "replicated": [
@@ -399,7 +410,7 @@ GROUPS: Final[dict[str, list[Part]]] = {
 
 
 async def measure(group: str, actors: int, nodes: int, rounds: int, show: Callable[[Figure], None]) -> None:
-    """Calls `show` with each figure. The quiet members are measured for one second a round."""
+    """Run each benchmark of a group on a new cluster, and pass each resulting figure to `show`."""
     for part in GROUPS[group]:
         async with cluster_of(nodes) as cluster:
             for figure in await part(cluster, actors, rounds):
@@ -407,7 +418,9 @@ async def measure(group: str, actors: int, nodes: int, rounds: int, show: Callab
 
 
 async def serve(nodes: str, *seeds: str) -> None:
-    """Runs a member. It answers the lines `snapshot`, `check` and `report` until its standard input ends."""
+    """Run a member that answers the commands `snapshot`, `check` and `report` until its standard
+    input closes.
+    """
     with tempfile.TemporaryDirectory() as folder:
         system = DistributedActorSystem("127.0.0.1", 0, seeds, int(nodes), persistence_dir=folder)
         for kind in (Device, Factory, Ledger, Caller):
@@ -425,7 +438,10 @@ async def serve(nodes: str, *seeds: str) -> None:
 
 
 async def check_of(system: DistributedActorSystem) -> dict[str, float]:
-    """A further class makes the member check its whole store again. The times are in seconds."""
+    """Trigger a full compatibility check by registering another actor type, and time it.
+
+    Return the elapsed time, the CPU time and the longest event loop iteration ("slice"), in seconds.
+    """
     system.replicate("more", Device)
     check = engine_of(system).check
     await asyncio.sleep(0)
@@ -438,7 +454,7 @@ async def check_of(system: DistributedActorSystem) -> dict[str, float]:
 
 
 def report_of(system: DistributedActorSystem) -> dict[str, object]:
-    """The peak of the resident memory is in bytes, and the times are in seconds."""
+    """Return this member's role, its peak resident memory in bytes, and its CPU time and clock in seconds."""
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
     role = "the leader" if system.is_leader else "a follower"
     return {"role": role, "peak": peak, "cpu": time.process_time(), "time": time.monotonic()}

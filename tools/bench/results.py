@@ -1,4 +1,4 @@
-"""Summary statistics for benchmark samples: medians, quartiles and ratios. Pure."""
+"""Summary statistics for benchmark samples: medians, quartiles and ratios."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bench.worker import Sample
 
 
 class Quartiles(NamedTuple):
-    """The middle half of some values."""
+    """The first quartile, median and third quartile of a set of values."""
 
     low: float
     median: float
@@ -21,7 +21,7 @@ class Quartiles(NamedTuple):
 
     @classmethod
     def of(cls, values: Iterable[float]) -> Quartiles:
-        """Raises ValueError without values."""
+        """Compute the quartiles of `values`. Raise ValueError if there are none."""
         match list(values):
             case []:
                 raise ValueError("quartiles need at least one value")
@@ -32,16 +32,16 @@ class Quartiles(NamedTuple):
 
 
 class Figure(NamedTuple):
-    """One result and its target."""
+    """A single measurement with its title, unit and optional target."""
 
     title: str
     value: float | None
-    """None if it was not measured."""
+    """The measured value, or None if the measurement was skipped."""
     target: float | None
-    """None if the figure is only informative."""
+    """The value to reach, or None if the figure is only informational."""
     unit: str
     is_minimum: bool = False
-    """Whether the target is the lowest value that is good enough, and not the highest."""
+    """Whether the target is a lower bound rather than an upper bound."""
 
     def __str__(self) -> str:
         if self.target is None:
@@ -55,7 +55,7 @@ class Figure(NamedTuple):
 
 @dataclass(frozen=True)
 class Result:
-    """The samples of one operation by the name of the system, at least one each, in the order of the rounds."""
+    """The samples of one workload, by system name. Each system has at least one, in round order."""
 
     group: str
     work: str
@@ -63,11 +63,11 @@ class Result:
     samples: Mapping[str, Sequence[Sample]]
 
     def rate(self, name: str) -> Quartiles:
-        """Operations a second."""
+        """Return the quartiles of a system's throughput, in operations per second."""
         return Quartiles.of(map(rate_of, self.samples[name]))
 
     def duration(self, name: str) -> float:
-        """The median seconds of one operation."""
+        """Return a system's median latency per operation, in seconds."""
         return statistics.median(sample["median"] for sample in self.samples[name])
 
     def percentile(self, name: str, percent: float) -> float:
@@ -78,7 +78,9 @@ class Result:
         return next(float(duration) for duration, rank in ranks if 100 * rank >= percent * counts.total())
 
     def cpu(self, name: str) -> dict[str, float]:
-        """The median processor seconds of one operation, by the role of the process."""
+        """Return a system's median CPU seconds per operation, for each process role that appears in every
+        sample.
+        """
         samples = self.samples[name]
         roles = set.intersection(*(set(sample["cpu"]) for sample in samples))
         return {
@@ -88,7 +90,9 @@ class Result:
         }
 
     def ratio(self, name: str, other: str) -> Quartiles:
-        """How many times as fast the first system is as the other one, from the samples of the same rounds."""
+        """Return the quartiles of `name`'s throughput divided by `other`'s, comparing samples of the same
+        round.
+        """
         pairs = zip(self.samples[name], self.samples[other], strict=False)
         return Quartiles.of(rate_of(one) / rate_of(two) for one, two in pairs)
 

@@ -1,6 +1,6 @@
-"""The transfers and the checkouts of the group `client`, with the checks of their results.
+"""The transfer and checkout workloads of the `client` group, which also verify the stored results.
 
-This module uses the standard library only, like `bench.worker`.
+This module uses only the standard library, like `bench.worker`.
 """
 
 from __future__ import annotations
@@ -14,19 +14,23 @@ from bench.counters import KEYS, for_each
 from bench.worker import Request, Roles, Sample, Worker, repeated
 
 BALANCE: Final = 10**9
-"""Of a new account, in cents."""
+"""The initial balance of each account, in cents."""
 STOCK: Final = 10**9
-"""Of a new product."""
+"""The initial stock of each product."""
 
 type Transfer = Callable[[str, int, int, int], Awaitable[object]]
 
 
 class Transfers:
-    """Moves money between KEYS accounts, and checks the balance and the postings of each.
+    """The transfer workload, which moves money between `KEYS` accounts and verifies their balances and
+    postings.
 
-    `transfer` takes an id, two accounts and cents. It stores one posting for the first account. `audit` returns
-    the balance of an account and the number of its postings. `transfer_alone` is like `transfer`, but uses a
-    connection that no concurrent call shares. It can be left out if `transfer` already does that.
+    Args:
+        transfer: Takes an id, a source, a destination and cents. It must store one posting for the source.
+        audit: Returns an account's balance and number of postings.
+        servers: Returns the servers' process ids by role.
+        transfer_alone: Like `transfer`, but on a connection with no other call in flight. Defaults to
+        `transfer`.
     """
 
     def __init__(
@@ -45,7 +49,7 @@ class Transfers:
         self._random, self._numbers = Random(0), count()
 
     async def measure(self, request: Request) -> Sample | None:
-        """Raises RuntimeError if an account is wrong. Only the requested work is timed."""
+        """Time the requested workload, then verify every account. Raise RuntimeError if one is wrong."""
         if not any(self._postings):  # so that no measurement creates an account
             await for_each(range(KEYS), lambda key: self._move(self._transfer, key, (key + KEYS // 2) % KEYS))
         works = {
@@ -76,10 +80,13 @@ class Transfers:
 
 
 class Checkouts:
-    """Orders three of KEYS products, and checks the stock of each product and the receipt of each order.
+    """The checkout workload, which orders three of `KEYS` products at a time and verifies stocks and receipts.
 
-    `checkout` takes an id and the products, and returns when the order has stored `receipt_of` its id.
-    `receipt` reads that of an order, and `stock` that of a product.
+    Args:
+        checkout: Takes an order id and products, and returns once the order has stored `receipt_of(id)`.
+        receipt: Returns an order's stored receipt.
+        stock: Returns a product's remaining stock.
+        servers: Returns the servers' process ids by role.
     """
 
     def __init__(
@@ -95,7 +102,7 @@ class Checkouts:
         self._random, self._numbers = Random(0), count()
 
     async def measure(self, request: Request) -> Sample | None:
-        """Raises RuntimeError if a product or an order is wrong. Only the requested work is timed."""
+        """Time the checkouts, then verify every product and new order. Raise RuntimeError if one is wrong."""
         works = {"checkout": repeated(self._order)}
         sample = await Worker(works, others=await self._servers(), role="client").measure(request)
         await for_each(range(KEYS), self._check_stock)
@@ -120,5 +127,5 @@ class Checkouts:
 
 
 def receipt_of(order: str) -> str:
-    """The result of the job of a checkout."""
+    """Return the receipt that an order's payment job is expected to produce."""
     return f"receipt for {order}"

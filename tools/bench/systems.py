@@ -1,6 +1,6 @@
-"""The systems that are compared, and the environments that their packages are installed in.
+"""The systems that the benchmark compares, and the virtual environments that they are installed in.
 
-Each peer has an environment of its own, because one of them is named `casty`, too.
+Each peer gets its own environment, because one of them is also named `casty`.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ ENVIRONMENTS: Final = ROOT / ".bench"
 
 
 class MissingError(Exception):
-    """A system cannot be measured here."""
+    """A system cannot be measured, because it is not installed or its worker process failed."""
 
 
 class System(NamedTuple):
-    """Something to measure."""
+    """A system to benchmark, and what is needed to install and run it."""
 
     name: str
     module: str
-    """In `bench/peers/`. It has a function for each setup."""
+    """The system's adapter module in `bench/peers/`, which has a function for each name in `setups`."""
     setups: tuple[str, ...]
     package: str = ""
-    """What pip installs, separated by spaces; empty if the environment of this tool has it."""
+    """The space-separated pip requirements, or an empty string to use the current environment."""
     program: str = ""
-    """A program that must be installed."""
+    """An executable that must already be installed, if any."""
     unsupported: tuple[str, ...] = ()
-    """Operations of its setups that it does not have."""
+    """The workloads to skip because the system does not support them."""
     note: str = ""
-    """What differs from Casty."""
+    """A footnote that explains how the system differs from Casty."""
     client_note: str = ""
-    """How it does the work of the group `client`."""
+    """A footnote that explains how the system implements the workloads of the `client` group."""
     checkout: str = ""
-    """The folder with the package `casty`, if it is not that of this tool."""
+    """The directory to import `casty` from, or an empty string for this checkout."""
 
 
 CASTY: Final = System("Casty", "casty", ("client", "observers", "local", "remote", "log"))
@@ -103,9 +103,10 @@ PEERS: Final = (
 
 
 def python_of(system: System) -> str:
-    """The interpreter that runs this system. Installs the system first if necessary.
+    """Return the path of the Python interpreter for a system, creating its virtual environment if necessary.
 
-    Raises MissingError if a program is missing or the installation fails.
+    Raises:
+        UnavailableError: A required program is missing, or the installation failed.
     """
     if system.program and find_program(system.program) is None:
         raise MissingError(f"the program {system.program} is not installed")
@@ -123,13 +124,16 @@ def python_of(system: System) -> str:
 
 
 def variables_of(system: System) -> dict[str, str]:
-    """With these, its processes find this package, and never the packages of the directory they start in."""
+    """Return environment variables that let a system's processes import `bench` and the right `casty`.
+
+    They also keep the working directory off the import path.
+    """
     path = os.pathsep.join(filter(None, (str(ROOT / "tools"), system.checkout)))
     return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
 
 
 def version_of(system: System) -> str:
-    """As the package or the program tells it; empty if it has none."""
+    """Return the version reported by a system's program or package, or an empty string if it has none."""
     if system.program and system != DBOS:
         command = [find_program(system.program) or system.program, "--version"]
         told = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)

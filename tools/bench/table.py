@@ -31,7 +31,7 @@ def title_of(result: Result) -> str:
 
 
 def table_of(result: Result) -> str:
-    """A line for each system."""
+    """Format one workload's result as a text table with a row per system."""
     lines = [f"\n{title_of(result):<44}{'a second':>10}{'median':>11}{'99 %':>11}   {'Casty is':<25}CPU time"]
     for name in result.samples:
         cpu = ", ".join(f"{role} {shown(seconds)}" for role, seconds in result.cpu(name).items())
@@ -46,7 +46,7 @@ def table_of(result: Result) -> str:
 
 
 def shown(seconds: float, digits: int = 3) -> str:
-    """A duration with its unit."""
+    """Format a duration in a suitable unit from seconds to nanoseconds, with `digits` significant digits."""
     seconds = float(f"{seconds:.{digits}g}")
     for unit, size in (("s", 1.0), ("ms", 1e-3), ("µs", 1e-6)):
         if seconds >= size:

@@ -1,4 +1,6 @@
-"""The targets of the group `client`: ratios from one run, and the cost of idle clients."""
+"""The performance targets of the `client` group: ratios between systems in one run, and the cost of idle
+clients.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ RATIOS: Final = (
     ("client", "add", 64, BASELINE, 1),
     ("client", "checkout", 64, BASELINE, 1),
 )
-"""A group, a work, the calls in flight, another system, and the lowest ratio of Casty's rate to its rate."""
+"""The throughput targets, as (group, workload, calls in flight, other system, minimum ratio of Casty to it)."""
 
 CPU_RATIOS: Final = (("audit", "query of an account", 0.5), ("checkout", "checkout", 1.15))
 """A workload, its title, and the highest acceptable ratio of the leader's CPU time to the baseline's.
@@ -30,7 +32,9 @@ IDLE_PERCENT: Final = 2
 
 
 def ratios_of(results: Sequence[Result]) -> Iterator[Figure]:
-    """A figure for each target. It has no value unless both systems were measured."""
+    """Yield a figure for each throughput and CPU target. Its value is None unless both systems were
+    measured.
+    """
     measured = {(result.group, result.work, result.in_flight): result for result in results}
     for group, work, in_flight, other, target in RATIOS:
         result = measured.get((group, work, in_flight), Result(group, work, in_flight, {}))
@@ -47,9 +51,12 @@ def ratios_of(results: Sequence[Result]) -> Iterator[Figure]:
 
 
 async def idle_clients(options: Options, seconds: float) -> Figure:
-    """All processor time of the leader counts, also that of its heartbeats. Only Linux tells it.
+    """Measure the leader's CPU usage, including heartbeats, while idle clients are connected.
 
-    Raises MissingError if the cluster or a client fails.
+    The figure has a value only on Linux.
+
+    Raises:
+        UnavailableError: The cluster or a client failed.
     """
     async with running(CASTY, "idle", options) as process:
         sample = await process.measure(Operation("idle", seconds=seconds))

@@ -1,8 +1,8 @@
-"""A benchmark worker process, which runs operations on request and reports their cost.
+"""A benchmark worker process, which runs workloads on request and reports their cost.
 
-`python -m bench.peers MODULE ROLE OPTIONS` runs the function ROLE of `bench/peers/MODULE.py`. Such a function
-is an async context manager that yields something `Measured`. This module uses the standard library only,
-because the systems have environments of their own.
+`python -m bench.peers MODULE ROLE OPTIONS` runs the function ROLE in `bench/peers/MODULE.py`, which must be an
+async context manager that yields a `Measurable`. This module uses only the standard library, because each
+system runs in its own virtual environment.
 """
 
 from __future__ import annotations
@@ -26,71 +26,71 @@ from typing import Any, Final, Protocol, TypedDict, cast
 from child import Child, read_line, start
 
 TIMEOUT_SECONDS: Final = 60
-"""A process ends if one measurement takes this long."""
+"""The time limit for one measurement, after which the worker process is killed."""
 
 type Work = Callable[[int], Awaitable[object]]
-"""Does an operation this many times, one after the other."""
+"""A function that performs an operation a given number of times, sequentially."""
 
 type Roles = Mapping[str, Sequence[int | tuple[int, ...]]]
-"""The ids of processes by their role. A tuple is one server that consists of several processes."""
+"""Process ids by role, such as "leader". A tuple stands for one server made up of several processes."""
 
 
 class Options(TypedDict):
-    """What the command line says about the operations."""
+    """The command-line options that are passed on to worker processes."""
 
     nodes: int
     command: dict[str, str]
     tls: str
-    """The folder of the certificates; empty without TLS."""
+    """The directory with the TLS certificates, or an empty string to disable TLS."""
     uvloop: bool
     clients: int
-    """How many idle clients."""
+    """The number of idle clients to connect."""
 
 
 class Request(TypedDict):
-    """One measurement."""
+    """A request for a worker to run one workload for a given time."""
 
     work: str
     batch: int
-    """How many operations to do between two looks at the clock."""
+    """The number of operations between two readings of the clock."""
     in_flight: int
     seconds: float
 
 
 class Sample(TypedDict):
-    """The result of one measurement."""
+    """The result of running one workload for one round."""
 
     count: int
-    """How many operations were done."""
+    """The number of operations completed."""
     seconds: float
     median: float
     """The median duration of one operation, in seconds."""
     durations: dict[str, int]
-    """How many batches had which duration for one operation: seconds, with two digits."""
+    """A latency histogram: the number of batches by their seconds per operation, to two significant digits."""
     cpu: dict[str, float]
-    """The processor time that they took, in seconds, by the role of the process. Of several processes with the
-    same role it is the mean.
-    """
+    """The CPU seconds used, by process role. For a role with several servers, this is their mean."""
 
 
 class Measured(Protocol):
-    """What the functions in the modules of the systems yield."""
+    """The interface of the objects that the setup functions in `bench.peers` yield."""
 
     ready: str
     """The line that the process prints when it is ready, such as its address."""
 
     async def measure(self, request: Request) -> Sample | None:
-        """Return None if this process is not the leader."""
+        """Run the requested workload and return its sample, or None if it needs the leader and this is a
+        follower.
+        """
 
 
 @dataclass
 class Worker:
-    """Operations that this process can do."""
+    """A set of named workloads that run and are timed in this process."""
 
     works: Mapping[str, Work] = field(default_factory=dict[str, "Work"])
     ready: str = "ready"
     others: Roles = field(default_factory=dict[str, "Sequence[int]"])
-    """The other processes that take part."""
+    """The other processes whose CPU time is included in each sample."""
     role: str = "caller"
     leads: Callable[[], bool] = lambda: True
 
@@ -130,14 +130,16 @@ def repeated(call: Callable[[], Awaitable[object]]) -> Work:
 
 
 class Cluster:
-    """Members in processes of their own. The leader does the operations."""
+    """A cluster of worker processes, whose current leader runs the workloads."""
 
     def __init__(self, members: Sequence[Child]) -> None:
         self.ready = "ready"
         self._members = members
 
     async def measure(self, request: Request) -> Sample:
-        """Waits until a member leads."""
+        """Send the request to all members until one is the leader. Return its sample, with the followers' CPU
+        time.
+        """
         while True:
             times = [CpuTimes({"follower": [member.pid]}) for member in self._members]
             samples = await asyncio.gather(*(ask(member, request) for member in self._members))
@@ -151,7 +153,7 @@ class Cluster:
 
 
 async def ask(child: Child, request: Request) -> Sample | None:
-    """Lets another process measure. Raises RuntimeError with its reason if that fails."""
+    """Send a measurement request to a worker process and return its sample. Raise RuntimeError if it fails."""
     answer = await child.command(json.dumps(request))
     if answer and "error" in answer:
         raise RuntimeError(answer["error"])
@@ -159,14 +161,16 @@ async def ask(child: Child, request: Request) -> Sample | None:
 
 
 class CpuTimes:
-    """The processor time that other processes take from now on. Only Linux tells it."""
+    """A meter for the CPU time that other processes use after its creation. It reports nothing
+    except on Linux.
+    """
 
     def __init__(self, roles: Roles) -> None:
         self._roles = roles if sys.platform == "linux" else {}
         self._before = {role: self._now(role) for role in self._roles}
 
     def spent(self) -> dict[str, float]:
-        """In seconds, by role: the mean of its servers. A process that has ended counts as zero."""
+        """Return the mean CPU seconds per server for each role. A process that has exited counts as zero."""
         return {
             role: sum(now - self._before[role][pid] for pid, now in self._now(role).items()) / len(servers)
             for role, servers in self._roles.items()
@@ -183,25 +187,29 @@ class CpuTimes:
 
 
 async def colleague(module: str, role: str, options: Options, **details: Any) -> Child:
-    """Starts another process of the same system. `details` are keyword arguments of its function."""
+    """Start another worker process, which calls the function `role` in `module` with `options` and
+    `details`.
+    """
     return await start("-m", "bench.peers", module, role, json.dumps({"options": options, **details}))
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are free now, for systems that cannot choose their own."""
+    """Return `count` ports that are currently free, for systems that cannot bind an ephemeral port."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return [each.getsockname()[1] for each in sockets]
 
 
 def find_program(name: str) -> str | None:
-    """The path of a program. Debian keeps those of PostgreSQL outside of PATH."""
+    """Return the path of an executable, or None. Also search where Debian installs PostgreSQL, outside PATH."""
     folders = [*os.get_exec_path(), *sorted(glob("/usr/lib/postgresql/*/bin"), reverse=True)]
     return shutil.which(name, path=os.pathsep.join(folders))
 
 
 async def serve(opened: AbstractAsyncContextManager[Measured]) -> None:
-    """Measures what standard input says, until it ends or a measurement fails."""
+    """Answer each JSON request on standard input with a sample, until the input closes or a
+    measurement fails.
+    """
     async with opened as measured:
         print(measured.ready, flush=True)
         while line := await read_line():

@@ -1,4 +1,4 @@
-"""`python tools/deploy_check`."""
+"""The entry point for `python tools/deploy_check`."""
 
 from deploy_check.cli import main
 

@@ -1,4 +1,4 @@
-"""The command line: runs the checks one after the other."""
+"""The command line of `tools/dev deploy-check`, which runs the selected checks in sequence."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ CHECKS: Final = {
     "kubernetes": (static.check_kubernetes, ["etcd", "kube-apiserver", "kubectl"]),
     "alerts": (live.check_alerts, ["prometheus", "promtool", "mount"]),
 }
-"""Each check, and the programs that it needs."""
+"""The function and the required programs of each check, by name."""
 
 
 @program
 def main() -> int:
-    """Ends with 1 at the first failure, and keeps its logs."""
+    """Run the selected checks. At the first failure, keep its logs and return exit status 1."""
     parser = argparse.ArgumentParser(prog="tools/dev deploy-check", description="Checks casty/docs/deploy.")
     parser.add_argument("check", nargs="*", help=f"{', '.join(CHECKS)} (default: all)")
     parser.add_argument("--write", action="store_true", help="only regenerate the alerts page")

@@ -1,4 +1,4 @@
-"""Reads the deployment files, and writes the alert rules into their page. Needs no other program."""
+"""Parses the deployment files and generates the manual's alerts page, without any external program."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MARK: Final = "<!-- The rest is generated from alerts.yml. -->\n"
 
 
 class Launch(NamedTuple):
-    """How a file starts `casty`."""
+    """The arguments and environment variables with which a deployment file starts `casty`."""
 
     arguments: list[str]
     environment: dict[str, str]
@@ -28,12 +28,12 @@ def text_of(name: str) -> str:
 
 
 def rules() -> list[dict[str, Any]]:
-    """The alert rules."""
+    """Return the Prometheus alert rules in `alerts.yml`."""
     return [rule for group in yaml.safe_load(text_of("alerts.yml"))["groups"] for rule in group["rules"]]
 
 
 def page() -> str:
-    """The page of the alerts as it should be: its introduction, and a section for each rule."""
+    """Return the up-to-date alerts page: its handwritten introduction, followed by a section for each rule."""
     parts = [PAGE.read_text(encoding="utf-8").partition(MARK)[0] + MARK]
     for rule in rules():
         notes = rule["annotations"]
@@ -50,13 +50,16 @@ def unit(name: str = "casty.service") -> Launch:
 
 
 def image() -> Launch:
-    """What the image starts."""
+    """Return the default command of the container image."""
     text = text_of("Containerfile")
     return Launch(json.loads(_after("CMD ", text)), _variables(_after("ENV ", text)))
 
 
 def pod(number: int) -> Launch:
-    """What a pod in the namespace "shop" starts. `$(NAME)` is an earlier variable, as in Kubernetes."""
+    """Return the command of the StatefulSet's pod `number` in the namespace "shop".
+
+    `$(NAME)` is expanded to the value of an earlier variable, as Kubernetes does.
+    """
     (found,) = (
         each for each in yaml.safe_load_all(text_of("statefulset.yaml")) if each["kind"] == "StatefulSet"
     )
@@ -70,7 +73,7 @@ def pod(number: int) -> Launch:
 
 
 def _after(start: str, text: str) -> str:
-    """The rest of all lines with this start."""
+    """Join the remainders of all lines in `text` that begin with `start`."""
     return " ".join(line.removeprefix(start) for line in text.splitlines() if line.startswith(start))
 
 

@@ -1,7 +1,7 @@
-"""Prometheus scrapes three node processes. Seven faults are caused, one after the other.
+"""Tests the alert rules by injecting faults, one at a time, into three nodes that Prometheus scrapes.
 
-Each fault must fire its alert and show in `casty status`. After its repair, no alert may be left. The rules are
-those of `alerts.yml` with shorter times; their thresholds are the same.
+Each fault must fire its alert and appear in `casty status`, and all alerts must clear once it is repaired. The
+rules are those in `alerts.yml`, with shorter durations but the same thresholds.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from stress.nodes import CheckError, Nodes
 NAMES: Final = ("n1", "n2", "n3")
 
 WAIT_SECONDS: Final = 150.0
-"""For each expected state. The outbox and the jobs need a minute."""
+"""How long to wait for each expected state. The outbox and job alerts take a minute to fire."""
 
 DISK_SIZE: Final = "64m"
-"""Of the tmpfs of each node."""
+"""The size of each node's tmpfs."""
 
 
 class Cluster:
@@ -48,11 +48,11 @@ class Cluster:
         """It exists once the nodes have started."""
 
     def files(self, name: str) -> list[str]:
-        """The certificate, the key and the authority."""
+        """Return the paths of the certificate and key for `name`, and of the CA certificate."""
         return [str(self.nodes.folder / "tls" / file) for file in (f"{name}.pem", f"{name}.key", "ca.pem")]
 
     def certify(self, name: str, role: str) -> None:
-        """Makes a certificate, or replaces it."""
+        """Issue or replace the certificate for `name`."""
         folder = self.nodes.folder / "tls"
         run(sys.executable, "-m", "casty", "certificates", folder, f"--{role}={name}")
 
@@ -61,7 +61,9 @@ class Cluster:
         await self.nodes.start(name, {"http": self.http[name]}, tls=self.files(name), persistence_dir=directory)
 
     async def casty(self, *arguments: str) -> str:
-        """The output of a command of the administrator."""
+        """Run a `casty` command with the administrator's certificate, and return its output even if
+        it fails.
+        """
         cert, key, ca = self.files("admin")
         options = [f"--seeds={','.join(self.nodes.addresses)}", f"--cluster={self.nodes.folder.name}"]
         options += [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca}"]
@@ -71,19 +73,21 @@ class Cluster:
         await (await self.client.lookup(f"sender/{key}")).ask(message, timeout=WAIT_SECONDS)
 
     async def count(self, expression: str) -> int:
-        """How many series Prometheus finds."""
+        """Return the number of time series that match a PromQL expression."""
         answer = await get(f"{self.prometheus}/api/v1/query?query={quote(expression)}")
         return len(json.loads(answer)["data"]["result"])
 
     async def alerts(self) -> str:
-        """A line for each alert: its state, name and summary."""
+        """Return the state, name and summary of each active alert, one per line."""
         alerts = json.loads(await get(f"{self.prometheus}/api/v1/alerts"))["data"]["alerts"]
         return "\n".join(
             f"{a['state']} {a['labels']['alertname']}: {a['annotations']['summary']}" for a in alerts
         )
 
     async def wait_until_healthy(self) -> None:
-        """Waits until all nodes are scraped and ready, no alert is left, n1 leads, and the status is clean."""
+        """Wait until all nodes are ready and all alerts have cleared, then make n1 the leader and check the
+        status.
+        """
 
         async def ready() -> str:
             with suppress(OSError):  # Prometheus starts
@@ -105,7 +109,11 @@ async def get(address: str) -> str:
 
 
 async def expect(look: Callable[[], Awaitable[str]], pattern: str) -> str:
-    """Looks until the text has the pattern, and returns the match. Raises CheckError with the last text."""
+    """Poll `read` until its text matches `pattern`, and return the matching part.
+
+    Raises:
+        CheckError: There was no match within `WAIT_SECONDS`. The message includes the last text.
+    """
     deadline = time.monotonic() + WAIT_SECONDS
     while not (found := re.search(pattern, text := await look())):
         if time.monotonic() > deadline:
@@ -119,7 +127,7 @@ async def expect(look: Callable[[], Awaitable[str]], pattern: str) -> str:
 
 @asynccontextmanager
 async def slow_fsync(cluster: Cluster) -> AsyncIterator[None]:
-    """Each sync of the leader takes 900 ms, while a client writes."""
+    """Delay each of the leader's fsyncs by 900 ms while a client keeps writing."""
 
     async def write() -> None:
         while True:
@@ -135,7 +143,7 @@ async def slow_fsync(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def lagging_follower(cluster: Cluster) -> AsyncIterator[None]:
-    """The disk of n3 hangs, and the others go on."""
+    """Stall the disk of n3 while the other members commit 1,500 messages."""
     await cluster.nodes.report("n3", sync_delay=40.0)
     for _ in range(1500):
         await cluster.ask(0)
@@ -145,7 +153,7 @@ async def lagging_follower(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def nearly_full_disk(cluster: Cluster) -> AsyncIterator[None]:
-    """Another file leaves a little more than the reserve."""
+    """Fill the disk of n2 until its free space is just above the node's reserve."""
     ballast = cluster.nodes.folder / "disk-n2" / "ballast"
     reserve = json.loads(await get(f"{cluster.http['n2']}/status"))["space"]["reserve"]
     with ballast.open("wb") as file:
@@ -156,7 +164,7 @@ async def nearly_full_disk(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
-    """The files of a running node are replaced."""
+    """Give the running node n2 a certificate that is about to expire, and renew it on exit."""
     with patch("casty.cli.admin.certificates.BACKDATE", timedelta(days=30)):  # it must be near its end
         main(["certificates", str(cluster.nodes.folder / "tls"), "--member=n2", "--days=5"])
     yield
@@ -165,7 +173,7 @@ async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def stuck_outbox(cluster: Cluster) -> AsyncIterator[None]:
-    """A message cannot be read. The remedy drops it."""
+    """Block the outbox with an unreadable message, and drop the message on exit."""
     await cluster.ask(0, "send")
     yield
     waiting = await expect(lambda: cluster.casty("actors", "outbox"), r"\S+(?=  from sender/0)")
@@ -174,7 +182,7 @@ async def stuck_outbox(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def no_worker(cluster: Cluster) -> AsyncIterator[None]:
-    """A job has no worker. The remedy cancels it, which leaves no dead letter because it never ran."""
+    """Enqueue a job that has no worker, and cancel it on exit. It never ran, so it leaves no dead letter."""
     await cluster.ask(0, "enqueue")
     yield
     waiting = await expect(lambda: cluster.casty("actors", "jobs", "Print"), r"\S+(?=  job .* waiting)")
@@ -183,7 +191,7 @@ async def no_worker(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def no_leader(cluster: Cluster) -> AsyncIterator[None]:
-    """Two nodes are killed."""
+    """Kill two of the three nodes, and restart them on exit."""
     await cluster.nodes.end(["n1", "n2"])
     yield
     await cluster.start("n1")
@@ -191,7 +199,7 @@ async def no_leader(cluster: Cluster) -> AsyncIterator[None]:
 
 
 class Fault(NamedTuple):
-    """A fault, and the patterns of its alert and of its line in `casty status`."""
+    """A context manager that injects a fault, with patterns for the expected alert and `casty status` line."""
 
     cause: Callable[[Cluster], AbstractAsyncContextManager[None]]
     alert: str
@@ -219,7 +227,10 @@ FAULTS: Final = (
 
 
 def check_alerts(folder: Path) -> None:
-    """Runs all faults. It moves this process into new namespaces, in which any user can mount a tmpfs."""
+    """Inject each fault and check its alert.
+
+    This moves the process into new user and mount namespaces, so that it can mount a tmpfs without privileges.
+    """
     user, group = os.getuid(), os.getgid()
     try:
         os.unshare(os.CLONE_NEWUSER | os.CLONE_NEWNS)
@@ -272,7 +283,7 @@ async def _try(cluster: Cluster, fault: Fault) -> None:
 
 
 def _configure(cluster: Cluster) -> None:
-    """Writes the files of Prometheus. JSON is YAML."""
+    """Write Prometheus's configuration and shortened alert rules as JSON, which is valid YAML."""
     quick = [rule | {"for": "3s", "expr": re.sub(r"\[\w+\]", "[8s]", rule["expr"])} for rule in rules()]
     targets = [{"targets": [address], "labels": {"instance": name}} for name, address in cluster.http.items()]
     contents: dict[str, Any] = {

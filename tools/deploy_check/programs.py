@@ -27,14 +27,18 @@ INSTALL: Final = {
 
 
 def require(names: Iterable[str]) -> None:
-    """Raises CheckError, which names each missing program and how to install it."""
+    """Raise CheckError, with installation instructions, if any of the named programs is missing."""
     missing = [f"{name} is missing: {INSTALL[name]}" for name in dict.fromkeys(names) if not shutil.which(name)]
     if missing:
         raise CheckError("\n".join(missing))
 
 
 def run(*command: str | Path, given: str = "", may_fail: bool = False) -> str:
-    """Returns both outputs of a command. Raises CheckError with them if it fails."""
+    """Run a command with `given` as its input, and return its combined standard output and error.
+
+    Raises:
+        CheckError: The command failed, and `may_fail` is false.
+    """
     done = subprocess.run(
         command, input=given, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, encoding="utf-8", timeout=120
     )
@@ -45,7 +49,7 @@ def run(*command: str | Path, given: str = "", may_fail: bool = False) -> str:
 
 @contextmanager
 def server(folder: Path, *command: str) -> Iterator[None]:
-    """Runs a program in the folder until the end of the block. Its log is there, too."""
+    """Run a server for the duration of the block, with `folder` holding its working files and log."""
     with (
         (folder / f"{command[0]}.log").open("wb") as log,
         subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as process,
@@ -57,6 +61,6 @@ def server(folder: Path, *command: str) -> Iterator[None]:
 
 
 def free_address() -> str:
-    """A port on loopback that was free a moment ago."""
+    """Return a loopback `host:port` address that is currently unused."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return f"127.0.0.1:{listener.getsockname()[1]}"

@@ -16,14 +16,14 @@ from deploy_check.programs import free_address, run, server
 from stress.nodes import CheckError
 
 EXPOSURE_MAX: Final = 13
-"""Of the unit, by `systemd-analyze security`: from 0 to 100."""
+"""The highest acceptable exposure score from `systemd-analyze security`, on a scale from 0 to 100."""
 
 START_SECONDS: Final = 120.0
-"""For the API server."""
+"""How long to wait for the Kubernetes API server to become ready."""
 
 
 def check_rules(folder: Path) -> None:
-    """The rules are valid, and pass their unit tests."""
+    """Check that promtool accepts the alert rules, and that they pass their unit tests."""
     run("promtool", "check", "rules", "--lint-fatal", DEPLOY / "alerts.yml")
     run("promtool", "test", "rules", DEPLOY / "alerts.test.yml")
 
@@ -40,7 +40,7 @@ def check_unit(folder: Path) -> None:
 
 
 def check_kubernetes(folder: Path) -> None:
-    """An API server accepts the objects without a warning, in a namespace with the strictest pod security."""
+    """Check that a real API server accepts the manifests without warnings under the "restricted" pod policy."""
     store, peers, api, token = f"http://{free_address()}", free_address(), free_address(), secrets.token_hex()
     key = ec.generate_private_key(ec.SECP256R1())
     (folder / "key").write_bytes(

@@ -1,7 +1,7 @@
-"""wire-dump shows the frames in a capture, in a trace, in hex text, or on the way between running nodes.
+"""wire-dump, which decodes Casty's frames in a packet capture, a trace, hex text or live traffic.
 
-`read` turns an input into events. Its modules are the steps: `sources` detects the format, `capture` and
-`pcapng` read packets, `packet` finds TCP segments, `reassembly` orders them into streams, `stream` cuts these
-into frames, and `naming` replaces addresses by node ids. `select` filters events, and `commands` has a module
-for each command.
+The `read` package turns an input into events: `sources` detects the format, `capture` and `pcapng` read
+packets, `packet` extracts TCP segments, `reassembly` orders them into streams, `stream` splits those into
+frames, and `naming` replaces addresses with node ids. The `select` package filters and redacts events, and
+`commands` has the subcommands.
 """

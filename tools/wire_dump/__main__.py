@@ -1,4 +1,4 @@
-"""`python -m wire_dump`."""
+"""The entry point for `python -m wire_dump`."""
 
 from wire_dump.cli import main
 

@@ -1,4 +1,4 @@
-"""The command line: options, help texts and exit statuses."""
+"""The options, help texts and exit statuses of wire-dump."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """Reads a command line. If it is wrong, prints the reason and exits."""
+    """Parse the command line, defaulting to the `show` command. On an error, print the usage and exit."""
     first = arguments[0] if arguments else ""
     if first not in COMMANDS and first not in ("-h", "--help", ""):
         arguments = ["show", *arguments]
@@ -77,7 +77,7 @@ def _parser() -> _Parser:
 
 
 def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
-    """Adds the options of all commands that read an input."""
+    """Add the options shared by all commands that read an input file, and return the parser."""
     parser.add_argument("file", help="a capture, a trace, a stream of frames or hex text; - for standard input")
     parser.add_argument(
         "--input", choices=[str(kind) for kind in Kind], help="the input format (default: detected)"
@@ -111,7 +111,7 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
 
 
 def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
-    """Adds the options of all commands that show frames."""
+    """Add the options shared by all commands that print frames, and return the parser."""
     parser.add_argument(
         "-o",
         dest="output",
@@ -221,7 +221,7 @@ def _graph(parser: argparse.ArgumentParser) -> None:
 
 
 SECONDS_MAX = 1e12
-"""Large enough for seconds since 1970."""
+"""The largest value of a time option, which is high enough for a Unix timestamp."""
 
 
 def _seconds(text: str) -> float:

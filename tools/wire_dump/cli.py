@@ -14,7 +14,7 @@ from wire_dump.errors import SourceError, UsageError
 from wire_dump.terminal import complain
 
 _MODULES: Final = {"decode": "codec", "encode": "codec", "follow": "show"}
-"""The modules of `wire_dump.commands` whose names differ from the command's."""
+"""The module in `wire_dump.commands` for each command that is not in a module of its own name."""
 
 
 @program

@@ -1,4 +1,4 @@
-"""The errors that the tool shows as one line, without a traceback."""
+"""Errors that wire-dump reports as a short message rather than a traceback."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ class SourceError(Exception):
 
 
 class UsageError(ValueError):
-    """An option or argument is wrong; the message says what was expected."""
+    """An option or argument is invalid. The message says what was expected."""
 
 
 class FilterError(UsageError):
-    """A filter expression is wrong; the message marks the place with a caret."""
+    """A filter expression is invalid. The message marks the position with a caret."""
 
     def __init__(self, text: str, at: int, expected: str) -> None:
         super().__init__(f"{expected}\n  {text}\n  {' ' * at}^")
@@ -20,4 +20,4 @@ class FilterError(UsageError):
 
 
 class JsonError(UsageError):
-    """JSON that does not describe a frame; the message says where, and what was expected."""
+    """A JSON value does not describe a frame. The message gives the location and what was expected."""

@@ -16,14 +16,14 @@ from wire_dump.errors import JsonError
 from wire_dump.read.requests import collection_items, decode_fields
 
 EXACT_MAX: Final = 1 << 53
-"""Many JSON parsers round larger integers."""
+"""The largest integer written as a JSON number. Many parsers round larger ones."""
 LEVELS_MAX: Final = 128
-"""Values with more levels are written as bytes, because many JSON parsers recurse."""
+"""The maximum nesting depth in JSON. Deeper values are written as hex, because many parsers recurse."""
 TYPES: Final = {name: type for type, name in TYPE_NAMES.items()}
 
 
 def frame_object(frame: Frame) -> dict[str, Any]:
-    """A frame as JSON."""
+    """Convert a frame to a JSON object with its type, name and payload."""
     try:
         name: Any = frame.name.decode()
     except UnicodeDecodeError:
@@ -36,8 +36,10 @@ def frame_object(frame: Frame) -> dict[str, Any]:
 
 
 def frame_of(value: Any) -> Frame:
-    """The frame that the JSON describes. Ignores keys other than `type`, `name` and `payload`. Raises
-    `JsonError`.
+    """Build a frame from a JSON object, ignoring keys other than `type`, `name` and `payload`.
+
+    Raises:
+        JsonError: The value does not describe a frame.
     """
     if not is_dict(value):
         raise JsonError(f"expected an object with type, name and payload; got {_brief(value)}")
@@ -63,7 +65,7 @@ def frame_of(value: Any) -> Frame:
 
 
 def payload_object(payload: bytes) -> Any:
-    """The payload as JSON; `{"$raw": …}` if it is not msgpack."""
+    """Convert a msgpack payload to JSON, or to `{"$raw": hex}` if it is not valid msgpack."""
     try:
         return _object(payload, read(payload), 0)
     except PackedError:
@@ -150,7 +152,7 @@ def _body(data: bytes, node: Node, level: int) -> Any:
 
 
 def _value(value: Any, path: str) -> Any:
-    """The value for `pack` that the JSON describes."""
+    """Convert a JSON value to one that `pack` accepts. `path` locates the value in error messages."""
     if is_dict(value):
         tag = next(iter(value)) if len(value) == 1 else ""
         if tag.startswith("$"):

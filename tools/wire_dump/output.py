@@ -21,13 +21,13 @@ FORMATS = "text, json, hex, or fields=NAME,NAME…"
 
 
 class Writer(Protocol):
-    """Formats events as lines, in which all control characters from the input are escaped."""
+    """A formatter that turns events into lines, escaping any control characters from the input."""
 
     def lines(self, event: Event) -> Iterable[str]: ...
 
 
 def writer(form: str, style: Style, clock: Clock) -> Writer:
-    """The writer for the value of `-o`. Raises `UsageError` if there is no such format."""
+    """Return the writer for the format named by `-o`. Raise UsageError if the format is unknown."""
     if form == "text":
         return Lines(style, clock)
     if form == "json":
@@ -40,7 +40,7 @@ def writer(form: str, style: Style, clock: Clock) -> Writer:
 
 
 class _JsonLines:
-    """One JSON object per line. `encode` accepts those of frames."""
+    """A writer that prints one JSON object per event. `wire-dump encode` can convert frames back to bytes."""
 
     def __init__(self, detail: int) -> None:
         self._detail = detail
@@ -88,7 +88,7 @@ def _object(event: Event) -> dict[str, Any] | None:
 
 
 def error_object(problem: PayloadError) -> dict[str, Any]:
-    """The error in a payload as JSON."""
+    """Convert a payload's decoding error to a JSON object."""
     return {
         "code": problem.code,
         "rule": problem.rule,
@@ -101,7 +101,7 @@ def error_object(problem: PayloadError) -> dict[str, Any]:
 
 
 class _HexLines:
-    """One frame per line, other bytes as comments. `wire-dump -` can read it."""
+    """A writer that prints each frame as a line of hex, and unreadable bytes as comments."""
 
     def lines(self, event: Event) -> Iterator[str]:
         if isinstance(event, Seen):
@@ -111,7 +111,7 @@ class _HexLines:
 
 
 class _Columns:
-    """The requested fields, separated by tabs."""
+    """A writer that prints selected fields of each frame, separated by tabs."""
 
     def __init__(self, names: Sequence[str]) -> None:
         for name in names:

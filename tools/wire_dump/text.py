@@ -19,7 +19,7 @@ from wire_dump.terminal import printable
 
 _KIND_WIDTH: Final = max(len(name) for name in p.TYPE_NAMES.values())
 _NODE_WIDTH_MAX: Final = 21
-"""The longest IPv4 address with a port. Longer names are not aligned."""
+"""The maximum width of a node column, which fits any IPv4 address and port. Longer names overflow it."""
 _FRAME_BYTES_SHOWN: Final = 4096
 
 _RED, _GREEN, _YELLOW, _BLUE, _MAGENTA, _CYAN, _DIM = "31", "32", "33", "34", "35", "36", "2"
@@ -38,20 +38,22 @@ _COLOURS: Final = {
     p.PING: _DIM,
     p.HEARTBEAT: _DIM,
 }
-"""By type of frame. Messages between actors are blue."""
+"""The ANSI colour of each frame type. Known types that are not listed are blue."""
 
 
 @dataclass(slots=True)
 class Style:
-    """The options of `Lines`."""
+    """The options for text output."""
 
     colour: bool = False
     detail: int = 1
-    """0 types and sizes, 1 the important fields, 2 all fields, 3 also bytes, 4 also opened and closed
-    connections.
+    """The detail level: 0 shows types and sizes, 1 key fields, 2 all fields, 3 raw bytes, and 4 connection
+    events.
     """
     times: str = "rel"
-    """rel: since the start of the input. abs: date and time. delta: since the line before."""
+    """The timestamp format: "rel" (since the input's start), "abs" (date and time) or "delta" (since the last
+    line).
+    """
     characters_max: int | None = None
     """If set, values are expanded, and the fields on each line are truncated to this many characters."""
     writes: bool = False
@@ -72,7 +74,7 @@ _INDENT: Final = " " * 12
 
 
 class Lines:
-    """Formats events as lines. The columns grow with the longest name so far."""
+    """A writer that formats events as aligned text. The node columns widen to fit the longest name so far."""
 
     def __init__(self, style: Style, clock: Clock) -> None:
         self._style = style
@@ -81,7 +83,7 @@ class Lines:
         self._last = 0.0
 
     def lines(self, event: Event) -> Iterator[str]:
-        """The lines of one event; none if it belongs to a higher level of detail."""
+        """Yield the lines for one event, or nothing if the detail level hides it."""
         lines: Iterable[_Line]
         if isinstance(event, Seen) and self._style.characters_max is not None:
             with expanded_values():

@@ -1,4 +1,4 @@
-"""The fixture `tool`."""
+"""The `tool` fixture, which runs wire-dump in the test process."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Creates damaged inputs for the fuzzer, by changes to the structure of valid ones.
+"""Generates the fuzzer's inputs by applying structure-aware mutations to valid ones.
 
-Mutations affect field lengths, types and formats, and packet and file headers. Segments are also
-reordered, split and duplicated.
+Mutations affect field lengths, types and formats, and packet and file headers. Segments are also reordered,
+split and duplicated.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _NUMBERS: Final = (0, 1, 2, 4, 0x7F, 0x80, 0xFF)
 
 
 def worse(rng: random.Random, data: bytes, times: int) -> bytes:
-    """The bytes with random changes."""
+    """Return `data` after `times` random overwrites, insertions, deletions or truncations."""
     out = bytearray(data)
     for _ in range(times):
         at = rng.randrange(len(out) + 1)
@@ -66,7 +66,7 @@ def worse(rng: random.Random, data: bytes, times: int) -> bytes:
 
 
 def worse_frame(rng: random.Random, frame: Frame) -> bytes:
-    """The bytes of the frame with one wrong part."""
+    """Encode a frame, usually with a random mutation of its type, name, length or payload."""
     wire = frame.encode()
     match rng.randrange(9):
         case 0:
@@ -92,7 +92,7 @@ def worse_frame(rng: random.Random, frame: Frame) -> bytes:
 
 
 def _wider(rng: random.Random, payload: bytes) -> bytes:
-    """Changes one value to a longer format."""
+    """Re-encode one random value in a msgpack payload with a wider, non-canonical format."""
     try:
         nodes = [read(payload)]
     except PackedError:
@@ -116,7 +116,7 @@ def _wider(rng: random.Random, payload: bytes) -> bytes:
 
 
 def _worse_payload(rng: random.Random, frame: Frame) -> bytes:
-    """Removes, repeats or changes a field, or adds an unknown one."""
+    """Return a frame's payload with one field removed, duplicated or changed, or an unknown field added."""
     if frame.type == ACTOR_MSG:
         return _packed(odd_value(rng))
     found: Any = payload_object(frame.payload)
@@ -151,7 +151,7 @@ def _packed(value: Any) -> bytes:
 
 
 def _worse_element(rng: random.Random, element: Any) -> Any:
-    """Changes a part of a struct."""
+    """Replace one field of a struct, or the tail of a list, with an unexpected value."""
     if isinstance(element, dict) and element and "$" not in "".join(element):
         struct = cast("dict[str, Any]", element)
         name = rng.choice(list(struct))
@@ -186,7 +186,9 @@ def _segment(rng: random.Random, data: bytes, sequence: int, flags: int, *, back
 
 
 def packets(rng: random.Random, stream: bytes) -> list[bytes]:
-    """The stream as TCP segments in random order, some repeated or missing, with or without a handshake."""
+    """Split a stream into IP packets, randomly reordering, duplicating, dropping or corrupting a
+    few of them.
+    """
     start = rng.choice((0, 1000, (1 << 32) - 5))
     parts: list[tuple[int, bytes]] = []
     at = 0
@@ -230,7 +232,7 @@ _LINKS: Final[tuple[tuple[int, bytes], ...]] = (
 
 
 def capture(rng: random.Random, stream: bytes) -> bytes:
-    """A pcap file."""
+    """Wrap a stream in a pcap file with a random link type, byte order and packet faults."""
     link, head = rng.choice(_LINKS)
     found: list[Packet] = []
     for second, packet in enumerate(packets(rng, stream)):
@@ -240,7 +242,7 @@ def capture(rng: random.Random, stream: bytes) -> bytes:
 
 
 def capture_ng(rng: random.Random, stream: bytes) -> bytes:
-    """A pcapng file."""
+    """Wrap a stream in a pcapng file with a random link type, byte order, block types and packet faults."""
     order = rng.choice("<>")
     link, head = rng.choice(_LINKS)
     options = rng.choice((b"", struct.pack(order + "HHB3x", 9, 1, 9), struct.pack(order + "HHq", 14, 8, 5)))
@@ -263,7 +265,7 @@ _ODD: Final[tuple[Any, ...]] = (None, -1, "x", [], {}, 1e400)
 
 
 def trace(rng: random.Random, frames: Sequence[Frame], stream: bytes) -> bytes:
-    """A trace of some frames, or of two nodes that elect a leader, replicate and take a snapshot."""
+    """Build a possibly corrupt trace of either `frames` or a random Raft exchange between two nodes."""
     lines: list[dict[str, Any]] = [{"casty-trace": 1, "began": "2026-01-01T00:00:00+00:00"}]
     lines.append({"t": 0, "event": "opened", "conn": 1, "dialler": "n1", "listener": "n2", "lane": None})
     if rng.random() < 0.5:
@@ -294,7 +296,7 @@ def trace(rng: random.Random, frames: Sequence[Frame], stream: bytes) -> bytes:
 
 
 def hex_text(rng: random.Random, stream: bytes) -> bytes:
-    """Hex text in a random format."""
+    """Dump a stream as hex text in a randomly chosen format, which may be invalid."""
     rows = range(0, len(stream), 16)
     match rng.randrange(7):
         case 4:
@@ -315,7 +317,7 @@ def hex_text(rng: random.Random, stream: bytes) -> bytes:
 
 
 def damaged_input(rng: random.Random) -> bytes:
-    """A damaged input in a random format."""
+    """Generate one fuzzer input: a few possibly mutated frames in a randomly chosen file format."""
     frames = some_frames(rng)
     stream = b"".join(worse_frame(rng, frame) if rng.random() < 0.5 else frame.encode() for frame in frames)
     if rng.random() < 0.15:

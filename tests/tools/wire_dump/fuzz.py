@@ -1,8 +1,8 @@
-"""Fuzzer: `python -m tests.tools.wire_dump.fuzz --inputs 1000000` reads damaged inputs in every way.
+"""A fuzzer for wire-dump. Run it with `python -m tests.tools.wire_dump.fuzz --inputs 1000000`.
 
-The inputs are valid ones with changes to lengths, types and formats of fields, to headers of packets and files,
-and to the order of segments. An input fails if it raises an exception, takes longer than `SECONDS_MAX`, or
-produces a broken line. Its seed and number create it again.
+It mutates valid inputs and reads them with random options. An input fails if it raises an exception, takes
+longer than `SECONDS_MAX`, or produces a line with an unescaped control character. The seed and the input's
+number reproduce it.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.text import Style
 
 SECONDS_MAX: Final = 5.0
-"""Processor time, a hundred times that of the slowest valid input."""
+"""The CPU time limit per input, which is a hundred times what the slowest valid input takes."""
 _FORMS: Final = (
     "text",
     "json",
@@ -66,7 +66,7 @@ _MARKS: Final[tuple[list[str], ...]] = (["$kv.value"], ["*.*"], ["counter.amount
 
 
 def read(rng: random.Random, data: bytes) -> int:
-    """Reads the input in every way and returns the number of events. Raises if something is wrong."""
+    """Read and format an input with random options, check the output, and return the number of events."""
     with _lower_limits() if rng.random() < 0.1 else nullcontext():
         return _read(rng, data)
 
@@ -107,7 +107,7 @@ _LOW: Final = (
 
 @contextmanager
 def _lower_limits() -> Generator[None]:
-    """Lowers the limits so that small inputs reach them."""
+    """Temporarily lower wire-dump's memory limits, so that small inputs reach them."""
     with pytest.MonkeyPatch.context() as patch:
         for module, name, value in _LOW:
             patch.setattr(module, name, value)
@@ -138,7 +138,7 @@ def _read_further(rng: random.Random, events: list[Event]) -> None:
 
 
 def expression(rng: random.Random) -> None:
-    """Reads a damaged filter expression."""
+    """Parse a mutated filter expression, which may fail only with FilterError."""
     text = worse(rng, rng.choice(_EXPRESSIONS).encode(), rng.randint(0, 2)).decode("utf-8", "replace")
     try:
         parse(text)
@@ -147,7 +147,7 @@ def expression(rng: random.Random) -> None:
 
 
 def written(rng: random.Random) -> None:
-    """Reads damaged JSON and --names."""
+    """Parse a mutated JSON frame and `--names` value, which may fail only with a usage or JSON error."""
     text = json.dumps(frame_object(rng.choice(some_frames(rng))))
     try:
         frame_of(json.loads(worse(rng, text.encode(), rng.randint(1, 2)).decode("utf-8", "replace")))
@@ -158,7 +158,7 @@ def written(rng: random.Random) -> None:
 
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Returns 1 if an input failed, and prints its seed and number."""
+    """Run the fuzzer. At the first failure, print the seed and the input's number, and return exit status 1."""
     parser = argparse.ArgumentParser(prog="tests.tools.wire_dump.fuzz", description=__doc__)
     parser.add_argument("--inputs", type=int, default=10_000)
     parser.add_argument("--seed", type=int, default=1)
@@ -181,7 +181,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def try_one(seed: int, number: int, counts: Counter[str]) -> str:
-    """The failure of this input, or an empty text."""
+    """Generate and read one input. Return a description of its failure, or an empty string if it passed."""
     rng = random.Random(f"{seed}/{number}")
     signal.setitimer(signal.ITIMER_PROF, SECONDS_MAX)
     try:

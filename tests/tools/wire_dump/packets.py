@@ -1,4 +1,4 @@
-"""Captures made by hand: packets of any kind, in any file format."""
+"""Builders for synthetic packets and capture files, and helpers that read them with wire-dump."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HERE6, THERE6 = bytes(15) + b"\1", bytes(15) + b"\2"
 
 
 class Packet(NamedTuple):
-    """A packet in a capture, and how much of it was captured."""
+    """A packet to write to a capture. If `captured` is set, only that many of its bytes are stored."""
 
     data: bytes
     nanoseconds: int = 0
@@ -34,7 +34,7 @@ def segment(
     acknowledged: int = 0,
     options: bytes = b"",
 ) -> bytes:
-    """A TCP segment without its checksum."""
+    """Build a TCP segment with a zero checksum."""
     offset = (5 + len(options) // 4) << 4
     numbers = (sequence & 0xFFFFFFFF, acknowledged & 0xFFFFFFFF)
     return struct.pack(">HHIIBBHHH", *ports, *numbers, offset, flags, 65535, 0, 0) + options + data
@@ -49,26 +49,26 @@ def ipv4(
     protocol: int = 6,
     total: int | None = None,
 ) -> bytes:
-    """An IPv4 packet."""
+    """Build an IPv4 packet from the client to the server, or in the opposite direction if `back` is true."""
     size = 20 + len(content) if total is None else total
     ends = (THERE, HERE) if back else (HERE, THERE)
     return struct.pack(">BBHHHBBH4s4s", 0x45, 0, size, identity, fragment, 64, protocol, 0, *ends) + content
 
 
 def ipv6(content: bytes, *, back: bool = False, following: int = 6) -> bytes:
-    """An IPv6 packet."""
+    """Build an IPv6 packet from the client to the server, or in the opposite direction if `back` is true."""
     ends = (THERE6, HERE6) if back else (HERE6, THERE6)
     return struct.pack(">IHBB16s16s", 6 << 28, len(content), following, 64, *ends) + content
 
 
 def ethernet(packet: bytes, kind: int = 0x0800, vlans: Sequence[int] = ()) -> bytes:
-    """A frame of Ethernet, padded as short ones are."""
+    """Wrap a packet in an Ethernet frame with optional VLAN tags, padded to the 60-byte minimum."""
     tags = b"".join(struct.pack(">HH", tag, 7) for tag in vlans)
     return (bytes(12) + tags + struct.pack(">H", kind) + packet).ljust(60, b"\xee")
 
 
 def pcap(packets: Iterable[Packet], link: int = 101, *, order: str = "<", nano: bool = False) -> bytes:
-    """A pcap file."""
+    """Build a pcap file. The default link type is raw IP."""
     magic, tick = (0xA1B23C4D, 1) if nano else (0xA1B2C3D4, 1000)
     out = [struct.pack(order + "IHHiIII", magic, 2, 4, 0, 0, 65535, link)]
     for data, nanoseconds, captured in packets:
@@ -79,24 +79,24 @@ def pcap(packets: Iterable[Packet], link: int = 101, *, order: str = "<", nano: 
 
 
 def block(kind: int, body: bytes, order: str = "<") -> bytes:
-    """A block of pcapng."""
+    """Build a pcapng block of type `kind`, adding its padding and both length fields."""
     body += bytes(-len(body) % 4)
     size = struct.pack(order + "I", len(body) + 12)
     return struct.pack(order + "I", kind) + size + body + size
 
 
 def section(order: str = "<") -> bytes:
-    """The beginning of a section of pcapng."""
+    """Build a pcapng Section Header Block."""
     return block(0x0A0D0D0A, struct.pack(order + "IHHq", 0x1A2B3C4D, 1, 0, -1), order)
 
 
 def interface(link: int = 101, order: str = "<", snap: int = 0, options: bytes = b"") -> bytes:
-    """An interface of pcapng."""
+    """Build a pcapng Interface Description Block."""
     return block(1, struct.pack(order + "HHI", link, 0, snap) + options, order)
 
 
 def enhanced(packet: Packet, order: str = "<", number: int = 0, ticks_a_second: int = 1_000_000) -> bytes:
-    """A packet of pcapng."""
+    """Build a pcapng Enhanced Packet Block for the interface with the given number."""
     data, nanoseconds, captured = packet
     there = data if captured is None else data[:captured]
     ticks = nanoseconds * ticks_a_second // 1_000_000_000
@@ -105,50 +105,50 @@ def enhanced(packet: Packet, order: str = "<", number: int = 0, ticks_a_second: 
 
 
 def simple_packet(data: bytes, order: str) -> bytes:
-    """A packet of pcapng without a time."""
+    """Build a pcapng Simple Packet Block, which has no timestamp."""
     return block(3, struct.pack(order + "I", len(data)) + data, order)
 
 
 def old_packet(data: bytes, order: str) -> bytes:
-    """The block that later versions replaced."""
+    """Build an obsolete pcapng Packet Block, the predecessor of the Enhanced Packet Block."""
     return block(2, struct.pack(order + "HHIIII", 0, 7, 0, 0, len(data), len(data)) + data, order)
 
 
 def events(data: bytes, **options: Any) -> list[Event]:
-    """All the events of an input; the options are those of `source_of`."""
+    """Read all events of an input, passing `options` to `source_of`."""
     return list(source_of(Input(io.BytesIO(data)), **options).events)
 
 
 def opened(data: bytes) -> tuple[list[Event], str]:
-    """All the events of an input, and what was not read of it."""
+    """Read an input, and return its events and wire-dump's summary of what it skipped."""
     source = source_of(Input(io.BytesIO(data)))
     return list(source.events), source.unread.text()
 
 
 def seen(data: bytes, **options: Any) -> list[Seen]:
-    """The events of an input that are frames."""
+    """Read an input, and return only its frame events."""
     return [event for event in events(data, **options) if isinstance(event, Seen)]
 
 
 def all_frames(data: bytes) -> list[bytes]:
-    """The frames of an input that has no trouble, and of which everything is read."""
+    """Return the encoded frames of an input, asserting that nothing in it was unreadable or skipped."""
     found, unread = opened(data)
     assert (troubles(found), unread) == ([], "")
     return frames(found)
 
 
 def frames(found: Iterable[Event]) -> list[bytes]:
-    """The frames among the events, as bytes."""
+    """Return the encoded bytes of each frame among the events."""
     return [event.frame.encode() for event in found if isinstance(event, Seen)]
 
 
 def troubles(found: Iterable[Event]) -> list[Trouble]:
-    """The troubles among the events."""
+    """Return the events that report unreadable bytes."""
     return [event for event in found if isinstance(event, Trouble)]
 
 
 class Talk:
-    """One TCP connection, packet by packet, both directions."""
+    """A chainable builder for the packets of one TCP connection. `back=True` selects the server's direction."""
 
     def __init__(self, start: int = 1000) -> None:
         self.next = {False: start, True: start + 77}
@@ -156,29 +156,33 @@ class Talk:
         self._time = 0
 
     def open(self) -> Talk:
-        """The handshake."""
+        """Add the SYN and SYN-ACK of the TCP handshake."""
         self._add(segment(sequence=self.next[False], flags=SYN), back=False)
         self._add(segment(sequence=self.next[True], flags=SYN | ACK, ports=(8001, 50000)), back=True)
         self.next = {back: number + 1 for back, number in self.next.items()}
         return self
 
     def greet(self) -> Talk:
-        """The handshake, the hello of n1, and that of n2 in answer."""
+        """Add the TCP handshake, followed by hello frames from the client n1 and the server n2."""
         return self.open().say(hello("n1")).say(hello("n2"), back=True)
 
     def say(self, data: bytes, *, back: bool = False, captured: int | None = None) -> Talk:
-        """The next bytes of a direction in one segment."""
+        """Add a segment with the next bytes of one direction. `captured` truncates its payload in
+        the capture.
+        """
         self.again(data, self.next[back], back=back, captured=captured)
         self.next[back] += len(data)
         return self
 
     def skip(self, size: int, *, back: bool = False) -> Talk:
-        """Bytes that the capture has not seen."""
+        """Advance the sequence number by `size` bytes without adding a packet, as if the capture
+        had missed it.
+        """
         self.next[back] += size
         return self
 
     def again(self, data: bytes, sequence: int, *, back: bool = False, captured: int | None = None) -> Talk:
-        """Bytes at any place of the stream."""
+        """Add a segment at an arbitrary sequence number, without advancing the stream."""
         ports = (8001, 50000) if back else (50000, 8001)
         size = None if captured is None else 40 + captured
         self._add(
@@ -187,18 +191,18 @@ class Talk:
         return self
 
     def end(self, *, back: bool = False, flags: int = FIN | ACK) -> Talk:
-        """A FIN, or whatever the flags are."""
+        """Add an empty segment that closes one direction, with a FIN unless `flags` says otherwise."""
         ports = (8001, 50000) if back else (50000, 8001)
         self._add(segment(sequence=self.next[back], flags=flags, ports=ports), back=back)
         return self
 
     def later(self, seconds: float) -> Talk:
-        """Time passes."""
+        """Advance the clock that timestamps the following packets."""
         self._time += round(seconds * 1_000_000_000)
         return self
 
     def file(self) -> bytes:
-        """All of it as a capture."""
+        """Return the packets so far as a pcap file."""
         return pcap(self.packets)
 
     def _add(self, content: bytes, *, back: bool, captured: int | None = None) -> None:

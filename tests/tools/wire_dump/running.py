@@ -1,4 +1,4 @@
-"""Runs the tool in the process of the test."""
+"""Runs wire-dump inside the test process and captures its output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from wire_dump.cli import main
 
 
 class Told(NamedTuple):
-    """The status of a command, and what it wrote."""
+    """The exit status, standard output and standard error of a command."""
 
     status: int
     out: str
@@ -25,7 +25,9 @@ class Told(NamedTuple):
 
 @dataclass
 class Tool:
-    """Call it with a command line. An argument in bytes stands for `file` with this content."""
+    """A callable that runs wire-dump. An argument of type bytes is written to `file` and replaced with its
+    path.
+    """
 
     file: Path
     capsys: pytest.CaptureFixture[str]

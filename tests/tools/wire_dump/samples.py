@@ -1,4 +1,4 @@
-"""Frames for tests: the golden vectors, and a few that make a short conversation."""
+"""Encoded frames for tests: the specification's golden vectors, and builders for common Raft messages."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ DATA: Final = Path(__file__).with_name("data")
 
 
 def golden(id: str) -> bytes:
-    """The bytes of the golden vector with this id."""
+    """Return the bytes of the specification's golden vector with this id."""
     return next(wire_of(vector) for vector in (*VALID, *INVALID) if vector["id"] == id)
 
 
 def hello(node: str) -> bytes:
-    """A node's hello."""
+    """Encode the hello frame with which `node` opens a connection."""
     address = f"10.0.0.{node[-1]}:8001"
     return built("PEER_LIST.hello", node, store_id=node.encode().ljust(16), address=address).encode()
 
 
 def heartbeat(node: str, seq: int, *, term: int = 1, commit: int = 0) -> bytes:
-    """An AppendEntries without entries."""
+    """Encode an AppendEntries request with no entries."""
     fields = {"prev_log_index": 0, "prev_log_term": 0, "entries": [], "leader_commit": commit}
     return encode(message("APPEND_ENTRIES_REQ", node, term=term, seq=seq, **fields)).encode()
 
 
 def answer(node: str, seq: int, *, term: int = 1) -> bytes:
-    """The answer to it."""
+    """Encode a successful AppendEntries response."""
     fields = {"request_term": term, "success": True, "match_index": 0}
     return encode(message("APPEND_ENTRIES_RES", node, term=term, seq=seq, **fields)).encode()
 
 
 def vote_request(node: str, seq: int, *, term: int) -> bytes:
-    """A candidate's question."""
+    """Encode a RequestVote request from a candidate with an empty log."""
     fields = {"last_log_index": 0, "last_log_term": 0, "formation": False, "members": [Server(node, bytes(16))]}
     return encode(message("VOTE_REQUEST", node, term=term, seq=seq, **fields)).encode()
 
 
 def vote(node: str, seq: int) -> bytes:
-    """A vote."""
+    """Encode a response that grants a vote in term 1."""
     return built("VOTE_RESPONSE", node, term=1, request_term=1, seq=seq).encode()

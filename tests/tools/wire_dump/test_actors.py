@@ -73,7 +73,7 @@ def test_the_oldest_unanswered_request_is_forgotten(monkeypatch: pytest.MonkeyPa
 
 
 def test_progress_belongs_to_the_actor_and_queue_of_its_job() -> None:
-    """JOB-1, JOB-10."""
+    """[JOB-1, JOB-10]"""
     tracker = ActorTracker()
     revision = stamp(2, 6)
     label(tracker, queue_request("take", 9, 1, None, 15))

@@ -44,7 +44,7 @@ PLAIN = [ipv4(segment(sequence=9, flags=SYN)), ipv4(segment(SAID, 10))]
 @pytest.mark.parametrize("order", ["<", ">"])
 @pytest.mark.parametrize("nano", [False, True])
 def test_times_are_right_in_both_byte_orders_and_resolutions(order: str, nano: bool) -> None:
-    """Times count from the first packet."""
+    """Event times are measured from the first packet of the capture."""
     packets = [Packet(PLAIN[0], 5_000_000_000), Packet(PLAIN[1], 5_250_001_000)]
     times = [event.time for event in seen(pcap(packets, order=order, nano=nano))]
     assert times == pytest.approx([0.250001, 0.250001], abs=1e-9)
@@ -52,7 +52,9 @@ def test_times_are_right_in_both_byte_orders_and_resolutions(order: str, nano: b
 
 @pytest.mark.parametrize("order", ["<", ">"])
 def test_pcapng_gives_the_same_frames(order: str) -> None:
-    """Enhanced, simple and old packets, several interfaces and sections, blocks of other kinds between."""
+    """A pcapng file may mix all three packet block types, several interfaces and sections, and unrelated
+    blocks.
+    """
     resolution = struct.pack(order + "HHB3x", 9, 1, 9) + struct.pack(order + "HHq", 14, 8, 100)
     data = (
         section(order)
@@ -105,7 +107,7 @@ DAMAGED = {
 
 @pytest.mark.parametrize("name", DAMAGED)
 def test_a_damaged_file_is_reported_and_reading_ends(name: str) -> None:
-    """What was before it has been read."""
+    """The last event of a corrupt capture says what was expected, and that the rest of the file was skipped."""
     data, expected = DAMAGED[name]
     last = events(data)[-1]
     assert isinstance(last, Trouble)
@@ -114,7 +116,7 @@ def test_a_damaged_file_is_reported_and_reading_ends(name: str) -> None:
 
 
 def test_other_packets_than_tcp_are_skipped_and_counted() -> None:
-    """Datagrams say nothing to us, nor does what is empty or cut off."""
+    """UDP, empty and truncated packets are counted as skipped, and do not disturb the TCP stream."""
     other = [ipv4(b"datagram", protocol=17), b"", b"\x45", ipv4(segment(b"x")[:12])]
     found, unread = opened(pcap(map(Packet, [*other, *PLAIN])))
     assert (len(frames(found)), troubles(found)) == (2, [])
@@ -122,7 +124,7 @@ def test_other_packets_than_tcp_are_skipped_and_counted() -> None:
 
 
 def test_headers_with_wrong_lengths_are_refused() -> None:
-    """A data offset below 20, or beyond the packet."""
+    """A TCP segment is skipped if its header length is below 20 bytes or extends beyond the packet."""
     short = bytearray(segment(SAID, 10))
     short[12] = 0x40
     long = bytearray(segment(b"", 10))
@@ -132,7 +134,7 @@ def test_headers_with_wrong_lengths_are_refused() -> None:
 
 
 def test_a_snap_length_damages_only_truncated_frames() -> None:
-    """The header says how much is missing; the frame after it is whole again."""
+    """A truncated frame's header gives its length, so reading resumes at the next frame."""
     long = hello("n1") + heartbeat("n1", 1)
     talk = Talk().open().say(long, captured=len(hello("n1")) + 30).say(heartbeat("n1", 2)).end()
     found = events(talk.file())
@@ -143,7 +145,7 @@ def test_a_snap_length_damages_only_truncated_frames() -> None:
 
 
 def test_the_end_of_a_connection_is_reported() -> None:
-    """FIN from both, a reset, and the same ports again."""
+    """Each FIN and reset is reported, and reusing the ports afterwards starts a new connection."""
     first = Talk().greet().end().end(back=True)
     second = Talk(500_000).open().say(hello("n1")).end(flags=RST)
     third = Talk(900_000).open().say(hello("n3")).say(answer("n3", 1))
@@ -155,7 +157,7 @@ def test_the_end_of_a_connection_is_reported() -> None:
 
 
 def test_a_new_syn_begins_a_new_connection_even_without_a_fin() -> None:
-    """The old one's unfinished frame is told."""
+    """When a SYN replaces a connection, the old connection's incomplete frame is reported."""
     old = Talk().open().say(hello("n1")[:30])
     new = Talk(70_000).open().say(hello("n1"))
     found = events(pcap([*old.packets, *new.packets]))
@@ -164,7 +166,7 @@ def test_a_new_syn_begins_a_new_connection_even_without_a_fin() -> None:
 
 
 def test_the_file_format_of_a_changed_libpcap_is_read() -> None:
-    """Its magic is another, and there are 8 bytes more before each packet."""
+    """The modified pcap format has a different magic number and eight more bytes in each packet header."""
     for order in "<>":
         data = struct.pack(order + "IHHiIII", 0xA1B2CD34, 2, 4, 0, 0, 65535, 101)
         for packet in PLAIN:
@@ -174,7 +176,7 @@ def test_the_file_format_of_a_changed_libpcap_is_read() -> None:
 
 
 def test_sections_of_a_pcapng_file_may_differ_in_their_byte_order() -> None:
-    """As those of files that were put behind each other do; blocks that are not known are counted."""
+    """Concatenated pcapng files can mix byte orders. Blocks of unknown types are counted as skipped."""
     data = b"".join(
         section(order) + block(number, b"?", order) + interface(101, order) + enhanced(Packet(packet), order)
         for order, number, packet in (("<", 9, PLAIN[0]), (">", 0xBAD, PLAIN[1]))
@@ -187,7 +189,7 @@ def test_sections_of_a_pcapng_file_may_differ_in_their_byte_order() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress])
 def test_compressed_captures_can_be_read(pack: Callable[[bytes], bytes]) -> None:
-    """In one member or several; damage is told with what was read before it."""
+    """Concatenated archives are read in full, truncated ones up to the cut, and nested ones are rejected."""
     talk = Talk().open().say(hello("n1"))
     for number in range(1000):
         talk.say(heartbeat("n1", number))
@@ -203,7 +205,7 @@ def test_compressed_captures_can_be_read(pack: Callable[[bytes], bytes]) -> None
 
 
 def test_a_damaged_compressed_file_is_reported() -> None:
-    """Any byte of it may be wrong."""
+    """Corrupting any byte after the gzip magic number raises no exception, and a bad trailer is reported."""
     packed = bytearray(gzip.compress(WHOLE))
     for at in range(2, len(packed)):
         wrong = bytes(packed[:at]) + bytes([packed[at] ^ 0xFF]) + bytes(packed[at + 1 :])

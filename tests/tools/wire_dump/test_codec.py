@@ -1,4 +1,4 @@
-"""Frames to JSON and back: the golden vectors both ways, and the errors for JSON that is not a frame."""
+"""Tests of converting frames to JSON and back, using the golden vectors and invalid JSON."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CANONICAL = [vector for vector in VALID if vector["canonical"] and len(wire_of(v
 
 @for_each("vector", CANONICAL, ids=id_of)
 def test_every_canonical_vector_comes_back_from_json_byte_for_byte(vector: Vector) -> None:
-    """All types, all extension values; and the JSON is the vectors' own form."""
+    """Each canonical vector survives a round trip through JSON, and that JSON matches the vector's own."""
     wire = wire_of(vector)
     [event] = seen(wire, kind=Kind.RAW)
     found = frame_object(event.frame)
@@ -31,14 +31,14 @@ def test_every_canonical_vector_comes_back_from_json_byte_for_byte(vector: Vecto
 
 
 def test_the_vectors_have_every_type() -> None:
-    """Both ways for every type."""
+    """The vectors used for the round trip cover the frame types from 1 to 19, except 9 to 11."""
     kinds = {vector["frame"]["type"] for vector in CANONICAL}
     assert kinds >= set(range(1, 20)) - {9, 10, 11}
 
 
 @for_each("vector", INVALID, ids=id_of)
 def test_invalid_vectors_keep_their_error_or_their_bytes(vector: Vector) -> None:
-    """A payload that is not msgpack keeps its bytes. Any other payload keeps its error."""
+    """A round trip through JSON does not change whether a frame passes validation."""
     found = seen(wire_of(vector), kind=Kind.RAW)
     assert found or vector["stage"] == "frame"
     for event in found:
@@ -67,20 +67,20 @@ WRONGS = {
 
 @pytest.mark.parametrize("text", WRONGS)
 def test_wrong_json_is_reported_with_its_path(text: str) -> None:
-    """And with what was expected."""
+    """The error for JSON that is not a frame gives the path of the bad value and what was expected."""
     with pytest.raises(JsonError) as error:
         frame_of(json.loads(text))
     assert WRONGS[text] in str(error.value)
 
 
 def test_a_name_too_long_is_refused() -> None:
-    """The layout has 16 bits for it."""
+    """A frame's name cannot exceed 65,535 bytes, because its length field has 16 bits."""
     with pytest.raises(JsonError, match="65,535"):
         frame_of({"type": 1, "name": "x" * 65_536})
 
 
 def test_encode_writes_hex_and_names_the_rules_that_a_frame_breaks(tool: Tool) -> None:
-    """It writes the frame all the same: tests need frames that are wrong."""
+    """`encode` still prints an invalid frame, because testers need a way to build one."""
     whole = '{"type": "PING", "name": "", "payload": {"id": 0, "pong": false}}'
     assert tool("encode", whole) == (0, "1100000000000b82a2696400a4706f6e67c2\n", "")
     status, out, err = tool("encode", whole.replace("false", "0"))
@@ -93,7 +93,7 @@ def test_encode_writes_hex_and_names_the_rules_that_a_frame_breaks(tool: Tool) -
 
 
 def test_the_exit_status_of_decode(tool: Tool) -> None:
-    """0 for frames, 1 for one that breaks a rule, 2 for bytes that are none."""
+    """`decode` exits with status 0 for valid frames, 1 for an invalid frame, and 2 for unreadable bytes."""
     status, out, _ = tool("decode", "11 00 00", "00 00 00 0b82a2696400a4706f6e67c2")
     assert status == 0
     assert "pong = false" in out

@@ -26,7 +26,7 @@ TOOL = str(ROOT / "tools" / "wire-dump")
 
 
 def test_one_aligned_line_per_frame(tool: Tool) -> None:
-    """Time, who to whom, type, the fields that matter, size and number."""
+    """Each line shows a frame's time, sender, receiver, type, key fields, size and number."""
     capture = Talk().greet().say(heartbeat("n1", 7)).say(vote("n2", 3), back=True).file()
     told = tool(capture)
     assert told.lines == [
@@ -41,7 +41,7 @@ def test_one_aligned_line_per_frame(tool: Tool) -> None:
 
 
 def test_the_levels_of_detail(tool: Tool) -> None:
-    """0 types, 1 the line, 2 fields, 3 bytes, 4 connections."""
+    """Levels 0 to 4 successively add types, key fields, all fields, raw bytes and connection events."""
     capture = Talk().open().say(vote("n2", 3)).end().file()
     lines = [tool(capture, "-d", detail, "--names", "n1=8001").lines for detail in range(5)]
     assert [len(each) for each in lines] == [1, 1, 10, 14, 16]
@@ -52,7 +52,6 @@ def test_the_levels_of_detail(tool: Tool) -> None:
 
 
 def test_times_are_relative_absolute_or_differences(tool: Tool) -> None:
-    """As `-t` says."""
     capture = Talk().open().say(vote("n2", 3)).later(1).say(vote("n2", 4)).file()
     times = [line.partition("]")[0] for line in tool(capture, "-t", "delta").lines]
     assert times == ["[   0.002000", "[   1.001000"]
@@ -60,7 +59,7 @@ def test_times_are_relative_absolute_or_differences(tool: Tool) -> None:
 
 
 def test_colours_are_for_terminals_unless_an_option_overrides_it(tool: Tool) -> None:
-    """Without an option, NO_COLOR and a terminal that has no colours prevent them."""
+    """By default, output is coloured only on a terminal, and not with NO_COLOR or TERM=dumb."""
     assert "\x1b[" not in tool(TRACE, "-c", 5).out
     assert "\x1b[35m" in tool(TRACE, "-c", 5, "--color", "always").out
     for environment, coloured in (({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)):
@@ -68,7 +67,9 @@ def test_colours_are_for_terminals_unless_an_option_overrides_it(tool: Tool) -> 
 
 
 def coloured_on_terminal(environment: dict[str, str]) -> bool:
-    """Whether a terminal would get colours."""
+    """Run wire-dump on a pseudo-terminal with extra environment variables, and return whether it
+    used colour.
+    """
     ours, theirs = os.openpty()
     plain = {name: value for name, value in os.environ.items() if name != "NO_COLOR"} | {"TERM": "xterm"}
     subprocess.check_call([sys.executable, TOOL, TRACE, "-c", "3"], stdout=theirs, env=plain | environment)
@@ -92,7 +93,7 @@ def test_control_characters_in_frames_are_escaped(tool: Tool) -> None:
 
 
 def test_json_lines_can_be_encoded_again(tool: Tool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All that was said, byte for byte."""
+    """Piping JSON output into `encode` reproduces every frame byte for byte."""
     told = tool(TRACE, "-o", "json")
     first = json.loads(told.lines[0])
     assert first["mark"] == "start"
@@ -103,7 +104,7 @@ def test_json_lines_can_be_encoded_again(tool: Tool, monkeypatch: pytest.MonkeyP
 
 
 def test_integers_of_very_many_digits_are_written(tool: Tool) -> None:
-    """Python refuses to write more than some thousand decimal digits."""
+    """Huge integers need special handling, because Python refuses to convert thousands of decimal digits."""
     large = 10**6000
     for value, text in (
         (large, hex(large)),
@@ -123,7 +124,6 @@ def test_integers_of_very_many_digits_are_written(tool: Tool) -> None:
 
 
 def test_filters_times_and_counts_limit_the_output(tool: Tool) -> None:
-    """Numbers stay those of the input."""
     votes = tool(TRACE, "-f", "type in (RV, VR)").lines
     assert votes and all(" VOTE_RE" in line for line in votes)
     assert len(tool(TRACE, "-f", "type in (RV, VR)", "-c", 2).lines) == 2
@@ -134,7 +134,7 @@ def test_filters_times_and_counts_limit_the_output(tool: Tool) -> None:
 
 
 def test_redaction_hides_values_in_all_frames(tool: Tool) -> None:
-    """In the question, in the log, in the answer; sizes stay."""
+    """A redacted value appears in no output format, while frames still show their original sizes."""
     plain = tool(TRACE, "-d", 3).out
     assert "'one'" in plain and "'key': 'x'" in plain
     assert b"one".hex() in tool(TRACE, "-o", "hex").out
@@ -149,7 +149,7 @@ def test_redaction_hides_values_in_all_frames(tool: Tool) -> None:
 
 
 def test_check_finds_no_violation_in_a_correct_cluster(tool: Tool) -> None:
-    """Schema and W1 to W12."""
+    """Recordings of a correct cluster satisfy the frame schemas and the invariants W1 to W12."""
     for capture in (TRACE, CAPTURE):
         told = tool("check", capture)
         assert told.status == 0
@@ -157,14 +157,16 @@ def test_check_finds_no_violation_in_a_correct_cluster(tool: Tool) -> None:
 
 
 def test_check_fails_without_frames(tool: Tool) -> None:
-    """The wrong port, an empty file: 2, and no word of nothing being wrong."""
+    """An input with no frames, such as a capture of the wrong port, must not be reported as free of
+    violations.
+    """
     for capture in (b"", Talk().open().file()):
         told = tool("check", capture)
         assert (told.status, told.lines[-1]) == (2, "0 frames: nothing was checked")
 
 
 def test_check_reports_violations_and_other_bytes(tool: Tool) -> None:
-    """1 for a broken rule, 2 for bytes that are not frames."""
+    """`check` exits with status 1 for a violated rule, and 2 for unreadable bytes."""
     asked = vote_request("n1", 1, term=5), vote_request("n1", 2, term=4)
     two = Talk().greet().say(asked[0]).say(asked[1]).file()
     told = tool("check", two, "--complete")
@@ -190,7 +192,7 @@ def test_check_reports_violations_and_other_bytes(tool: Tool) -> None:
 def test_check_names_frames_after_any_number_of_other_records(
     tool: Tool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is forgotten of the others does not move the numbers of frames."""
+    """Frame numbers stay correct after `check` has discarded the positions of old non-frame records."""
     monkeypatch.setattr(checking, "OTHERS_MAX", 3)
     packets = [packet for number in range(20) for packet in Talk(9 * number).open().end(flags=RST).packets]
     asked = vote_request("n1", 1, term=5), vote_request("n1", 2, term=4)
@@ -201,7 +203,7 @@ def test_check_names_frames_after_any_number_of_other_records(
 
 
 def test_stats_count_and_time(tool: Tool) -> None:
-    """Answers belong to the questions whose seq they repeat."""
+    """`stats` measures latency by matching each response to the request with the same `seq`."""
     conversation = Talk().greet()
     for seq in range(10):
         conversation.say(heartbeat("n1", seq)).later(0.009).say(answer("n2", seq), back=True)
@@ -216,7 +218,7 @@ def test_stats_count_and_time(tool: Tool) -> None:
 
 
 def test_percentiles_are_exact_within_two_percent() -> None:
-    """In a bounded number of buckets."""
+    """The latency histogram is accurate to 2 % with fewer than 600 buckets for 10,000 distinct values."""
     times = Latencies()
     for number in range(1, 10_001):
         times.add(number / 1000)
@@ -227,7 +229,7 @@ def test_percentiles_are_exact_within_two_percent() -> None:
 
 
 def test_follow_lists_connections_and_shows_one(tool: Tool) -> None:
-    """By its number."""
+    """`follow` lists all connections, shows one when given its number, and rejects an unknown number."""
     capture = Talk().greet().end(flags=RST).file()
     listed = tool("follow", capture).lines
     assert listed[1].split() == ["1", "0.000000", "n1", "→", "n2", "2", "266", "reset"]
@@ -265,7 +267,7 @@ BAD_LINES = {
 
 @pytest.mark.parametrize("line", BAD_LINES)
 def test_a_wrong_command_line_gives_a_message_and_a_status(line: str, tool: Tool) -> None:
-    """What was wrong with what was said, and never a traceback."""
+    """An invalid command line produces an error message and the documented exit status, never a traceback."""
     told = tool(*line.split())
     assert told.status == BAD_LINES[line]
     assert "wire-dump" in told.err
@@ -273,14 +275,13 @@ def test_a_wrong_command_line_gives_a_message_and_a_status(line: str, tool: Tool
 
 
 def test_the_help_describes_filters_and_exit_statuses(tool: Tool) -> None:
-    """Once, at the top."""
     told = tool("--help")
     assert told.status == 0
     assert "AE APPEND_ENTRIES_REQ" in told.out and "Exit status" in told.out
 
 
 def test_the_tool_ends_quietly_when_its_reader_ends() -> None:
-    """`wire-dump … | head -1`."""
+    """A closed pipe, as in `wire-dump … | head -1`, causes no error message and exit status 0."""
     with subprocess.Popen(
         [sys.executable, TOOL, TRACE, "-d4"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as process:
@@ -292,7 +293,7 @@ def test_the_tool_ends_quietly_when_its_reader_ends() -> None:
 
 
 def test_tool_runs_without_casty_and_pytest() -> None:
-    """The tool needs msgpack at most, and nothing of casty."""
+    """wire-dump must run where neither the Casty library nor pytest can be imported."""
     code = (
         "import sys, runpy; sys.argv = ['wire-dump', sys.argv[1], '-c', '1']\n"
         "for name in ('casty', 'pytest'): sys.modules[name] = None\n"
@@ -306,7 +307,7 @@ def test_tool_runs_without_casty_and_pytest() -> None:
 
 @pytest.mark.parametrize("text", ["nan", "inf", "-1", "1e300", "x", "0x10"])
 def test_a_wrong_time_is_refused(text: str, tool: Tool) -> None:
-    """Of `--since`, and of all that are read the same way."""
+    """A time option accepts only a decimal number of seconds that is neither negative nor absurdly large."""
     told = tool(TRACE, f"--since={text}")
     assert told.status != 0
     assert f"expected seconds, 0 or more; got {text!r}" in told.err

@@ -108,7 +108,6 @@ HOLDS = [
 
 @pytest.mark.parametrize(("text", "frame", "expected"), HOLDS)
 def test_expressions_match_the_right_frames(text: str, frame: Frame, expected: bool) -> None:
-    """By the table in `filters`."""
     assert parse(text)(ActorTracker().label(seen(frame))) is expected
 
 
@@ -157,7 +156,7 @@ WRONGS = {
 
 @pytest.mark.parametrize("text", WRONGS)
 def test_an_error_is_marked_with_a_caret(text: str) -> None:
-    """What was expected, the expression, and where."""
+    """A filter error has three lines: the problem, the expression, and a caret under the offending position."""
     expected, at = WRONGS[text]
     with pytest.raises(FilterError) as error:
         parse(text)
@@ -168,14 +167,14 @@ def test_an_error_is_marked_with_a_caret(text: str) -> None:
 
 
 def test_every_field_of_the_specification_has_a_name() -> None:
-    """Those of the tables come from the generated ones, and aliases are of types that there are."""
+    """Filters know the specification's payload fields, and no frame type has two aliases."""
     assert {"term", "entries", "store_id", "leader_commit", "done", "found"} <= SPECIFIED
     assert not ABOUT.keys() & {"term"}
     assert len(set(ALIASES.values())) == len(ALIASES)
 
 
 def test_columns_are_text() -> None:
-    """As `-o fields=` writes them."""
+    """`-o fields=…` joins multiple values with commas, prints bytes as hex, and escapes control characters."""
     event = seen(APPEND)
     assert shown(event, "entries.kind") == "noop,command"
     assert shown(event, "entries.data") == ",78"
@@ -188,7 +187,7 @@ def test_columns_are_text() -> None:
 
 
 def test_filters_know_the_fields_of_unreadable_bytes() -> None:
-    """Filters and columns may ask them, too."""
+    """An event for unreadable bytes has metadata fields such as `conn` and `error`, but no payload fields."""
     trouble = Trouble(1.0, 3, "n1", "n2", 7, "a frame", "none")
     assert values(trouble, "conn") == [3]
     assert values(trouble, "error") == ["NOT_A_FRAME"]

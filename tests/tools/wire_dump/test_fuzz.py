@@ -1,4 +1,4 @@
-"""Some thousands of damaged inputs of every kind: no exception, no hang, and memory that does not grow."""
+"""Corrupt or large inputs of any format cause no exception, hang or unbounded memory use."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ INPUTS = 700 if SEEDS_FACTOR > 1 else 300
 
 @seeds(2)
 def test_damaged_inputs_are_read_to_their_end(seed: int) -> None:
-    """`python -m tests.tools.wire_dump.fuzz --inputs 1000000` does the same for longer."""
+    """This is a short run of `python -m tests.tools.wire_dump.fuzz`."""
     assert fuzz.main(["--inputs", str(INPUTS), "--seed", str(seed)]) == 0
 
 
 def test_a_failure_is_reported_with_its_seed_and_number(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Seed and number make the same input; a fuzzer that cannot fail finds nothing."""
+    """The fuzzer detects both exceptions and hangs, and prints what is needed to reproduce the input."""
 
     def broken(*_: object) -> int:
         raise RuntimeError("injected")
@@ -48,13 +48,13 @@ def test_a_failure_is_reported_with_its_seed_and_number(
 
 
 def test_inputs_are_of_every_kind() -> None:
-    """And most of them damaged."""
+    """The fuzzer generates inputs in all five formats."""
     kinds = Counter(str(kind_of(damaged_input(random.Random(number))[:4096])) for number in range(400))
     assert set(kinds) == {"pcap", "pcapng", "trace", "hex", "raw"}
 
 
 class Endless:
-    """A capture of any size that is made while it is read."""
+    """A file-like pcap capture with any number of packets, which are generated as it is read."""
 
     def __init__(self, packets: int) -> None:
         self._parts = self._made(packets)
@@ -63,7 +63,7 @@ class Endless:
         return next(self._parts, b"")
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, since there is no underlying file."""
 
     def _made(self, packets: int) -> Iterator[bytes]:
         yield pcap([], 1)
@@ -79,7 +79,7 @@ class Endless:
 
 
 def peak(packets: int) -> tuple[int, int]:
-    """The most memory that reading took, and how many lines it gave."""
+    """Format a capture with this many packets, and return the peak memory in bytes and the number of lines."""
     tracemalloc.start()
     source = source_of(Input(Endless(packets)))
     out = writer("text", Style(detail=0), source.clock)
@@ -91,7 +91,7 @@ def peak(packets: int) -> tuple[int, int]:
 
 @pytest.mark.slow
 def test_memory_does_not_grow_with_the_capture() -> None:
-    """Almost twice as much, the same peak."""
+    """Reading 3,500 packets takes about the same peak memory as reading 2,000."""
     peak(100)
     small, large = peak(2000), peak(3500)
     assert (small[1], large[1]) == (2000, 3500)
@@ -100,7 +100,7 @@ def test_memory_does_not_grow_with_the_capture() -> None:
 
 @pytest.mark.extended
 def test_a_large_capture_is_read_within_a_limit_on_memory(tmp_path: Path) -> None:
-    """Under RLIMIT_AS, with a frame that announces 16 MiB and never comes."""
+    """wire-dump stays within RLIMIT_AS while buffering a 16 MB frame that is never completed."""
     code = """
 import resource, sys
 resource.setrlimit(resource.RLIMIT_AS, (220 << 20, 220 << 20))

@@ -36,12 +36,12 @@ DUMPS = {
 
 @pytest.mark.parametrize("name", DUMPS)
 def test_hex_is_read_in_many_formats(name: str) -> None:
-    """As people paste it."""
+    """Hex is accepted with the separators, prefixes and comments that people are likely to paste."""
     assert frames(events(DUMPS[name].encode())) == [hello("n1"), heartbeat("n1", 1)]
 
 
 def test_dumps_of_other_programs_are_read() -> None:
-    """xxd, hexdump -C, od and this tool's own, by their layout; lines of `*` and a last offset alone, too."""
+    """The dump layouts of xxd, hexdump -C, od, wire-dump and the specification all yield the same frames."""
     rows = [(at, SAID[at : at + 16]) for at in range(0, len(SAID), 16)]
     text = ["".join(chr(b) if 32 <= b < 127 else "." for b in row) for _, row in rows]
     pairs = [" ".join(row[i : i + 2].hex() for i in range(0, len(row), 2)) for _, row in rows]
@@ -62,7 +62,7 @@ def test_dumps_of_other_programs_are_read() -> None:
 
 
 def test_an_error_in_hex_text_is_shown_with_its_place() -> None:
-    """The line, the column, a caret."""
+    """An invalid character in hex text is reported with its line and column."""
     [trouble] = troubles(events(b"04 00 02\n6e 31 zz 00\n"))
     assert trouble.got == "'zz 00' in line 2, column 7"
     assert trouble.text[trouble.start] == "z"
@@ -71,7 +71,9 @@ def test_an_error_in_hex_text_is_shown_with_its_place() -> None:
 
 
 def test_a_stream_of_frames_is_read() -> None:
-    """Frames and nothing else; unknown types are skipped by their lengths, if it is said what it is."""
+    """Raw frames are detected automatically. A leading unknown frame type is accepted if the format
+    is given.
+    """
     assert frames(events(SAID)) == [hello("n1"), heartbeat("n1", 1)]
     strange = b"\xc8\0\0\0\0\0\1x" + SAID
     assert frames(events(strange, kind=Kind.RAW))[1:] == [hello("n1"), heartbeat("n1", 1)]
@@ -79,14 +81,14 @@ def test_a_stream_of_frames_is_read() -> None:
 
 
 def test_an_incomplete_last_frame_is_reported() -> None:
-    """How much of what."""
+    """The report for a truncated frame gives its type, its full size and the number of bytes present."""
     [trouble] = troubles(events(SAID[:-4]))
     assert trouble.expected == "all 76 bytes of this APPEND_ENTRIES_REQ"
     assert trouble.got == "72, then the end"
 
 
 def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
-    """What was written is there; the line that is not whole is named."""
+    """A trace is read up to a truncated or invalid line, which is reported."""
     trace = Trace(tmp_path / "trace.jsonl")
     first, second = (event.frame for event in seen(SAID))
     trace.append(Opened(0.0, 1, "n1", "n2", "raft"))
@@ -116,7 +118,7 @@ def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
     ],
 )
 def test_an_input_of_another_format_tha_option_is_reported(kind: Kind, expected: str, got: str) -> None:
-    """The error names the real format, without a traceback."""
+    """If an input does not match `--input`, the report says what that format requires."""
     data = b"\xaf\xa5Be\x87\xb6w\x196\xb6\xbf\xc2\n"
     [trouble] = troubles(events(data, kind=kind))
     assert trouble.expected == expected and got in trouble.got
@@ -126,7 +128,7 @@ def test_an_input_of_another_format_tha_option_is_reported(kind: Kind, expected:
 def test_connections_without_an_opened_record_need_bounded_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Where a frame begins is forgotten of the connections that were heard of first."""
+    """When a trace has too many connections, the stream offsets of the oldest are forgotten."""
     monkeypatch.setattr(traces, "CONNECTIONS_MAX", 2)
     converter = traces.Converter()
     frame = Frame(HEARTBEAT, b"", b"\xc0")
@@ -135,7 +137,7 @@ def test_connections_without_an_opened_record_need_bounded_memory(
 
 
 def test_the_first_bytes_show_the_format() -> None:
-    """No frame of the golden vectors is taken for text."""
+    """No valid golden vector is mistaken for hex text or another format."""
     valid = [wire_of(vector) for vector in VALID]
     assert {kind_of(wire[:4096]) for wire in valid if wire} == {Kind.RAW}
     assert kind_of(json.dumps({"casty-trace": 1}).encode()) is Kind.TRACE
@@ -144,7 +146,9 @@ def test_the_first_bytes_show_the_format() -> None:
 
 
 def test_unreadable_files_are_reported(tmp_path: Path) -> None:
-    """With what to do."""
+    """An unsupported compression, a directory and a missing file each raise a SourceError that
+    names the cause.
+    """
     (tmp_path / "a.zst").write_bytes(b"\x28\xb5\x2f\xfd" + bytes(30))
     with pytest.raises(SourceError, match="zstd"):
         open_source(str(tmp_path / "a.zst"))
@@ -154,7 +158,7 @@ def test_unreadable_files_are_reported(tmp_path: Path) -> None:
 
 
 def test_names_come_from_hellos_and_from_the_command_line() -> None:
-    """The listener's is known from its answer; before that, a frame waits."""
+    """A listener that never sends a frame is shown by its address, unless `--names` gives its node id."""
     talk = Talk().open().say(heartbeat("n1", 1)).say(heartbeat("n1", 2))
     assert {event.target for event in seen(talk.file())} == {"10.0.0.2:8001"}
     for given in ("n7=10.0.0.2:8001", "n7=8001"):
@@ -165,14 +169,13 @@ def test_names_come_from_hellos_and_from_the_command_line() -> None:
 
 
 def test_gossip_names_silent_listeners() -> None:
-    """A hello's own address, and those of others in a peer list."""
+    """A node id learned on one connection also labels the same listening address on later connections."""
     first = Talk().open().say(hello("n2"), back=True)
     second = Talk(9000).open().say(heartbeat("n1", 1))
     assert seen(pcap([*first.packets, *second.packets]))[-1].target == "n2"
 
 
 def test_standard_input_can_be_read() -> None:
-    """And is shown as it comes."""
     command = [sys.executable, str(ROOT / "tools" / "wire-dump"), "-", "-o", "fields=type,seq"]
     done = subprocess.run(command, input=SAID, capture_output=True, check=False, timeout=200)
     assert done.stdout.decode() == "PEER_LIST\t\nAPPEND_ENTRIES_REQ\t1\n"
@@ -180,7 +183,7 @@ def test_standard_input_can_be_read() -> None:
 
 
 def test_marks_get_node_ids() -> None:
-    """Once its hello was heard; what is about no node stays so."""
+    """A trace event about an address is labeled with the node's id once its hello has been seen."""
     naming = Naming(Names())
     said = seen(hello("n2"))[0].frame
     told: list[Event] = [

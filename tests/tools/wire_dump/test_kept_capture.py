@@ -1,14 +1,16 @@
 """The tcpdump capture, relay output and trace of a recorded cluster run all agree.
 
-Two runs are kept, both captured on the side of the nodes that dial, with
-`tcpdump --immediate-mode -i lo -w FILE 'port A or port B or port C'`, the ports being those of the relays.
+There are two recordings. Both were captured between the dialing nodes and the relays, whose ports are A, B and
+C, with `tcpdump --immediate-mode -i lo -w FILE 'port A or port B or port C'`.
 
-- `live-*`: three nodes behind `wire-dump live A=… B=… C=… --save live-saved.pcap --trace live-trace.jsonl`.
-  They form a cluster, the leader is killed, another is elected.
-- `cluster.pcap` and `trace.jsonl`: the suite's relays, with its marks in the trace. A command is committed
-  before the leader is killed and one after, and the first leader comes back.
+The `live-*` files show three nodes that form a cluster and replace a killed leader, behind `wire-dump live A=…
+B=… C=… --save live-saved.pcap --trace live-trace.jsonl`.
 
-They were recorded with version 1 of the protocol. Version numbers and entry 1 are converted to version 2.
+`cluster.pcap` and `trace.jsonl` come from the conformance suite's relays. One command is committed before the
+leader is killed and one after, and then the first leader restarts.
+
+Both were recorded with protocol version 1. Their version numbers and first log entry were converted to version
+2.
 """
 
 from __future__ import annotations
@@ -37,17 +39,17 @@ from wire_dump.read.pcapng import read_pcapng
 TRACE, CAPTURE = DATA / "trace.jsonl", DATA / "cluster.pcap"
 
 type Conversation = tuple[tuple[str, tuple[bytes, ...]], ...]
-"""What each end of a connection said."""
+"""The frames sent on one connection, as a (node, encoded frames) pair for each direction."""
 
 
 def relayed(path: Path) -> Path:
-    """The trace as a capture."""
+    """Convert the recorded trace to a capture file at `path`, and return the path."""
     write_capture(read_trace(TRACE), Header(datetime(2026, 1, 2, tzinfo=UTC)), path)
     return path
 
 
 def conversations(path: Path) -> Counter[Conversation]:
-    """The frames of each connection, by direction; times and segmentation aside."""
+    """Return the multiset of a recording's connections, each reduced to the frames sent in either direction."""
     found: dict[int, dict[str, list[bytes]]] = {}
     for event in events(path.read_bytes()):
         assert not isinstance(event, Trouble)
@@ -60,7 +62,7 @@ def conversations(path: Path) -> Counter[Conversation]:
 
 
 def test_live_has_the_same_frames_as_tcpdump() -> None:
-    """The same connections, and on each the same frames in each direction."""
+    """`wire-dump live` records the same connections as tcpdump, with the same frames in each direction."""
     captured = conversations(DATA / "live-tcpdump.pcap")
     assert captured == conversations(DATA / "live-saved.pcap") == conversations(DATA / "live-trace.jsonl")
     assert sum(captured.values()) == 20
@@ -68,7 +70,7 @@ def test_live_has_the_same_frames_as_tcpdump() -> None:
 
 
 def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
-    """Except hellos to a node that was down: only the capture has them."""
+    """The capture matches the trace, except that it also has the hellos sent to a node that was down."""
     captured, traced = conversations(CAPTURE), conversations(TRACE)
     assert not traced - captured
     assert sum(traced.values()) >= 15
@@ -80,12 +82,14 @@ def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
 
 @pytest.mark.parametrize("form", ["pcap", "pcapng"])
 def test_relay_capture_contains_the_same_frames(form: str, tmp_path: Path) -> None:
-    """Written with headers that no network ever saw."""
+    """Converting a trace to a capture with synthetic packet headers preserves its frames."""
     assert conversations(relayed(tmp_path / f"relay.{form}")) == conversations(TRACE) != Counter()
 
 
 def dissected(path: Path, *fields: str, only: str = "casty") -> list[list[str]]:
-    """What tshark's fields say, a list for each packet."""
+    """Run tshark with the Casty dissector, and return `fields` for each packet that matches the
+    filter `only`.
+    """
     script = ROOT / "tools" / "wire_dump" / "casty.lua"
     columns = [part for field in fields for part in ("-e", field)]
     done = subprocess.run(
@@ -100,7 +104,7 @@ def dissected(path: Path, *fields: str, only: str = "casty") -> list[list[str]]:
 
 
 def captured(folder: Path, *segments: bytes) -> Path:
-    """A capture of one connection with these segments."""
+    """Write a capture of one connection that carries the given TCP payloads, and return its path."""
     talk = Talk().open()
     for data in segments:
         talk.say(data)
@@ -111,7 +115,7 @@ def captured(folder: Path, *segments: bytes) -> Path:
 @pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_the_dissector_finds_the_same_frames() -> None:
-    """Types and payloads, frame by frame, in the order of the capture."""
+    """The Wireshark dissector and wire-dump find the same frame types and payloads in a capture."""
     ours = [(str(event.frame.type), event.frame.payload.hex()) for event in seen(CAPTURE.read_bytes())]
     theirs = [
         pair
@@ -124,7 +128,7 @@ def test_the_dissector_finds_the_same_frames() -> None:
 @pytest.mark.slow
 @pytest.mark.needs("tshark")
 def test_the_dissector_s_filters_use_the_names_of_the_specification() -> None:
-    """Numbers, bools, texts, bytes, and what is wrong."""
+    """Wireshark filters can select boolean and string fields by their names in the specification."""
     messages = [event.decoded for event in seen(CAPTURE.read_bytes())]
     granted = sum(getattr(each, "fields", {}).get("vote_granted") is True for each in messages)
     assert sum(map(len, dissected(CAPTURE, "casty.term", only="casty.vote_granted == 1"))) == granted > 0
@@ -137,7 +141,7 @@ def test_the_dissector_s_filters_use_the_names_of_the_specification() -> None:
 @pytest.mark.slow
 @pytest.mark.needs("tshark")
 def test_the_dissector_reassembles_frames_and_reports_errors(tmp_path: Path) -> None:
-    """Frames cut anywhere are put together; malformed ones are marked."""
+    """The dissector reassembles frames that span segments, and flags malformed frames and unknown types."""
     wrong, unknown = vote("n1", 2).replace(b"\xc3", b"\x01"), b"\xc8\0\0\0\0\0\1x"
     said = hello("n1") + heartbeat("n1", 1) + wrong + unknown + vote("n1", 3)
     path = captured(tmp_path, *(said[at : at + 50] for at in range(0, len(said), 50)))
@@ -150,7 +154,7 @@ def test_the_dissector_reassembles_frames_and_reports_errors(tmp_path: Path) -> 
 @pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_the_dissector_opens_configurations(tmp_path: Path) -> None:
-    """MEMBERS-1, MEMBERS-2: in entries and in snapshots. A snapshot also names the first members."""
+    """[MEMBERS-1, MEMBERS-2] The dissector decodes the configurations in both log entries and snapshots."""
     ids = ("APPEND-NEWCOMERS", "SNAPSHOT-LATER-MEMBERS", "BAD-SNAPSHOT-CONFIGURATION-NO-MSGPACK")
     path = captured(tmp_path, hello("n1"), *map(golden, ids))
     assert dissected(path, "casty.node_id", only="casty.newcomers") == [
@@ -163,7 +167,7 @@ def test_the_dissector_opens_configurations(tmp_path: Path) -> None:
 @pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_the_dissector_opens_batches_requests_and_responses(tmp_path: Path) -> None:
-    """REQUEST-1, REPLICA-2, SESSION-8: only the entry with 0xc1 alone is malformed."""
+    """[REQUEST-1, REPLICA-2, SESSION-8] Only the entry that consists of the single byte 0xc1 is malformed."""
     keys = {b"aevent/x": bytes(17), b"s" + b"\x07" * 16: None}
     data = (Batch(b"", stamp(2, 1), 1700, [(b"rshop\0", b"rshop\1")], keys).encode(), b"\x01", b"\xc1")
     append = built("APPEND_ENTRIES_REQ", entries=[Entry(3, "command", each) for each in data])
@@ -185,7 +189,7 @@ def test_the_dissector_opens_batches_requests_and_responses(tmp_path: Path) -> N
 @pytest.mark.needs("tshark")
 @pytest.mark.parametrize("form", ["pcap", "pcapng"])
 def test_tshark_reads_the_same_times_and_lengths_of_packets(form: str, tmp_path: Path) -> None:
-    """The oracle for both file formats."""
+    """The pcap and pcapng readers agree with tshark on every packet's timestamp and captured length."""
     path = relayed(tmp_path / "relay.pcapng") if form == "pcapng" else CAPTURE
     file = Input(path.open("rb", buffering=0))
     packets = read_pcapng(file, Unread()) if form == "pcapng" else read_pcap(file)

@@ -52,12 +52,12 @@ def in_pppoe(protocol: bytes, packets: Sequence[bytes]) -> list[bytes]:
 
 
 def on_ethernet(kind: int, head: bytes, packets: Sequence[bytes]) -> list[bytes]:
-    """Inside of a layer with this EtherType, on Ethernet."""
+    """Prefix each packet with `head`, and wrap it in an Ethernet frame with EtherType `kind`."""
     return [ethernet(head + packet, kind) for packet in packets]
 
 
 def in_ip(protocol: int, head: bytes, packets: Sequence[bytes]) -> list[bytes]:
-    """Inside of an IPv4 packet of another protocol."""
+    """Prefix each packet with `head`, and wrap it in an IPv4 packet with the given protocol number."""
     return [ipv4(head + packet, protocol=protocol) for packet in packets]
 
 
@@ -69,17 +69,17 @@ def in_udp(port: int, head: bytes, packets: Sequence[bytes]) -> list[bytes]:
 
 
 def with_extension(number: int, head: bytes, packets: Sequence[bytes]) -> list[bytes]:
-    """IPv6 with an extension header, which says that TCP follows."""
+    """Insert an extension header of type `number` before the TCP segment of each IPv6 packet."""
     return [ipv6(bytes([6]) + head + packet[40:], following=number) for packet in packets]
 
 
 def in_pptp(packet: bytes) -> bytes:
-    """Behind the key and the numbers of enhanced GRE, and a header of PPP."""
+    """Prefix a packet with enhanced GRE's key, sequence and acknowledgment fields, and a PPP header."""
     return struct.pack(">HHII", 4 + len(packet), 7, 1, 2) + b"\xff\x03" + PPP4 + packet
 
 
 def options(packet: bytes) -> bytes:
-    """The IPv4 packet with 8 bytes of options."""
+    """Insert eight bytes of options into an IPv4 packet's header."""
     total = struct.unpack(">H", packet[2:4])[0] + 8
     return b"\x47" + packet[1:2] + struct.pack(">H", total) + packet[4:20] + b"\1" * 7 + b"\0" + packet[20:]
 
@@ -88,7 +88,7 @@ PPP4, PPP6 = b"\x00\x21", b"\x00\x57"
 LABELS = struct.pack(">II", 16 << 12 | 64, 17 << 12 | 0x100 | 64)
 NFLOG = b"\x02\0\0\0" + struct.pack("<HHI", 8, 1, 0) + struct.pack("<HH4s", 8, 10, b"x\0\0\0")
 CHAIN = bytes([43, 0]) + bytes(6) + bytes([6, 1]) + bytes(14)
-"""Hop-by-hop options, then a routing header."""
+"""Two IPv6 extension headers: hop-by-hop options, followed by a routing header."""
 
 # Where tshark is no oracle, because it does not take the packet for what it is without being told so.
 ALONE = {
@@ -180,14 +180,13 @@ CASES: dict[str, tuple[int, list[bytes]]] = {
 
 @for_each("name", CASES)
 def test_every_link_and_tunnel_gives_the_same_frames(name: str) -> None:
-    """Nothing is left out, nothing is added."""
     link, packets = CASES[name]
     assert all_frames(pcap(map(Packet, packets), link)) == SAID
 
 
 @for_each("name", CASES)
 def test_a_truncated_packet_is_read_or_counted(name: str) -> None:
-    """Each prefix of what was captured: no exception, and what is not read is counted."""
+    """A packet truncated anywhere in its headers is counted as skipped, and raises no exception."""
     link, packets = CASES[name]
     whole = packets[1]
     data = pcap([Packet(whole, captured=size) for size in range(len(whole) - len(SAID[0]))], link)
@@ -199,7 +198,9 @@ def test_a_truncated_packet_is_read_or_counted(name: str) -> None:
 @pytest.mark.extended
 @pytest.mark.needs("tshark")
 def test_tshark_finds_the_same_bytes_in_every_link_and_tunnel(tmp_path: Path) -> None:
-    """One file with an interface for each; the oracle of the table above."""
+    """tshark extracts the same TCP payloads from the packets in `CASES`, which confirms that they are well
+    formed.
+    """
     names = [name for name in CASES if name not in ALONE]
     parts = [section(), *(interface(CASES[name][0]) for name in names)]
     parts += [
@@ -216,7 +217,7 @@ def test_tshark_finds_the_same_bytes_in_every_link_and_tunnel(tmp_path: Path) ->
 
 
 def fragmented(packet: bytes, size: int) -> list[bytes]:
-    """The IPv4 packet in fragments of the given number of bytes."""
+    """Split an IPv4 packet into fragments with at most `size` bytes of payload each."""
     content, identity = packet[20:], int.from_bytes(packet[26:28])
     return [
         ipv4(content[at : at + size], identity=identity, fragment=at // 8 | 0x2000 * (at + size < len(content)))
@@ -239,7 +240,9 @@ def fragmented6(packet: bytes, size: int) -> list[bytes]:
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("cut", [fragmented, fragmented6])
 def test_fragments_are_reassembled_in_any_order(seed: int, cut: Callable[[bytes, int], list[bytes]]) -> None:
-    """Swapped, sent twice, of several packets at a time."""
+    """IP fragments are reassembled even if they are shuffled, duplicated and interleaved with
+    another packet's.
+    """
     rng = random.Random(seed)
     first, *packets = IP4 if cut is fragmented else IP6
     parts = [part for packet in packets for part in cut(packet, rng.choice((8, 24, 64)))]
@@ -251,7 +254,9 @@ def test_fragments_are_reassembled_in_any_order(seed: int, cut: Callable[[bytes,
 
 
 def test_fragments_of_incomplete_packets_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At the end, when too many packets are unfinished, and where one has too many parts."""
+    """Fragments are counted as skipped if their packet is never completed, is evicted, or has too
+    many parts.
+    """
     parts = fragmented(IP4[1], 24)
     missing = f"{len(parts) - 1} IP fragments of incomplete packets"
     assert opened(pcap(map(Packet, parts[1:])))[1] == missing
@@ -265,7 +270,9 @@ def test_fragments_of_incomplete_packets_are_counted(monkeypatch: pytest.MonkeyP
 
 
 def test_a_long_packet_of_the_card_is_cut_where_the_capture_cut_it() -> None:
-    """Its own length is 0: the capture's says how much is missing."""
+    """With segmentation offload the IP length is 0, so the missing bytes are computed from the capture's
+    length.
+    """
     packet = ipv4(segment(b"".join(SAID) + bytes(500), 10), total=0)
     data = pcap([Packet(ipv4(SEGMENTS[0])), Packet(packet, captured=40 + sum(map(len, SAID)))])
     found, _ = opened(data)
@@ -274,7 +281,7 @@ def test_a_long_packet_of_the_card_is_cut_where_the_capture_cut_it() -> None:
 
 
 def stacked(levels: int) -> bytes:
-    """Tags in tags."""
+    """Build an Ethernet frame with `levels` nested VLAN tags."""
     return ethernet(IP4[1], vlans=[0x8100] * levels)
 
 
@@ -314,27 +321,27 @@ LEFT_OUT: dict[str, tuple[int, Iterable[bytes]]] = {
 
 @pytest.mark.parametrize("expected", LEFT_OUT)
 def test_skipped_packets_are_counted_by_reason(expected: str) -> None:
-    """With its number, and with its name where it has one that is known."""
+    """Each kind of unsupported or malformed packet is reported with its own reason."""
     link, packets = LEFT_OUT[expected]
     found, unread = opened(pcap(map(Packet, packets), link))
     assert (frames(found), unread) == ([], expected)
 
 
 def test_checksum_bits_are_not_part_of_the_link_type() -> None:
-    """4 bytes behind each packet (RFC draft of pcap): padding, as far as the IP packet is concerned."""
+    """The high bits of a pcap link type announce a trailing checksum, which is ignored like padding."""
     data = pcap(map(Packet, [frame + b"\1\2\3\4" for frame in ETHERNET]), 1 | 0x04000000 | 4 << 28)
     assert opened(data)[1] == "" and frames(opened(data)[0]) == SAID
 
 
 def test_no_link_type_has_two_meanings() -> None:
-    """What is read has no name in the table of what is not."""
+    """`LINK_NAMES` names only unsupported link types, so it must not list any that wire-dump can read."""
     assert not LINK_NAMES.keys() & {link for link, _ in CASES.values()}
 
 
 @pytest.mark.needs("tshark")
 @pytest.mark.parametrize("form", ["pcap", "nsecpcap", "pcapng", "modpcap"])
 def test_files_from_editcap_can_be_read(form: str, tmp_path: Path) -> None:
-    """Each format of files that says what it is."""
+    """Converting a capture to another file format with editcap does not change its frames."""
     path = tmp_path / "again"
     subprocess.run(["editcap", "-F", form, DATA / "cluster.pcap", path], check=True, timeout=200)
     expected, found = (opened(each.read_bytes()) for each in (DATA / "cluster.pcap", path))
@@ -343,7 +350,7 @@ def test_files_from_editcap_can_be_read(form: str, tmp_path: Path) -> None:
 
 @pytest.mark.needs("tshark")
 def test_files_from_text2pcap_can_be_read(tmp_path: Path) -> None:
-    """Of hex, with headers of its own, for IPv4 and for IPv6."""
+    """The IPv4 and IPv6 captures that text2pcap builds from hex yield the original frames."""
     rows = [(at, said[at : at + 16]) for said in SAID for at in range(0, len(said), 16)]
     text = "".join(f"{at:06x} {row.hex(' ')}\n" for at, row in rows)
     (tmp_path / "hex").write_text(text, encoding="ascii")

@@ -22,11 +22,13 @@ from tests.tools.wire_dump.samples import answer, heartbeat, hello
 
 TOOL = str(ROOT / "tools" / "wire-dump")
 BOUND = 100.0
-"""Seconds. Only a hang reaches this, also on a busy machine."""
+"""A timeout in seconds that only a hang should reach, even on a busy machine."""
 
 
 async def node(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, term: int = 1) -> None:
-    """Says hello back, and answers every heartbeat."""
+    """Serve a connection as a fake node n2 that answers a hello with a hello, and any other frame as a
+    heartbeat.
+    """
     frames = FrameReader()
     seq = 0
     while data := await reader.read(4096):
@@ -41,7 +43,7 @@ async def node(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, te
 
 
 class Live:
-    """A tool that relays to a port."""
+    """A `wire-dump live` subprocess that relays from an ephemeral port to the port `target`."""
 
     def __init__(self, target: int, *options: str) -> None:
         command = [sys.executable, TOOL, "live", f"127.0.0.1:0=127.0.0.1:{target}", *options]
@@ -53,7 +55,7 @@ class Live:
         self.port = int(found[1])
 
     def end(self) -> tuple[str, int]:
-        """What it wrote, and its status."""
+        """Interrupt the process, and return its standard output and exit status."""
         self.process.send_signal(signal.SIGINT)
         return self.wait()
 
@@ -64,7 +66,7 @@ class Live:
 
 
 async def talked(port: int, *said: bytes) -> bytes:
-    """Says it, ends, and returns all that came back."""
+    """Send the frames to a local port, half-close the connection, and return all bytes received."""
     async with asyncio.timeout(BOUND):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"".join(said))
@@ -75,7 +77,7 @@ async def talked(port: int, *said: bytes) -> bytes:
 
 
 async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> None:
-    """The screen, the capture and the trace tell the same; the bytes are those of the ends."""
+    """The relay forwards bytes unchanged, and its output, capture and trace all contain the same frames."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
         files = ("--save", str(tmp_path / "live.pcap"), "--trace", str(tmp_path / "live.jsonl"))
         live = await asyncio.to_thread(Live, server.sockets[0].getsockname()[1], *files)
@@ -95,7 +97,7 @@ async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> 
 
 
 async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
-    """As `-c` and `-f` say; hidden values are not shown."""
+    """`live` prints only the frames that match `-f`, and exits after `-c` of them."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         live = await asyncio.to_thread(Live, port, "-f", "type==AE", "-c", "1", "--redact", "*.value")
@@ -108,7 +110,7 @@ async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
 
 @pytest.mark.extended
 async def test_a_full_disk_ends_live_with_a_message() -> None:
-    """/dev/full takes nothing."""
+    """`live` exits with status 74 if it cannot write the capture, which /dev/full simulates."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         live = await asyncio.to_thread(Live, port, "--save", "/dev/full")
@@ -119,7 +121,9 @@ async def test_a_full_disk_ends_live_with_a_message() -> None:
 
 
 async def replayed(tmp_path: Path, term: int, *options: str) -> tuple[str, int]:
-    """A recording of two questions and their answers, sent again to a node of some term."""
+    """Replay a hello and two heartbeats of term 1 to a fake node in `term`. Return the output and
+    exit status.
+    """
     talk = Talk().greet()
     for seq in (1, 2):
         talk.say(heartbeat("n1", seq)).say(answer("n2", seq), back=True)
@@ -138,7 +142,7 @@ async def replayed(tmp_path: Path, term: int, *options: str) -> tuple[str, int]:
 
 @pytest.mark.extended
 async def test_replay_finds_no_difference_in_equal_answers(tmp_path: Path) -> None:
-    """The same answers: 0."""
+    """`replay --diff` exits with status 0 if the node responds as it did in the recording."""
     out, status = await replayed(tmp_path, 1, "--diff")
     assert (out, status) == ("3 frames sent, 3 answers, 0 differences\n", 0)
     out, _ = await replayed(tmp_path, 1)
@@ -146,7 +150,7 @@ async def test_replay_finds_no_difference_in_equal_answers(tmp_path: Path) -> No
 
 
 async def test_replay_names_the_fields_that_differ(tmp_path: Path) -> None:
-    """With the number of the frame that was answered: 1."""
+    """`replay --diff` prints each changed field with the number of its request, and exits with status 1."""
     out, status = await replayed(tmp_path, 4, "--diff")
     assert status == 1
     assert "#3 APPEND_ENTRIES_RES.term: recorded 1, now 4" in out

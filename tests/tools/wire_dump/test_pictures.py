@@ -29,7 +29,7 @@ def turns(records: list[Record]) -> list[tuple[str, str]]:
 
 
 def test_the_timeline_of_a_failover_names_leaders_deaths_and_commits() -> None:
-    """In the order in which they happened."""
+    """The timeline lists elections, the leader's crash and commits in the order in which they happened."""
     records = list(read_trace(TRACE))
     told = turns(records)
     first, second = [node for node, text in told if text.startswith("leader of term")]
@@ -42,7 +42,7 @@ def test_the_timeline_of_a_failover_names_leaders_deaths_and_commits() -> None:
 
 
 def test_heartbeats_and_gossip_are_grouped_by_default() -> None:
-    """A picture of 250 frames has some sixty rows."""
+    """Collapsing heartbeats and peer lists reduces a trace of about 250 frames to fewer than 90 rows."""
     records = list(read_trace(TRACE))
     few, all_of_them = build_timeline(records), build_timeline(records, everything=True)
     assert len(few.rows) < 90 < 240 < len(all_of_them.rows)
@@ -51,7 +51,7 @@ def test_heartbeats_and_gossip_are_grouped_by_default() -> None:
 
 
 def test_a_part_of_a_timeline_begins_with_the_earlier_roles() -> None:
-    """Who leads, who is dead."""
+    """A timeline that starts in the middle of a trace knows which nodes were already down or following."""
     records = list(read_trace(TRACE))
     killed = next(record.time for record in records if isinstance(record, Marked) and record.event == "kill")
     part = build_timeline(records, since=killed + 0.01, until=killed + 0.5)
@@ -60,7 +60,7 @@ def test_a_part_of_a_timeline_begins_with_the_earlier_roles() -> None:
 
 
 def test_frames_that_are_not_drawn_still_change_the_roles(tmp_path: Path) -> None:
-    """A picture of votes alone says who won them; and a count begins where the picture does."""
+    """A diagram filtered to votes still shows who won each election, and `-c` counts from `--since`."""
 
     def drawn(*options: str) -> str:
         assert main(["graph", str(TRACE), "-o", str(tmp_path / "part.svg"), *options]) == 0
@@ -75,7 +75,7 @@ def test_frames_that_are_not_drawn_still_change_the_roles(tmp_path: Path) -> Non
 
 
 def test_rows_are_bounded_and_omissions_are_reported() -> None:
-    """A trace of a day is no picture."""
+    """A long trace is cut off at `rows_max` rows, and the timeline counts what it omitted."""
     timeline = build_timeline(read_trace(TRACE), rows_max=10)
     assert len(timeline.rows) == 10 and timeline.left_out > 20
 
@@ -85,7 +85,7 @@ def frame(kind: str, name: str, /, **fields: object) -> Frame:
 
 
 def strange() -> list[Record]:
-    """Faults, frames that break rules, bytes that are not frames, and text from strangers."""
+    """Return a trace with injected faults, invalid frames, unreadable bytes and hostile text."""
     vote = {"term": 1, "seq": 1, "last_log_index": 0, "last_log_term": 0, "formation": False, "members": []}
     beat = {"term": 2, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [], "leader_commit": 0}
     refused = {"term": 3, "request_term": 2, "seq": 1, "success": False, "match_index": 0, "conflict_index": 4}
@@ -110,7 +110,7 @@ def strange() -> list[Record]:
 
 
 def test_any_trace_gives_a_well_formed_and_harmless_picture() -> None:
-    """XML that parses, with a stranger's text as text."""
+    """The SVG is always well-formed XML, and markup or escape sequences from the trace are neutralized."""
     for records in (list(read_trace(TRACE)), strange(), []):
         for everything in (False, True):
             drawn = svg(build_timeline(records, everything=everything), "A <title> & more")
@@ -123,7 +123,7 @@ def test_any_trace_gives_a_well_formed_and_harmless_picture() -> None:
 
 
 def test_faults_are_drawn_by_their_effects() -> None:
-    """A dropped frame ends on the way, a partition is a line."""
+    """A dropped frame is drawn with a cross, a partition as a rule, and a paused node in its own style."""
     timeline = build_timeline(strange())
     fates = [row.fate for row in timeline.rows if isinstance(row, Arrow)]
     assert {"dropped", "delayed", "held", "duplicated"} <= set(fates)
@@ -134,7 +134,7 @@ def test_faults_are_drawn_by_their_effects() -> None:
 
 
 def test_captures_without_marks_show_who_fell_silent() -> None:
-    """A node that ends all its connections is down until it speaks again."""
+    """A node that closes all its connections is shown as down until it sends another frame."""
     beat = {"term": 2, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [], "leader_commit": 0}
     sent = Sent(0.1, 1, "n1", "n2", frame("APPEND_ENTRIES_REQ", "n1", **beat))
     records: list[Record] = [Opened(0.0, 1, "n1", "n2", None), sent, Closed(0.2, 1, "n1", "reset")]
@@ -150,7 +150,7 @@ def test_captures_without_marks_show_who_fell_silent() -> None:
 
 
 def test_the_command_writes_both_forms(tmp_path: Path) -> None:
-    """By the name of the file; readable in light and dark."""
+    """`graph` picks SVG or HTML by the file's extension, and both support a dark color scheme."""
     for name in ("a.svg", "a.html"):
         assert main(["graph", str(TRACE), "-o", str(tmp_path / name), "--title", "T"]) == 0
         assert "prefers-color-scheme:dark" in (tmp_path / name).read_text()
@@ -158,7 +158,7 @@ def test_the_command_writes_both_forms(tmp_path: Path) -> None:
 
 
 def test_the_readme_s_picture_is_one_of_ours() -> None:
-    """A leader elected, killed, and another elected, in some thirty messages."""
+    """The README's diagram shows two elections and a crash in 25 to 45 messages."""
     drawn = (DOCS / "figures" / "failover.svg").read_text()
     ElementTree.fromstring(drawn)
     assert drawn.count("leader of term") == 2 and "killed" in drawn
@@ -166,7 +166,7 @@ def test_the_readme_s_picture_is_one_of_ours() -> None:
 
 
 def test_changes_of_the_members_and_transfers_are_labelled() -> None:
-    """MEMBERS-8, TRANSFER-1: the lists, with the store if a node has two."""
+    """[MEMBERS-8, TRANSFER-1] Captions list the members, with a storage id where one node id has two."""
     said = b"".join(map(golden, ("APPEND-JOINT", "APPEND-LEARNERS", "TIMEOUT-NOW")))
     assert [caption(decode(event.frame))[0] for event in seen(said)] == [
         "AppendEntries entries 101–102 (voters n1,n2,n3/09090909; outgoing n1,n2,n3/03030303)",

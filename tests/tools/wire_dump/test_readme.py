@@ -21,7 +21,7 @@ EXAMPLES = [
 
 @pytest.mark.parametrize(("command", "output"), EXAMPLES, ids=[command for command, _ in EXAMPLES])
 def test_every_example_prints_the_output_on_the_page(command: str, output: str) -> None:
-    """From the checkout's root, in a shell."""
+    """Each example is run in a shell from the root of the checkout."""
     tool = f"{shlex.quote(sys.executable)} tools/wire-dump"
     done = subprocess.run(
         command.replace("tools/wire-dump", tool, 1),

@@ -1,4 +1,4 @@
-"""wire-dump shows what replicated actors write. It reads their bytes by the specification alone."""
+"""wire-dump decodes the writes and requests of replicated actors, relying only on the specification."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ PLACEHOLDERS = {
 @pytest.mark.extended
 @pytest.mark.usefixtures("failing_actors")
 async def test_the_batches_of_a_leader_are_readable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14, SESSION-10, JOB-3, CHANGES-1: no key is left undecoded."""
+    """[REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14, SESSION-10, JOB-3, CHANGES-1] No key is left undecoded."""
     batches: list[bytes] = []
     apply = Store.apply
 
@@ -150,7 +150,7 @@ def batch_of(id: str) -> bytes:
 
 
 def test_the_keys_of_operators_and_deploys_are_readable() -> None:
-    """REPAIR-6, VALUE-11, ERASE-1, FORMAT-1."""
+    """[REPAIR-6, VALUE-11, ERASE-1, FORMAT-1]"""
     keys = {b"morder": pack([None, None, 3, 0]), b"nLine": pack([["a:Line", "b:Line"]]), b"w": pack([1, 9])}
     keys[b"$format"] = (5).to_bytes(8)
     assert list(batch_lines(append(Batch(b"", bytes(16), 0, [], keys).encode())))[1:] == [
@@ -234,7 +234,7 @@ FRAMES = {
 
 @pytest.mark.parametrize("text", FRAMES)
 def test_requests_and_responses_are_decoded_unless_they_are_redacted(text: str, tool: Tool) -> None:
-    """REPLICA-1, REPLICA-11, SESSION-8, VALUE-9, JOB-1, CHANGES-2."""
+    """[REPLICA-1, REPLICA-11, SESSION-8, VALUE-9, JOB-1, CHANGES-2]"""
     frame = encode(FRAMES[text]).encode()
     plain, hidden = tool(frame), tool(frame, "--redact", "it/a.card", "-d3")
     assert (plain.status, hidden.status) == (0, 0)

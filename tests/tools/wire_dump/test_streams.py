@@ -33,7 +33,9 @@ SAID = hello("n1") + b"".join(BEATS)
 
 @pytest.mark.parametrize("seed", range(30))
 def test_any_cut_order_and_repetition_gives_the_same_frames(seed: int) -> None:
-    """Segments cut anywhere, swapped, sent again with other boundaries; sequence numbers that wrap round."""
+    """Segments may be split anywhere, reordered and resent with new boundaries, and sequence
+    numbers may wrap.
+    """
     rng = random.Random(seed)
     start = rng.choice([1, 1000, 1 << 31, (1 << 32) - 200, (1 << 32) - 1])
     talk = Talk(start).open()
@@ -52,7 +54,7 @@ def test_any_cut_order_and_repetition_gives_the_same_frames(seed: int) -> None:
 
 
 def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
-    """Each frame has the offset in its own direction."""
+    """Each frame's offset is counted within its own direction of the connection."""
     talk = Talk().greet().say(BEATS[0]).say(answer("n2", 0), back=True)
     found = seen(talk.file())
     assert [(event.source, event.target, event.offset) for event in found] == [
@@ -64,7 +66,7 @@ def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
 
 
 def test_client_is_distinguished_from_a_member_with_the_same_node_id() -> None:
-    """CLIENT-3."""
+    """[CLIENT-3]"""
     light = golden("HELLO-LIGHT")
     talk = Talk().open().say(light).say(hello("web"), back=True).say(heartbeat("web", 0))
     found = seen(talk.file())
@@ -73,7 +75,7 @@ def test_client_is_distinguished_from_a_member_with_the_same_node_id() -> None:
 
 
 def test_a_gap_loses_only_frames_in_its_direction() -> None:
-    """Reading goes on where three plausible headers stand in a row."""
+    """After a gap, reading resumes at three plausible headers, and the opposite direction is unaffected."""
     talk = Talk().greet().skip(1000).say(BEATS[0])
     talk.later(2).say(answer("n2", 0), back=True).say(BEATS[1]).say(answer("n2", 1), back=True).say(BEATS[2])
     found = events(talk.file())
@@ -85,7 +87,7 @@ def test_a_gap_loses_only_frames_in_its_direction() -> None:
 
 
 def test_a_gap_within_a_frame_loses_only_that_frame() -> None:
-    """Its header said where the next one begins."""
+    """No search is needed after a gap inside a frame, because its header locates the next frame."""
     talk = Talk().open().say(hello("n1")).say(BEATS[0][:20]).skip(len(BEATS[0]) - 30)
     found = events(talk.say(BEATS[0][-10:] + BEATS[1]).end().file())
     assert frames(found) == [hello("n1"), BEATS[1]]
@@ -93,7 +95,7 @@ def test_a_gap_within_a_frame_loses_only_that_frame() -> None:
 
 
 def test_resync_continues_after_a_gap() -> None:
-    """Three plausible headers in a row."""
+    """The partial frame that follows a gap is skipped and reported as informational."""
     talk = Talk().open().say(hello("n1")).skip(1000).say(BEATS[0][7:] + b"".join(BEATS[1:6])).end()
     found = events(talk.file(), resync=True)
     assert frames(found) == [hello("n1"), *BEATS[1:6]]
@@ -102,7 +104,7 @@ def test_resync_continues_after_a_gap() -> None:
 
 @pytest.mark.parametrize("cut", [0, 1, 7, 40, 75])
 def test_a_capture_that_starts_mid_stream_can_be_read(cut: int) -> None:
-    """At a frame's beginning as it is; anywhere else behind the frame that is cut."""
+    """A capture that starts inside a frame loses only that frame."""
     data = b"".join(BEATS[:5])[cut:]
     capture = pcap([Packet(ipv4(segment(data, 5000)))])
     for resync in (False, True):
@@ -112,7 +114,7 @@ def test_a_capture_that_starts_mid_stream_can_be_read(cut: int) -> None:
 
 
 def test_a_stream_may_end_before_three_headers() -> None:
-    """A single frame after a cut, whose end is the end."""
+    """A lone frame after a partial one is accepted if it ends exactly at the end of the stream."""
     capture = pcap(
         [Packet(ipv4(segment(BEATS[0][9:] + BEATS[1], 5000))), Packet(ipv4(segment(b"", 9999, RST)))]
     )
@@ -120,7 +122,9 @@ def test_a_stream_may_end_before_three_headers() -> None:
 
 
 def test_frames_inside_payloads_are_not_found() -> None:
-    """A chain has to begin before them: the earliest that is found wins, and false ones are given up."""
+    """The search for a frame boundary rejects false candidates in random bytes, and finds the first
+    real frame.
+    """
     search = Search()
     noise = random.Random(5).randbytes(3000)
     found = None
@@ -132,7 +136,7 @@ def test_frames_inside_payloads_are_not_found() -> None:
 
 
 def test_a_frame_over_the_limit_stops_the_direction_with_its_lengths_marked() -> None:
-    """FRAME-4: recognised from the header."""
+    """[FRAME-4] An oversized frame is detected from its header alone."""
     large = b"\x0c\0\2n1" + (1 << 30).to_bytes(4) + b"x" * 100
     found = events(Talk().open().say(hello("n1")).say(large).say(BEATS[0]).file())
     [trouble] = troubles(found)
@@ -143,7 +147,7 @@ def test_a_frame_over_the_limit_stops_the_direction_with_its_lengths_marked() ->
 
 
 def test_other_protocols_are_not_read() -> None:
-    """Other protocols are on the same wires."""
+    """HTTP traffic in a capture is reported once per direction as not being a frame."""
     found = events(Talk().open().say(b"GET / HTTP/1.1\r\n\r\n").say(b"HTTP/1.1 200 OK\r\n", back=True).file())
     assert [trouble.got for trouble in troubles(found)] == [
         "47 45 54 20 2f 20 48 54 ('GET / HT')",
@@ -152,7 +156,7 @@ def test_other_protocols_are_not_read() -> None:
 
 
 def test_early_segments_are_bounded_in_bytes_and_in_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hole that is never filled becomes a gap."""
+    """When too many out-of-order segments or bytes are buffered, the missing data is reported as a gap."""
     stream = Stream()
     out = list(stream.accept(Segment(b"", b"", 0, 0, 0, b"first", 0), 0))
     for number in range(reassembly.WAITING_SEGMENTS_MAX + 1):
@@ -166,7 +170,9 @@ def test_early_segments_are_bounded_in_bytes_and_in_number(monkeypatch: pytest.M
 
 
 def test_the_bytes_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The largest holder is given up, and the others are read on."""
+    """At the memory limit, the direction with a large incomplete frame is abandoned, but the other is still
+    read.
+    """
     monkeypatch.setattr(connections, "HELD_BYTES_MAX", 20_000)
     large = b"\x01\0\1a" + (1 << 20).to_bytes(4) + bytes(1000)
     greedy = Talk().open()
@@ -178,7 +184,7 @@ def test_the_bytes_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_connections_are_bounded_in_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one that was silent the longest is taken for ended."""
+    """At the connection limit, the least recently used connection is treated as closed."""
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 3)
     packets = [Packet(ipv4(segment(BEATS[0][:20], 1, ports=(50000 + n, 8001)))) for n in range(5)]
     packets += [Packet(ipv4(segment(BEATS[0][20:], 21, ports=(50004, 8001))))]
@@ -196,6 +202,6 @@ def test_a_connection_that_gives_way_may_hold_the_most_bytes(monkeypatch: pytest
 
 
 def test_a_gap_before_the_end_is_reported() -> None:
-    """The FIN says how long the stream was."""
+    """The FIN's sequence number reveals bytes that are missing at the end of a stream."""
     found = events(Talk().open().say(hello("n1")).skip(50).end().file())
     assert [trouble.got for trouble in troubles(found)] == ["a gap of 50 bytes in the capture"]

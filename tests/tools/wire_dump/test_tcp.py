@@ -37,18 +37,18 @@ START = 5000
 
 
 def at(place: int, data: bytes, *, flags: int = ACK, acknowledged: int = 0) -> Packet:
-    """Bytes of the stream of heartbeats, from any place on."""
+    """Build a client packet that carries `data` at stream offset `place`."""
     return Packet(ipv4(segment(data, START + place, flags, acknowledged=acknowledged)))
 
 
 def back(place: int = 0, data: bytes = b"", *, flags: int = ACK, acknowledged: int = 0) -> Packet:
-    """The same in the other direction."""
+    """Build a server packet that carries `data` at stream offset `place`."""
     numbers = segment(data, 900 + place, flags, ports=(8001, 50000), acknowledged=START + acknowledged)
     return Packet(ipv4(numbers, back=True))
 
 
 def beats(first: int, last: int) -> list[Packet]:
-    """A segment for each heartbeat, `last` not included."""
+    """Build one client packet for each heartbeat in `BEATS[first:last]`, at its proper stream offset."""
     return [at(SIZE * number, BEATS[number]) for number in range(first, last)]
 
 
@@ -65,14 +65,14 @@ PROBES = {
 @pytest.mark.parametrize("garbage", PROBES.values(), ids=PROBES)
 @pytest.mark.parametrize("probes", [1, 3])
 def test_a_capture_may_begin_with_a_keep_alive(garbage: bytes, probes: int) -> None:
-    """RFC 9293, 3.8.4: its number is one below the next, with one byte of garbage or none."""
+    """A keep-alive probe uses the previous sequence number, and may carry a garbage byte (RFC 9293, 3.8.4)."""
     probe, said = at(-1, garbage), back(acknowledged=0)
     assert all_frames(pcap([*[probe, said] * probes, *beats(0, 3)])) == BEATS[:3]
 
 
 @pytest.mark.parametrize("garbage", PROBES.values(), ids=PROBES)
 def test_keep_alives_change_nothing(garbage: bytes) -> None:
-    """Wherever they come, and in both directions."""
+    """Keep-alive probes are ignored at any point in either direction."""
     opening = [at(-1, b"", flags=SYN), back(-1, flags=SYN | ACK)]
     probes = [at(-1, garbage), back(-1, garbage)]
     for first in (opening, []):
@@ -83,28 +83,28 @@ def test_keep_alives_change_nothing(garbage: bytes) -> None:
 
 
 def test_single_bytes_are_not_mistaken_for_keep_alives() -> None:
-    """The first byte of a frame alone in a segment, without a handshake: what follows decides."""
+    """A one-byte segment at the start of a capture counts as data if the following bytes complete a header."""
     data = b"".join(BEATS[:2])
     packets = [at(place, data[place : place + 1]) for place in range(len(data))]
     assert frames(events(pcap(packets))) == BEATS[:2]
 
 
 def test_a_window_of_zero_is_probed_with_the_next_byte() -> None:
-    """Which is sent again with the others once there is room."""
+    """A zero-window probe sends one real byte early, which must not be duplicated when it is sent again."""
     packets = [*beats(0, 1), at(SIZE, BEATS[1][:1]), at(SIZE, BEATS[1][:1]), *beats(1, 3)]
     assert all_frames(pcap(packets)) == BEATS[:3]
 
 
 @pytest.mark.parametrize("accepted", [True, False])
 def test_data_on_the_syn_counts_once(accepted: bool) -> None:
-    """TCP fast open: where the server did not take it, it is sent again."""
+    """With TCP Fast Open, the SYN's data is retransmitted if the server did not accept it."""
     again = [] if accepted else [at(0, BEATS[0])]
     packets = [at(-1, BEATS[0], flags=SYN), back(-1, flags=SYN | ACK), *again, *beats(1, 3)]
     assert all_frames(pcap(packets)) == BEATS[:3]
 
 
 def test_a_simultaneous_open_is_one_connection() -> None:
-    """Two SYNs that cross, then two SYN-ACKs, each captured twice: one connection."""
+    """Two crossing SYNs and two SYN-ACKs form a single connection, even if each is captured twice."""
     both = [side for flags in (SYN, SYN | ACK) for side in (at(-1, b"", flags=flags), back(-1, flags=flags))]
     found = events(pcap([*both, *both, *beats(0, 2), back(0, answer("n2", 1))]))
     assert frames(found) == [*BEATS[:2], answer("n2", 1)]
@@ -112,7 +112,7 @@ def test_a_simultaneous_open_is_one_connection() -> None:
 
 
 def test_a_syn_captured_after_its_data_begins_no_new_connection() -> None:
-    """Interfaces are not always captured in the order of time."""
+    """A capture from several interfaces may record a SYN after the data that followed it."""
     for late in (at(-1, b"", flags=SYN), at(-1 - SIZE, b"", flags=SYN)):
         found = events(pcap([*beats(0, 1), late, *beats(1, 3)]))
         assert frames(found) == BEATS[:3]
@@ -120,7 +120,7 @@ def test_a_syn_captured_after_its_data_begins_no_new_connection() -> None:
 
 
 def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
-    """The device `any`: each packet twice, at once or a little later, handshake and end included."""
+    """Capturing on the `any` device can record every packet twice, either back to back or slightly later."""
     talk = Talk().greet()
     for beat in BEATS:
         talk.say(beat).say(answer("n2", 1), back=True)
@@ -143,7 +143,7 @@ def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
 
 @pytest.mark.parametrize("flags", [FIN | ACK, RST, RST | ACK])
 def test_retransmission_after_close_is_not_a_new_connection(flags: int) -> None:
-    """Data and FIN, in both directions."""
+    """Data and closing segments that are retransmitted after a FIN or reset are ignored."""
     talk = Talk().greet().say(BEATS[0])
     data = talk.packets[2:]
     talk.end(flags=flags)
@@ -155,7 +155,7 @@ def test_retransmission_after_close_is_not_a_new_connection(flags: int) -> None:
 
 
 def test_a_fin_may_carry_data_and_arrive_early() -> None:
-    """The end is where it says, once all is there."""
+    """An out-of-order FIN closes the stream only after all the data before it has arrived."""
     packets = [at(-1, b"", flags=SYN), at(SIZE, BEATS[1], flags=FIN | ACK), *beats(0, 1)]
     found = events(pcap(packets))
     assert frames(found) == BEATS[:2]
@@ -166,7 +166,7 @@ def test_a_fin_may_carry_data_and_arrive_early() -> None:
 @pytest.mark.parametrize("distance", [-(1 << 31), -(1 << 28), 1 << 31, 3 << 30])
 @pytest.mark.parametrize("has_ended", [True, False])
 def test_a_reused_port_begins_a_new_connection(with_syn: bool, distance: int, has_ended: bool) -> None:
-    """Also where the capture has neither the first one's end nor the second one's SYN."""
+    """Port reuse is detected even if the capture lacks both the old connection's FIN and the new one's SYN."""
     end = [at(3 * SIZE, b"", flags=FIN | ACK), back(0, flags=FIN | ACK)] if has_ended else []
     syn = [at(distance - 1, b"", flags=SYN)] if with_syn else []
     again = [at(distance + SIZE * number, BEATS[number]) for number in range(4, 8)]
@@ -176,7 +176,7 @@ def test_a_reused_port_begins_a_new_connection(with_syn: bool, distance: int, ha
 
 
 def test_a_connection_without_syn_ends_when_its_port_is_reused() -> None:
-    """Of the first connection, only what the listener said was captured."""
+    """A SYN starts a new connection even if only the server's side of the previous one was captured."""
     first = [back(0, answer("n2", 1))]
     second = [at(-1, b"", flags=SYN), *beats(0, 1), back(70_000 - 1, flags=SYN | ACK)]
     found = events(pcap([*first, *second, back(70_000, answer("n2", 2))]))
@@ -185,14 +185,14 @@ def test_a_connection_without_syn_ends_when_its_port_is_reused() -> None:
 
 
 def test_a_reset_of_another_connection_is_ignored() -> None:
-    """An old duplicate, or a guess; it is counted."""
+    """A reset far outside the window is stale or forged, so it is counted but does not close the connection."""
     found, unread = opened(pcap([*beats(0, 2), at(1 << 30, b"", flags=RST), *beats(2, 4)]))
     assert (frames(found), unread) == (BEATS[:4], "1 TCP reset of another connection")
     assert not any(isinstance(event, Closed) for event in found)
 
 
 def test_reading_continues_after_a_gap() -> None:
-    """In the midst of frames on both sides, as soon as the receiver has acknowledged it for a while."""
+    """A gap that starts and ends inside frames loses only the frames that it touches."""
     data = b"".join(BEATS)
     parts = [(0, 2 * SIZE - 30), (4 * SIZE + 11, 9 * SIZE), (9 * SIZE, 12 * SIZE)]
     packets = [at(-1, b"", flags=SYN), *(at(begin, data[begin:end]) for begin, end in parts)]
@@ -203,7 +203,7 @@ def test_reading_continues_after_a_gap() -> None:
 
 
 def test_a_frame_between_two_gaps_is_found() -> None:
-    """Its end is where the second one begins."""
+    """A lone frame between two gaps is accepted because it ends exactly where the second gap starts."""
     packets = [*beats(0, 1), *beats(2, 3), *beats(5, 7)]
     found = events(pcap(packets))
     assert frames(found) == [BEATS[0], BEATS[2], *BEATS[5:7]]
@@ -214,14 +214,14 @@ def test_a_frame_between_two_gaps_is_found() -> None:
 
 
 def test_a_gap_at_the_start_is_reported() -> None:
-    """The handshake is there, the hello is not: what follows was dropped without a word."""
+    """If the first frame after the SYN is missing, the gap is reported and the later frames are still read."""
     found = events(pcap([at(-1, b"", flags=SYN), *beats(1, 4)]))
     assert frames(found) == BEATS[1:4]
     assert troubles(found)[0].got == f"a gap of {SIZE} bytes in the capture"
 
 
 def test_segments_after_their_gap_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Out of order beyond the bound."""
+    """A segment that arrives after its bytes were reported as a gap is counted as too late."""
     monkeypatch.setattr(reassembly, "WAITING_SEGMENTS_MAX", 3)
     found, unread = opened(pcap([*beats(0, 1), *beats(2, 9), *beats(1, 2), *beats(9, 10)]))
     assert frames(found) == [BEATS[0], *BEATS[2:10]]
@@ -229,14 +229,16 @@ def test_segments_after_their_gap_are_counted(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_segments_from_before_the_capture_are_counted() -> None:
-    """The capture begins between two segments that changed places."""
+    """If a capture starts with a reordered segment, those that precede it in the stream are counted
+    as skipped.
+    """
     found, unread = opened(pcap([*beats(2, 3), *beats(0, 2), *beats(3, 4)]))
     assert frames(found) == BEATS[2:4]
     assert unread == "2 TCP segments from before the start of the capture"
 
 
 def test_segments_after_unreadable_bytes_are_counted() -> None:
-    """That direction is not read on, and the other one is."""
+    """Unreadable bytes stop the reading of their own direction only."""
     talk = Talk().open().say(b"GET / HTTP/1.1\r\n").say(b"Host: x\r\n").say(b"\r\n").say(hello("n2"), back=True)
     found, unread = opened(talk.file())
     assert frames(found) == [hello("n2")]
@@ -244,7 +246,7 @@ def test_segments_after_unreadable_bytes_are_counted() -> None:
 
 
 def test_a_search_without_a_result_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At the end of the stream, and where it has gone far enough."""
+    """A failed search for a frame boundary is reported at the end of the stream or at the search limit."""
     noise = bytes(range(32, 127)) * 20
     [trouble] = troubles(events(pcap([at(0, noise)])))
     assert trouble.got.endswith(f"and no frame in {len(noise):,} bytes")
@@ -259,7 +261,7 @@ def test_a_search_without_a_result_is_reported(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_the_search_in_a_foreign_stream_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No more than a bound is searched of it, and no more than that is held."""
+    """The search gives up in bounded time on a stream that is full of plausible but false headers."""
     part = b"\x0c\0\2n1\0\x0f\xff\xf0\x86" * 100
     monkeypatch.setattr("wire_dump.read.stream.SEARCHED_BYTES_MAX", 1 << 17)
     count = (1 << 19) // len(part)
@@ -270,7 +272,7 @@ def test_the_search_in_a_foreign_stream_is_bounded(monkeypatch: pytest.MonkeyPat
 
 
 def test_alternating_directions_are_read() -> None:
-    """Cut anywhere, one segment of each in turn."""
+    """Frames are reassembled when segments split them arbitrarily and the two directions alternate."""
     here, there = b"".join(BEATS), b"".join(answer("n2", number) for number in range(12))
     packets = [
         packet
@@ -282,6 +284,6 @@ def test_alternating_directions_are_read() -> None:
 
 @pytest.mark.parametrize("order", [*itertools.permutations(range(4))])
 def test_any_order_of_four_segments_gives_the_same_frames(order: tuple[int, ...]) -> None:
-    """After a handshake."""
+    """Once the SYN has fixed the start of the stream, the order of the segments does not matter."""
     packets = [at(-1, b"", flags=SYN), *(beats(number, number + 1)[0] for number in order)]
     assert all_frames(pcap(packets)) == BEATS[:4]

@@ -47,7 +47,9 @@ FILES = {
 def test_skipped_parts_are_reported_and_an_unreadable_input_is_an_error(
     name: str, compressed: bool, tmp_path: Path, tool: Tool
 ) -> None:
-    """For each command that reads an input; `check` takes an input without frames for unreadable."""
+    """The commands that read an input report it alike, except that `check` fails on any input
+    without frames.
+    """
     data, status, expected = FILES[name]
     capture = gzip.compress(data) if compressed and data else data
     picture = ["graph", "-o", str(tmp_path / "g.svg")]
@@ -65,14 +67,16 @@ def test_skipped_parts_are_reported_and_an_unreadable_input_is_an_error(
 
 
 def test_compressed_data_that_ends_early_is_not_empty(tool: Tool) -> None:
-    """The first line says what is wrong with it, and the last one must not contradict."""
+    """A truncated gzip file that yields no bytes is reported as unreadable rather than as empty."""
     capture = gzip.compress(SAID.file())[:15]
     told = tool(capture)
     assert (told.status, told.err) == (2, f"wire-dump: {tool.file}: no frame was found\n")
 
 
 def test_a_partly_read_input_is_not_an_error(tool: Tool) -> None:
-    """With -c, what comes later is not known; a filter that nothing passes is no sign of an unreadable file."""
+    """Stopping early with `-c`, or a filter that matches nothing, does not make an input count as
+    unreadable.
+    """
     capture = pcap([*UDP[:1], *SAID.packets, *UDP])
     first = tool(capture, "-c", 1)
     assert first.status == 0 and first.err.startswith(f"wire-dump: {tool.file}: not read: ")
@@ -82,7 +86,6 @@ def test_a_partly_read_input_is_not_an_error(tool: Tool) -> None:
 
 
 def test_decode_without_digits_fails(tool: Tool) -> None:
-    """`decode` does not pass over it in silence."""
     told = tool("decode", "")
     assert (told.status, told.err) == (2, "wire-dump: no frame to decode\n")
 
@@ -95,7 +98,7 @@ def test_json_has_no_remarks(tool: Tool) -> None:
 
 
 def test_the_stored_captures_are_read_in_full(tool: Tool) -> None:
-    """Else the counts would be of no use."""
+    """Ordinary captures produce no warning about skipped input, so that the warning stays meaningful."""
     paths = sorted(DATA.glob("*.pcap"))
     assert paths
     for path in paths:
@@ -103,7 +106,9 @@ def test_the_stored_captures_are_read_in_full(tool: Tool) -> None:
 
 
 def test_reasons_are_bounded_in_number() -> None:
-    """A damaged file may have any number of them; the sum is right all the same."""
+    """A corrupt file can have any number of reasons for skipping, so the excess is merged without losing the
+    total.
+    """
     unread = Unread()
     for number in range(10 * REASONS_MAX):
         unread.add(f"packets of link type {number}", 1 + (number < 5))

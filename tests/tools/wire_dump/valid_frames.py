@@ -1,4 +1,4 @@
-"""The frames that `damage` changes: the golden vectors, and conversations of two nodes."""
+"""The seed frames that the fuzzer mutates: golden vectors, and random Raft exchanges between two nodes."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ _CONFIGURATIONS: Final = (
     b"\xc1",
     b"",
 )
-"""Valid and invalid configurations."""
+"""Encoded cluster configurations, both valid and invalid."""
 
 
 @cache
 def golden(prefix: str = "") -> list[list[Frame]]:
-    """The short frames in each file of vectors whose name begins so, such as `invalid/values`."""
+    """Return the short frames of each golden vector file whose name starts with `prefix`, such as
+    `invalid/values`.
+    """
     files: dict[str, list[Frame]] = {}
     for vector in vectors():
         if vector.file.startswith(prefix) and len(vector.wire) < 2000 and (frame := vector.frame):
@@ -38,12 +40,12 @@ def golden(prefix: str = "") -> list[list[Frame]]:
 
 
 def some_frames(rng: random.Random) -> list[Frame]:
-    """A few golden frames of any types. Two thirds of the files have valid ones."""
+    """Pick one to three random golden frames. About two thirds of the vector files contain valid frames."""
     return [rng.choice(file) for file in rng.choices(golden(), k=rng.randint(1, 3))]
 
 
 def odd_value(rng: random.Random) -> Any:
-    """A rare or invalid value of a user, sometimes inside another one, in the JSON of `json_frames`."""
+    """Generate an unusual or invalid user value, possibly nested, in the JSON format of `json_frames`."""
     if rng.random() < 0.7:
         file = rng.choice(golden(rng.choice(("valid/values", "invalid/values"))))
         return {"$msgpack": rng.choice(file).payload.hex()}
@@ -54,14 +56,12 @@ def odd_value(rng: random.Random) -> Any:
 
 
 def large_frame(rng: random.Random, size: int) -> bytes:
-    """A snapshot's chunk of about this size."""
+    """Encode an InstallSnapshot request with a chunk of about `size` bytes."""
     return built("INSTALL_SNAPSHOT_REQ", size=1 << 21, data=bytes(size + rng.randrange(2)), done=False).encode()
 
 
 def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
-    """What two nodes say to each other, with who says it to whom: an election, the log, a snapshot, as often as
-    chance has it.
-    """
+    """Generate random votes, appends and snapshots between two nodes, as (sender, receiver, frame) tuples."""
     said = [(node, built("PEER_LIST.hello", node, store_id=store)) for node, store in _SERVERS]
     index, seq = 0, 0
     for _ in range(rng.randint(1, 3)):

@@ -1,1 +1,3 @@
-"""The systems that are compared, one module each. They run in processes, and in environments, of their own."""
+"""One adapter module per benchmarked system. Each runs in its own processes and, if needed, virtual
+environment.
+"""

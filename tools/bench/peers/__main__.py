@@ -1,4 +1,4 @@
-"""`python -m bench.peers MODULE ROLE OPTIONS`: one process of a system, see `bench.worker`."""
+"""`python -m bench.peers MODULE ROLE OPTIONS` runs one worker process of a system. See `bench.worker`."""
 
 from __future__ import annotations
 

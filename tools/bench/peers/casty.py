@@ -1,4 +1,4 @@
-"""Casty itself, from this checkout or from that of `--baseline`."""
+"""The benchmark adapter for Casty, which runs on this checkout or on the one given by `--baseline`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from casty import (
 
 
 class Counter(Actor[int]):
-    """Counts its messages. Replies with the count to a negative number."""
+    """A local actor that counts non-negative messages, and replies to a negative one with the count."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -43,18 +43,18 @@ class Counter(Actor[int]):
 
 @dataclass(frozen=True)
 class Add(Request[int]):
-    """Replies with the new total."""
+    """A request to increment a counter and return its new total."""
 
     amount: int
 
 
 @dataclass(frozen=True)
 class Total(Query[int]):
-    """Replies with the total."""
+    """A query for a counter's total."""
 
 
 class KeyedCounter(ReplicatedActor[Add | Total]):
-    """A counter of the group `client`."""
+    """The replicated counter used by the `client` group."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -67,7 +67,7 @@ class KeyedCounter(ReplicatedActor[Add | Total]):
 
 @asynccontextmanager
 async def connected(members: list[Child], keys: int, options: Options) -> AsyncIterator[list[Any]]:
-    """One client. Yields its references to this many counters."""
+    """Connect a new client to the cluster, and yield its references to the first `keys` counters."""
     seeds = [each.listen for each in members]
     async with connect(seeds, tls=certificates(options)) as client:
         yield [client.ref(f"c/k{key}", KeyedCounter) for key in range(keys)]
@@ -96,7 +96,10 @@ async def client(options: Options) -> AsyncIterator[Counters]:
 
 @asynccontextmanager
 async def observers(options: Options) -> AsyncIterator[Worker]:
-    """One operation is a change of a counter that all observers have seen. They are spread over CLIENTS."""
+    """Set up a workload in which each operation increments a counter and waits until every observer sees it.
+
+    The observers are spread over `CLIENTS` connections.
+    """
     async with cluster("host", options) as members, AsyncExitStack() as stack:
         await roles_of(members)
         refs = [(await stack.enter_async_context(connected(members, 1, options)))[0] for _ in range(CLIENTS)]
@@ -122,7 +125,9 @@ async def observers(options: Options) -> AsyncIterator[Worker]:
 
 @asynccontextmanager
 async def idle(options: Options) -> AsyncIterator[Worker]:
-    """Many clients in this process. Each has made one call, so that it is connected to the leader."""
+    """Set up a workload that only keeps many clients open. Each makes one call first, to connect to
+    the leader.
+    """
     async with cluster("host", options) as members, AsyncExitStack() as stack:
         await roles_of(members)
         for _ in range(options["clients"]):
@@ -139,7 +144,9 @@ def host(options: Options, number: int, seeds: list[str]) -> AbstractAsyncContex
 async def hosting(
     kinds: Mapping[str, type[ReplicatedActor[Any]]], options: Options, number: int, seeds: list[str]
 ) -> AsyncIterator[Worker]:
-    """A member with replicated actors. Its only work tells whether it leads."""
+    """Run a cluster member that hosts the given actor types. Its only workload, "lead", probes for
+    leadership.
+    """
     with tempfile.TemporaryDirectory() as folder:
         node = node_of(options, number, seeds, folder)
         for name, kind in kinds.items():
@@ -149,7 +156,7 @@ async def hosting(
 
 
 async def roles_of(hosts: list[Child]) -> Roles:
-    """Waits until one of them leads."""
+    """Wait until one of the members is the leader, and return their process ids by role."""
     while True:
         for each in hosts:
             if await ask(each, {"work": "lead", "batch": 1, "in_flight": 1, "seconds": 0}):

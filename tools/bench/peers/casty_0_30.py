@@ -1,4 +1,4 @@
-"""casty 0.30 from PyPI: another project of the same name, with a core in Rust."""
+"""The benchmark adapter for casty 0.30 on PyPI, an unrelated project with a Rust core."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from casty import ActorSystem, Askable, Client, Cluster, Context, actor
 
 @dataclass(frozen=True)
 class Get(Askable[int]):
-    """Asks for the count."""
+    """A request for the counter's value."""
 
 
 @actor(initial=0)
 async def counter(ctx: Context[int, int | Get]) -> None:
-    """Counts in a variable, because its replicated state would cost more."""
+    """Count messages in a local variable, which is cheaper than the actor's replicated state."""
     count = 0
     async for message in ctx.inbox:
         if isinstance(message, Get):

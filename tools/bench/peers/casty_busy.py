@@ -14,7 +14,9 @@ RECEIVE_SECONDS: Final = 0.002
 
 
 class BusyCounter(ReplicatedActor[int]):
-    """Adds each message to its total, and replies with the total."""
+    """A counter that burns `RECEIVE_SECONDS` of CPU time per message, adds the message, and replies with its
+    total.
+    """
 
     def __init__(self) -> None:
         self.total = 0

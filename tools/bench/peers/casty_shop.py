@@ -33,7 +33,7 @@ from casty import (
 
 
 class Tier(Enum):
-    """Of an account."""
+    """An account's service tier."""
 
     BASIC = "basic"
     GOLD = "gold"
@@ -41,7 +41,7 @@ class Tier(Enum):
 
 @dataclass(frozen=True)
 class Address:
-    """Of an owner."""
+    """An account owner's postal address."""
 
     street: str
     city: str
@@ -50,7 +50,7 @@ class Address:
 
 @dataclass(frozen=True)
 class Owner:
-    """Of an account."""
+    """The contact details of an account's owner."""
 
     name: str
     email: str
@@ -59,7 +59,7 @@ class Owner:
 
 @dataclass
 class Limits:
-    """In cents."""
+    """An account's spending limits and the amount used so far, in cents."""
 
     daily: int
     used: int
@@ -68,7 +68,7 @@ class Limits:
 
 @dataclass(frozen=True)
 class Posting:
-    """One side of a transfer."""
+    """A ledger entry that records one side of a transfer."""
 
     id: str
     other: str
@@ -77,7 +77,7 @@ class Posting:
 
 
 class Transfer(pydantic.BaseModel):
-    """Replies with a `Receipt`."""
+    """A request to move money to another account. The reply is a `Receipt`."""
 
     id: str
     to: str
@@ -88,7 +88,7 @@ class Transfer(pydantic.BaseModel):
 
 @dataclass(frozen=True)
 class Receipt:
-    """With the balance after the transfer."""
+    """The reply to a transfer, with the source account's new balance."""
 
     id: str
     balance: int
@@ -96,7 +96,7 @@ class Receipt:
 
 @dataclass(frozen=True)
 class Credit(Request[None]):
-    """The other side of a transfer."""
+    """A request to add a transfer's amount to the destination account."""
 
     id: str
     source: str
@@ -105,14 +105,14 @@ class Credit(Request[None]):
 
 @dataclass(frozen=True)
 class Review:
-    """Comes an hour after the last transfer."""
+    """A timer message that an account receives an hour after its last outgoing transfer."""
 
     id: str
 
 
 @dataclass(frozen=True)
 class Audit(Query[tuple[int, int]]):
-    """Replies with the balance and the number of postings."""
+    """A query for an account's balance and number of postings."""
 
 
 type AccountMessage = Transfer | Credit | Review | Audit
@@ -120,7 +120,10 @@ type Accounts = list[ReplicatedRef[AccountMessage]]
 
 
 class Account(ReplicatedActor[AccountMessage]):
-    """Ten attributes and a table. A transfer asks the other account, adds a row and replaces a timer."""
+    """A realistic bank account with ten attributes and a table of postings.
+
+    Each transfer credits the other account, inserts a row and replaces a timer.
+    """
 
     def __init__(self) -> None:
         self.owner = Owner("Ada Example", "ada@example.org", Address("1 Long Street", "Town", "12345"))
@@ -165,16 +168,16 @@ class Account(ReplicatedActor[AccountMessage]):
 
 @dataclass(frozen=True)
 class Take(Request[None]):
-    """One piece."""
+    """A request to remove one unit from a product's stock."""
 
 
 @dataclass(frozen=True)
 class Stock(Query[int]):
-    """Replies with the number of pieces."""
+    """A query for the number of units in stock."""
 
 
 class Product(ReplicatedActor[Take | Stock]):
-    """Its stock."""
+    """An actor that tracks one product's stock."""
 
     def __init__(self) -> None:
         self.stock = STOCK
@@ -188,28 +191,28 @@ class Product(ReplicatedActor[Take | Stock]):
 
 @dataclass(frozen=True)
 class Checkout(Request[None]):
-    """Takes these products and starts the payment."""
+    """A request to reserve one unit of each product and enqueue the payment."""
 
     products: list[int]
 
 
 @dataclass(frozen=True)
 class Charge(Job[str]):
-    """Its result is the receipt."""
+    """A job that simulates charging for an order, and returns a receipt."""
 
     order: str
 
 
 @dataclass(frozen=True)
 class Outcome(Query[str | None]):
-    """Replies with the receipt, if there is one."""
+    """A query for an order's receipt, which is None until the payment has finished."""
 
 
 type OrderMessage = Checkout | Done[Charge] | Outcome
 
 
 class Order(ReplicatedActor[OrderMessage]):
-    """One checkout."""
+    """An actor that runs one checkout and stores its receipt."""
 
     def __init__(self) -> None:
         self.receipt: str | None = None
@@ -261,7 +264,10 @@ async def transfers(options: Options) -> AsyncIterator[Transfers]:
 
 @asynccontextmanager
 async def checkouts(options: Options) -> AsyncIterator[Checkouts]:
-    """The client is also the worker, as in DBOS. It observes each order until the receipt is there."""
+    """Set up the checkout workload, in which each operation observes its order until the receipt is stored.
+
+    The client process also runs the payment jobs, as it does with DBOS.
+    """
 
     async def charge(job: Charge, ctx: JobContext) -> str:
         return receipt_of(job.order)

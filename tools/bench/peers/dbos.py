@@ -1,4 +1,6 @@
-"""DBOS: a checkout is a workflow in the client's process. Its steps are stored in PostgreSQL."""
+"""The benchmark adapter for DBOS, where a checkout is an in-process workflow that stores its steps in
+PostgreSQL.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ TAKE: Final = text("update products set stock = stock - 1 where key = :key")
 ORDER: Final = text("insert into orders values (:id)")
 PAID: Final = text("update orders set receipt = :receipt where id = :id")
 THREADS: Final = 16
-"""They share one interpreter, whose time is the limit. Further calls wait for a thread."""
+"""The number of concurrent workflows. Further calls wait, since the shared interpreter is the bottleneck."""
 
 
 @asynccontextmanager

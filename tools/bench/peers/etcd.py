@@ -1,4 +1,4 @@
-"""etcd: servers in Go, and a client that talks gRPC with the leader."""
+"""The benchmark adapter for etcd, with a client that calls the leader over gRPC."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from bench.worker import Options, Roles, Worker, free_ports, repeated
 
 @asynccontextmanager
 async def client(options: Options) -> AsyncIterator[Counters]:
-    """etcd has no increment, so a put stands for it. The version of a key counts its puts."""
+    """Set up the counter workload. etcd has no increment, so each put counts as one, and a key's version is its
+    total.
+    """
     gets = [field(1, f"c/k{key}") for key in range(KEYS)]
     puts = [get + field(2, "1") for get in gets]
     async with connected(options) as (call_put, call_range, roles):
@@ -43,7 +45,10 @@ async def log(options: Options) -> AsyncIterator[Worker]:
 
 @asynccontextmanager
 async def connected(options: Options) -> AsyncIterator[tuple[Any, Any, Roles]]:
-    """Runs a cluster. Yields the calls Put and Range of its leader, which take and return bytes."""
+    """Run an etcd cluster, and yield its leader's Put and Range calls and the servers' process ids by role.
+
+    Both calls take and return serialized Protocol Buffers messages.
+    """
     ports = free_ports(options["nodes"])
     async with servers(ports) as pids:
         leader = await asyncio.to_thread(leading, ports)
@@ -57,7 +62,11 @@ async def connected(options: Options) -> AsyncIterator[tuple[Any, Any, Roles]]:
 
 
 def value_of(message: bytes, wanted: int) -> Any:
-    """The first field with this number, as an int or as bytes. Raises ValueError if there is none."""
+    """Return the first field numbered `wanted` in a Protocol Buffers message, as an int or bytes.
+
+    Raises:
+        ValueError: The message has no such field.
+    """
     at = 0
     while at < len(message):
         tag, number, shift = message[at], 0, 0
@@ -75,7 +84,7 @@ def value_of(message: bytes, wanted: int) -> Any:
 
 
 def field(number: int, text: str) -> bytes:
-    """A text in the encoding of Protocol Buffers."""
+    """Encode a string as the Protocol Buffers field with the given number."""
     data, size = text.encode(), bytearray()
     length = len(data)
     while length > 127:
@@ -86,7 +95,7 @@ def field(number: int, text: str) -> bytes:
 
 @asynccontextmanager
 async def servers(clients: list[int]) -> AsyncIterator[list[int]]:
-    """Runs a cluster with these ports for clients. Yields the process ids."""
+    """Run an etcd cluster with one server per given client port, and yield their process ids."""
     peers = free_ports(len(clients))
     members = ",".join(f"e{at}=http://127.0.0.1:{port}" for at, port in enumerate(peers))
     with tempfile.TemporaryDirectory() as folder:
@@ -119,7 +128,7 @@ async def servers(clients: list[int]) -> AsyncIterator[list[int]]:
 
 
 def leading(ports: list[int]) -> int:
-    """Waits for a leader. Returns its position."""
+    """Wait until an etcd server is the leader, and return its index in `ports`."""
     while True:
         for at, port in enumerate(ports):
             request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}")

@@ -1,4 +1,6 @@
-"""PostgreSQL: a primary and its standbys. A commit waits until a majority of them has synced it."""
+"""The benchmark adapter for PostgreSQL, with a primary and standbys. A commit waits for a majority
+to sync it.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,10 @@ async def client(options: Options) -> AsyncIterator[Counters]:
 
 @asynccontextmanager
 async def transfers(options: Options) -> AsyncIterator[Transfers]:
-    """It locks the accounts last, and in the order of their keys. So locks are short, and never deadlock."""
+    """Set up the transfer workload with one SQL transaction per transfer.
+
+    Accounts are updated last and in key order, so that row locks are brief and cannot deadlock.
+    """
     async with running(ACCOUNTS, options) as servers, connections(servers) as free:
 
         async def transfer(name: str, source: int, target: int, cents: int) -> None:
@@ -88,7 +93,7 @@ async def transfers(options: Options) -> AsyncIterator[Transfers]:
 
 
 async def fetch(free: list[Any], text: str, *arguments: object) -> Any:
-    """The first row, by one of the free connections."""
+    """Run a query on a connection borrowed from `free`, and return its first row."""
     connection = free.pop()
     row = await connection.fetchrow(text, *arguments)
     free.append(connection)
@@ -97,7 +102,9 @@ async def fetch(free: list[Any], text: str, *arguments: object) -> Any:
 
 @asynccontextmanager
 async def connections(servers: Servers) -> AsyncIterator[list[Any]]:
-    """One for each call in flight. That is cheaper than asyncpg's pool. Each prepares a statement once."""
+    """Open one connection per in-flight call, and yield them as a list, which is cheaper than
+    asyncpg's pool.
+    """
     async with AsyncExitStack() as stack:
         opened = [await servers.connect() for _ in range(IN_FLIGHT)]
         for connection in opened:
@@ -118,7 +125,7 @@ async def running(tables: str, options: Options) -> AsyncIterator[Servers]:
 
 
 class Servers:
-    """The primary and the standbys, with default settings and their data in a folder."""
+    """A PostgreSQL primary and its standbys, with default settings and their data under one directory."""
 
     def __init__(self, folder: Path, count: int) -> None:
         self._folder = folder
@@ -132,7 +139,11 @@ class Servers:
             os.chown(folder, user.pw_uid, user.pw_gid)
 
     async def start(self, tables: str) -> None:
-        """Returns when the tables exist and all standbys follow. Raises RuntimeError if a program fails."""
+        """Start the servers, wait for the standbys to replicate, and run the SQL in `tables`.
+
+        Raises:
+            RuntimeError: A server or setup program failed.
+        """
         primary, *standbys = self._ports
         (self._folder / "password").write_text(self._password, encoding="utf-8")
         (self._folder / "password").chmod(0o644)  # the folder is private
@@ -157,12 +168,12 @@ class Servers:
 
     @property
     def url(self) -> str:
-        """Of the primary."""
+        """The connection URL of the primary."""
         user = pwd.getpwuid(self._account.get("user", os.geteuid())).pw_name
         return f"postgresql://{user}:{self._password}@127.0.0.1:{self._ports[0]}/postgres?sslmode=disable"
 
     async def connect(self) -> Any:
-        """Waits until the primary accepts a connection."""
+        """Return a new connection to the primary, retrying until it accepts one."""
         while True:
             with suppress(OSError, asyncpg.CannotConnectNowError):
                 return await asyncpg.connect(self.url)
@@ -208,7 +219,7 @@ class Servers:
 
 
 def family_of(parent: int) -> tuple[int, ...]:
-    """A process and its children, where `/proc` tells them."""
+    """Return the ids of a process and its direct children. Children are found only on systems with `/proc`."""
     family = [parent]
     for status in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""PostgreSQL with a transfer as a stored function: the same statements, in one round trip."""
+"""The benchmark adapter for PostgreSQL with each transfer in a stored function, which takes one round trip."""
 
 from __future__ import annotations
 

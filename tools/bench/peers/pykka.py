@@ -1,4 +1,4 @@
-"""Pykka: each actor is a thread."""
+"""The benchmark adapter for Pykka, which runs each actor in a thread."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench.worker import Options, Worker
 
 
 class Counter(pykka.ThreadingActor):
-    """Counts its messages."""
+    """An actor that counts non-negative messages, and replies with the count."""
 
     def __init__(self) -> None:
         super().__init__()

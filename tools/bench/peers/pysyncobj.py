@@ -1,4 +1,4 @@
-"""PySyncObj: a replicated object. Its log is in memory."""
+"""The benchmark adapter for PySyncObj, a Raft library that keeps its log in memory here."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bench.worker import Cluster, Options, Worker, colleague, free_ports
 
 
 class Store(SyncObj):
-    """Keeps values by key."""
+    """A replicated key-value store."""
 
     def __init__(self, own: str, others: list[str]) -> None:
         super().__init__(own, others)

@@ -21,16 +21,20 @@ from wire_dump.text import Lines, Style
 
 _RECORD = re.compile(r"\brecord (\d+)\b")
 LIVE_MARK = "live"
-"""The first mark in a trace of `wire-dump live`: earlier frames are missing."""
+"""The event that starts a trace written by `wire-dump live`, and signals that earlier frames are missing."""
 OTHERS_MAX = 65_536
-"""The positions of this many records that are not frames are kept, and at most of twice as many. Violations do
-not give frame numbers for older records.
+"""The number of non-frame records whose positions are remembered to compute frame numbers.
+
+Up to twice as many are kept between cleanups. Violations omit the numbers of older frames.
 """
 
 
 def check(parsed: argparse.Namespace) -> int:
-    """Prints the violations. Returns 1 if there are any, 2 if some bytes are not frames or there is no frame,
-    else 0.
+    """Check the input against the protocol's invariants, and print the violations.
+
+    Returns:
+        The exit status: 1 if there are violations, 2 if the input has unreadable bytes or no frames, and 0
+        otherwise.
     """
     with opened(parsed) as (source, watch):
         lines = Lines(Style(is_coloured(parsed.color)), source.clock)
@@ -51,7 +55,7 @@ def check(parsed: argparse.Namespace) -> int:
 
 
 class _FrameChecker:
-    """Feeds the suite's `Checker`, and translates its record numbers into frame numbers."""
+    """An adapter for the conformance suite's `Checker` that reports frame numbers instead of record indexes."""
 
     def __init__(self, source: Source, *, complete: bool | None) -> None:
         self._is_trace = source.kind is Kind.TRACE
@@ -65,7 +69,7 @@ class _FrameChecker:
         self.found = 0
 
     def feed(self, event: Event) -> Iterator[Violation]:
-        """Yields the violations that this event shows."""
+        """Check one event, and yield the new violations that it reveals."""
         if self._checker is None:
             is_live = isinstance(event, Marked) and event.event == LIVE_MARK
             self._checker = Checker(complete=self._complete and not (is_live and self._asked is None))
@@ -92,7 +96,7 @@ class _FrameChecker:
             self._others_before += OTHERS_MAX
 
     def as_lines(self, violation: Violation, event: Event) -> Iterator[str]:
-        """The violation, with the bytes if the frame itself is wrong."""
+        """Format a violation as text, followed by a hex dump if the frame itself is malformed."""
         frames = " ".join(f"#{number}" for number in self._numbers(violation))
         rules = ", ".join(violation.rules)
         said = self._with_frames(violation.text)
@@ -104,7 +108,7 @@ class _FrameChecker:
                 yield from (f"            {line}" for line in shown.splitlines())
 
     def as_object(self, violation: Violation) -> dict[str, object]:
-        """The violation as JSON."""
+        """Return a violation as a JSON object."""
         return {
             "invariant": violation.invariant,
             "rules": list(violation.rules),
@@ -115,7 +119,7 @@ class _FrameChecker:
         }
 
     def summary(self, frames: int, unreadable: int, *, as_json: bool) -> Iterator[str]:
-        """The last line."""
+        """Yield the final line of output, with the totals of frames, violations and unreadable regions."""
         left_out = self._checker.left_out if self._checker else 0
         if as_json:
             said = {"frames": frames, "violations": self.found, "left_out": left_out, "unreadable": unreadable}
@@ -130,11 +134,11 @@ class _FrameChecker:
         yield f"{counted}: {f'{self.found:,} {noun}{more}' if self.found else fine}{tail}"
 
     def _with_frames(self, text: str) -> str:
-        """The text with frame numbers instead of record numbers."""
+        """Replace each "record N" in a violation's text with the corresponding frame number."""
         return _RECORD.sub(lambda found: self._number(int(found[1])) or found[0], text)
 
     def _numbers(self, violation: Violation) -> list[int]:
-        """The frame numbers. Other records have none."""
+        """Return the numbers of the frames involved in a violation, skipping records that are not frames."""
         return [int(number[1:]) for index in violation.records if (number := self._number(index))]
 
     def _number(self, index: int) -> str:

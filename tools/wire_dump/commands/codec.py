@@ -1,4 +1,4 @@
-"""`wire-dump decode` shows frames given as hex. `wire-dump encode` writes frames given as JSON."""
+"""The `decode` and `encode` commands, which convert hex to readable frames and JSON to hex."""
 
 from __future__ import annotations
 
@@ -26,7 +26,11 @@ from wire_dump.terminal import complain
 
 
 def decode(parsed: argparse.Namespace) -> int:
-    """Shows the frames. Returns 1 if one breaks a rule, 2 if some bytes are not frames."""
+    """Print the frames given as hex.
+
+    Returns:
+        The exit status: 2 if there are unreadable bytes or no frames, 1 if a frame is invalid, and 0 otherwise.
+    """
     if parsed.hex == ["-"]:
         source = open_source("-")
     else:
@@ -50,7 +54,11 @@ def _watched(events: Iterable[Event], broken: list[int]) -> Iterator[Event]:
 
 
 def encode(parsed: argparse.Namespace) -> int:
-    """Writes the frames. Names the rule that one breaks, writes it anyway, and returns 1."""
+    """Print the encoding of each frame given as JSON, and return the exit status.
+
+    A frame that violates the specification is still printed, but the violated rule is reported on standard
+    error and the status is 1.
+    """
     broken = False
     for where, value in _objects(parsed.json):
         try:
@@ -68,7 +76,10 @@ def encode(parsed: argparse.Namespace) -> int:
 
 
 def _objects(text: str) -> Iterator[tuple[str, Any]]:
-    """Yields each object with its line. JSON is UTF-8 in every locale."""
+    """Yield each JSON value to encode, preceded by a prefix that locates it in error messages.
+
+    If `text` is "-", read one value per line of standard input, as UTF-8 regardless of the locale.
+    """
     if text != "-":
         yield "", _parsed(text, "")
         return

@@ -18,7 +18,7 @@ from wire_dump.select.selection import opened
 
 
 def graph(parsed: argparse.Namespace) -> int:
-    """Writes the diagram as SVG or HTML, depending on the name of the file."""
+    """Write the diagram as SVG or HTML, depending on the output file's extension."""
     path = Path(parsed.output)
     draw = {".svg": svg, ".html": page}.get(path.suffix)
     if draw is None:
@@ -41,7 +41,9 @@ def graph(parsed: argparse.Namespace) -> int:
 
 
 class _Asked:
-    """Whether to draw the latest frame."""
+    """A predicate that says whether the frame just read passes `-f`, `--since` and `-c`, and should
+    be drawn.
+    """
 
     def __init__(self, parsed: argparse.Namespace) -> None:
         self.since: float | None = parsed.since
@@ -50,7 +52,7 @@ class _Asked:
         self._is_asked = True
 
     def over(self, events: Iterable[Event]) -> Iterator[Event]:
-        """The events up to the last frame to draw. Call the object for each frame before reading the next."""
+        """Yield all events up to the last frame to draw, updating the predicate before each frame."""
         for event in events:
             if self._left == 0:
                 return

@@ -1,6 +1,7 @@
-"""`wire-dump live`: shows and records the frames that the suite's proxy relays between nodes.
+"""`wire-dump live`: relays connections between nodes, and prints and records their frames.
 
-It uses the proxy of the conformance suite without faults. Frames are relayed at once and shown a moment later.
+It uses the conformance suite's proxy with no faults injected. Frames are forwarded immediately, but may be
+printed slightly later.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from wire_dump.select.selection import filtered
 from wire_dump.terminal import complain
 
 WAIT_SECONDS: Final = 0.25
-"""How long a frame may wait to be shown, until a hello gives the name of its receiver."""
+"""The longest that a frame's output is delayed while waiting for a handshake to identify its receiver."""
 
 
 def live(parsed: argparse.Namespace) -> int:
-    """Relays until it is interrupted or has shown `-c` frames."""
+    """Relay connections until interrupted, or until the number of frames given by `-c` has been printed."""
     routes = [_route(text) for text in parsed.relays]
     with ExitStack() as stack:
         tap = Tap(parsed, stack)
@@ -53,7 +54,7 @@ def live(parsed: argparse.Namespace) -> int:
 
 
 def _route(text: str) -> tuple[str, str]:
-    """Reads `[host:]port=host:port`."""
+    """Parse `[host:]port=host:port` into the address to listen on and the address to forward to."""
     listen, _, target = text.partition("=")
     if listen.isdigit():
         listen = f"127.0.0.1:{listen}"
@@ -88,7 +89,7 @@ async def _relay(routes: Sequence[tuple[str, str]], tap: Tap) -> int:
 
 
 class Tap:
-    """Records and shows the frames of the relays, with node ids instead of addresses."""
+    """A sink for the relays' records that prints them and optionally saves a capture and a trace."""
 
     def __init__(self, parsed: argparse.Namespace, stack: ExitStack) -> None:
         self.done: asyncio.Event | None = None
@@ -118,20 +119,20 @@ class Tap:
             self._flushes.append(file.flush)
 
     def now(self) -> float:
-        """Seconds since the start."""
+        """Return the seconds elapsed since the tap was created."""
         return monotonic() - self._zero
 
     def next_connection(self) -> int:
-        """The number of a new connection."""
+        """Allocate a number for a new connection."""
         self._connections += 1
         return self._connections
 
     def append(self, record: Record) -> None:
-        """Takes a record from a relay."""
+        """Handle a record from a relay. It may be buffered until the node ids of its connection are known."""
         self._pass_on(self._naming.push(self._converter.event(record)))
 
     def flush(self) -> None:
-        """Shows and writes all waiting events."""
+        """Print and save all buffered events."""
         self._pass_on(self._naming.flush())
         try:
             for flush in self._flushes:
@@ -140,13 +141,15 @@ class Tap:
             self._fail(error)
 
     async def tick(self) -> None:
-        """Flushes regularly."""
+        """Flush every `WAIT_SECONDS` until cancelled."""
         while True:
             await asyncio.sleep(WAIT_SECONDS)
             self.flush()
 
     def _pass_on(self, events: Iterable[Event]) -> None:
-        """Shows the events. An error of the output ends the program, but must not break a relay."""
+        """Print and save events. An output error stops the program, but is not raised into the
+        calling relay.
+        """
         if self._actors is not None:
             events = self._actors.label_all(events)
         try:
@@ -186,7 +189,11 @@ class Tap:
 
 
 def _checked(text: str | None) -> Any:
-    """The path. Raises `UsageError` if it cannot be written."""
+    """Create or truncate an output file and return its path, or return None if no path is given.
+
+    Raises:
+        UsageError: The file cannot be written.
+    """
     if text is None:
         return None
     path = Path(text)

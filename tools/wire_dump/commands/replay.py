@@ -1,6 +1,6 @@
-"""`wire-dump replay`: sends what a node sent in a recording to a running node, and compares the answers.
+"""`wire-dump replay`: resends a node's recorded frames to a running node, and compares the responses.
 
-The recorded connections are replayed one after the other. Pings are left out.
+The recorded connections are replayed sequentially. Pings are skipped.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from wire_dump.terminal import complain, print_lines
 from wire_dump.text import Lines, Style
 
 FRAMES_MAX: Final = 100_000
-"""A recording is held in memory. Use --since, --until, -f or -c to choose a part of a longer one."""
+"""The maximum number of frames to replay, which are all held in memory."""
 
 
 class ReplayError(UsageError):
-    """The recording does not contain the frames that were asked for."""
+    """The options do not select a usable target or a replayable set of frames."""
 
 
 def replay(parsed: argparse.Namespace) -> int:
-    """Sends the frames. With --diff, returns 1 if an answer differs or is missing."""
+    """Resend the frames and return the exit status, which is 1 if `--diff` finds a changed or
+    missing response.
+    """
     try:
         split_address(parsed.target)
     except ValueError as error:
@@ -46,7 +48,11 @@ def replay(parsed: argparse.Namespace) -> int:
 
 
 def recorded(events: Iterable[Event], sender: str, receiver: str | None) -> list[Step]:
-    """What `sender` sent to `receiver`, one connection after the other. Raises `ReplayError`."""
+    """Return the frames that `sender` sent to `receiver` as replay steps, grouped by connection.
+
+    Raises:
+        ReplayError: There are no such frames, or too many, or `receiver` is None and there were several.
+    """
     found: dict[int, list[Step]] = {}
     pairing = Pairing()
     receivers: set[str] = set()

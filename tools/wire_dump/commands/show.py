@@ -1,4 +1,4 @@
-"""`wire-dump FILE` shows the frames of an input, `wire-dump follow` those of one connection."""
+"""The `show` command, which prints an input's frames, and `follow`, which prints those of one connection."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ LISTED_MAX = 65_536
 
 
 def style_of(parsed: argparse.Namespace) -> Style:
-    """The style that the command line, the terminal and NO_COLOR select."""
+    """Return the output style selected by the options, the terminal and NO_COLOR."""
     return Style(is_coloured(parsed.color), parsed.detail, parsed.times, parsed.show_payload, parsed.writes)
 
 
 def show(parsed: argparse.Namespace) -> int:
-    """Shows the selected events."""
+    """Print the selected events, and return the exit status."""
     with opened(parsed) as (source, watch):
         out = writer(parsed.output, style_of(parsed), source.clock)
         write(source.events, out)
@@ -34,7 +34,7 @@ def show(parsed: argparse.Namespace) -> int:
 
 
 def write(events: Iterable[Event], out: Writer) -> None:
-    """Prints the events. On a terminal each line appears at once."""
+    """Print events to standard output, flushing after each one if it is a terminal."""
     stream = sys.stdout
     prompt = stream.isatty()
     for event in events:
@@ -45,12 +45,15 @@ def write(events: Iterable[Event], out: Writer) -> None:
 
 
 def status_of(parsed: argparse.Namespace, watch: Watch) -> int:
-    """The exit status after reading: 2 if the input had no readable frame, or with --strict any other bytes."""
+    """Return exit status 2 if none of the input was readable, or if part of it was not under `--strict`.
+
+    Otherwise, return 0.
+    """
     return EXIT_UNREADABLE if watch.is_unreadable or (parsed.strict and watch.unreadable) else 0
 
 
 def follow(parsed: argparse.Namespace) -> int:
-    """Shows the events of one connection, or lists all connections if no number is given."""
+    """Print the events of one connection, or list all connections if no number is given."""
     count = parsed.count
     if parsed.connection is not None:
         parsed.count = None  # counts the frames of this connection only
@@ -65,7 +68,11 @@ def follow(parsed: argparse.Namespace) -> int:
 
 
 def _of(events: Iterable[Event], connection: int, count: int | None, *, must_be: bool) -> Iterator[Event]:
-    """The events of one connection, up to its `count`th frame."""
+    """Yield the events of one connection, stopping after `count` frames.
+
+    Raises:
+        UsageError: `must_exist` is true and the input has no such connection.
+    """
     found = (event for event in events if _is_about(event, connection))
     is_there = False
     for event in found if count is None else first(found, count):

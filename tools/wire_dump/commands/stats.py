@@ -1,4 +1,4 @@
-"""`wire-dump stats`: counts and sizes of frames by type, and latencies of answers."""
+"""`wire-dump stats`: reports frame counts and sizes by type, and response latencies."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from wire_dump.select.selection import opened
 from wire_dump.terminal import print_lines
 
 OPEN_MAX: Final = 65_536
-"""The most requests without an answer. If there are more, the oldest counts as unanswered."""
+"""The maximum number of in-flight requests to track. Beyond it, the oldest is counted as unanswered."""
 PAIRS_MAX: Final = 1024
 _PRECISION: Final = log(1.02)
-"""Each latency bucket is 2 % larger than the one before, so percentiles are exact within 2 %."""
+"""The logarithm of the ratio between adjacent latency buckets, which makes percentiles accurate to 2 %."""
 _TIME_MIN: Final = 1e-6
 
 
 def stats(parsed: argparse.Namespace) -> int:
-    """Prints the tables."""
+    """Print the input's statistics as tables or JSON, and return the exit status."""
     with opened(parsed) as (source, watch):
         totals = Totals()
         for event in source.events:
@@ -41,7 +41,7 @@ def stats(parsed: argparse.Namespace) -> int:
 
 @dataclass(slots=True)
 class Sizes:
-    """The count and sizes of some frames."""
+    """The number of frames in a group, and their total, minimum and maximum size in bytes."""
 
     count: int = 0
     bytes: int = 0
@@ -49,27 +49,27 @@ class Sizes:
     most: int = 0
 
     def add(self, size: int) -> None:
-        """Counts one."""
+        """Record a frame of `size` bytes."""
         self.least = size if not self.count else min(self.least, size)
         self.count, self.bytes, self.most = self.count + 1, self.bytes + size, max(self.most, size)
 
 
 @dataclass(slots=True)
 class Latencies:
-    """A histogram of the times from requests to their answers."""
+    """A histogram of response latencies, with logarithmic buckets."""
 
     count: int = 0
     most: float = 0.0
     buckets: dict[int, int] = field(default_factory=dict[int, int])
 
     def add(self, seconds: float) -> None:
-        """Counts one."""
+        """Record the latency of one response."""
         bucket = round(log(max(seconds, _TIME_MIN) / _TIME_MIN) / _PRECISION)
         self.buckets[bucket] = self.buckets.get(bucket, 0) + 1
         self.count, self.most = self.count + 1, max(self.most, seconds)
 
     def percentile(self, share: float) -> float:
-        """The time within which this share of the answers arrived, exact within 2 %."""
+        """Return the latency in seconds at a quantile between 0 and 1, accurate to 2 %."""
         left = share * self.count
         for bucket in sorted(self.buckets):
             left -= self.buckets[bucket]
@@ -79,7 +79,7 @@ class Latencies:
 
 
 class Totals:
-    """Counts events in bounded memory."""
+    """Traffic statistics for a whole input, accumulated in bounded memory."""
 
     def __init__(self) -> None:
         self.types: dict[str, Sizes] = {}
@@ -91,7 +91,7 @@ class Totals:
         self._open: OrderedDict[tuple[object, ...], float] = OrderedDict()
 
     def add(self, event: Event) -> None:
-        """Counts one."""
+        """Update the statistics with one event."""
         self.first = event.time if self.first is None else self.first
         self.last = max(self.last, event.time)
         match event:
@@ -132,11 +132,11 @@ class Totals:
 
     @property
     def seconds(self) -> float:
-        """Seconds from the first event to the last."""
+        """The time from the first event to the last, in seconds."""
         return self.last - (self.first or 0.0)
 
     def lines(self) -> Iterator[str]:
-        """The tables as text."""
+        """Yield the statistics as lines of text tables."""
         frames = sum(sizes.count for sizes in self.types.values())
         size = sum(sizes.bytes for sizes in self.types.values())
         yield f"{frames:,} frames, {size:,} bytes, {self.connections:,} connections in {self.seconds:,.3f} s"
@@ -165,7 +165,7 @@ class Totals:
         )
 
     def as_object(self) -> dict[str, Any]:
-        """The same as JSON, with times in seconds."""
+        """Return the statistics as a JSON object, with times in seconds."""
         return {
             "seconds": round(self.seconds, 6),
             "connections": self.connections,

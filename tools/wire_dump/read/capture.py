@@ -1,8 +1,7 @@
-"""Reads the packets of a pcap file. `pcapng` reads the newer format into the same types.
+"""A reader for pcap files, and the types that it shares with the pcapng reader.
 
-We do not use a library for this: msgpack is the only dependency at runtime, both formats are short, and no
-library in pure Python reassembles TCP streams, which is most of the work. The tests compare our results with
-tshark's.
+No library is used because msgpack is the only runtime dependency, both formats are simple, and no pure-Python
+library reassembles TCP streams, which is most of the work. The tests compare the results with tshark's.
 """
 
 from __future__ import annotations
@@ -15,27 +14,27 @@ from typing import Final, NamedTuple
 from wire_dump.read.input import Input
 
 PACKET_BYTES_MAX: Final = 1 << 24
-"""No link has larger packets. A larger length is damage, and the packet is not read."""
+"""The largest plausible packet. A greater length means that the file is corrupt."""
 REASONS_MAX: Final = 64
-"""A damaged input may have any number of reasons. Those above this number are counted together."""
+"""The maximum number of distinct reasons for skipping input. Further reasons share a single counter."""
 SHOWN_MAX: Final = 12
 OTHERS: Final = "packets or blocks for other reasons"
 
 
 class Packet(NamedTuple):
-    """The captured bytes of one packet, and the time."""
+    """A captured packet with its timestamp."""
 
     nanoseconds: int
-    """Since 1970."""
+    """The capture time, in nanoseconds since the Unix epoch."""
     link: int
-    """The LINKTYPE, which says with which header the packet begins."""
+    """The pcap LINKTYPE number, which identifies the packet's first header."""
     data: bytes
     size: int
-    """The bytes that the packet had. `data` is shorter if the capture truncated it."""
+    """The packet's original length in bytes. `data` is shorter if the capture truncated it."""
 
 
 class Damage(NamedTuple):
-    """The place from which on the file cannot be read."""
+    """The point at which a capture file becomes unreadable. The fields match those of `events.BadBytes`."""
 
     offset: int
     expected: str
@@ -46,7 +45,7 @@ class Damage(NamedTuple):
 
 
 class Unread:
-    """Counts by reason what was not read, so that the tool can report it."""
+    """Counts of the packets, segments and blocks that were skipped, by reason."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -54,13 +53,13 @@ class Unread:
         """Packets in the input, read or not; None if the input does not consist of packets."""
 
     def add(self, reason: str, count: int = 1) -> None:
-        """Adds to a reason. Its text begins with a plural, such as `packets of …`."""
+        """Count skipped items. `reason` starts with a plural noun, as in "packets of UDP"."""
         if reason not in self.counts and len(self.counts) >= REASONS_MAX:
             reason = OTHERS
         self.counts[reason] += count
 
     def text(self) -> str:
-        """All reasons in one line, the most frequent first; empty if everything was read."""
+        """Summarize the counts in one line, most frequent first. The line is empty if nothing was skipped."""
         ranked = self.counts.most_common()
         parts = [
             f"{count:,} {reason if count != 1 else reason.replace('s ', ' ', 1)}"
@@ -79,17 +78,18 @@ _ORDERS: Final = {
     b"\xa1\xb2\xcd\x34": (">", 1000, 24),
     b"\x34\xcd\xb2\xa1": ("<", 1000, 24),
 }
-"""By magic number: the byte order, the nanoseconds of a tick and the size of a packet's header. The last two
-belong to Alexey Kuznetsov's version of libpcap.
+"""The byte order, nanoseconds per timestamp tick and packet header size for each pcap magic number.
+
+The last two entries are for Alexey Kuznetsov's modified libpcap.
 """
 MAGICS: Final = tuple(_ORDERS)
 
 _LINK_BITS: Final = 0x03FFFFFF
-"""The other bits give the length of the checksum after each packet."""
+"""The mask for the link type in a pcap header. The remaining bits describe each packet's checksum."""
 
 
 def read_pcap(file: Input) -> Iterator[Packet | Damage]:
-    """Yields the packets in the order of the file. At a damaged place, yields a `Damage` and stops."""
+    """Yield the packets of a pcap file in order. If the file is corrupt, yield a `Corruption` and stop."""
     head = file.read(24)
     if len(head) >= 4 and head[:4] not in _ORDERS:
         yield Damage(0, "a pcap file, which begins with a1b2c3d4 or a1b23c4d", head[:4].hex(), head, 0, 4)
@@ -119,7 +119,7 @@ def read_pcap(file: Input) -> Iterator[Packet | Damage]:
 
 
 def cut_off(offset: int, data: bytes, size: int, what: str) -> Damage:
-    """The damage of a file that ends too early."""
+    """Describe a file that ends after `data`, where `size` bytes of `what` were expected."""
     return Damage(
         offset,
         f"{size:,} bytes of {what}",

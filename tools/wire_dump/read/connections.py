@@ -16,17 +16,19 @@ from wire_dump.read.reassembly import Piece, Stream
 from wire_dump.read.stream import Direction, Found, Lost
 
 CONNECTIONS_MAX: Final = 4096
-"""The most connections in memory. If there are more, the least recently used one counts as ended. A closed
-connection stays in memory, to recognise its retransmissions.
+"""The maximum number of connections to track. Beyond it, the least recently used is treated as closed.
+
+Closed connections count too, because they are kept to recognize late retransmissions.
 """
 HELD_BYTES_MAX: Final = 64 << 20
-"""The most bytes of incomplete frames and waiting segments. Above it, the connection with the most bytes is
-dropped.
+"""The memory limit for incomplete frames and out-of-order segments, over all connections.
+
+Beyond it, the connection that buffers the most bytes loses its incomplete frames.
 """
 
 
 class _Half:
-    """One direction of a connection."""
+    """One direction of a TCP connection."""
 
     def __init__(self, source: str, target: str) -> None:
         self.source = source
@@ -44,13 +46,13 @@ class _Half:
 class _Connection:
     number: int
     halves: dict[bytes, _Half]
-    """By the endpoint of the sender."""
+    """The connection's two directions, keyed by the sender's packed address and port."""
     is_closed: bool = False
     held: int = field(default=0)
 
 
 class Connections:
-    """The connections of a capture."""
+    """A tracker that turns captured packets into frames and other events on TCP connections."""
 
     def __init__(self, unread: Unread, *, resync: bool = False) -> None:
         self._unread = unread
@@ -67,7 +69,7 @@ class Connections:
         return self._began
 
     def events(self, packets: Iterable[Packet | Damage]) -> Iterator[Event]:
-        """Yields the events. Their times are seconds since the first packet."""
+        """Yield the events in a sequence of packets, with times in seconds since the first packet."""
         time = 0.0
         unread, find = self._unread, self._packets.segment
         count = unread.packets = 0
@@ -137,7 +139,7 @@ class Connections:
                 yield from self._finish(connection, time)
 
     def _begins_anew(self, connection: _Connection, segment: Segment) -> bool:
-        """Whether the segment begins another connection between the same ports."""
+        """Return whether the segment starts a new connection that reuses the same addresses and ports."""
         half, other = connection.halves[segment.source], connection.halves[segment.target]
         if half.stream.begins_anew(segment):
             return True
@@ -148,7 +150,10 @@ class Connections:
         return is_dial and not half.stream.begun and other.stream.next > 0
 
     def _new(self, key: bytes, segment: Segment, time: float) -> Generator[Event, None, _Connection]:
-        """Adds and returns a connection. Yields the events of its beginning."""
+        """Start tracking the segment's connection, yield its `Opened` event, and return it.
+
+        If too many connections are tracked, first evict the least recently used and yield its remaining events.
+        """
         if len(self._open) >= CONNECTIONS_MAX:
             oldest = next(iter(self._open))
             yield from self._finish(self._open[oldest], time)  # `_relieve` must still find its bytes
@@ -187,7 +192,7 @@ class Connections:
                 yield from self._shown(largest, half, half.direction.abandon(why), time)
 
     def _finish(self, connection: _Connection, time: float) -> Iterator[Event]:
-        """Yields the remaining events of a connection, and closes it."""
+        """Mark a connection as closed, and yield the events for any data that it still buffers."""
         if connection.is_closed:
             return
         connection.is_closed = True

@@ -11,12 +11,12 @@ from conformance.wire.message import Message, decode
 from conformance.wire.problem import PayloadError
 
 EXCERPT_BYTES = 64
-"""The most bytes that `Trouble` keeps for display."""
+"""The maximum length of the excerpt that a `BadBytes` event keeps for display."""
 
 
 @dataclass(slots=True)
 class Seen:
-    """One frame, with time, sender, receiver and its offset in the stream of its direction."""
+    """A frame in the input, with its time, sender, receiver and byte offset in the sender's stream."""
 
     time: float
     connection: int
@@ -34,11 +34,11 @@ class Seen:
 
     @property
     def size(self) -> int:
-        """The size of the frame when it was sent, in bytes."""
+        """The frame's size on the wire in bytes, before any redaction."""
         return self.frame.size if self._size is None else self._size
 
     def redact(self, frame: Frame) -> None:
-        """Replaces the frame by one with hidden fields. `size` does not change."""
+        """Replace the frame with a redacted copy, keeping the original `size`."""
         self._size = self.size
         self.frame = frame
         self._decoded = None
@@ -47,7 +47,7 @@ class Seen:
 
     @property
     def decoded(self) -> Message | PayloadError:
-        """The message, or the error in the payload. Decodes it on first use."""
+        """The decoded message, or the error if the payload is invalid. It is computed on first use."""
         if self._decoded is None:
             try:
                 self._decoded = decode(self.frame)
@@ -58,9 +58,10 @@ class Seen:
 
 @dataclass(slots=True)
 class Trouble:
-    """Bytes that are not a frame: what was expected, what was found, and how reading continues (`next`).
+    """A region of the input that could not be read as a frame.
 
-    `data` is an excerpt that begins at `offset`. `start` and `end` mark the wrong bytes in it.
+    `expected` and `got` describe the problem, and `next` says how reading continues. `data` is an excerpt
+    starting at `offset`, within which `start` and `end` delimit the offending bytes.
     """
 
     time: float
@@ -75,16 +76,16 @@ class Trouble:
     end: int = 0
     next: str = ""
     serious: bool = True
-    """False for information, such as a connection that began before the capture."""
+    """False if the event is only informational, as when a connection predates the capture."""
     text: str = ""
-    """The line, if the input is text. `start` and `end` are then columns."""
+    """The offending line, if the input is text. `start` and `end` are then column numbers."""
 
 
 type Event = Seen | Trouble | Opened | Closed | Marked
 
 
 def records(events: Iterable[Event]) -> Iterator[Record]:
-    """The events as records of a trace."""
+    """Convert events to the record types of the conformance suite's traces."""
     for event in events:
         match event:
             case Seen():

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 UNFINISHED_MAX: Final = 256
-"""The most incomplete packets. If there are more, the oldest is dropped."""
+"""The maximum number of incomplete packets to buffer. Beyond it, the oldest is dropped."""
 PARTS_MAX: Final = 1024
-"""The most fragments of one packet. Only links with an MTU of 68 bytes could need more."""
+"""The maximum number of fragments per packet. Only a link with an MTU of 68 bytes could need more."""
 PACKET_BYTES_MAX: Final = 65_535
 
 
@@ -21,7 +21,7 @@ class _Packet:
 
 
 class Fragments:
-    """Takes fragments in any order. If two overlap, the one with the lower offset wins."""
+    """A reassembly buffer for IP fragments in any order. Where two overlap, the lower offset wins."""
 
     def __init__(self) -> None:
         self._unfinished: OrderedDict[bytes, _Packet] = OrderedDict()
@@ -30,11 +30,13 @@ class Fragments:
 
     @property
     def waiting(self) -> int:
-        """The number of fragments of incomplete packets."""
+        """The number of buffered fragments whose packets are still incomplete."""
         return sum(len(packet.parts) for packet in self._unfinished.values())
 
     def add(self, key: bytes, offset: int, data: bytes, *, is_last: bool) -> bytes | None:
-        """Adds a fragment of the packet `key`. Returns the packet's content once it is complete, else None."""
+        """Add a fragment of the packet identified by `key`. Return the packet's payload if now complete, or
+        None.
+        """
         packet = self._unfinished.get(key)
         if packet is None:
             packet = self._unfinished[key] = _Packet()

@@ -1,7 +1,7 @@
-"""Searches a stream for the first frame, if it does not begin with one.
+"""Finds a frame boundary in a stream that starts in the middle of a frame.
 
-Frames have no magic number. But there are few types, names are short and have a known form, and the next header
-follows each frame. Three plausible headers in a row are accepted.
+Frames have no magic number. However, there are few frame types, names are short and have a known syntax, and
+each frame is followed by another header. A chain of three plausible headers is therefore taken as a boundary.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from conformance._protocol import (
 )
 
 CHAIN: Final = 3
-"""The number of plausible headers in a row that are accepted."""
+"""The number of consecutive plausible headers required to accept a frame boundary."""
 HEAD_BYTES: Final = 7
 CANDIDATES_MAX: Final = 256
 _TYPE: Final = re.compile(b"[" + re.escape(bytes(FRAME_NAMES)) + b"]")
@@ -28,7 +28,9 @@ _WITH_FIELDS: Final = frozenset(shape.partition(".")[0] for shape in SHAPES)
 
 
 def frame_size(data: bytes | bytearray, at: int) -> int | None:
-    """The size of the frame that begins at `at`; 0 if more bytes are needed, None if this is not a header."""
+    """Return the size of the frame at offset `at`, 0 if its header is incomplete, or None if it is
+    implausible.
+    """
     held = len(data) - at
     if held <= 0:
         return 0
@@ -72,7 +74,7 @@ def _is_text(name: bytes) -> bool:
 
 
 class Search:
-    """Searches for the first chain of plausible headers, as bytes arrive."""
+    """An incremental search for the first chain of plausible frame headers in a stream."""
 
     def __init__(self, skipped: int = 0) -> None:
         self._data = bytearray()
@@ -86,7 +88,9 @@ class Search:
         return len(self._data)
 
     def feed(self, data: bytes) -> bytes | None:
-        """The bytes from the start of a chain, or None if there is none yet."""
+        """Add data to the search. Return all bytes from the first frame boundary onward, or None if not yet
+        found.
+        """
         self._data += data
         still: list[tuple[int, int, int]] = []
         for candidate in self._open:
@@ -103,7 +107,10 @@ class Search:
         return None
 
     def finish(self) -> bytes | None:
-        """At the end of the stream: the bytes from the first candidate whose last frame ends there, or None."""
+        """Finish the search at the end of the stream, accepting a shorter chain that ends exactly there.
+
+        Return the bytes from the start of the chain onward, or None if there is no such chain.
+        """
         found = self._scan(is_whole=True)
         if found is not None:
             return self._taken(found)
@@ -111,9 +118,9 @@ class Search:
         return self._taken(min(ends)) if ends else None
 
     def _scan(self, *, is_whole: bool) -> int | None:
-        """The first place where a complete chain begins, or None.
+        """Scan the new bytes, and return the offset of the first complete chain of headers, or None.
 
-        Stops at an incomplete header, unless `is_whole` says that the stream has ended.
+        The scan pauses at an incomplete header, unless `at_eof` says that no more data will arrive.
         """
         while (type := _TYPE.search(self._data, self._scanned)) is not None:
             self._scanned = type.start()
@@ -129,7 +136,10 @@ class Search:
         return None
 
     def _follow(self, begin: int, next: int, headers: int, still: list[tuple[int, int, int]]) -> int | None:
-        """Follows a chain. Returns its beginning if it is complete."""
+        """Extend a candidate chain of headers, and return its start offset if it is now long enough.
+
+        Otherwise return None, after appending the candidate to `undecided` if it only needs more data.
+        """
         while headers < CHAIN:
             size = frame_size(self._data, next)
             if size is None:
@@ -147,7 +157,7 @@ class Search:
         return rest
 
     def _forget(self) -> None:
-        """Drops the bytes before the first candidate."""
+        """Discard the buffered bytes that precede the earliest candidate chain."""
         keep = min([self._scanned, *(begin for begin, _, _ in self._open)])
         if keep:
             del self._data[:keep]

@@ -1,4 +1,4 @@
-"""Reads hex text: plain digits, and the output of xxd, hexdump -C, od, this tool and the specification."""
+"""A parser for hex text: plain digits, or the dumps of xxd, hexdump -C, od, wire-dump and the specification."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ LINE_BYTES_MAX: Final = 1 << 20
 
 _COLUMN: Final = r"(?:[0-9A-Fa-f]{2})+"
 _NUMBERED: Final = re.compile(rf"\s*[0-9A-Fa-f]{{4,16}}(?::|\s*\|)\s*(?P<hex>{_COLUMN}(?: {_COLUMN})*)?.*")
-"""`00000000: 0c00 026e  ...n` of xxd, `0000 | 0c 00 02 6e | ...n` of this tool."""
+"""A line from xxd (`00000000: 0c00 026e  ...n`) or from wire-dump (`0000 | 0c 00 02 6e | ...n`)."""
 _CANONICAL: Final = re.compile(
     r"[0-9A-Fa-f]{6,16} {1,2}(?P<hex>[0-9A-Fa-f]{2}(?: {1,2}[0-9A-Fa-f]{2})*)\s*[|>].*"
 )
-"""`00000000  0c 00 02 6e  |...n|` of hexdump -C, with `>` of od."""
+"""A line from hexdump -C (`00000000  0c 00 02 6e  |...n|`) or from od, which uses `>` instead of `|`."""
 _EXPLAINED: Final = re.compile(rf"\s*(?P<hex>{_COLUMN}(?: {_COLUMN})*)(?: {{2,}}.*)?")
-"""`0c 00 02   type 12` in the specification, and plain hex."""
+"""A line of plain hex, optionally annotated as in the specification (`0c 00 02   type 12`)."""
 _OFFSET_ALONE: Final = re.compile(r"[0-9A-Fa-f]{6,16}\s*")
 _TCPDUMP: Final = re.compile(r"\s*0x[0-9a-f]{4}:")
 
@@ -55,7 +55,7 @@ def read_hex(lines: Iterable[bytes]) -> Iterator[bytes | NotHex]:
 
 
 def _without_marks(text: str) -> str:
-    """Removes the marks of hex in programs: 0x0c, 0x00 or 0c:00."""
+    """Strip the prefixes and separators that source code uses for hex, as in `0x0c, 0x00` or `0c:00`."""
     text = re.sub(r"(?:\b|^)0[xX](?=[0-9A-Fa-f])|\\x", "", text)
     return re.sub(r"(?<=[0-9A-Fa-f]{2})[,:;] ?(?=[0-9A-Fa-f]{2}|$)", " ", text).rstrip(" ,")
 

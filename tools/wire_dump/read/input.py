@@ -26,7 +26,7 @@ _DAMAGED: Final = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
 
 
 class Input:
-    """A stream of bytes that can be peeked at. It holds only one chunk and the requested bytes in memory."""
+    """A buffered byte stream with lookahead, which holds only one chunk plus the requested bytes in memory."""
 
     def __init__(self, file: Readable) -> None:
         self._file = file
@@ -39,11 +39,11 @@ class Input:
 
     @property
     def offset(self) -> int:
-        """How many bytes have been read."""
+        """The number of bytes consumed so far."""
         return self._start + self._at
 
     def read(self, size: int) -> bytes:
-        """The next `size` bytes; fewer only at the end."""
+        """Read `size` bytes, or fewer at the end of the input."""
         end = self._at + size
         if end <= len(self._buffer):
             part = self._buffer[self._at : end]
@@ -55,19 +55,21 @@ class Input:
         return part
 
     def some(self) -> bytes:
-        """The bytes that are available now, at least one; empty only at the end."""
+        """Read whatever is available, waiting for at least one byte. Return no bytes at the end of
+        the input.
+        """
         self._fill(1)
         part = self._buffer[self._at :]
         self._at = len(self._buffer)
         return part
 
     def peek(self, size: int) -> bytes:
-        """The next `size` bytes, without reading past them."""
+        """Return up to `size` bytes without consuming them."""
         self._fill(size)
         return self._buffer[self._at : self._at + size]
 
     def line(self, limit: int) -> bytes:
-        """The bytes up to and including the next newline, at most `limit`."""
+        """Read up to and including the next newline, but at most `limit` bytes."""
         while True:
             found = self._buffer.find(b"\n", self._at, self._at + limit)
             if found >= 0:
@@ -78,7 +80,7 @@ class Input:
             self._fill(min(limit, held + 1))
 
     def skip(self, size: int) -> int:
-        """Skips `size` bytes without holding them in memory. Returns how many there were."""
+        """Discard up to `size` bytes without buffering them all, and return the number discarded."""
         left = size
         while left and (part := self.read(min(left, CHUNK_BYTES))):
             left -= len(part)
@@ -101,7 +103,6 @@ class Input:
             self._at = 0
 
     def close(self) -> None:
-        """Closes the file."""
         self._file.close()
 
 
@@ -109,18 +110,18 @@ COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"BZh": "
 
 
 def compression_of(start: bytes) -> str | None:
-    """The compression that the first bytes show, or None."""
+    """Return the name of the compression format whose magic number begins `start`, or None."""
     return next((name for magic, name in COMPRESSED.items() if start.startswith(magic)), None)
 
 
 def unpacked(data: Input, compression: str) -> Input | None:
-    """The decompressed input, or None if Python's standard library cannot read this compression."""
+    """Wrap an input in a decompressor, or return None if the compression format is not supported."""
     opened = _OPEN.get(compression)
     return None if opened is None else Input(_Unpacked(opened(io.BufferedReader(_Raw(data)))))
 
 
 class _Raw(io.RawIOBase):
-    """Presents an `Input` as a file of the standard library."""
+    """An adapter that lets the standard library's decompressors read from an `Input`."""
 
     def __init__(self, data: Input) -> None:
         self._data = data
@@ -139,7 +140,7 @@ class _Raw(io.RawIOBase):
 
 
 class _Unpacked:
-    """Reads decompressed bytes as soon as they are available."""
+    """A wrapper for a decompressor whose `read` returns available data instead of waiting for a full chunk."""
 
     def __init__(self, file: Any) -> None:
         self._file = file

@@ -1,4 +1,7 @@
-"""Finds the IP packet in a captured packet, by link type and through tags and tunnels."""
+"""Locates the IP packet behind link-layer headers, VLAN tags and tunnel headers.
+
+Each parser takes the packet's bytes and the offset of its own header, and returns a `NextHeader`.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,12 @@ from struct import Struct
 from typing import Final, Literal
 
 type Place = tuple[int, int]
-"""The EtherType of the next header, and its offset."""
+"""The EtherType of the next header in a packet, and its byte offset."""
 
 IPV4: Final = 0x0800
 IPV6: Final = 0x86DD
 TAGS_MAX: Final = 32
-"""The most MPLS labels that are read."""
+"""The maximum depth of an MPLS label stack."""
 
 _BRIDGED: Final = 0x6558
 _MPLS: Final = 0x8847
@@ -24,12 +27,15 @@ _LITTLE_U32: Final = Struct("<I").unpack_from
 
 
 class NotRead(Exception):
-    """The packet has no readable TCP segment. The message continues `3 packets …`."""
+    """A packet has no readable TCP segment. The message completes the phrase "3 packets …", as in "of UDP"."""
 
 
 def place_in(link: int, data: bytes) -> Place:
-    """The place after the header of the link. Raises `NotRead`, or `struct.error` or `IndexError` if the packet
-    ends within the header.
+    """Skip a packet's link-layer header, and return the type and offset of the next header.
+
+    Raises:
+        SkippedPacketError: The link type or its content is not supported.
+        struct.error, IndexError: The packet ends within the header.
     """
     find = _LINKS.get(link)
     if find is None:
@@ -38,7 +44,7 @@ def place_in(link: int, data: bytes) -> Place:
 
 
 def inside(kind: int, data: bytes, at: int) -> Place:
-    """The place after the header with this EtherType. Raises the errors of `place_in`."""
+    """Skip the header of EtherType `kind` at offset `at`. Results and errors are as for `skip_link_header`."""
     find = _WRAPPERS.get(kind)
     if find is None:
         raise NotRead(f"of EtherType 0x{kind:04x}{_named(ETHERTYPE_NAMES, kind)}")
@@ -50,7 +56,7 @@ def _named(names: Mapping[int, str], number: int) -> str:
 
 
 def by_version(data: bytes, at: int) -> Place:
-    """An IP packet whose version is only in its first four bits."""
+    """Identify a raw IP packet as IPv4 or IPv6 by its first four bits."""
     version = data[at] >> 4
     if version == 4:
         return IPV4, at
@@ -60,7 +66,7 @@ def by_version(data: bytes, at: int) -> Place:
 
 
 def ethernet(data: bytes, at: int) -> Place:
-    """A frame of Ethernet, or of IEEE 802.3 with an LLC header."""
+    """Skip an Ethernet II header, or an IEEE 802.3 header followed by LLC."""
     kind: int = _U16(data, at + 12)[0]
     return (kind, at + 14) if kind >= 0x600 else _llc(data, at + 14)
 
@@ -72,7 +78,7 @@ def _llc(data: bytes, at: int) -> Place:
 
 
 def _tag(size: int) -> Callable[[bytes, int], Place]:
-    """Skips a tag of this size. Its last two bytes are the next EtherType."""
+    """Return a parser that skips a `size`-byte tag whose last two bytes are the next EtherType."""
     return lambda data, at: (_U16(data, at + size - 2)[0], at + size)
 
 
@@ -91,7 +97,10 @@ def _cooked2(data: bytes, at: int) -> Place:
 
 
 def mpls(data: bytes, at: int) -> Place:
-    """Labels, then IP or Ethernet, which may have a control word. No field says which (RFC 4385, RFC 4448)."""
+    """Skip an MPLS label stack, and guess whether IP or Ethernet follows.
+
+    No field identifies the payload, and Ethernet may be preceded by a control word (RFC 4385, RFC 4448).
+    """
     for _ in range(TAGS_MAX):
         label: int = _U32(data, at)[0]
         at += 4
@@ -109,7 +118,7 @@ def mpls(data: bytes, at: int) -> Place:
 
 
 def _ppp(data: bytes, at: int) -> Place:
-    """PPP. Address and control bytes are optional, and the protocol has one or two bytes (RFC 1661)."""
+    """Skip a PPP header, with optional address and control bytes and a one- or two-byte protocol (RFC 1661)."""
     if data[at : at + 2] in (b"\xff\x03", b"\x0f\x00", b"\x8f\x00"):
         is_cisco = data[at] != 0xFF
         at += 2
@@ -135,7 +144,7 @@ def _pflog(data: bytes, at: int) -> Place:
 
 
 def _nflog(data: bytes, at: int) -> Place:
-    """Fields with length and type, in the byte order of the capturing machine. Type 9 is the packet."""
+    """Skip NFLOG attributes up to type 9, which holds the packet. They use the capturing host's byte order."""
     order: Literal["little", "big"] = "little" if data[at + 4] or not data[at + 5] else "big"
     at += 4
     while True:
@@ -148,7 +157,7 @@ def _nflog(data: bytes, at: int) -> Place:
 
 
 def _pktap(data: bytes, at: int) -> Place:
-    """Apple's: its own length, then the link type of the packet behind it."""
+    """Skip Apple's PKTAP header, which gives its own length and the link type of the enclosed packet."""
     size: int = _LITTLE_U32(data, at)[0]
     link: int = _LITTLE_U32(data, at + 8)[0]
     find = None if size < 12 or link == _PKTAP else _LINKS.get(link)
@@ -158,7 +167,7 @@ def _pktap(data: bytes, at: int) -> Place:
 
 
 def gre(data: bytes, at: int) -> Place:
-    """Its header is as long as its flags say (RFC 2784, RFC 2890, RFC 2637)."""
+    """Skip a GRE header, whose length depends on its flags (RFC 2784, RFC 2890, RFC 2637)."""
     flags, kind = _U16(data, at)[0], _U16(data, at + 2)[0]
     if flags & 0x4000:
         raise NotRead("of GRE with source routing")
@@ -173,7 +182,7 @@ def gre(data: bytes, at: int) -> Place:
 
 
 def in_udp(data: bytes, at: int) -> Place:
-    """A tunnel in UDP, by its port: VXLAN (RFC 7348) or GENEVE (RFC 8926)."""
+    """Skip a UDP header and the VXLAN (RFC 7348) or GENEVE (RFC 8926) header implied by its port."""
     port: int = _U16(data, at + 2)[0]
     at += 8
     if port in _VXLAN_PORTS and data[at] & 0x08:
@@ -197,7 +206,7 @@ _WRAPPERS: Final[dict[int, Callable[[bytes, int], Place]]] = {
     _BRIDGED: ethernet,
     0x8870: _llc,
 }
-"""By EtherType, the function that finds the next header."""
+"""The header parser for each EtherType that encapsulates another protocol."""
 _NETWORKS: Final = frozenset((IPV4, IPV6, *_WRAPPERS))
 _LINKS: Final[dict[int, Callable[[bytes, int], Place]]] = {
     **dict.fromkeys((12, 14, 101, 228, 229), by_version),
@@ -216,8 +225,8 @@ _LINKS: Final[dict[int, Callable[[bytes, int], Place]]] = {
     _PKTAP: _pktap,
     276: _cooked2,
 }
-"""By link type (registry of tcpdump.org), the function that finds the packet. Some systems use 12 or 14 for
-101.
+"""The header parser for each link type in the tcpdump.org registry. Some systems use 12 or 14 for
+raw IP (101).
 """
 LINK_NAMES: Final = {
     6: "Token Ring",

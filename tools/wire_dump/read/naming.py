@@ -1,4 +1,4 @@
-"""Replaces addresses by node ids, which come from --names, from hellos and from the names in frames."""
+"""Replaces network addresses with node ids, learned from `--names`, handshakes and frame headers."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from wire_dump.errors import UsageError
 from wire_dump.read.events import Event, Seen, Trouble
 
 KNOWN_MAX: Final = 8192
-"""The most names in memory. If there are more, the oldest is dropped."""
+"""The maximum number of addresses to remember. Beyond it, the oldest is forgotten."""
 LOOK_AHEAD_EVENTS: Final = 64
 LOOK_AHEAD_BYTES: Final = 1 << 20
-"""How many events, and bytes of frames, may wait for the hello that names the receiver."""
+"""The maximum total size of the frames buffered while waiting for a handshake to identify their receiver."""
 LIGHT: Final = "/light"
-"""Ends the name of a light client, because a member may have the same node id (CLIENT-3)."""
+"""The suffix that distinguishes a client from a member with the same node id (CLIENT-3)."""
 _NODE_ID: Final = re.compile(rb"[A-Za-z0-9._:-]{1,64}")
 
 
 def parse_names(text: str) -> dict[str, str]:
-    """Node ids by address, from `n1=127.0.0.1:21001,n2=…`. A port alone matches any host."""
+    """Parse `n1=127.0.0.1:21001,n2=…` into node ids by address. A bare port matches any host."""
     names: dict[str, str] = {}
     for part in filter(None, text.split(",")):
         node, _, address = part.partition("=")
@@ -35,7 +35,7 @@ def parse_names(text: str) -> dict[str, str]:
 
 
 class Names:
-    """The known node ids by address."""
+    """A mapping from network addresses to node ids, which learns from the traffic."""
 
     def __init__(self, given: Mapping[str, str] | None = None) -> None:
         self._given = dict(given or {})
@@ -43,7 +43,7 @@ class Names:
         self._listeners: dict[int, str] = {}
 
     def learn(self, event: Event) -> None:
-        """Learns the node ids that the event shows."""
+        """Record any addresses and node ids that the event reveals."""
         match event:
             case Opened(_, connection, _, listener, _):
                 self._listeners[connection] = listener
@@ -55,7 +55,7 @@ class Names:
                 pass
 
     def name(self, connection: int, address: str) -> str | None:
-        """The node with this address on the connection, or None."""
+        """Return the id of the node at `address` on a connection, or None if it is unknown."""
         if self._given:
             given = self._given.get(address) or self._given.get(address.rpartition(":")[2])
             if given:
@@ -95,7 +95,7 @@ class Names:
 
 
 def named(events: Iterable[Event], names: Names) -> Iterator[Event]:
-    """The events with node ids, in the same order. Some wait until the node ids are known."""
+    """Yield the events in order, replacing addresses with node ids where a bounded lookahead reveals them."""
     naming = Naming(names)
     for event in events:
         yield from naming.push(event)
@@ -103,7 +103,7 @@ def named(events: Iterable[Event], names: Names) -> Iterator[Event]:
 
 
 class Naming:
-    """Delays events until their node ids are known, within limits."""
+    """A bounded queue that delays events until the node ids of their sender and receiver are known."""
 
     def __init__(self, names: Names) -> None:
         self._names = names
@@ -111,7 +111,7 @@ class Naming:
         self._held = 0
 
     def push(self, event: Event) -> Iterator[Event]:
-        """Takes an event, and yields those that need not wait."""
+        """Enqueue an event, and yield the oldest events whose node ids are known or that exceed the limits."""
         waiting, names = self._waiting, self._names
         names.learn(event)
         waiting.append(event)
@@ -124,7 +124,7 @@ class Naming:
             yield _with_names(first, names)
 
     def flush(self) -> Iterator[Event]:
-        """Yields all waiting events."""
+        """Yield all buffered events, keeping the addresses of nodes that are still unknown."""
         while self._waiting:
             yield _with_names(self._waiting.popleft(), self._names)
         self._held = 0

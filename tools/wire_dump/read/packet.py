@@ -1,4 +1,4 @@
-"""Finds the TCP segment in a captured packet, through IPv4, IPv6, tunnels and fragments."""
+"""Extracts the TCP segment from a captured packet, handling IPv4, IPv6, tunnels and fragmentation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from wire_dump.read.fragments import Fragments
 from wire_dump.read.links import IPV4, IPV6, NotRead, Place, ethernet, gre, in_udp, inside, mpls, place_in
 
 LAYERS_MAX: Final = 16
-"""The most nested headers. No real packet has more; a hostile one may."""
+"""The maximum number of nested headers, which only a hostile packet would exceed."""
 
 _TCP: Final = 6
 _FRAGMENT: Final = 44
@@ -28,7 +28,7 @@ _INSIDE: Final[dict[int, Callable[[bytes, int], Place]]] = {
     137: mpls,
     143: ethernet,
 }
-"""By IP protocol, the function that finds the next header inside the packet."""
+"""The header parser for each IP protocol number that can carry a tunnel."""
 _PROTOCOLS: Final = {
     1: "ICMP",
     2: "IGMP",
@@ -58,7 +58,7 @@ ACK: Final = 16
 
 
 class Segment(NamedTuple):
-    """One TCP segment. `source` and `target` are the bytes of an address, then two of the port."""
+    """A TCP segment. `source` and `target` are packed IP addresses, each followed by a two-byte port."""
 
     source: bytes
     target: bytes
@@ -67,22 +67,33 @@ class Segment(NamedTuple):
     flags: int
     data: bytes
     missing: int
-    """Bytes at the end that were sent but not captured."""
+    """The number of trailing payload bytes that were sent but not captured."""
 
 
 type _Content = tuple[int, bytes, bytes, bytes, int, int]
-"""The protocol in an IP packet, source, target, and the bytes with the start and end of the content."""
+"""An IP packet's protocol number, source, destination, buffer, and the payload's start and end in
+that buffer.
+"""
 
 
 class Packets:
-    """Finds segments in packets, and keeps IP fragments until their packets are complete."""
+    """A parser that extracts TCP segments from packets, buffering IP fragments until they can be
+    reassembled.
+    """
 
     def __init__(self) -> None:
         self.fragments = Fragments()
 
     def segment(self, link: int, data: bytes, size: int) -> Segment | None:
-        """The segment in a packet of `size` bytes, of which `data` was captured. None for a fragment whose
-        packet is not complete yet. Raises `NotRead` if there is no segment.
+        """Return the TCP segment in a packet, or None for a fragment of a packet that is still incomplete.
+
+        Args:
+            link: The pcap link type.
+            data: The captured bytes.
+            size: The packet's original length, which exceeds that of `data` if the capture truncated it.
+
+        Raises:
+            SkippedPacketError: The packet has no readable TCP segment.
         """
         try:
             kind, at = place_in(link, data)
@@ -162,7 +173,7 @@ def _after_extensions(protocol: int, data: bytes, at: int) -> tuple[int, int]:
 
 
 def _tcp(data: bytes, at: int, end: int, source: bytes, target: bytes) -> Segment:
-    """The segment at `at`. The packet ends at `end`, padding excluded."""
+    """Parse the TCP segment in `data[at:end]`, where `end` excludes any link-layer padding."""
     source_port, target_port, sequence, acknowledged, offset, flags = _TCP_HEADER(data, at)
     start = at + (offset >> 4) * 4
     if start < at + 20 or end < start:
@@ -180,7 +191,7 @@ def _tcp(data: bytes, at: int, end: int, source: bytes, target: bytes) -> Segmen
 
 
 def address(endpoint: bytes) -> str:
-    """`host:port`, or `[v6]:port`."""
+    """Format a packed IP address and port as `host:port`, or `[host]:port` for IPv6."""
     host, port = endpoint[:-2], int.from_bytes(endpoint[-2:])
     if len(host) == 4:
         return f"{inet_ntop(AF_INET, host)}:{port}"

@@ -17,7 +17,7 @@ _ORDERS: Final = {b"\x1a\x2b\x3c\x4d": ">", b"\x4d\x3c\x2b\x1a": "<"}
 _OPTION_RESOLUTION: Final = 9
 _OPTION_OFFSET: Final = 14
 _WITHOUT_PACKETS: Final = frozenset((4, 5, 10))
-"""Names, statistics, secrets."""
+"""The block types known to contain no packets: name resolution, statistics and decryption secrets."""
 _KEPT: Final = frozenset((_INTERFACE, _OLD_PACKET, _SIMPLE_PACKET, _PACKET))
 _INTERFACES_MAX: Final = 65_536
 
@@ -30,8 +30,9 @@ class _Interface(NamedTuple):
 
 
 def read_pcapng(file: Input, unread: Unread) -> Iterator[Packet | Damage]:
-    """Yields the packets in the order of the file. If the file is damaged, the last item describes the damage.
-    `unread` gets the blocks of unknown types, because these may hold packets.
+    """Yield the packets of a pcapng file in order. If the file is corrupt, yield a `Corruption` and stop.
+
+    Blocks of unknown types are counted in `unread`, because they might contain packets.
     """
     reader = _Reader(file, unread)
     while True:
@@ -53,7 +54,7 @@ class _Damaged(Exception):
 
 
 class _Reader:
-    """Reads the blocks. Each section has its own byte order and its own interfaces."""
+    """A parser for pcapng blocks, which tracks the byte order and interfaces of the current section."""
 
     def __init__(self, file: Input, unread: Unread) -> None:
         self._file = file
@@ -63,7 +64,12 @@ class _Reader:
         self._last = 0
 
     def block(self, at: int, head: bytes) -> Iterator[Packet]:
-        """Reads the rest of a block after its first eight bytes. Raises `_Damaged`."""
+        """Read the block at offset `at`, whose first eight bytes are `head`, and yield its packet if it has
+        one.
+
+        Raises:
+            _CorruptionError: The block is truncated or malformed.
+        """
         if len(head) < 8:
             raise _Damaged(cut_off(at, head, 8, "the header of a block"))
         if head[:4] == b"\x0a\x0d\x0d\x0a":
@@ -151,7 +157,7 @@ class _Reader:
         return self._interfaces[number]
 
     def _clock(self, options: bytes) -> tuple[int, int]:
-        """The ticks in a second and the seconds to add, from the options of an interface."""
+        """Parse an interface's options, and return its timestamp ticks per second and its offset in seconds."""
         ticks, offset, at = 1_000_000, 0, 0
         while at + 4 <= len(options):
             code, length = struct.unpack(self._order + "HH", options[at : at + 4])

@@ -1,8 +1,8 @@
-"""Reassembles the stream of one direction of a TCP connection from its segments.
+"""Reassembles one direction of a TCP connection from its segments.
 
-Offsets count from the first byte of the stream, so only one function deals with sequence numbers that wrap
-after 4 GiB. Repeated bytes are delivered once, from the first copy. Segments that arrive early wait, within
-limits. Missing bytes become a `Gap` when they cannot arrive any more, or when too much is waiting.
+Offsets count from the first byte of the stream, which hides sequence numbers that wrap after 4 GiB.
+Retransmitted bytes are delivered once, from the first copy. Out-of-order segments are buffered, within limits.
+Missing bytes become a `Gap` when they can no longer arrive, or when the buffer is full.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from wire_dump.read.packet import FIN, RST, SYN, Segment
 
 WAITING_BYTES_MAX: Final = 1 << 20
 WAITING_SEGMENTS_MAX: Final = 1024
-"""More than fits a useful receive window. An older hole is a segment that the capture lacks."""
+"""The maximum number of out-of-order segments to buffer before assuming that the capture missed one."""
 WAITING_NANOSECONDS_MAX: Final = 1_000_000_000
-"""If the receiver acknowledged the missing bytes this long ago, the capture lacks them."""
+"""How long to wait for missing bytes that the receiver has acknowledged, before reporting a gap."""
 WINDOW_BYTES_MAX: Final = 1 << 26
-"""More than any receive window. A segment further back belongs to another connection."""
+"""An upper bound on the TCP receive window. A segment further behind belongs to another connection."""
 
 _WRAP: Final = 1 << 32
 
 
 class Gap(NamedTuple):
-    """Bytes of the stream that the capture does not have."""
+    """A run of bytes that were sent but are missing from the capture."""
 
     size: int
 
@@ -41,7 +41,9 @@ class _Waiting(NamedTuple):
 
 
 class Stream:
-    """One direction. `next` is the offset of the next byte to deliver."""
+    """The reassembly state for one direction of a TCP connection. `next` is the offset of the next byte to
+    deliver.
+    """
 
     def __init__(self) -> None:
         self.next = 0
@@ -65,7 +67,7 @@ class Stream:
 
     @property
     def begun(self) -> bool:
-        """Whether it has got a segment."""
+        """Whether the stream's initial sequence number is known."""
         return self._base is not None
 
     @property
@@ -75,11 +77,11 @@ class Stream:
 
     @property
     def held(self) -> int:
-        """The number of bytes that wait for earlier ones."""
+        """The number of out-of-order bytes that are buffered."""
         return self._waiting_bytes
 
     def begins_anew(self, segment: Segment) -> bool:
-        """Whether the segment begins another connection between the same ports."""
+        """Return whether the segment is the SYN of a new connection that reuses the same ports."""
         if not segment.flags & SYN or self._base is None:
             return False
         ahead = (self._base - segment.sequence - 1) % _WRAP
@@ -87,20 +89,22 @@ class Stream:
         return ahead > (0 if self.whole else WAITING_BYTES_MAX)
 
     def goes_on(self, segment: Segment) -> bool:
-        """Whether the segment has bytes that were not delivered."""
+        """Return whether the segment carries new data rather than a retransmission."""
         if self._base is None:
             return True
         behind = self.next - self._offset(segment.sequence) - len(segment.data)
         return behind < 0 or behind > WINDOW_BYTES_MAX
 
     def is_reset_by(self, segment: Segment) -> bool:
-        """Whether its RST is for this connection. A distant sequence number is old or forged."""
+        """Return whether an RST segment applies to this stream. One far outside the window is stale
+        or forged.
+        """
         if self._base is None:
             return True
         return -WAITING_BYTES_MAX <= self._offset(segment.sequence) - self.next <= WINDOW_BYTES_MAX
 
     def accept(self, segment: Segment, nanoseconds: int) -> Iterator[Piece]:
-        """Takes a segment, and yields what can now be delivered."""
+        """Process a segment captured at the given time, and yield the data and gaps that are now in order."""
         sequence = segment.sequence
         if segment.flags & SYN:
             sequence += 1
@@ -124,7 +128,9 @@ class Stream:
             self._repeated(start, end)
 
     def _repeated(self, start: int, end: int) -> None:
-        """Counts a segment without new bytes. One byte alone is a keep-alive."""
+        """Count a segment that has no new bytes. A single byte before the stream's start is only a
+        keep-alive.
+        """
         self.retransmitted += 1
         if end <= 0 and end - start > 1:
             self.before += 1
@@ -132,21 +138,23 @@ class Stream:
             self.late += 1
 
     def acknowledged(self, segment: Segment, nanoseconds: int) -> Iterator[Piece]:
-        """Yields what can be delivered because the other side acknowledged the missing bytes."""
+        """Process the peer's ACK. If it covers bytes that have long been missing, yield a gap and the data
+        after it.
+        """
         if not self._waiting or nanoseconds - self._waiting_since < WAITING_NANOSECONDS_MAX:
             return
         if self._offset(segment.acknowledged) >= self._waiting[0].start:
             yield from self._give_up()
 
     def finish(self) -> Iterator[Piece]:
-        """Yields the rest of the stream at its end, with gaps."""
+        """Yield all remaining buffered data when the stream ends, with gaps for the missing bytes."""
         while self._waiting:
             yield from self._give_up()
         if self._end is not None and self.next < self._end:
             yield self._gap(self._end - self.next)
 
     def _offset(self, sequence: int) -> int:
-        """The offset for a sequence number. Of all candidates it is the one nearest to `next`."""
+        """Convert a 32-bit sequence number to the matching stream offset that is closest to `next`."""
         ahead = (sequence - (self._base or 0) - self.next) % _WRAP
         return self.next + (ahead if ahead < _WRAP // 2 else ahead - _WRAP)
 
@@ -165,7 +173,7 @@ class Stream:
         yield from self._drain(nanoseconds)
 
     def _drain(self, nanoseconds: int) -> Iterator[Piece]:
-        """Delivers waiting segments that `next` has reached."""
+        """Yield the buffered segments that are no longer preceded by missing bytes."""
         ready = 0
         for part in self._waiting:
             if part.start > self.next:
@@ -178,7 +186,7 @@ class Stream:
             self._waiting_since = nanoseconds
 
     def _pieces(self, part: _Waiting) -> Iterator[Piece]:
-        """The bytes of the segment that have not been delivered."""
+        """Yield the part of a segment that has not been delivered, and a gap if the capture truncated it."""
         data = part.data[self.next - part.start :]
         missing = part.start + len(part.data) + part.missing - self.next - len(data)
         if data:
@@ -188,7 +196,9 @@ class Stream:
             yield self._gap(missing)
 
     def _give_up(self) -> Iterator[Piece]:
-        """Reports the missing bytes as a gap, and delivers what waits after them."""
+        """Stop waiting for the first run of missing bytes: yield a gap, then the buffered data that
+        follows it.
+        """
         yield self._gap(self._waiting[0].start - self.next)
         yield from self._drain(self._waiting_since)
 

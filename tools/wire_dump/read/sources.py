@@ -29,7 +29,7 @@ _HEX_START: Final = re.compile(rb"(?:\s|#[^\n]*\n)*(?:0[xX]|\\x)?[0-9A-Fa-f]{2}"
 
 
 class Kind(StrEnum):
-    """The formats of an input, with the names that `--input` accepts."""
+    """The supported input formats, named as in `--input`."""
 
     PCAP = "pcap"
     PCAPNG = "pcapng"
@@ -39,10 +39,10 @@ class Kind(StrEnum):
 
 
 def kind_of(start: bytes) -> Kind:
-    """The format that the first bytes show.
+    """Detect an input's format from its first bytes.
 
-    A stream of frames is never mistaken for text: its first header has a zero byte in one of the lengths,
-    unless name and payload are both very large.
+    Raw frames are not mistaken for text, because one of the lengths in the first header contains a zero byte
+    unless both the name and the payload are very large.
     """
     if start[:4] in MAGICS:
         return Kind.PCAP
@@ -57,25 +57,25 @@ def kind_of(start: bytes) -> Kind:
 
 @dataclass(slots=True)
 class Source:
-    """An open input with its events. The events have numbers and node ids."""
+    """An open input and its events, in which frames are numbered and addresses are replaced with node ids."""
 
     kind: Kind
     events: Iterator[Event]
     clock: Clock
     data: Input
     unread: Unread
-    """Counts of what was not read; complete after the last event."""
+    """The counts of skipped packets and segments, which are final once `events` is exhausted."""
 
     @property
     def began(self) -> datetime | None:
-        """The time of the first event; None if the input has no clock or no event was read."""
+        """The wall-clock start of the input, or None if it has no timestamps or nothing has been read yet."""
         return self.clock.began
 
 
 def open_source(
     path: str, *, kind: Kind | None = None, resync: bool = False, names: Mapping[str, str] | None = None
 ) -> Source:
-    """Opens a file, or standard input for `-`. Raises `SourceError`."""
+    """Open a file, or standard input for "-", as a source of events. Raise SourceError if that fails."""
     try:
         if path == "-":
             file: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
@@ -99,7 +99,11 @@ def source_of(
     names: Mapping[str, str] | None = None,
     path: str = "input",
 ) -> Source:
-    """Reads an input that is already open. Raises `SourceError`."""
+    """Detect the compression and format of an open input, and return it as a source of events.
+
+    Raises:
+        SourceError: The input cannot be read or decompressed.
+    """
     try:
         start = data.peek(PEEK_BYTES)
         if (compression := None if kind is Kind.RAW else compression_of(start)) is not None:
@@ -129,7 +133,7 @@ def source_of(
 
 
 def _with_failure(events: Iterable[Event], data: Input) -> Iterator[Event]:
-    """The events, then a `Trouble` if the decompression failed."""
+    """Yield the events, followed by a `BadBytes` event if decompression failed."""
     time = 0.0
     for event in events:
         time = event.time
@@ -173,7 +177,7 @@ def _from_raw(data: Input, resync: bool, clock: Clock, *, trusted: bool = True) 
 
 
 def _from_guessed(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
-    """Reads an input of unknown format as a stream. Its first bytes must look like a frame."""
+    """Read an input of unrecognized format as raw frames, provided that it starts with a plausible header."""
     return _from_raw(data, resync, clock, trusted=False)
 
 
@@ -205,7 +209,7 @@ def _from_hex(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
 
 
 def _around(text: str, column: int) -> tuple[str, int]:
-    """The part of a line around the column, and the place of the column in it."""
+    """Return an excerpt of a line around `column`, and the column's position in the excerpt."""
     start = max(0, column - 60)
     return text[start : start + 100], column - start
 
@@ -219,7 +223,9 @@ def _as_events(items: Iterable[Found | Lost]) -> Iterator[Event]:
 
 
 def _from_sender(events: Iterable[Event]) -> Iterator[Event]:
-    """The input is one direction with one sender. Its frames may give the sender's node id."""
+    """Attribute all events of a one-way stream to the address "sender", which may later resolve to
+    a node id.
+    """
     for event in events:
         if isinstance(event, Seen | Trouble):
             event.source = "sender"

@@ -1,4 +1,4 @@
-"""Cuts one direction of a connection into frames, and reports the bytes that are not frames."""
+"""Splits one direction of a connection into frames, and reports the bytes that are not frames."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from wire_dump.read.reassembly import Gap, Piece
 STOPPED: Final = "the rest of this direction is not read (--resync searches for the next frame)"
 SEARCHING: Final = f"searching for {CHAIN} plausible headers in a row"
 SEARCHED_BYTES_MAX: Final = 1 << 20
-"""How far to search without --resync, if the stream began before the capture."""
+"""How far to search for the first frame, without `--resync`, in a stream that predates the capture."""
 
 
 class Found(NamedTuple):
@@ -25,7 +25,7 @@ class Found(NamedTuple):
 
 
 class Lost(NamedTuple):
-    """Bytes that are not frames. The fields are those of `events.Trouble`."""
+    """A region of a stream that could not be read as frames. The fields match those of `events.BadBytes`."""
 
     offset: int
     expected: str
@@ -38,11 +38,14 @@ class Lost(NamedTuple):
 
 
 class Direction:
-    """Takes the pieces of one direction. `trusted`: its first byte begins a frame. `whole`: that byte is the
-    first of the stream.
+    """A parser that splits one direction of a connection into frames.
 
-    It searches for the next frame after a gap, and for the first one if the stream began before the capture.
-    With `resync` it searches after all other bytes, too.
+    It searches for a frame boundary after a gap, and at the start if the stream predates the capture.
+
+    Args:
+        trusted: Assume that the first byte starts a frame, without checking that the header is plausible.
+        whole: Whether the first byte fed is the first byte of the connection.
+        resync: Also search for a boundary after invalid data, instead of ignoring the rest of the stream.
     """
 
     def __init__(self, *, trusted: bool = True, whole: bool = True, resync: bool = False) -> None:
@@ -65,23 +68,23 @@ class Direction:
 
     @property
     def is_searching(self) -> bool:
-        """Whether it searches for the next frame."""
+        """Whether the parser is searching for a frame boundary."""
         return self._search is not None
 
     @property
     def received(self) -> int:
-        """The number of bytes so far, gaps included."""
+        """The number of bytes fed so far, including gaps."""
         return self._fed
 
     @property
     def held(self) -> int:
-        """The number of bytes of an incomplete frame."""
+        """The number of bytes buffered for an incomplete frame or an unfinished search."""
         if self._search:
             return self._search.held
         return self._fed - self._base - self._reader.offset if self._reader else 0
 
     def feed(self, piece: Piece) -> Iterator[Found | Lost]:
-        """Takes a piece, and yields the frames that are now complete."""
+        """Process data or a gap, and yield the frames that it completes and any unreadable regions."""
         if isinstance(piece, Gap):
             yield from self._gap(piece.size)
             return
@@ -102,7 +105,7 @@ class Direction:
             self.dropped += 1
 
     def finish(self) -> Iterator[Found | Lost]:
-        """Yields the errors at the end of the stream."""
+        """Finish the stream, yielding any frames that a pending search finds and reporting leftover bytes."""
         if self._search:
             yield from self._looked(self._search.finish())
         if self.is_searching:
@@ -116,7 +119,7 @@ class Direction:
         self._reader = self._search = None
 
     def abandon(self, why: str) -> Iterator[Lost]:
-        """Drops the incomplete frame and stops reading."""
+        """Report and discard the incomplete frame, and ignore the rest of the stream."""
         at = self._fed - self.held
         yield Lost(at, "a complete frame", f"{self.held:,} bytes of one", next=why)
         self._reader = self._search = None
@@ -152,7 +155,7 @@ class Direction:
             yield Found(offset, frame)
 
     def _without_probe(self, rest: bytes) -> Iterator[Found | Lost]:
-        """Continues after the byte of a keep-alive (RFC 9293, 3.8.4)."""
+        """Restart parsing after the garbage byte of a TCP keep-alive probe (RFC 9293, 3.8.4)."""
         self._may_be_probe = False
         self._base += 1
         self._reader = FrameReader()
@@ -189,7 +192,9 @@ class Direction:
         yield from self._stop(rest)
 
     def _gap(self, size: int) -> Iterator[Found | Lost]:
-        """Skips missing bytes. Searches for the next frame only if the current one's size is unknown."""
+        """Skip `size` missing bytes, and search for a frame boundary unless the gap lies within a frame of
+        known size.
+        """
         if self._search:
             yield from self._looked(self._search.finish())
             searched = self._fed - self._base if self.is_searching else 0
@@ -230,7 +235,9 @@ class Direction:
         return SEARCHING if self._resync else STOPPED
 
     def _stop(self, rest: bytes) -> Iterator[Found | Lost]:
-        """Stops reading, or with `resync` searches after the first byte of `rest`."""
+        """Handle invalid data in `rest` by giving up on the stream or, with `resync`, searching for the next
+        frame.
+        """
         self._reader = None
         self._skipping = 0
         if self._resync:
@@ -238,7 +245,7 @@ class Direction:
             yield from self._looked(self._search.feed(rest[1:]) if self._search else None)
 
     def _look(self, rest: bytes = b"", most: float = inf) -> None:
-        """Starts a search after the first byte of `rest`, over at most `most` bytes."""
+        """Start searching for a frame boundary after the first byte of `rest`, over at most `max_bytes`."""
         self._reader, self._search = None, Search(skipped=len(rest[:1]))
         self._search_max = most
         self._judging = False
@@ -246,7 +253,7 @@ class Direction:
         self._excerpt = rest[:EXCERPT_BYTES]
 
     def _not_found(self) -> Iterator[Lost]:
-        """Ends the search without a result."""
+        """Abandon the search for a frame boundary, and report the bytes that it covered."""
         size = self._fed - self._base
         if size:
             shown = f"{_shown(self._excerpt[:8])} and " if self._excerpt else ""
@@ -255,7 +262,7 @@ class Direction:
         self._search = None
 
     def _looked(self, found: bytes | None) -> Iterator[Found | Lost]:
-        """Continues with the bytes that the search found, if any."""
+        """Resume parsing at `found`, the bytes from a frame boundary onward. Do nothing if it is None."""
         if found is None or self._search is None:
             return
         skipped = self._search.skipped

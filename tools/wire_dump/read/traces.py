@@ -13,12 +13,12 @@ from wire_dump.read.events import EXCERPT_BYTES, Event, Seen, Trouble
 from wire_dump.read.input import Input
 
 TRACE_LINE_BYTES_MAX: Final = 1 << 26
-"""Enough for a frame of 16 MiB, which has 32 MiB of hex digits."""
+"""The maximum length of a trace line. A 16 MiB frame takes 32 MiB of hex digits."""
 CONNECTIONS_MAX: Final = 65_536
 
 
 class Clock:
-    """The time of the first event."""
+    """A holder for the wall-clock time at which an input starts, which is filled in during reading."""
 
     def __init__(self) -> None:
         self.began: datetime | None = None
@@ -59,13 +59,13 @@ def _text_of(line: bytes) -> str:
 
 
 class Converter:
-    """Converts records to events, and computes each frame's offset in its stream."""
+    """A converter from trace records to events, which tracks each frame's offset in its stream."""
 
     def __init__(self) -> None:
         self._offsets: dict[int, dict[str | None, int]] = {}
 
     def event(self, record: Record) -> Event:
-        """The event for the record."""
+        """Convert the next record of the trace to an event."""
         match record:
             case Sent(time, connection, source, target, frame, fate, detail):
                 offset = self._advance(connection, source, frame.size)

@@ -1,1 +1,1 @@
-"""Selects events of an input and hides fields in them."""
+"""Filtering and redaction of an input's events."""

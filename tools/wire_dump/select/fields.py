@@ -1,7 +1,8 @@
-"""The fields that `-o fields=…` and filters accept, and their values in an event.
+"""The fields that filters and `-o fields=…` accept, and how to look them up in an event.
 
-A name is one of `ABOUT` or a field of the specification, such as `term`. Dots lead into structs and users'
-values: `entries.kind`, `message.op`. For a list, the values of all elements are returned.
+A name is either in `METADATA_FIELDS` or a payload field from the specification, such as `term`. Dots select
+nested fields of structs and user values, as in `entries.kind` or `message.op`. A path through a list yields a
+value for each element.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ ABOUT: Final = {
     "error": "the code of its error, such as BAD_PAYLOAD",
     "rule": "the rule that it breaks",
 }
-"""Names that every frame has a value for, and those of its error."""
+"""The fields that describe a frame or its decoding error rather than its payload, with their descriptions."""
 
 SPECIFIED: Final = frozenset(field.name for fields in SHAPES.values() for field in fields)
 """The top-level fields of payloads."""
@@ -191,7 +192,7 @@ def _payload_values(message: Message, name: str) -> list[Any]:
 
 
 def shown(event: Event, name: str) -> str:
-    """The values as text, for a column of `-o fields=…`."""
+    """Format a field's values as one comma-separated column of `-o fields=…`."""
     if name == "type" and isinstance(event, Seen):
         return event.frame.kind
     return ",".join(map(_text, values(event, name)))
@@ -231,7 +232,7 @@ def _about_frame(event: Seen, name: str) -> Any:
 
 
 def _within(holder: Any, step: str) -> Iterable[Any]:
-    """The values of the field `step` in `holder`."""
+    """Return the values of the key or attribute `step` in `holder`, or in each element if it is a sequence."""
     if isinstance(holder, Collection):
         holder = collection_items(holder)
     if is_dict(holder):

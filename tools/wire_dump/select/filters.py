@@ -52,7 +52,7 @@ _CONSTANTS: Final = {"true": True, "false": False, "nil": None}
 
 
 def parse(text: str) -> Filter:
-    """The filter that the expression describes. Raises `FilterError`."""
+    """Compile a filter expression to a predicate on events. Raise FilterError if it is invalid."""
     return _Parser(text).whole()
 
 
@@ -114,7 +114,7 @@ class _Parser:
         return self._tokens[self._at]
 
     def _take(self, *texts: str) -> bool:
-        """Skips the next token if it is one of these, and not a string."""
+        """Consume the next token if it is one of the given keywords or symbols, and return whether it was."""
         if self._token.text in texts and self._token.kind != "string":
             self._at += 1
             return True

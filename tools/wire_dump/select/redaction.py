@@ -1,9 +1,9 @@
-"""Hides fields of messages before they are shown: `--redact '$kv.value'`.
+"""Hides message fields before they are printed, as in `--redact '$kv.value'`.
 
-The option is ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. A reply does not
-name the actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
-contain earlier messages in the application's format, so any --redact hides their data. It also hides the
-errors in replies, and the content of REQUESTS and RESPONSES.
+The option takes ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. Replies do not
+name their actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
+contain earlier messages in the application's own format, so any `--redact` hides their data. It also hides the
+errors in replies, and the contents of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ HIDDEN: Final = "«redacted»"
 
 
 def parse_marks(texts: Iterable[str]) -> list[tuple[str, str]]:
-    """The actor and field of each option, `*` for any. Raises `UsageError`."""
+    """Parse `--redact` options into (actor, field) pairs, where `*` matches any. Raise UsageError
+    if invalid.
+    """
     marks: list[tuple[str, str]] = []
     for text in texts:
         actor, _, field = text.rpartition(".")
@@ -36,7 +38,7 @@ def parse_marks(texts: Iterable[str]) -> list[tuple[str, str]]:
 
 
 def redacted(events: Iterable[Event], marks: Sequence[tuple[str, str]]) -> Iterator[Event]:
-    """The events with these fields hidden. A frame keeps the size that it had."""
+    """Yield the events with the given (actor, field) pairs hidden. Frames still report their original size."""
     for event in events:
         match event:
             case Seen():
@@ -85,7 +87,7 @@ def _entry(entry: Entry) -> Entry:
 
 
 def _hidden(value: Any, fields: set[str]) -> Any:
-    """The value with these fields hidden at every level."""
+    """Return a copy of a value in which the named fields are replaced with a placeholder, at any depth."""
     if "*" in fields:
         return HIDDEN
     if is_dict(value):

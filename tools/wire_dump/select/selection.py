@@ -17,7 +17,7 @@ from wire_dump.terminal import complain
 
 
 class Watch:
-    """Counts the frames and the unreadable places of an input, for the exit status."""
+    """Counts of an input's frames and unreadable regions, which determine the exit status."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -27,7 +27,7 @@ class Watch:
         """Whether the input has been read to its end."""
 
     def over(self, events: Iterable[Event]) -> Iterator[Event]:
-        """Passes the events on and counts them."""
+        """Yield the events unchanged while counting them."""
         for event in events:
             if isinstance(event, Seen):
                 self.frames += 1
@@ -38,11 +38,11 @@ class Watch:
 
     @property
     def is_unreadable(self) -> bool:
-        """Whether the input had content, and none of it was a frame."""
+        """Whether the whole input was read, and it had content but no frames."""
         return self.has_ended and not self.frames and bool(self.unreadable or self._source.unread.counts)
 
     def remark(self) -> str:
-        """What was not read, in one line; empty if everything was read and there were frames."""
+        """Return a one-line warning about skipped input or the absence of frames, or an empty string."""
         left_out = self._source.unread.text()
         parts = [f"not read: {left_out}"] if left_out else []
         if self.has_ended and not self.frames:
@@ -62,9 +62,13 @@ class Watch:
 
 @contextmanager
 def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, Watch]]:
-    """Opens the input of the command line with the selected events. Closes it when the context ends.
+    """Open the input named on the command line, and apply the options that filter and redact its events.
 
-    Raises `SourceError` if the input cannot be read, `UsageError` for wrong options.
+    On exit, close the input and report anything that was skipped on standard error.
+
+    Raises:
+        SourceError: The input cannot be read.
+        UsageError: An option is invalid.
     """
     wanted = parse(arguments.filter) if arguments.filter is not None else None
     marks = parse_marks(arguments.redact)
@@ -93,21 +97,21 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, Watch]]:
 
 
 def within(events: Iterable[Event], since: float | None, until: float | None) -> Iterator[Event]:
-    """The events between two times."""
+    """Yield the events from `since` to `until` seconds, inclusive. None means no limit."""
     for event in events:
         if (since is None or event.time >= since) and (until is None or event.time <= until):
             yield event
 
 
 def filtered(events: Iterable[Event], wanted: Filter) -> Iterator[Event]:
-    """The frames that match, and all unreadable places. Other events are left out."""
+    """Yield the frames that match the filter and all `BadBytes` events, dropping other events."""
     for event in events:
         if wanted(event) if isinstance(event, Seen) else isinstance(event, Trouble):
             yield event
 
 
 def first(events: Iterable[Event], count: int) -> Iterator[Event]:
-    """The events up to the `count`th frame. Does not read further."""
+    """Yield events until `count` frames have been yielded, without reading any further."""
     if not count:
         return
     for event in events:
