@@ -47,7 +47,8 @@ def expect(process: subprocess.Popen[str], wanted: list[str], *, is_exact: bool)
     """
     assert process.stdout is not None
     for line in wanted:
-        pattern, seen = re.sub(r"\bn\d\b|(?<=:)\d+(?=/)", r"\\w+", re.escape(line)), list[str]()
+        pattern = re.sub(r"\bn\d\b|(?<=:)\d+(?=/)", r"\\w+", re.escape(line))
+        seen = list[str]()
         while not re.fullmatch(pattern, (got := process.stdout.readline()).rstrip("\n")):
             seen.append(got)
             if is_exact or not got:
@@ -64,7 +65,9 @@ def follow(programs: Path, folder: Path) -> None:
     differs.
     """
     ports = free_ports()
-    port, http, page = next(ports), next(ports), PAGE.read_text(encoding="utf-8")
+    port = next(ports)
+    http = next(ports)
+    page = PAGE.read_text(encoding="utf-8")
     page = re.sub(r":800(\d)", lambda found: f":{port + int(found[1]) - 1}", page)
     page = page.replace("sleep(0.2)", "sleep(0.02)").replace(
         "--persistence-dir", f"--port {port} --http {http} --persistence-dir"
@@ -77,7 +80,9 @@ def follow(programs: Path, folder: Path) -> None:
         timer = threading.Timer(SECONDS, kill_all, [processes])
         timer.start()
         stack.callback(timer.cancel)
-        cluster, counting, rest = None, None, list[str]()
+        cluster = None
+        counting = None
+        rest = list[str]()
         for prompt, line, output in STEP.findall(page):
             wanted = output.splitlines()
             if prompt == ">":
@@ -90,7 +95,8 @@ def follow(programs: Path, folder: Path) -> None:
                 assert line != "quit" or cluster.wait() == 0
                 continue
             name, *words = shlex.split(line)
-            is_cluster, pipe = words[0] == "dev", subprocess.PIPE
+            is_cluster = words[0] == "dev"
+            pipe = subprocess.PIPE
             process = subprocess.Popen(
                 [programs / name, *words],
                 cwd=folder,
@@ -101,12 +107,14 @@ def follow(programs: Path, folder: Path) -> None:
             )
             processes.append(stack.enter_context(process))
             stack.callback(process.terminate)
-            if "…" in wanted:  # it runs during the next steps
-                counting, at = process, wanted.index("…")
-                wanted, rest = wanted[:at], [str(number) for number in range(at + 1, int(wanted[-1]) + 1)]
+            if "…" in wanted:  # the command keeps running during the next steps
+                counting = process
+                at = wanted.index("…")
+                rest = [str(number) for number in range(at + 1, int(wanted[-1]) + 1)]
+                wanted = wanted[:at]
             expect(process, wanted, is_exact=not is_cluster)
             cluster = process if is_cluster else cluster
-        assert cluster is not None, "the page has steps"
+        assert cluster is not None, "the tutorial never starts a cluster"
 
 
 @program

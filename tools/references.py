@@ -90,7 +90,7 @@ def _subclasses(cls: type[Exception], depth: int = 0) -> Iterator[tuple[type[Exc
 def errors() -> Iterator[str]:
     """Yield the lines of the errors page, based on the table in the docstring of `casty.errors`."""
     rows = re.findall(r"(\w+Error) +(no|yes|maybe) +(.*)", casty.errors.__doc__ or "")
-    said = {name: (effect, meaning) for name, effect, meaning in rows}
+    documented = {name: (effect, meaning) for name, effect, meaning in rows}
     yield "# Errors\n"
     yield "Casty's errors derive from `CastyError`; arrows in the table mark subclasses. Derive your business"
     yield "errors from `ApplicationError`, which is not a `CastyError`. See the"
@@ -102,7 +102,7 @@ def errors() -> Iterator[str]:
     yield "The table shows each class's usual `effect`. Instances can differ, so check the error you catch.\n"
     lines: list[Sequence[str]] = []
     for cls, depth in list(_subclasses(CastyError))[1:]:
-        effect, meaning = said[cls.__name__]
+        effect, meaning = documented[cls.__name__]
         also = "".join(f" (also `{of.__name__}`)" for of in cls.__bases__ if not issubclass(of, CastyError))
         lines.append((f"{'↳&nbsp;' * (depth - 1)}`{cls.__name__}`", effect, meaning + also))
     yield from table(("error", "effect", "meaning"), lines)
@@ -171,9 +171,11 @@ PAGES = (metrics, options, errors, commands)
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="fail if a page is out of date; write nothing")
-    only_checks, stale = parser.parse_args(arguments).check, 0
+    only_checks = parser.parse_args(arguments).check
+    stale = 0
     for page in PAGES:
-        path, text = FOLDER / f"{page.__name__}.md", "\n".join([NOTE, "", *page(), ""])
+        path = FOLDER / f"{page.__name__}.md"
+        text = "\n".join([NOTE, "", *page(), ""])
         if not only_checks:
             path.write_text(text, encoding="utf-8")
         elif not path.exists() or path.read_text(encoding="utf-8") != text:

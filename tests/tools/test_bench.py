@@ -20,14 +20,14 @@ from bench import compare, counters, publish, shop, systems, targets
 from bench.chart import chart_of
 from bench.cli import main, parse
 from bench.results import Quartiles, Result
-from bench.table import factor, shown, table_of
+from bench.table import factor, format_duration, table_of
 from bench.worker import Request, Roles, Sample
 from tests.support import ROOT
 
 COMMAND = [sys.executable, str(ROOT / "tools" / "bench")]
 
 
-def complaints(stderr: str) -> str:
+def unexpected_errors(stderr: str) -> str:
     """Return `stderr` without the slow-disk and blocked-loop warnings that a busy machine
     legitimately causes.
     """
@@ -89,7 +89,12 @@ def test_the_table_has_a_line_for_each_system() -> None:
     assert title.startswith("append_command, 64 at a time")
     assert ours.split() == ["Casty", "200", "5", "ms", "10", "ms", "leader", "5", "ms"]
     assert "2.00 × (1.50 to 3.00)" in other
-    assert [shown(seconds) for seconds in (2, 0.0123, 1.2e-5, 3e-8)] == ["2 s", "12.3 ms", "12 µs", "30 ns"]
+    assert [format_duration(seconds) for seconds in (2, 0.0123, 1.2e-5, 3e-8)] == [
+        "2 s",
+        "12.3 ms",
+        "12 µs",
+        "30 ns",
+    ]
     assert [factor(ratio) for ratio in (0.5, 12.3)] == ["0.50", "12"]
 
 
@@ -179,19 +184,19 @@ def test_lost_money_or_a_lost_posting_fails_the_measurement(work: str, column: i
     async def audit(key: int) -> list[int]:
         return accounts[key]
 
-    measured, request = (
-        shop.Transfers(transfer, audit, servers),
-        Request(work=work, batch=5, in_flight=1, seconds=0),
-    )
+    measured = shop.Transfers(transfer, audit, servers)
+    request = Request(work=work, batch=5, in_flight=1, seconds=0)
     asyncio.run(measured.measure(request))
     accounts[-1][column] -= 1
-    with pytest.raises(RuntimeError, match="account 999 has the balance and the postings"):
+    with pytest.raises(RuntimeError, match="account 999 has the wrong balance or postings"):
         asyncio.run(measured.measure(request))
 
 
 @pytest.mark.parametrize(("fault", "message"), [("stock", "has the stock"), ("job", "has the receipt None")])
 def test_a_wrong_stock_or_a_lost_job_fails_the_measurement(fault: str, message: str) -> None:
-    stocks, receipts, faults = [shop.STOCK] * counters.KEYS, dict[str, str](), set[str]()
+    stocks = [shop.STOCK] * counters.KEYS
+    receipts = dict[str, str]()
+    faults = set[str]()
 
     async def checkout(order: str, products: list[int]) -> None:
         for product in products[1:] if "stock" in faults else products:
@@ -218,11 +223,11 @@ def test_a_wrong_stock_or_a_lost_job_fails_the_measurement(fault: str, message: 
     [
         (["nothing"], "no group 'nothing'; expected client, local, remote, log"),
         (["--peers=pykka,nobody"], "no peer 'nobody'; expected some of pykka"),
-        (["--only=transfer,nothing"], "no work 'nothing'; expected some of transfer"),
+        (["--only=transfer,nothing"], "no workload 'nothing'; expected some of transfer"),
         (["--baseline", "nowhere"], "nowhere has no package casty"),
-        (["--publish", "--only=add"], "--publish replaces whole groups"),
+        (["--publish", "--only=add"], "--publish needs complete groups"),
         (["--rounds", "0"], "0 is not positive"),
-        (["--peers", "--tls"], "leave out --peers"),
+        (["--peers", "--tls"], "omit --peers"),
         (["replicated", "--tls"], "local, remote, log support --tls"),
         (["--json", "nowhere/a.json"], "there is no folder nowhere"),
     ],
@@ -263,19 +268,19 @@ def test_a_short_run_measures_everything(
         monkeypatch.setitem(compare.GROUPS, name, tuple(each._replace(seconds=0.01) for each in operations))
     monkeypatch.setenv("TMPDIR", os.environ.get("TMPDIR", ""))  # `main` sets it for its processes
     arguments = ["--rounds", "1", "--tls", "--json", str(tmp_path / "a.json")]
-    assert (main([*arguments, "--clients", "3"]), complaints(capfd.readouterr().err)) == (0, "")
-    told: dict[str, Any] = json.loads((tmp_path / "a.json").read_text(encoding="utf-8"))
-    measured = {(each["group"], each["work"], each["in_flight"]) for each in told["results"]}
+    assert (main([*arguments, "--clients", "3"]), unexpected_errors(capfd.readouterr().err)) == (0, "")
+    report: dict[str, Any] = json.loads((tmp_path / "a.json").read_text(encoding="utf-8"))
+    measured = {(each["group"], each["work"], each["in_flight"]) for each in report["results"]}
     assert measured == {(g, each.name, each.in_flight) for g, all_ in compare.GROUPS.items() for each in all_}
-    for each in told["results"]:
+    for each in report["results"]:
         assert list(each["systems"]) == ["Casty"]
         assert all(one["operations_per_second"]["median"] > 0 for one in each["systems"].values())
         roles = (
             {"client": 3, "local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
         )
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
-    assert [each["value"] for each in told["targets"]] == 6 * [None]
-    assert [each["value"] is not None for each in told["figures"]] == [sys.platform == "linux"]
+    assert [each["value"] for each in report["targets"]] == 6 * [None]
+    assert [each["value"] is not None for each in report["figures"]] == [sys.platform == "linux"]
 
 
 @pytest.mark.slow
@@ -283,8 +288,8 @@ def test_a_short_run_measures_everything(
 def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path: Path) -> None:
     file = tmp_path / "a.json"
     command = [*COMMAND, "large", "sizes", "--keys=50000", "--rounds=1", "--json", str(file)]
-    ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert ended.returncode == 0, ended.stderr
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert process.returncode == 0, process.stderr
     figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
     assert [each["target"] for each in figures if each["target"]] == [0.1, 1.1, 0.5, 600]
     assert all(each["value"] > 0 for each in figures)
@@ -296,8 +301,8 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
     """The `replicated`, `jobs` and `check` groups print and save a positive value for every figure."""
     file = tmp_path / "a.json"
     command = [*COMMAND, "replicated", "jobs", "check", "--actors=1500", "--rounds=1", "--json", str(file)]
-    ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert (ended.returncode, complaints(ended.stderr)) == (0, "")
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert (process.returncode, unexpected_errors(process.stderr)) == (0, "")
     figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
     units = [
         "MB",
@@ -319,7 +324,7 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
         "s",
     ]
     assert [each["unit"] for each in figures] == units
-    assert all(each["value"] > 0 and each["title"] in ended.stdout for each in figures)
+    assert all(each["value"] > 0 and each["title"] in process.stdout for each in figures)
 
 
 @pytest.mark.slow
@@ -333,5 +338,5 @@ def test_an_interrupted_run_keeps_what_it_has(tmp_path: Path) -> None:
         assert "local send" in "".join(run.stdout.readline() for _ in range(2))
         run.send_signal(signal.SIGINT)
         _, errors = run.communicate(timeout=250)
-    assert (run.returncode, complaints(errors)) == (130, "interrupted\n")
+    assert (run.returncode, unexpected_errors(errors)) == (130, "interrupted\n")
     assert 1 <= len(json.loads(file.read_text(encoding="utf-8"))["results"]) < 7

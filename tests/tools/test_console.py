@@ -19,8 +19,8 @@ from tests.support import ROOT, syntax_tree
 
 DATA = ROOT / "tests" / "tools" / "wire_dump" / "data"
 
-PLACES = ("casty", "conformance", "tools", "spec")
-OUR_OWN = {
+SOURCE_DIRECTORIES = ("casty", "conformance", "tools", "spec")
+EXEMPT_PROGRAMS = {
     "conformance/harness/process_reaper.py": "writes nothing",
     "conformance/harness/node/fork_loop.py": "runs in the Python of the node, which may lack this project",
     "conformance/store/init.py": "only the suite reads its output",
@@ -44,25 +44,25 @@ DUMP = [sys.executable, str(ROOT / "tools" / "wire-dump")]
 
 SHOW = [*DUMP, str(DATA / "trace.jsonl"), "-d", "4", "-c", "40"]
 
-BARE = {"LANG": "C", "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+C_LOCALE = {"LANG": "C", "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 
 
-def ran(
+def run_command(
     command: Sequence[str | bytes],
     environment: dict[str, str] | None = None,
     *,
-    given: bytes = b"",
-    around: str = "",
+    stdin: bytes = b"",
+    shell: str = "",
 ) -> subprocess.CompletedProcess[bytes]:
     """Run a command in a UTF-8 locale, unless `environment` overrides it, and capture its output.
 
     `stdin` is its input. `shell` is an optional Bash script that wraps the command, such as `"$@" | head`.
     """
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("LC_", "PYTHONIO"))}
-    words = ["bash", "-c", around, "bash", *command] if around else command
+    words = ["bash", "-c", shell, "bash", *command] if shell else command
     return subprocess.run(
         words,
-        input=given,
+        input=stdin,
         capture_output=True,
         cwd=ROOT,
         env=clean | {"LC_ALL": "C.UTF-8", "NO_COLOR": "1"} | (environment or {}),
@@ -81,7 +81,8 @@ def test_a_terminal_shows_equivalents_of_the_characters_that_it_lacks(
     command: list[str], encoding: str
 ) -> None:
     """Output falls back to plain equivalents in the ASCII-only C locale and in Windows code pages."""
-    full, narrow = ran(command), ran(command, BARE | {"PYTHONIOENCODING": f"{encoding}:strict"})
+    full = run_command(command)
+    narrow = run_command(command, C_LOCALE | {"PYTHONIOENCODING": f"{encoding}:strict"})
     assert (full.returncode, narrow.returncode, narrow.stderr) == (0, 0, b"")
     assert narrow.stdout == full.stdout.decode().encode(encoding, "casty.plain") != b""
 
@@ -90,37 +91,41 @@ def test_a_terminal_shows_equivalents_of_the_characters_that_it_lacks(
 def test_json_is_equal_in_every_encoding() -> None:
     """JSON is read by programs, so unencodable characters are escaped rather than approximated."""
     frame = '{"type": "ACTOR_MSG", "name": "é→☃", "payload": {"text": "é→𝄞"}}'
-    encoded = ran([*DUMP, "encode", frame], BARE)
-    assert encoded.stdout == ran([*DUMP, "encode", frame]).stdout
+    encoded = run_command([*DUMP, "encode", frame], C_LOCALE)
+    assert encoded.stdout == run_command([*DUMP, "encode", frame]).stdout
     found = [
-        json.loads(ran([*DUMP, "-", "-o", "json"], environment, given=encoded.stdout).stdout.decode(encoding))
+        json.loads(
+            run_command([*DUMP, "-", "-o", "json"], environment, stdin=encoded.stdout).stdout.decode(encoding)
+        )
         for encoding, environment in (
             ("utf-8", {}),
-            ("ascii", BARE),
+            ("ascii", C_LOCALE),
             ("cp1252", {"PYTHONIOENCODING": "cp1252"}),
         )
     ]
     assert found == [found[0]] * 3
     assert (found[0]["name"], found[0]["payload"]) == ("é→☃", {"text": "é→𝄞"})
-    again = ran([*DUMP, "encode", "-"], BARE, given=json.dumps(found[0], ensure_ascii=False).encode())
+    again = run_command(
+        [*DUMP, "encode", "-"], C_LOCALE, stdin=json.dumps(found[0], ensure_ascii=False).encode()
+    )
     assert again.stdout == encoded.stdout
 
 
 def test_json_from_standard_input_is_utf_8() -> None:
     """Input that is not UTF-8 is rejected with the first invalid byte and its position."""
-    told = ran([*DUMP, "encode", "-"], given=b'\n{"type": "\xff"}\n')
-    assert told.returncode == 64
-    assert told.stderr == b"wire-dump: line 2: expected UTF-8, got byte ff in column 11\n"
+    result = run_command([*DUMP, "encode", "-"], stdin=b'\n{"type": "\xff"}\n')
+    assert result.returncode == 64
+    assert result.stderr == b"wire-dump: line 2: expected UTF-8, got byte ff in column 11\n"
 
 
 @pytest.mark.extended
 def test_arguments_are_utf_8_in_every_locale(tmp_path: Path) -> None:
     """A filter with non-ASCII text matches the same frame in the UTF-8 and C locales."""
     frame = '{"type": "ACTOR_MSG", "name": "a", "payload": {"text": "é→"}}'
-    (tmp_path / "said").write_bytes(bytes.fromhex(ran([*DUMP, "encode", frame]).stdout.decode()))
-    for environment in ({}, BARE):
+    (tmp_path / "said").write_bytes(bytes.fromhex(run_command([*DUMP, "encode", frame]).stdout.decode()))
+    for environment in ({}, C_LOCALE):
         command = [*DUMP, str(tmp_path / "said"), "--input", "raw", "-f", 'message.text == "é→"', "-o", "hex"]
-        assert len(ran(command, environment).stdout.splitlines()) == 1
+        assert len(run_command(command, environment).stdout.splitlines()) == 1
 
 
 @pytest.mark.slow
@@ -129,8 +134,8 @@ def test_a_file_may_have_any_name(tmp_path: Path) -> None:
     folder = os.fsencode(tmp_path)
     capture, picture, page = (folder + name for name in (b"/\xff\xfe.pcap", b"/\xff.svg", b"/\xff.html"))
     Path(os.fsdecode(capture)).write_bytes((DATA / "cluster.pcap").read_bytes())
-    for path, environment in ((picture, BARE), (page, {})):
-        drawn = ran([*DUMP, "graph", capture, "-o", path, "--title", b"\xff \xe2\x86\x92"], environment)
+    for path, environment in ((picture, C_LOCALE), (page, {})):
+        drawn = run_command([*DUMP, "graph", capture, "-o", path, "--title", b"\xff \xe2\x86\x92"], environment)
         assert (drawn.returncode, drawn.stderr) == (0, b"")
         assert "\\xff →" in Path(os.fsdecode(path)).read_text(encoding="utf-8")
     commands: list[tuple[list[str | bytes], int]] = [
@@ -141,18 +146,18 @@ def test_a_file_may_have_any_name(tmp_path: Path) -> None:
         ([*CASTY, "node", "--persistence-dir", b"/dev/null/\xff\xfe"], 64),
     ]
     for command, status in commands:
-        told = ran(command, BARE)
-        assert (told.returncode, b"Traceback" in told.stderr) == (status, False), told
-        assert told.stdout == b"" and told.stderr.isascii()
+        result = run_command(command, C_LOCALE)
+        assert (result.returncode, b"Traceback" in result.stderr) == (status, False), result
+        assert result.stdout == b"" and result.stderr.isascii()
 
 
 @pytest.mark.slow
 def test_streams_may_be_closed_full_or_without_a_reader() -> None:
     """A program exits quietly if its output is closed or unread, and with status 74 if the device is full."""
-    for around in ('"$@" >&-', '"$@" >&- 2>&- <&-', '"$@" 2> >(true)', 'set -o pipefail; "$@" | true'):
-        told = ran(SHOW, around=around)
-        assert (told.returncode, told.stderr) == (0, b""), around
-    full = ran(SHOW, around='"$@" >/dev/full')
+    for shell in ('"$@" >&-', '"$@" >&- 2>&- <&-', '"$@" 2> >(true)', 'set -o pipefail; "$@" | true'):
+        result = run_command(SHOW, shell=shell)
+        assert (result.returncode, result.stderr) == (0, b""), shell
+    full = run_command(SHOW, shell='"$@" >/dev/full')
     assert full.returncode == 74
     assert full.stderr == b"standard output cannot be written: No space left on device\n"
 
@@ -161,10 +166,10 @@ def test_streams_may_be_closed_full_or_without_a_reader() -> None:
 def test_errors_go_only_to_standard_error() -> None:
     """If standard error is closed, the error message is lost but the exit status is unchanged."""
     for closed in ("2>&-", "2> >(true)", ">&- 2>&-"):
-        told = ran([*DUMP, "no such file"], around=f'"$@" {closed}')
-        assert (told.returncode, told.stdout) == (66, b"")
-    told = ran([*CASTY, "node", "--port", "x"], around='"$@" >&- 2>&-')
-    assert (told.returncode, told.stdout) == (64, b"")
+        result = run_command([*DUMP, "no such file"], shell=f'"$@" {closed}')
+        assert (result.returncode, result.stdout) == (66, b"")
+    result = run_command([*CASTY, "node", "--port", "x"], shell='"$@" >&- 2>&-')
+    assert (result.returncode, result.stdout) == (64, b"")
 
 
 @pytest.mark.extended
@@ -172,8 +177,8 @@ def test_a_node_without_a_reader_of_its_log_ends_normally() -> None:
     """A node exits with status 0 even if an output stream is closed or is a pipe that nobody reads."""
     for closed in ("2> >(true)", "2>&-", ">&-"):
         command = [*CASTY, "node", "--expected-cluster-size", "1", "--log-level", "debug"]
-        told = ran(command, {"CASTY_EXIT_ON_EOF": "1"}, around=f'"$@" {closed}')
-        assert told.returncode == 0, told
+        result = run_command(command, {"CASTY_EXIT_ON_EOF": "1"}, shell=f'"$@" {closed}')
+        assert result.returncode == 0, result
 
 
 @pytest.mark.extended
@@ -181,11 +186,13 @@ def test_text_files_and_pipes_have_an_explicit_encoding() -> None:
     """The default encoding depends on the locale, which other tests would miss because they run in UTF-8."""
     wrong: list[str] = []
     opened_as_text = re.compile(r"(?:^|\.)(?:open|fdopen)\((?:.*, )?['\"](?:r|w|a|x|r\+|w\+)['\"]")
-    telling = re.compile(r"(?:read_text|write_text|open)\(|\btext=")
+    may_open_text = re.compile(r"(?:read_text|write_text|open)\(|\btext=")
     paths = source_files()
     assert len(paths) > 100
     for path in paths:
-        tree = syntax_tree(path) if telling.search(path.read_text(encoding="utf-8")) else ast.Module([], [])
+        tree = (
+            syntax_tree(path) if may_open_text.search(path.read_text(encoding="utf-8")) else ast.Module([], [])
+        )
         for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
             name = getattr(call.func, "attr", getattr(call.func, "id", ""))
             given = {
@@ -202,7 +209,7 @@ def test_text_files_and_pipes_have_an_explicit_encoding() -> None:
 
 
 def source_files() -> list[Path]:
-    return sorted(path for place in PLACES for path in (ROOT / place).rglob("*.py"))
+    return sorted(path for place in SOURCE_DIRECTORIES for path in (ROOT / place).rglob("*.py"))
 
 
 @pytest.mark.extended
@@ -231,7 +238,7 @@ def test_every_program_uses_the_console_module() -> None:
     is_main = '__name__ == "__main__"'
     started = {path for path in source_files() if is_main in path.read_text(encoding="utf-8")}
     started |= {path for path in source_files() if any(str(path).endswith(f"/{name}.py") for name in installed)}
-    programs = {path for path in started if str(path.relative_to(ROOT)) not in OUR_OWN}
+    programs = {path for path in started if str(path.relative_to(ROOT)) not in EXEMPT_PROGRAMS}
     assert ROOT / "conformance" / "cli.py" in programs
     for path in programs:
         mains = [

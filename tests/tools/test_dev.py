@@ -15,7 +15,7 @@ import pytest
 from tests.support import ROOT
 
 REQUIREMENTS = ("pyproject.toml", "conformance/pyproject.toml", "tools/constraints.txt")
-SAYS = """#!/bin/sh
+ECHO_SCRIPT = """#!/bin/sh
 [ "$1" = -c ] || echo "$(basename "$0") in $(pwd -P): $*"
 """
 
@@ -39,7 +39,7 @@ def checkout(tmp_path: Path) -> Path:
     (programs / "nox").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m nox "$@"')
     (programs / "nox").chmod(0o755)
     for name in ("python", "pip", "casty", "conformance"):
-        (programs / name).write_text(f"{SAYS}# {programs}/python")
+        (programs / name).write_text(f"{ECHO_SCRIPT}# {programs}/python")
         (programs / name).chmod(0o755)
     return root
 
@@ -52,9 +52,9 @@ def run(program: Path | str, *arguments: str, cwd: Path) -> subprocess.Completed
 
 
 def output_of(program: Path | str, *arguments: str, cwd: Path) -> str:
-    ended = run(program, *arguments, cwd=cwd)
-    assert ended.stderr in ("", "nox > Running session test\n")
-    return ended.stdout.strip()
+    result = run(program, *arguments, cwd=cwd)
+    assert result.stderr in ("", "nox > Running session test\n")
+    return result.stdout.strip()
 
 
 def replace_program(checkout: Path, name: str, script: str) -> None:
@@ -73,23 +73,24 @@ def test_the_exit_status_of_pytest_is_preserved(checkout: Path) -> None:
 def test_ci_continues_after_a_failed_step_and_then_fails(checkout: Path) -> None:
     replace_program(checkout, "python", "")
     replace_program(checkout, "ruff", "exit 1")
-    ended = run("tools/dev", "ci", "run", "lint", "our_node", cwd=checkout)
-    assert ended.returncode == 1
-    assert re.search(r"lint +failed +\d+ s\nour_node +success +\d+ s\n", ended.stdout)
-    assert ended.stderr.endswith(".ci/run lint\n")
+    result = run("tools/dev", "ci", "run", "lint", "our_node", cwd=checkout)
+    assert result.returncode == 1
+    assert re.search(r"lint +failed +\d+ s\nour_node +success +\d+ s\n", result.stdout)
+    assert result.stderr.endswith(".ci/run lint\n")
 
 
 @pytest.mark.extended
 def test_ci_refuses_an_unknown_step(checkout: Path) -> None:
-    ended = run("tools/dev", "ci", "run", "lint", "mutants", cwd=checkout)
-    assert ended.returncode == 64
-    assert "no step is called 'mutants'" in ended.stderr
+    result = run("tools/dev", "ci", "run", "lint", "mutants", cwd=checkout)
+    assert result.returncode == 64
+    assert "no step is called 'mutants'" in result.stderr
 
 
 @pytest.mark.extended
 def test_paths_are_relative_to_the_caller(checkout: Path) -> None:
     """Commands resolve paths against the caller's directory, and `test` without a path runs the quick tests."""
-    here, dev = checkout / "tests" / "raft", "../../tools/dev"
+    here = checkout / "tests" / "raft"
+    dev = "../../tools/dev"
     assert output_of(dev, "run", "python", "x.py", cwd=here) == f"python in {here}: x.py"
     assert output_of(dev, "demo", "--keep", "x", cwd=here) == f"casty in {here}: demo --keep x"
     assert output_of(dev, "conformance", "list", cwd=here) == f"conformance in {here}: list"
@@ -150,8 +151,8 @@ def machine(tmp_path: Path) -> dict[str, str]:
 def errors_of(checkout: Path, environment: dict[str, str], *arguments: str) -> str:
     """Run `tools/dev`, check that it succeeds, and return its standard error."""
     command = [str(checkout / "tools" / "dev"), *arguments]
-    ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-    return ended.stderr
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    return result.stderr
 
 
 def test_a_moved_or_copied_checkout_gets_its_own_environment(checkout: Path, machine: dict[str, str]) -> None:

@@ -57,7 +57,7 @@ def test_a_short_run_passes(tmp_path: Path) -> None:
     ]
     assert [line for line in ended.stdout.splitlines() if line.startswith("round ")] == expected
     found = "\n".join(suspicions(Lines(tmp_path, "n?.log")))
-    assert "leading in term" in found and "lost node" in found, "the patterns match what real nodes write"
+    assert "leading in term" in found and "lost node" in found, "the log patterns no longer match real output"
 
 
 @pytest.mark.parametrize("error", [CheckError("a command is lost"), TimeoutError("no answer")])

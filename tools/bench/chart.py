@@ -89,7 +89,9 @@ def _panel(title: str, bars: Mapping[str, Bar], left: int, top: int, width: int)
     for at, (name, bar) in enumerate(bars.items()):
         y = top + TITLE + at * ROW
         ours = " ours" if name == CASTY.name else ""
-        start, length, height = left + NAMES, max(bar["rate"] * scale, 1), ROW - 5
+        start = left + NAMES
+        length = max(bar["rate"] * scale, 1)
+        height = ROW - 5
         parts += [
             f'<text class="name{ours}" x="{start - 8}" y="{y + 11}">{escape(name)}</text>',
             f'<rect class="{ours.strip()}" x="{start}" y="{y}" width="{length:.1f}" height="{height}" rx="2"/>',

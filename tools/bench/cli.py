@@ -21,7 +21,7 @@ from bench.chart import Section
 from bench.compare import GROUPS, Comparison
 from bench.publish import publish, section_of
 from bench.results import Figure, Result
-from bench.systems import BASELINE, CASTY, PEERS, ROOT, SHOP, MissingError, System, version_of
+from bench.systems import BASELINE, CASTY, PEERS, ROOT, SHOP, System, UnavailableError, version_of
 from bench.table import table_of
 from bench.worker import Options
 from casty.cli.console import complain, program
@@ -31,31 +31,31 @@ EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
 NAMES: Final = (*GROUPS, *replicated.GROUPS, "failover", "overload", "large", "sizes")
 DESCRIPTION: Final = """\
-Measures the speed of Casty, beside other projects (--peers) and another version (--baseline).
+Benchmark Casty, optionally against other projects (--peers) and another version (--baseline).
 
   client   transfers, checkouts, counters and observers, from one client process to a durable cluster
   local    send, ask and spawn in one process
   remote   ask between two processes
   log      append_command on the leader of a cluster
 
-The group `client` checks the stored results after each measurement. It ends with its targets, for which it also
-measures idle clients (one second a round). All targets need --peers=postgres, and version 0.3 as the
---baseline.
+The `client` group verifies the stored data after each measurement. It then reports its targets, including
+the cost of idle clients (measured for one second per round). To evaluate every target, pass
+--peers=postgres, and version 0.3 as the --baseline.
 
-The other groups run only if you name them, and take some minutes. They compare their figures with targets.
+The remaining groups run only when named, take several minutes, and compare their results with targets.
 
   replicated   the memory, snapshots, failover, tables and timers of replicated actors
-  failover     the time to a client's next reply after the leader crashes or hangs; also of the --baseline
-  check        how long a deploy waits for the check of a large store, also with the --baseline (alone:
-               --only=deploy); and how the complete pass delays messages
+  failover     the time to a client's next reply after the leader crashes or hangs; supports --baseline
+  check        how much a large store's compatibility check delays messages and deploys; --only=deploy
+               measures just the latter, which supports --baseline
   jobs         the time of many jobs, the cost of a backlog, and fairness between keys
-  overload     goodput and latency under open-loop load of up to three times capacity (one second a round)
+  overload     goodput and latency under open-loop load of up to three times capacity (one second per round)
   large        one member whose store exceeds its memory limit; needs 7 GB of memory and 25 GB of disk
   sizes        the memory and disk space of an order, an idempotency key and a tombstone
 
-All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the
-rounds. "Casty is 2 × (1.8 to 2.1)" means twice as fast: the median of the ratios in each round, with quartiles.
-The CPU time of an operation is the steadiest figure on a busy machine.
+The systems run in alternating rounds, so that background load affects them equally. Results are medians over
+the rounds. "Casty is 2 × (1.8 to 2.1)" means twice as fast: it gives the median and quartiles of the per-round
+ratios. On a busy machine, CPU time per operation is the most stable measurement.
 """
 
 
@@ -76,7 +76,10 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         f"({', '.join(peer.module for peer in PEERS)}). Installs them under .bench",
     )
     add(
-        "--only", type=works, metavar="WORKLOADS", help="workloads to measure, such as --only=transfer,checkout"
+        "--only",
+        type=workloads,
+        metavar="WORKLOADS",
+        help="workloads to measure, such as --only=transfer,checkout",
     )
     add("--baseline", type=Path, metavar="FOLDER", help="another Casty checkout to compare with")
     add("--rounds", type=positive, default=10, metavar="N", help="samples per workload (default: 10)")
@@ -123,15 +126,13 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     if parsed.publish and "overload" in parsed.groups and find_spec("matplotlib") is None:
         parser.error("--publish: the group overload needs matplotlib for its chart (pip install matplotlib)")
     if parsed.publish and (parsed.only or parsed.tls or parsed.uvloop):
-        parser.error(
-            "--publish replaces whole groups, as they are by default: leave out --only, --tls and --uvloop"
-        )
+        parser.error("--publish needs complete groups with default settings; omit --only, --tls and --uvloop")
     if "failover" in parsed.groups and parsed.nodes == 1:
         parser.error("the group failover needs a cluster that survives its leader: use --nodes=3 or more")
     if parsed.keys < large_store.KEYS_MIN:
         parser.error(f"--keys: {parsed.keys} is too few for a large store; use {large_store.KEYS_MIN} or more")
     if parsed.tls and parsed.peers:
-        parser.error("--tls: the peers are measured without TLS, so leave out --peers")
+        parser.error("--tls: the peers are measured without TLS, so omit --peers")
     if parsed.uvloop and find_spec("uvloop") is None:
         parser.error("--uvloop: the package uvloop is not installed (pip install uvloop)")
     if parsed.baseline and not (parsed.baseline / "casty" / "__init__.py").is_file():
@@ -148,12 +149,14 @@ def positive(text: str) -> int:
     return number
 
 
-def works(text: str) -> list[str]:
+def workloads(text: str) -> list[str]:
     known = dict.fromkeys(operation.name for operations in GROUPS.values() for operation in operations)
-    known["deploy"] = None  # of the group `check`
+    known["deploy"] = None  # part of the `check` group
     for name in text.split(","):
         if name not in known:
-            raise argparse.ArgumentTypeError(f"there is no work {name!r}; expected some of {','.join(known)}")
+            raise argparse.ArgumentTypeError(
+                f"there is no workload {name!r}; expected some of {','.join(known)}"
+            )
     return text.split(",")
 
 
@@ -179,13 +182,15 @@ class Run:
         self.systems = (SHOP, CASTY, *baseline, *parsed.peers)
         self.results: list[Result] = []
         self.figures: dict[str, list[Figure]] = {}
-        """By group."""
+        """The standalone measurements of each group, by group name."""
         self.targets: list[Figure] = []
 
     async def measure(self) -> None:
         folder = str(ROOT / "conformance" / "certificates") if self.parsed.tls else ""
         command = {"op": "put", "key": "key-000001", "value": "x" * self.parsed.command}
-        nodes, rounds, groups = self.parsed.nodes, self.parsed.rounds, self.parsed.groups or GROUPS
+        nodes = self.parsed.nodes
+        rounds = self.parsed.rounds
+        groups = self.parsed.groups or GROUPS
         options = Options(
             nodes=nodes, command=command, tls=folder, uvloop=self.parsed.uvloop, clients=self.parsed.clients
         )
@@ -199,20 +204,20 @@ class Run:
             elif group == "failover":
                 await self._measure_failover()
             elif group == "large":
-                await large_store.measure(self.parsed.keys, rounds, partial(self.note, group))
+                await large_store.measure(self.parsed.keys, rounds, partial(self.record, group))
             elif group == "sizes":
-                await sizes.measure(partial(self.note, group))
+                await sizes.measure(partial(self.record, group))
             elif group == "check":
                 await self._measure_check()
             else:
-                await replicated.measure(group, self.parsed.actors, nodes, rounds, partial(self.note, group))
+                await replicated.measure(group, self.parsed.actors, nodes, rounds, partial(self.record, group))
         if "client" in groups:
             await self._measure_targets(options)
 
     async def _measure_overload(self, options: Options) -> None:
         curve = await overload.measure(options, seconds=self.parsed.rounds)
         for figure in curve.figures():
-            self.note("overload", figure)
+            self.record("overload", figure)
         if self.parsed.publish:
             overload_chart.plot(curve)
 
@@ -222,30 +227,30 @@ class Run:
         if self.parsed.only:
             return
         try:
-            self.note("client", await targets.idle_clients(options, min(self.parsed.rounds, 30)))
-        except MissingError as error:
-            complain(f"the idle clients are left out: {error}")
+            self.record("client", await targets.idle_clients(options, min(self.parsed.rounds, 30)))
+        except UnavailableError as error:
+            complain(f"skipping the idle clients: {error}")
 
     async def _measure_check(self) -> None:
         parsed = self.parsed
         if "deploy" not in (parsed.only or ()):
             await replicated.measure(
-                "check", parsed.actors, parsed.nodes, parsed.rounds, partial(self.note, "check")
+                "check", parsed.actors, parsed.nodes, parsed.rounds, partial(self.record, "check")
             )
         figures, ratios = await deploy_wait.measure(self.systems, parsed.actors)
         for figure in figures:
-            self.note("check", figure)
+            self.record("check", figure)
         self.targets += ratios
         print(*ratios, sep="\n", flush=True)
 
     async def _measure_failover(self) -> None:
         figures, ratios = await failover.measure(self.systems, self.parsed.nodes, self.parsed.rounds)
         for figure in figures:
-            self.note("failover", figure)
+            self.record("failover", figure)
         self.targets += ratios
         print(*ratios, sep="\n", flush=True)
 
-    def note(self, group: str, figure: Figure) -> None:
+    def record(self, group: str, figure: Figure) -> None:
         self.figures.setdefault(group, []).append(figure)
         print(figure, flush=True)
 
@@ -314,7 +319,7 @@ class Run:
 
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the command line and returns its exit status."""
+    """Run the command line and return its exit status."""
     run = Run(parse(arguments))
     status = 0
     reaper = ProcessReaper.start()

@@ -14,7 +14,7 @@ from child import Child, start
 
 from bench.counters import CLIENTS, IN_FLIGHT
 from bench.results import Result
-from bench.systems import MissingError, System, python_of, variables_of
+from bench.systems import System, UnavailableError, python_of, variables_of
 from bench.worker import TIMEOUT_SECONDS, Options, Request, Sample, ask
 
 
@@ -67,15 +67,15 @@ class Running(NamedTuple):
             async with asyncio.timeout(TIMEOUT_SECONDS + 5):
                 return cast("Sample", await ask(self.child, request))
         except RuntimeError as error:
-            raise MissingError(str(error)) from error
+            raise UnavailableError(str(error)) from error
         except (ValueError, OSError, TimeoutError) as error:
-            raise MissingError(self.last_error()) from error
+            raise UnavailableError(self.last_error()) from error
 
     def last_error(self) -> str:
         """Return the last line that the worker wrote to standard error."""
         self.errors.seek(0)
         lines = self.errors.read().decode(errors="replace").strip().splitlines()
-        return lines[-1] if lines else "it ended without a message"
+        return lines[-1] if lines else "the process exited without an error message"
 
 
 @asynccontextmanager
@@ -92,7 +92,7 @@ async def running(system: System, setup: str, options: Options) -> AsyncIterator
         found = Running(system, child, errors)
         try:
             if not child.listen:
-                raise MissingError(found.last_error())
+                raise UnavailableError(found.last_error())
             yield found
         finally:
             try:
@@ -125,8 +125,8 @@ class Comparison:
                             self._running.append(
                                 await stack.enter_async_context(running(system, setup, options))
                             )
-                        except MissingError as error:
-                            self._complain(f"{system.name} is left out: {error}")
+                        except UnavailableError as error:
+                            self._complain(f"skipping {system.name}: {error}")
                 for operation in operations:
                     samples: dict[str, list[Sample]] = {each.system.name: [] for each in self._running}
                     try:
@@ -137,14 +137,14 @@ class Comparison:
 
     async def _measure(self, operation: Operation, samples: dict[str, list[Sample]]) -> None:
         for number in range(-1, self._rounds):
-            for each in self._running[:: 1 if number % 2 else -1]:  # so that none is always the first
+            for each in self._running[:: 1 if number % 2 else -1]:  # alternate which system goes first
                 if operation.name in each.system.unsupported:
                     continue
                 try:
                     sample = await each.measure(operation)
-                except MissingError as error:
+                except UnavailableError as error:
                     self._running.remove(each)
-                    self._complain(f"{each.system.name} is left out from here on: {error}")
+                    self._complain(f"skipping {each.system.name} from now on: {error}")
                 else:
                     if number >= 0:  # the first round warms up
                         samples[each.system.name].append(sample)

@@ -39,7 +39,9 @@ class Counters:
         add_alone: Callable[[int], Awaitable[object]] | None = None,
     ) -> None:
         self.ready = "ready"
-        self._add, self._read, self._servers = add, read, servers
+        self._add = add
+        self._read = read
+        self._servers = servers
         self._add_alone = add_alone or add
         self._acknowledged = [0] * KEYS
         self._keys = cycle(Random(0).choices(range(KEYS), k=100 * KEYS))
@@ -48,13 +50,13 @@ class Counters:
         """Time the requested workload, then verify the counters. Raise RuntimeError if one is wrong."""
         if not any(self._acknowledged):  # so that no measurement creates a counter
             await for_each(range(KEYS), lambda key: self._increment(self._add, key))
-        works = {
+        workloads = {
             "add": repeated(lambda: self._increment(self._add, next(self._keys))),
             "add_by_clients": repeated(lambda: self._increment(self._add_alone, next(self._keys))),
             "query": repeated(lambda: self._check(next(self._keys))),
         }
-        sample = await Worker(works, others=await self._servers(), role="client").measure(request)
-        if request["work"] != "query":  # which has checked each reply
+        sample = await Worker(workloads, others=await self._servers(), role="client").measure(request)
+        if request["work"] != "query":  # the query workload verifies every reply itself
             await for_each(range(KEYS), self._check)
         return sample
 

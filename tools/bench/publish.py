@@ -11,7 +11,7 @@ from typing import Final
 from bench.chart import Bar, Section, chart_of, rounded
 from bench.results import Figure, Result
 from bench.systems import BASELINE, CASTY, ROOT
-from bench.table import shown, title_of
+from bench.table import format_duration, title_of
 
 RESULTS: Final = "tools/bench/published.json"
 CHART: Final = "casty/docs/figures/speed.svg"
@@ -35,9 +35,11 @@ def section_of(results: Sequence[Result], figures: Sequence[Figure], notes: list
 def _bar_of(result: Result, name: str) -> Bar:
     return Bar(
         rate=round(result.rate(name).median, 1),
-        median=shown(result.duration(name), 2),
-        p99="" if result.group == "local" else shown(result.percentile(name, 99), 2),  # it times batches
-        leader=shown(cpu, 2) if (cpu := result.cpu(name).get("leader")) else "",
+        median=format_duration(result.duration(name), 2),
+        p99=""
+        if result.group == "local"
+        else format_duration(result.percentile(name, 99), 2),  # it times only batches
+        leader=format_duration(cpu, 2) if (cpu := result.cpu(name).get("leader")) else "",
     )
 
 

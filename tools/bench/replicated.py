@@ -71,7 +71,8 @@ class Device(ReplicatedActor[float]):
         self.seen = 0.0
 
     async def receive(self, msg: float, ctx: ReplicatedContext[float]) -> None:
-        self.count, self.seen = self.count + 1, ctx.time
+        self.count += 1
+        self.seen = ctx.time
         if msg > 0:
             ctx.send_after(msg, 0.0)
 
@@ -196,7 +197,7 @@ async def many_actors(cluster: Cluster, count: int) -> list[Figure]:
             await cluster.ask("device/0-0", 0.0)
             longest = max(longest, time.perf_counter() - began)
         if not snapshot.result():
-            raise RuntimeError("a member has taken no snapshot")
+            raise RuntimeError("a member failed to take a snapshot")
     peaks = by_role(await cluster.reports(), "peak")
     return [
         *(Figure(f"{count:,} actors: peak memory of {role}", peak / 1e6, 500, "MB") for role, peak in peaks),
@@ -218,7 +219,7 @@ async def failover_seconds(cluster: Cluster) -> dict[str, float]:
     async with connect([each.listen for each in cluster.members]) as client:
         device = client.ref("device/0-0", Device)
         for number, fault in ((signal.SIGSTOP, "hangs"), (signal.SIGKILL, "is killed")):
-            await asyncio.sleep(2)  # a leader that has hung learns of its successor
+            await asyncio.sleep(2)  # let a resumed leader learn of its successor
             await device.ask(0.0, timeout=TIMEOUT_SECONDS)
             roles = [report["role"] for report in await cluster.reports()]
             (leader := cluster.members[roles.index("the leader")]).signal(number)
@@ -240,12 +241,14 @@ async def checks(cluster: Cluster, count: int) -> list[Figure]:
         report["role"]: each for report, each in zip(await cluster.reports(), cluster.members, strict=True)
     }
     for role, member in sorted(members.items()):
-        check, longest = asyncio.create_task(member.command("check")), 0.0
+        check = asyncio.create_task(member.command("check"))
+        longest = 0.0
         while not check.done():
             began = time.perf_counter()
             await cluster.ask("device/0-0", 0.0)
             longest = max(longest, time.perf_counter() - began)
-        title, done = f"{count:,} actors, checked by {role}", check.result()
+        title = f"{count:,} actors, checked by {role}"
+        done = check.result()
         figures += [
             Figure(f"{title}: time", done["time"], 120, "s"),
             Figure(f"{title}: CPU time, with the messages", done["cpu"], 120, "s"),
@@ -257,7 +260,8 @@ async def checks(cluster: Cluster, count: int) -> list[Figure]:
 
 async def large_table(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
     """Compare the CPU cost of updating a random row in a table of `count` rows with that in a table of ten."""
-    rng, sizes = Random(0), {"ledger/small": 10, "ledger/large": count}
+    rng = Random(0)
+    sizes = {"ledger/small": 10, "ledger/large": count}
     for name, size in sizes.items():
         for rows in batched(range(size), BATCH_SIZE):
             await cluster.ask(name, rows)
@@ -445,7 +449,9 @@ async def check_of(system: DistributedActorSystem) -> dict[str, float]:
     system.replicate("more", Device)
     check = engine_of(system).check
     await asyncio.sleep(0)
-    began, cpu, longest = time.monotonic(), time.process_time(), 0.0
+    began = time.monotonic()
+    cpu = time.process_time()
+    longest = 0.0
     while not check.is_done:
         before = time.thread_time()
         await asyncio.sleep(0)

@@ -45,20 +45,22 @@ class Transfers:
         self._transfer_alone = transfer_alone or transfer
         self._audit = audit
         self._servers = servers
-        self._balances, self._postings = [BALANCE] * KEYS, [0] * KEYS
-        self._random, self._numbers = Random(0), count()
+        self._balances = [BALANCE] * KEYS
+        self._postings = [0] * KEYS
+        self._random = Random(0)
+        self._numbers = count()
 
     async def measure(self, request: Request) -> Sample | None:
         """Time the requested workload, then verify every account. Raise RuntimeError if one is wrong."""
         if not any(self._postings):  # so that no measurement creates an account
             await for_each(range(KEYS), lambda key: self._move(self._transfer, key, (key + KEYS // 2) % KEYS))
-        works = {
+        workloads = {
             "transfer": repeated(lambda: self._move_randomly(self._transfer, KEYS)),
             "transfer_among_ten": repeated(lambda: self._move_randomly(self._transfer, 10)),
             "transfer_by_clients": repeated(lambda: self._move_randomly(self._transfer_alone, KEYS)),
             "audit": repeated(lambda: self._check(self._random.randrange(KEYS))),
         }
-        sample = await Worker(works, others=await self._servers(), role="client").measure(request)
+        sample = await Worker(workloads, others=await self._servers(), role="client").measure(request)
         await for_each(range(KEYS), self._check)
         return sample
 
@@ -74,9 +76,10 @@ class Transfers:
         self._postings[source] += 1
 
     async def _check(self, key: int) -> None:
-        found, expected = tuple(await self._audit(key)), (self._balances[key], self._postings[key])
+        found = tuple(await self._audit(key))
+        expected = (self._balances[key], self._postings[key])
         if found != expected:
-            raise RuntimeError(f"account {key} has the balance and the postings {found}; expected {expected}")
+            raise RuntimeError(f"account {key} has the wrong balance or postings: {found}; expected {expected}")
 
 
 class Checkouts:
@@ -97,21 +100,27 @@ class Checkouts:
         servers: Callable[[], Awaitable[Roles]],
     ) -> None:
         self.ready = "ready"
-        self._checkout, self._receipt, self._stock, self._servers = checkout, receipt, stock, servers
-        self._stocks, self._unchecked = [STOCK] * KEYS, list[str]()
-        self._random, self._numbers = Random(0), count()
+        self._checkout = checkout
+        self._receipt = receipt
+        self._stock = stock
+        self._servers = servers
+        self._stocks = [STOCK] * KEYS
+        self._unchecked = list[str]()
+        self._random = Random(0)
+        self._numbers = count()
 
     async def measure(self, request: Request) -> Sample | None:
         """Time the checkouts, then verify every product and new order. Raise RuntimeError if one is wrong."""
-        works = {"checkout": repeated(self._order)}
-        sample = await Worker(works, others=await self._servers(), role="client").measure(request)
+        workloads = {"checkout": repeated(self._order)}
+        sample = await Worker(workloads, others=await self._servers(), role="client").measure(request)
         await for_each(range(KEYS), self._check_stock)
         await for_each(self._unchecked, self._check_order)
         self._unchecked.clear()
         return sample
 
     async def _order(self) -> None:
-        order, products = f"order-{next(self._numbers):08}", sorted(self._random.sample(range(KEYS), 3))
+        order = f"order-{next(self._numbers):08}"
+        products = sorted(self._random.sample(range(KEYS), 3))
         await self._checkout(order, products)
         self._unchecked.append(order)
         for product in products:

@@ -20,7 +20,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent.parent
 ENVIRONMENTS: Final = ROOT / ".bench"
 
 
-class MissingError(Exception):
+class UnavailableError(Exception):
     """A system cannot be measured, because it is not installed or its worker process failed."""
 
 
@@ -109,7 +109,7 @@ def python_of(system: System) -> str:
         UnavailableError: A required program is missing, or the installation failed.
     """
     if system.program and find_program(system.program) is None:
-        raise MissingError(f"the program {system.program} is not installed")
+        raise UnavailableError(f"the program {system.program} is not installed")
     if not system.package:
         return sys.executable
     folder = _folder(system)
@@ -136,8 +136,8 @@ def version_of(system: System) -> str:
     """Return the version reported by a system's program or package, or an empty string if it has none."""
     if system.program and system != DBOS:
         command = [find_program(system.program) or system.program, "--version"]
-        told = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-        return next(iter(re.findall(r"\d+\.[\d.]+", told.stdout)), "")
+        result = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+        return next(iter(re.findall(r"\d+\.[\d.]+", result.stdout)), "")
     if not system.package:
         return __version__ if system == CASTY else ""
     name = re.split("[= ]", system.package)[0]
@@ -150,7 +150,7 @@ def _folder(system: System) -> Path:
 
 
 def _run(*command: str) -> None:
-    ended = subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", check=False)
-    if ended.returncode:
-        reason = (ended.stderr or ended.stdout).strip().rpartition("\n")[2]
-        raise MissingError(f"{' '.join(command[1:4])} failed: {reason}")
+    result = subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", check=False)
+    if result.returncode:
+        reason = (result.stderr or result.stdout).strip().rpartition("\n")[2]
+        raise UnavailableError(f"{' '.join(command[1:4])} failed: {reason}")

@@ -32,20 +32,21 @@ def title_of(result: Result) -> str:
 
 def table_of(result: Result) -> str:
     """Format one workload's result as a text table with a row per system."""
-    lines = [f"\n{title_of(result):<44}{'a second':>10}{'median':>11}{'99 %':>11}   {'Casty is':<25}CPU time"]
+    lines = [f"\n{title_of(result):<44}{'ops/s':>10}{'median':>11}{'p99':>11}   {'Casty is':<25}CPU time"]
     for name in result.samples:
-        cpu = ", ".join(f"{role} {shown(seconds)}" for role, seconds in result.cpu(name).items())
+        cpu = ", ".join(f"{role} {format_duration(seconds)}" for role, seconds in result.cpu(name).items())
         ratio = ""
         if name != CASTY.name and CASTY.name in result.samples:
             low, middle, high = map(factor, result.ratio(CASTY.name, name))
             ratio = f"{middle} × ({low} to {high})"
-        rate, duration = result.rate(name).median, shown(result.duration(name))
-        slow = shown(result.percentile(name, 99))
+        rate = result.rate(name).median
+        duration = format_duration(result.duration(name))
+        slow = format_duration(result.percentile(name, 99))
         lines.append(f"  {name:<42}{rate:>10,.0f}{duration:>11}{slow:>11}   {ratio:<25}{cpu}")
     return "\n".join(lines)
 
 
-def shown(seconds: float, digits: int = 3) -> str:
+def format_duration(seconds: float, digits: int = 3) -> str:
     """Format a duration in a suitable unit from seconds to nanoseconds, with `digits` significant digits."""
     seconds = float(f"{seconds:.{digits}g}")
     for unit, size in (("s", 1.0), ("ms", 1e-3), ("µs", 1e-6)):

@@ -28,7 +28,7 @@ from child import Child, read_line, start
 TIMEOUT_SECONDS: Final = 60
 """The time limit for one measurement, after which the worker process is killed."""
 
-type Work = Callable[[int], Awaitable[object]]
+type Workload = Callable[[int], Awaitable[object]]
 """A function that performs an operation a given number of times, sequentially."""
 
 type Roles = Mapping[str, Sequence[int | tuple[int, ...]]]
@@ -71,7 +71,7 @@ class Sample(TypedDict):
     """The CPU seconds used, by process role. For a role with several servers, this is their mean."""
 
 
-class Measured(Protocol):
+class Measurable(Protocol):
     """The interface of the objects that the setup functions in `bench.peers` yield."""
 
     ready: str
@@ -87,25 +87,27 @@ class Measured(Protocol):
 class Worker:
     """A set of named workloads that run and are timed in this process."""
 
-    works: Mapping[str, Work] = field(default_factory=dict[str, "Work"])
+    workloads: Mapping[str, Workload] = field(default_factory=dict[str, "Workload"])
     ready: str = "ready"
     others: Roles = field(default_factory=dict[str, "Sequence[int]"])
     """The other processes whose CPU time is included in each sample."""
     role: str = "caller"
-    leads: Callable[[], bool] = lambda: True
+    is_leader: Callable[[], bool] = lambda: True
 
     async def measure(self, request: Request) -> Sample | None:
-        if not self.leads():
+        if not self.is_leader():
             return None
-        work, batch = self.works[request["work"]], request["batch"]
+        work = self.workloads[request["work"]]
+        batch = request["batch"]
         times: list[float] = []
         cpu = CpuTimes(self.others)
-        own, began = time.process_time(), time.perf_counter()
+        own = time.process_time()
+        began = time.perf_counter()
         end = began + request["seconds"]
 
         async def lane() -> None:
             start = time.perf_counter()
-            while start < end or not times:  # once at least, also where the machine is slow
+            while start < end or not times:  # at least once, even on a slow machine
                 await work(batch)
                 now = time.perf_counter()
                 times.append(now - start)
@@ -121,7 +123,7 @@ class Worker:
         }
 
 
-def repeated(call: Callable[[], Awaitable[object]]) -> Work:
+def repeated(call: Callable[[], Awaitable[object]]) -> Workload:
     async def work(count: int) -> None:
         for _ in range(count):
             await call()
@@ -186,7 +188,7 @@ class CpuTimes:
         return times
 
 
-async def colleague(module: str, role: str, options: Options, **details: Any) -> Child:
+async def start_worker(module: str, role: str, options: Options, **details: Any) -> Child:
     """Start another worker process, which calls the function `role` in `module` with `options` and
     `details`.
     """
@@ -206,14 +208,14 @@ def find_program(name: str) -> str | None:
     return shutil.which(name, path=os.pathsep.join(folders))
 
 
-async def serve(opened: AbstractAsyncContextManager[Measured]) -> None:
+async def serve(opened: AbstractAsyncContextManager[Measurable]) -> None:
     """Answer each JSON request on standard input with a sample, until the input closes or a
     measurement fails.
     """
     async with opened as measured:
         print(measured.ready, flush=True)
         while line := await read_line():
-            signal.alarm(TIMEOUT_SECONDS)  # also ends a process that hangs in a call
+            signal.alarm(TIMEOUT_SECONDS)  # kills the process even if it is stuck in a blocking call
             try:
                 answer: object = await measured.measure(json.loads(line))
             except Exception as error:

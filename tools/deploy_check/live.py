@@ -45,7 +45,7 @@ class Cluster:
         self.http = {name: free_address() for name in NAMES}
         self.prometheus = free_address()
         self.client: DistributedActorSystem
-        """It exists once the nodes have started."""
+        """The non-member node that sends messages. It is assigned once the members have started."""
 
     def files(self, name: str) -> list[str]:
         """Return the paths of the certificate and key for `name`, and of the CA certificate."""
@@ -90,7 +90,7 @@ class Cluster:
         """
 
         async def ready() -> str:
-            with suppress(OSError):  # Prometheus starts
+            with suppress(OSError):  # Prometheus may still be starting
                 return str(await self.count("casty_node_ready == 1"))
             return ""
 
@@ -108,21 +108,21 @@ async def get(address: str) -> str:
     return await asyncio.to_thread(read)
 
 
-async def expect(look: Callable[[], Awaitable[str]], pattern: str) -> str:
+async def expect(read: Callable[[], Awaitable[str]], pattern: str) -> str:
     """Poll `read` until its text matches `pattern`, and return the matching part.
 
     Raises:
         CheckError: There was no match within `WAIT_SECONDS`. The message includes the last text.
     """
     deadline = time.monotonic() + WAIT_SECONDS
-    while not (found := re.search(pattern, text := await look())):
+    while not (found := re.search(pattern, text := await read())):
         if time.monotonic() > deadline:
             raise CheckError(f"expected {pattern!r}, but found:\n{text}")
         await asyncio.sleep(0.5)
     return found[0]
 
 
-# ------------------------------------------------------------------------------------- the faults; n1 leads
+# Faults. Each starts with n1 as the leader.
 
 
 @asynccontextmanager
@@ -165,7 +165,7 @@ async def nearly_full_disk(cluster: Cluster) -> AsyncIterator[None]:
 @asynccontextmanager
 async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
     """Give the running node n2 a certificate that is about to expire, and renew it on exit."""
-    with patch("casty.cli.admin.certificates.BACKDATE", timedelta(days=30)):  # it must be near its end
+    with patch("casty.cli.admin.certificates.BACKDATE", timedelta(days=30)):  # so that it is near expiry
         main(["certificates", str(cluster.nodes.folder / "tls"), "--member=n2", "--days=5"])
     yield
     cluster.certify("n2", "member")
@@ -223,7 +223,7 @@ FAULTS: Final = (
 )
 
 
-# ------------------------------------------------------------------------------------------------- the run
+# Running the check
 
 
 def check_alerts(folder: Path) -> None:
@@ -231,13 +231,14 @@ def check_alerts(folder: Path) -> None:
 
     This moves the process into new user and mount namespaces, so that it can mount a tmpfs without privileges.
     """
-    user, group = os.getuid(), os.getgid()
+    user = os.getuid()
+    group = os.getgid()
     try:
         os.unshare(os.CLONE_NEWUSER | os.CLONE_NEWNS)
         for name, text in (("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1")):
             Path("/proc/self", name).write_text(text, encoding="ascii")
     except (AttributeError, OSError) as error:
-        raise CheckError(f"the small disks need Linux, and user namespaces that are allowed: {error}") from None
+        raise CheckError(f"mounting tmpfs disks needs Linux with user namespaces enabled: {error}") from None
     disks = [folder / f"disk-{name}" for name in NAMES]
     for disk in disks:
         disk.mkdir()
@@ -269,10 +270,10 @@ async def _run(folder: Path) -> None:
                 await cluster.wait_until_healthy()
                 await cluster.ask(0)
                 for fault in FAULTS:
-                    await _try(cluster, fault)
+                    await _check_fault(cluster, fault)
 
 
-async def _try(cluster: Cluster, fault: Fault) -> None:
+async def _check_fault(cluster: Cluster, fault: Fault) -> None:
     async with fault.cause(cluster):
         alert = await expect(cluster.alerts, f"firing {fault.alert}.*")
         status = await expect(lambda: cluster.casty("status"), f".*{fault.status}.*")

@@ -41,7 +41,10 @@ def check_unit(folder: Path) -> None:
 
 def check_kubernetes(folder: Path) -> None:
     """Check that a real API server accepts the manifests without warnings under the "restricted" pod policy."""
-    store, peers, api, token = f"http://{free_address()}", free_address(), free_address(), secrets.token_hex()
+    store = f"http://{free_address()}"
+    peers = free_address()
+    api = free_address()
+    token = secrets.token_hex()
     key = ec.generate_private_key(ec.SECP256R1())
     (folder / "key").write_bytes(
         key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())

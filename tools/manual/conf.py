@@ -1,4 +1,4 @@
-"""The settings of Sphinx. It reads the pages that `pages.py` has prepared."""
+"""The Sphinx configuration for the manual, whose sources `pages.py` prepares."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ nitpicky = True
 # Signatures mention type variables, and backticks in docstrings also mark parameters and literals.
 nitpick_ignore_regex = [("py:(class|obj|data)", "(?s).*")]
 myst_heading_anchors = 6
-smartquotes = False  # it would make a dash of --option
+smartquotes = False  # it would turn the hyphens of --option into a dash
 highlight_language = "text"
 
 default_role = "py:obj"

@@ -2,9 +2,9 @@
 
 The pages have no directives, so that they read well without the site. This module adds what Sphinx needs:
 
-- The table of contents. An item of a list in an index page that begins with a link makes that page a child. A
-  page that no list names comes last under the nearest index page.
-- A page for each source file and folder that a link leads to.
+- The table of contents. In an index page, each list item that starts with a link makes its target a child.
+  Unlisted pages come last under the nearest index page.
+- A page for each source file and folder that is linked to.
 - autodoc directives, in place of each block of the language `api`.
 """
 
@@ -33,7 +33,9 @@ LISTED = re.compile(r"^(?:-|\d+\.) \[([^]]+)\]\(([^)#:]+\.md)\)", re.M)
 
 
 class Site:
-    """The pages of the repository at `root`. After `write`, `problems` has the links that lead nowhere."""
+    """The manual's site, built from the repository at `root`. After `write`, `problems` lists the
+    broken links.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -41,17 +43,19 @@ class Site:
         self.pages = sorted(page for pattern in PAGES for page in root.glob(pattern))
         self.problems: list[str] = []
         self._wanted = [*self.pages]
-        """Grows while pages are written: all that a link leads to."""
+        """The paths to write. The list grows during `write` as link targets are discovered."""
 
     def place(self, path: Path) -> Path:
-        """Where a file or folder of the repository is in the site. The manual is at its top."""
+        """Return the path within the site for a repository file or directory. `casty/docs` becomes the site's
+        root.
+        """
         if path.suffix not in (".md", *IMAGES):
             return Path("source", f"{path.relative_to(self.root)}.md")
         docs = self.home.parent
         return path.relative_to(docs if path.is_relative_to(docs) else self.root)
 
     def contents(self) -> dict[Path, tuple[Path, str | None]]:
-        """The index page of each page, and its title there, in reading order."""
+        """Map each page, in reading order, to the index page that lists it and its title there."""
         found: dict[Path, tuple[Path, str | None]] = {}
         indexes = [page for page in self.pages if page.name in INDEXES and page != self.home]
         for index in (*sorted(indexes, key=lambda page: -len(page.parts)), self.home):
@@ -69,7 +73,9 @@ class Site:
         return found
 
     def write(self, folder: Path) -> None:
-        """Writes all that Sphinx reads."""
+        """Write the Sphinx sources to `folder`: every page, plus the images and source files that
+        they link to.
+        """
         contents = self.contents()
         for path in self._wanted:
             target = folder / self.place(path)
@@ -78,7 +84,7 @@ class Site:
                 shutil.copy(path, target)
                 continue
             if path.is_file() and path.suffix != ".md":
-                shutil.copy(path, target.with_suffix(""))  # to download
+                shutil.copy(path, target.with_suffix(""))  # for the download link
             text = self._page(path) if path.suffix == ".md" else "\n".join(self._source(path))
             children = [
                 f"{title} </{self.place(page)}>" if title else f"/{self.place(page)}"
@@ -114,7 +120,9 @@ class Site:
         return api.BLOCK.sub(described, text)
 
     def _source(self, path: Path) -> Iterator[str]:
-        """The page of a folder lists its files. That of a file shows it, with an anchor for each line."""
+        """Yield a page that lists a directory's files, or that shows a source file with an anchor
+        on each line.
+        """
         yield f"# `{path.relative_to(self.root)}`\n"
         if path.is_dir():
             for file in sorted(path.glob("[!._]*")):

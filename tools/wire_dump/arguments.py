@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 
 from conformance.console import argument
 from wire_dump.read.sources import Kind
-from wire_dump.select.fields import ABOUT, ALIASES
+from wire_dump.select.fields import ALIASES, METADATA_FIELDS
 
 EXIT_FOUND: Final = 1
 EXIT_UNREADABLE: Final = 2
@@ -25,15 +25,15 @@ _EPILOG: Final = f"""\
 Commands: {", ".join(COMMANDS)}. The default is show. wire-dump COMMAND --help lists the options.
 
 Filters (-f) use the field names of the specification: type==AE and term>=3 and src=="n1".
-They also accept {", ".join(ABOUT)}.
+They also accept {", ".join(METADATA_FIELDS)}.
 Operators: == != < <= > >= ~ (regular expression) contains in (…), and or not ( ).
-Aliases of types: {", ".join(f"{alias} {name}" for alias, name in ALIASES.items())}.
+Type aliases: {", ".join(f"{alias} {name}" for alias, name in ALIASES.items())}.
 
 Exit status: 0 success;
-{EXIT_FOUND} a frame breaks a rule (check, decode, encode) or an answer differs (replay --diff);
+{EXIT_FOUND} a frame violates a rule (check, decode, encode) or a response differs (replay --diff);
 {EXIT_UNREADABLE} some bytes are not frames (check, decode; others with --strict), or no frame was readable;
-standard error says what was not read;
-{EXIT_USAGE} wrong command line; {EXIT_NO_INPUT} the input cannot be opened;
+skipped input is reported on standard error;
+{EXIT_USAGE} invalid command line; {EXIT_NO_INPUT} the input cannot be opened;
 {EXIT_UNAVAILABLE} cannot connect or listen (live, replay);
 {EXIT_IO} reading or writing failed.
 """
@@ -56,7 +56,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 def _parser() -> _Parser:
     parser = _Parser(
         prog="wire-dump",
-        description="Shows the frames in a capture, a trace or hex text, or between running nodes.",
+        description="Decode the frames in a capture, a trace, hex text or live traffic between nodes.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -65,13 +65,11 @@ def _parser() -> _Parser:
     _live(commands.add_parser("live", help="relay connections between nodes and show their frames"))
     _decode(commands.add_parser("decode", help="show frames given as hex, field by field"))
     _encode(commands.add_parser("encode", help="write the frame that a JSON object describes, as hex"))
-    _check(_with_input(commands.add_parser("check", help="check each frame and the invariants of the cluster")))
+    _check(_with_input(commands.add_parser("check", help="check frame schemas and cluster invariants")))
     stats = _with_input(commands.add_parser("stats", help="counts, bytes and latencies"))
     stats.add_argument("-o", dest="output", default="text", choices=["text", "json"])
     _follow(_with_input(commands.add_parser("follow", help="show one connection, both directions")))
-    _replay(
-        _with_input(commands.add_parser("replay", help="send recorded frames to a node, compare its answers"))
-    )
+    _replay(_with_input(commands.add_parser("replay", help="resend recorded frames and compare the responses")))
     _graph(_with_input(commands.add_parser("graph", help="draw a space-time diagram")))
     return parser
 
@@ -92,7 +90,9 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         metavar="n1=HOST:PORT,…",
         help="map addresses to node ids",
     )
-    parser.add_argument("-f", dest="filter", type=argument, metavar="EXPR", help="only frames that match")
+    parser.add_argument(
+        "-f", dest="filter", type=argument, metavar="EXPR", help="select only frames that match"
+    )
     parser.add_argument("--since", type=_seconds, metavar="SECONDS", help="skip frames before this time")
     parser.add_argument("--until", type=_seconds, metavar="SECONDS", help="skip frames after this time")
     parser.add_argument("-c", dest="count", type=_count, metavar="COUNT", help="stop after this many frames")
@@ -105,7 +105,7 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         help="hide a field; actor or field may be *",
     )
     parser.add_argument(
-        "--strict", action="store_true", help=f"exit with {EXIT_UNREADABLE} if some bytes are not frames"
+        "--strict", action="store_true", help=f"exit with status {EXIT_UNREADABLE} if some bytes are not frames"
     )
     return parser
 
@@ -161,7 +161,7 @@ def _decode(parser: argparse.ArgumentParser) -> None:
         "hex",
         nargs="+",
         type=argument,
-        help="one or more frames, in any grouping of the digits; - for standard input",
+        help="one or more frames, as hex digits with any spacing; - for standard input",
     )
     parser.add_argument("--redact", action="append", type=argument, default=[], help=argparse.SUPPRESS)
     _with_format(parser)
@@ -206,9 +206,9 @@ def _replay(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--to", dest="target", required=True, metavar="HOST:PORT", help="the node to send to")
     parser.add_argument(
-        "--recorded", type=argument, metavar="NODE", help="only frames that were sent to this node"
+        "--recorded", type=argument, metavar="NODE", help="replay only frames that were sent to this node"
     )
-    parser.add_argument("--diff", action="store_true", help="compare the answers with the recorded ones")
+    parser.add_argument("--diff", action="store_true", help="compare the responses with the recorded ones")
     parser.add_argument(
         "--wait", type=_seconds, default=2.0, help="seconds to wait for a response (default: 2)"
     )
@@ -229,7 +229,7 @@ def _seconds(text: str) -> float:
         seconds = float(text.removesuffix("s"))
     except ValueError:
         seconds = -1.0
-    if not 0 <= seconds <= SECONDS_MAX:  # also refuses NaN
+    if not 0 <= seconds <= SECONDS_MAX:  # also rejects NaN
         raise argparse.ArgumentTypeError(f"expected seconds, 0 or more; got {text!r:.80}")
     return seconds
 

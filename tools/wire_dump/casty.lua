@@ -1,10 +1,10 @@
--- Casty in Wireshark and tshark. spec/generate.py writes the tables between the two markers from spec/protocol.toml.
+-- A Casty dissector for Wireshark and tshark. spec/generate.py generates the marked tables from spec/protocol.toml.
 --
 --   tshark -X lua_script:casty.lua -r capture.pcap -Y 'casty.term > 2'
 --
--- Connections are recognised by their first frame, a hello. Where that is not in the capture, or for a port that is
--- known:  -d tcp.port==8001,casty
--- A field of the specification is casty.NAME, such as casty.term; the values of users are casty.value.
+-- Connections are recognized by their first frame, a hello. If the capture lacks it, name the port
+-- instead:  -d tcp.port==8001,casty
+-- The specification's fields are named casty.NAME, such as casty.term. User values are casty.value.
 
 -- generated: tables
 local FRAME_BYTES_MAX = 16777216
@@ -214,7 +214,7 @@ local fields = {
 local own = {}
 for key, field in pairs(fields) do own[key] = field end
 for name, entry in pairs(FIELDS) do
-  -- A field of a payload that is called as a part of the frame shares its filter name.
+  -- A payload field with the same name as a header field shares its filter name.
   if not fields[name] then
     local make = ProtoField[entry[1]]
     fields[name] = make("casty." .. name, name, entry[1] == "uint64" and base.DEC or nil)
@@ -327,7 +327,7 @@ function read(data, from, depth)
   error(string.format("byte %02x begins no value", first))
 end
 
--- What a value says, in short.
+-- Summarize a value in one short string.
 
 local said
 
@@ -359,7 +359,7 @@ function said(data, node, depth)
   return tostring(node.value)
 end
 
--- From values to lines of the tree.
+-- Adding values to the protocol tree.
 
 local FITS = {
   u63 = "int", u64 = "int", bool = "bool", str = "str", bin = "bin", bin16 = "bin",
@@ -406,7 +406,7 @@ local function value_of(map, name)
   end
 end
 
--- The fields of a configuration, which is packed in a bin.
+-- Add the fields of a cluster configuration, which is msgpack nested in a bin.
 local function shown_configuration(tree, range, data, node)
   local fine, root = pcall(read, data, node.body, 1)
   if fine and root.to == node.to then
@@ -416,7 +416,7 @@ local function shown_configuration(tree, range, data, node)
   end
 end
 
--- Batches, requests and responses (spec/replicas.md). The functions with "lines" raise an error for another form.
+-- Batches, requests and responses (spec/replicas.md). The "lines" functions raise an error on malformed data.
 
 local function printable(text)
   return (text:sub(1, 80):gsub("[^ -~]", function(byte) return string.format("\\x%02x", byte:byte()) end))
@@ -431,7 +431,7 @@ local function stamp_text(stamp)
   return tostring(number(stamp, 0, 8)) .. "." .. tostring(number(stamp, 8, 8))
 end
 
--- The value that fills a bin; nil if there is none.
+-- Summarize the msgpack value in a bin, or return nil unless the bin holds exactly one.
 local function encoded_text(text)
   local fine, root = pcall(read, text, 0, 1)
   return fine and root.to == #text and said(text, root, 0) or nil
@@ -521,7 +521,7 @@ local function response_lines(tree, range, data, root)
   end
 end
 
--- Shows the value that fills a bin from an offset on.
+-- Show the msgpack value that occupies a bin from an offset to its end.
 local function shown_packed(tree, range, data, node, offset, lines, name)
   local fine, root = pcall(read, data, node.body + offset, 1)
   if not (fine and root.to == node.to and pcall(lines, tree, range, data, root)) then
@@ -608,7 +608,7 @@ local function payload_shown(tree, type, range, data)
   end
   local name, shape = TYPES[type], SHAPES[TYPES[type]]
   if not shape then
-    -- A type with forms: the hello is the one with a version.
+    -- This type has several forms. Only the hello has a version field.
     local form = "peers"
     for i = 1, root.kind == "map" and #root.children or 0, 2 do
       if root.children[i].value == "version" then form = "hello" end
@@ -656,7 +656,7 @@ local function frame(buffer, info, tree)
   return buffer:len()
 end
 
--- TCP hands on as many bytes as it is asked for; a name's length has to be known before the payload's can be read.
+-- Ask TCP for more bytes in stages, because the payload's length comes after the variable-length name.
 
 function casty.dissector(buffer, info, tree)
   local at = 0
@@ -685,7 +685,7 @@ function casty.dissector(buffer, info, tree)
   return at
 end
 
--- A hello: type 4, a short node id, a map whose fields include a version.
+-- Recognize a hello by its type 4, a short node id, and a map with a version field.
 
 local function is_hello(buffer, info, tree)
   if buffer:len() < 8 or buffer(0, 1):uint() ~= 4 then return false end

@@ -19,7 +19,7 @@ _MODULES: Final = {"decode": "codec", "encode": "codec", "follow": "show"}
 
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the command line and returns its exit status."""
+    """Run the command line and return its exit status."""
     parsed = parse(sys.argv[1:] if arguments is None else arguments)
     # A command loads only the modules that it needs.
     module = import_module(f"wire_dump.commands.{_MODULES.get(parsed.command, parsed.command)}")

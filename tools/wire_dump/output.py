@@ -10,12 +10,12 @@ from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
 from wire_dump.json_frames import frame_object, readable_object
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.requests import decode_items
 from wire_dump.read.traces import Clock
-from wire_dump.select.fields import ABOUT, SPECIFIED, is_known, shown
+from wire_dump.select.fields import METADATA_FIELDS, PAYLOAD_FIELDS, is_known, shown
 from wire_dump.terminal import printable
-from wire_dump.text import Lines, Style
+from wire_dump.text import Style, TextWriter
 
 FORMATS = "text, json, hex, or fields=NAME,NAME…"
 
@@ -29,7 +29,7 @@ class Writer(Protocol):
 def writer(form: str, style: Style, clock: Clock) -> Writer:
     """Return the writer for the format named by `-o`. Raise UsageError if the format is unknown."""
     if form == "text":
-        return Lines(style, clock)
+        return TextWriter(style, clock)
     if form == "json":
         return _JsonLines(style.detail)
     if form == "hex":
@@ -53,7 +53,7 @@ class _JsonLines:
 
 def _object(event: Event) -> dict[str, Any] | None:
     match event:
-        case Seen():
+        case FrameEvent():
             frame = frame_object(event.frame)
             head: dict[str, Any] = {
                 "number": event.number,
@@ -72,7 +72,7 @@ def _object(event: Event) -> dict[str, Any] | None:
             if items:
                 head[message.kind.lower()] = readable_object(items)
             return head | frame
-        case Trouble():
+        case BadBytes():
             wrong: dict[str, Any] = {"offset": event.offset, "expected": event.expected, "got": event.got}
             wrong |= {"bytes": event.data.hex(), "start": event.start, "end": event.end, "next": event.next}
             wrong |= {"serious": event.serious}
@@ -104,9 +104,9 @@ class _HexLines:
     """A writer that prints each frame as a line of hex, and unreadable bytes as comments."""
 
     def lines(self, event: Event) -> Iterator[str]:
-        if isinstance(event, Seen):
+        if isinstance(event, FrameEvent):
             yield event.frame.encode().hex()
-        elif isinstance(event, Trouble):
+        elif isinstance(event, BadBytes):
             yield printable(f"# offset {event.offset}: expected {event.expected}; got {event.got}")
 
 
@@ -116,10 +116,10 @@ class _Columns:
     def __init__(self, names: Sequence[str]) -> None:
         for name in names:
             if not is_known(name):
-                known = ", ".join([*ABOUT, *sorted(SPECIFIED)])
+                known = ", ".join([*METADATA_FIELDS, *sorted(PAYLOAD_FIELDS)])
                 raise UsageError(f"-o fields={name}: unknown field; expected one of {known}")
         self._names = names
 
     def lines(self, event: Event) -> Iterator[str]:
-        if isinstance(event, Seen):
+        if isinstance(event, FrameEvent):
             yield "\t".join(printable(shown(event, name)) for name in self._names)

@@ -13,7 +13,7 @@ from conformance.wire.describe import details, expanded_values, hexdump, tree
 from conformance.wire.frame import Frame
 from conformance.wire.problem import PayloadError
 from conformance.wire.replicas import batch_lines
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.traces import Clock
 from wire_dump.terminal import printable
 
@@ -22,7 +22,13 @@ _NODE_WIDTH_MAX: Final = 21
 """The maximum width of a node column, which fits any IPv4 address and port. Longer names overflow it."""
 _FRAME_BYTES_SHOWN: Final = 4096
 
-_RED, _GREEN, _YELLOW, _BLUE, _MAGENTA, _CYAN, _DIM = "31", "32", "33", "34", "35", "36", "2"
+_RED = "31"
+_GREEN = "32"
+_YELLOW = "33"
+_BLUE = "34"
+_MAGENTA = "35"
+_CYAN = "36"
+_DIM = "2"
 _COLOURS: Final = {
     p.VOTE_REQUEST: _YELLOW,
     p.VOTE_RESPONSE: _YELLOW,
@@ -73,7 +79,7 @@ type _Line = Sequence[str | _Painted]
 _INDENT: Final = " " * 12
 
 
-class Lines:
+class TextWriter:
     """A writer that formats events as aligned text. The node columns widen to fit the longest name so far."""
 
     def __init__(self, style: Style, clock: Clock) -> None:
@@ -85,7 +91,7 @@ class Lines:
     def lines(self, event: Event) -> Iterator[str]:
         """Yield the lines for one event, or nothing if the detail level hides it."""
         lines: Iterable[_Line]
-        if isinstance(event, Seen) and self._style.characters_max is not None:
+        if isinstance(event, FrameEvent) and self._style.characters_max is not None:
             with expanded_values():
                 lines = list(self._event(event))
         else:
@@ -102,46 +108,46 @@ class Lines:
 
     def _event(self, event: Event) -> Iterator[_Line]:
         match event:
-            case Seen():
+            case FrameEvent():
                 yield from self._frame(event)
-            case Trouble():
-                yield from self._trouble(event)
+            case BadBytes():
+                yield from self._bad_bytes(event)
             case Marked(_, node, name, text):
-                said = " ".join(filter(None, (f"{node}:" if node else "", name, text)))
-                yield [f"{self._time(event.time)} ", _Painted(f"── {said}", _MAGENTA)]
+                summary = " ".join(filter(None, (f"{node}:" if node else "", name, text)))
+                yield [f"{self._time(event.time)} ", _Painted(f"── {summary}", _MAGENTA)]
             case Opened(_, connection, dialler, listener, lane) if self._style.detail >= 4:
-                said = f"connection {connection} opened" + (f", lane {lane}" if lane else "")
-                yield [f"{self._time(event.time)} {self._route(dialler, listener)} ", _Painted(said, _DIM)]
+                summary = f"connection {connection} opened" + (f", lane {lane}" if lane else "")
+                yield [f"{self._time(event.time)} {self._route(dialler, listener)} ", _Painted(summary, _DIM)]
             case Closed(_, connection, source, how) if self._style.detail >= 4:
-                said = f"connection {connection} closed: {how}"
-                yield [f"{self._time(event.time)} {self._route(source, None)} ", _Painted(said, _DIM)]
+                summary = f"connection {connection} closed: {how}"
+                yield [f"{self._time(event.time)} {self._route(source, None)} ", _Painted(summary, _DIM)]
             case _:
                 return
 
-    def _frame(self, event: Seen) -> Iterator[_Line]:
+    def _frame(self, event: FrameEvent) -> Iterator[_Line]:
         frame = event.frame
         detail = self._style.detail
         decoded = event.decoded if detail else None
         colour = _COLOURS.get(frame.type, _BLUE if frame.type in p.TYPE_NAMES else _RED)
-        said: str | _Painted
+        summary: str | _Painted
         if isinstance(decoded, PayloadError):
-            said = _Painted(_problem(decoded), _RED)
+            summary = _Painted(_problem(decoded), _RED)
             colour = _RED
         else:
-            text = self._cut(details(decoded)) if decoded else ""
-            said = _Painted(text, _DIM) if " heartbeat " in text else text
+            text = self._truncate(details(decoded)) if decoded else ""
+            summary = _Painted(text, _DIM) if " heartbeat " in text else text
         name = frame.kind if decoded is None or isinstance(decoded, PayloadError) else decoded.kind
         kind = _Painted(f"{name:<{_KIND_WIDTH}}", colour)
         fate = "" if event.fate == "passed" else _Painted(f"  {event.fate.upper()}", _RED)
         end = _Painted(f"<{event.size:,} B #{event.number}>", _DIM)
         start = f"{self._time(event.time)} {self._route(event.source, event.target)} "
-        yield [start, kind, " ", said, fate, "  ", end]
+        yield [start, kind, " ", summary, fate, "  ", end]
         if isinstance(decoded, PayloadError):
             yield from self._excerpt(frame, decoded)
         if detail >= 2:
             yield from self._fields(frame)
         if (detail >= 2 or self._style.writes) and not isinstance(event.decoded, PayloadError):
-            yield from ([_INDENT, self._cut(line)] for line in batch_lines(event.decoded))
+            yield from ([_INDENT, self._truncate(line)] for line in batch_lines(event.decoded))
         if detail >= 3:
             yield from self._bytes(frame)
 
@@ -151,7 +157,7 @@ class Lines:
 
     def _fields(self, frame: Frame) -> Iterator[_Line]:
         for line in tree(frame):
-            text = self._cut(line.text)
+            text = self._truncate(line.text)
             shown = line.path or ("payload" if line.depth == 0 else "")
             yield [_INDENT, _Painted(f"{line.start:04x}", _DIM), f" {'  ' * line.depth}{shown} = {text}"]
 
@@ -162,12 +168,12 @@ class Lines:
         if len(data) > _FRAME_BYTES_SHOWN:
             yield [_INDENT, f"… {len(data) - _FRAME_BYTES_SHOWN:,} more bytes"]
 
-    def _trouble(self, event: Trouble) -> Iterator[_Line]:
-        said = f"offset {event.offset:,}: expected {event.expected}; got {event.got}"
+    def _bad_bytes(self, event: BadBytes) -> Iterator[_Line]:
+        summary = f"offset {event.offset:,}: expected {event.expected}; got {event.got}"
         mark = "!!" if event.serious else "--"
         colour = _RED if event.serious else _YELLOW
         route = self._route(event.source, event.target)
-        yield [f"{self._time(event.time)} {route} ", _Painted(f"{mark} {said}", colour)]
+        yield [f"{self._time(event.time)} {route} ", _Painted(f"{mark} {summary}", colour)]
         if event.text:
             # Escapes are longer than the characters that they replace, and would misalign the carets.
             yield [_INDENT, "".join(c if c.isprintable() else " " for c in event.text)]
@@ -182,12 +188,14 @@ class Lines:
     def _route(self, source: str | None, target: str | None) -> str:
         if source is None and target is None:
             return " " * (2 * self._width + 3) if self._width > 2 else ""
-        left, right = printable(source or "?"), printable(target or "?")
+        left = printable(source or "?")
+        right = printable(target or "?")
         self._width = max(self._width, *(min(len(name), _NODE_WIDTH_MAX) for name in (left, right)))
         return f"{left:>{self._width}} → {right:<{self._width}}"
 
     def _time(self, time: float) -> str:
-        last, self._last = self._last, time
+        last = self._last
+        self._last = time
         if self._style.times == "abs" and self._clock.began is not None:
             try:
                 return (self._clock.began + timedelta(seconds=time)).strftime("%Y-%m-%d %H:%M:%S.%f")
@@ -195,9 +203,9 @@ class Lines:
                 return f"[{time:11.6f}]"
         return f"[{time - last if self._style.times == 'delta' else time:11.6f}]"
 
-    def _cut(self, text: str) -> str:
-        most = self._style.characters_max
-        return text if most is None or len(text) <= most else text[:most] + "…"
+    def _truncate(self, text: str) -> str:
+        limit = self._style.characters_max
+        return text if limit is None or len(text) <= limit else text[:limit] + "…"
 
 
 def _problem(problem: PayloadError) -> str:

@@ -44,7 +44,7 @@ _NASTY: Final = (
 _NUMBERS: Final = (0, 1, 2, 4, 0x7F, 0x80, 0xFF)
 
 
-def worse(rng: random.Random, data: bytes, times: int) -> bytes:
+def mutate(rng: random.Random, data: bytes, times: int) -> bytes:
     """Return `data` after `times` random overwrites, insertions, deletions or truncations."""
     out = bytearray(data)
     for _ in range(times):
@@ -65,7 +65,7 @@ def worse(rng: random.Random, data: bytes, times: int) -> bytes:
     return bytes(out)
 
 
-def worse_frame(rng: random.Random, frame: Frame) -> bytes:
+def mutate_frame(rng: random.Random, frame: Frame) -> bytes:
     """Encode a frame, usually with a random mutation of its type, name, length or payload."""
     wire = frame.encode()
     match rng.randrange(9):
@@ -77,21 +77,21 @@ def worse_frame(rng: random.Random, frame: Frame) -> bytes:
             name = rng.choice((b"", b"\xff", b"x" * 300, b"\x1b[2J", "é".encode(), frame.name))
             return Frame(frame.type, name, frame.payload).encode()
         case 2:
-            return Frame(frame.type, frame.name, worse(rng, frame.payload, 1)).encode()
+            return Frame(frame.type, frame.name, mutate(rng, frame.payload, 1)).encode()
         case 3:
             return Frame(frame.type, frame.name, rng.choice((b"", b"\xc0", b"\x80", b"\x90", *_NASTY))).encode()
         case 4 | 5:
-            return Frame(frame.type, frame.name, _worse_payload(rng, frame)).encode()
+            return Frame(frame.type, frame.name, _mutate_payload(rng, frame)).encode()
         case 6:
             at = 3 + len(frame.name)
             return wire[:at] + struct.pack(">I", rng.choice((0, 1 << 20, 1 << 24, 0xFFFFFFFF))) + wire[at + 4 :]
         case 7:
-            return Frame(frame.type, frame.name, _wider(rng, frame.payload)).encode()
+            return Frame(frame.type, frame.name, _widen_encoding(rng, frame.payload)).encode()
         case _:
             return wire
 
 
-def _wider(rng: random.Random, payload: bytes) -> bytes:
+def _widen_encoding(rng: random.Random, payload: bytes) -> bytes:
     """Re-encode one random value in a msgpack payload with a wider, non-canonical format."""
     try:
         nodes = [read(payload)]
@@ -100,7 +100,8 @@ def _wider(rng: random.Random, payload: bytes) -> bytes:
     for node in nodes:
         nodes.extend(node.children)
     at = rng.choice(nodes).start
-    first, rest = payload[at], payload[at + 1 :]
+    first = payload[at]
+    rest = payload[at + 1 :]
     match first:
         case _ if first < 0x80 or first >= 0xE0:
             head = struct.pack(">Bq", 0xD3, first if first < 0x80 else first - 256)
@@ -115,13 +116,13 @@ def _wider(rng: random.Random, payload: bytes) -> bytes:
     return payload[:at] + head + rest
 
 
-def _worse_payload(rng: random.Random, frame: Frame) -> bytes:
+def _mutate_payload(rng: random.Random, frame: Frame) -> bytes:
     """Return a frame's payload with one field removed, duplicated or changed, or an unknown field added."""
     if frame.type == ACTOR_MSG:
         return _packed(odd_value(rng))
     found: Any = payload_object(frame.payload)
     if not isinstance(found, dict) or not found or any(key.startswith("$") for key in found):
-        return worse(rng, frame.payload, 1)
+        return mutate(rng, frame.payload, 1)
     value = cast("dict[str, Any]", found)
     name = rng.choice(list(value))
     match rng.randrange(5):
@@ -130,7 +131,7 @@ def _worse_payload(rng: random.Random, frame: Frame) -> bytes:
         case _ if isinstance(value[name], int) and rng.random() < 0.5:
             value[name] = rng.choice(_INTEGERS)
         case _ if isinstance(value[name], list) and value[name] and rng.random() < 0.7:
-            value[name][-1] = _worse_element(rng, value[name][-1])
+            value[name][-1] = _mutate_element(rng, value[name][-1])
         case 0:
             del value[name]
         case 1:
@@ -150,7 +151,7 @@ def _packed(value: Any) -> bytes:
     return frame_of({"type": ACTOR_MSG, "payload": value}).payload
 
 
-def _worse_element(rng: random.Random, element: Any) -> Any:
+def _mutate_element(rng: random.Random, element: Any) -> Any:
     """Replace one field of a struct, or the tail of a list, with an unexpected value."""
     if isinstance(element, dict) and element and "$" not in "".join(element):
         struct = cast("dict[str, Any]", element)
@@ -213,7 +214,7 @@ def packets(rng: random.Random, stream: bytes) -> list[bytes]:
         out[:0] = [_segment(rng, b"", start, 2, back=False), _segment(rng, b"", 0, 18, back=True)]
     if rng.random() < 0.5:
         out.append(_segment(rng, b"", start + 1 + len(stream), rng.choice((17, 4, 2)), back=rng.random() < 0.2))
-    return [worse(rng, packet, 1) if rng.random() < 0.05 else packet for packet in out]
+    return [mutate(rng, packet, 1) if rng.random() < 0.05 else packet for packet in out]
 
 
 _LINKS: Final[tuple[tuple[int, bytes], ...]] = (
@@ -269,13 +270,13 @@ def trace(rng: random.Random, frames: Sequence[Frame], stream: bytes) -> bytes:
     lines: list[dict[str, Any]] = [{"casty-trace": 1, "began": "2026-01-01T00:00:00+00:00"}]
     lines.append({"t": 0, "event": "opened", "conn": 1, "dialler": "n1", "listener": "n2", "lane": None})
     if rng.random() < 0.5:
-        said = [("n1", "n2", frame.encode()) for frame in frames]
+        sent = [("n1", "n2", frame.encode()) for frame in frames]
     else:
-        said = [
-            (source, target, worse_frame(rng, frame) if rng.random() < 0.1 else frame.encode())
+        sent = [
+            (source, target, mutate_frame(rng, frame) if rng.random() < 0.1 else frame.encode())
             for source, target, frame in conversation(rng)
         ]
-    for number, (name, target, data) in enumerate(said):
+    for number, (name, target, data) in enumerate(sent):
         source, connection = (rng.choice((None, name)), rng.choice((1, 2))) if rng.random() < 0.1 else (name, 1)
         fate = rng.choice(("passed", "passed", "passed", "dropped", "held"))
         ends = {"conn": connection, "from": source, "to": target}
@@ -319,9 +320,9 @@ def hex_text(rng: random.Random, stream: bytes) -> bytes:
 def damaged_input(rng: random.Random) -> bytes:
     """Generate one fuzzer input: a few possibly mutated frames in a randomly chosen file format."""
     frames = some_frames(rng)
-    stream = b"".join(worse_frame(rng, frame) if rng.random() < 0.5 else frame.encode() for frame in frames)
+    stream = b"".join(mutate_frame(rng, frame) if rng.random() < 0.5 else frame.encode() for frame in frames)
     if rng.random() < 0.15:
-        stream = worse(rng, stream, 2)
+        stream = mutate(rng, stream, 2)
     if rng.random() < 0.001:
         return large_frame(rng, 1 << 20) + stream
     if rng.random() < 0.003:
@@ -333,5 +334,5 @@ def damaged_input(rng: random.Random) -> bytes:
         3: lambda: capture_ng(rng, stream),
     }.get(rng.randrange(7), lambda: capture(rng, stream))()
     if rng.random() < 0.25:
-        return worse(rng, data, rng.randint(1, 3))
-    return worse(rng, data[:64], 1) + data[64:] if rng.random() < 0.1 else data
+        return mutate(rng, data, rng.randint(1, 3))
+    return mutate(rng, data[:64], 1) + data[64:] if rng.random() < 0.1 else data

@@ -26,7 +26,7 @@ from conformance.trace.invariants import Checker, attribution
 from conformance.trace.timeline import build_timeline
 from conformance.trace.timeline_rows import Arrow
 from conformance.wire.message import check as problems_of
-from tests.tools.wire_dump.damage import damaged_input, worse
+from tests.tools.wire_dump.damage import damaged_input, mutate
 from tests.tools.wire_dump.valid_frames import some_frames
 from wire_dump.commands import stats
 from wire_dump.commands.stats import Totals
@@ -34,12 +34,12 @@ from wire_dump.errors import FilterError, UsageError
 from wire_dump.json_frames import frame_object, frame_of
 from wire_dump.output import writer
 from wire_dump.read import connections, fragments, naming, reassembly, stream, traces
-from wire_dump.read.events import Event, Seen, records
+from wire_dump.read.events import Event, FrameEvent, records
 from wire_dump.read.input import Input
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, source_of
 from wire_dump.select.filters import parse
-from wire_dump.select.redaction import parse_marks, redacted
+from wire_dump.select.redaction import parse_redactions, redacted
 from wire_dump.text import Style
 
 SECONDS_MAX: Final = 5.0
@@ -62,7 +62,7 @@ _EXPRESSIONS: Final = (
     "value contains 1 or last_log_index == term or type in (RV, VR)",
     "(" * 100 + "term",
 )
-_MARKS: Final[tuple[list[str], ...]] = (["$kv.value"], ["*.*"], ["counter.amount", "$kv.op"], [])
+_REDACTIONS: Final[tuple[list[str], ...]] = (["$kv.value"], ["*.*"], ["counter.amount", "$kv.op"], [])
 
 
 def read(rng: random.Random, data: bytes) -> int:
@@ -91,14 +91,14 @@ def _read(rng: random.Random, data: bytes) -> int:
 
 _LOW: Final = (
     (connections, "CONNECTIONS_MAX", 1),
-    (connections, "HELD_BYTES_MAX", 60),
+    (connections, "BUFFERED_BYTES_MAX", 60),
     (reassembly, "WAITING_BYTES_MAX", 100),
     (reassembly, "WINDOW_BYTES_MAX", 100),
     (fragments, "UNFINISHED_MAX", 1),
     (stream, "SEARCHED_BYTES_MAX", 100),
     (naming, "KNOWN_MAX", 1),
     (traces, "CONNECTIONS_MAX", 1),
-    (stats, "OPEN_MAX", 1),
+    (stats, "IN_FLIGHT_MAX", 1),
     (stats, "PAIRS_MAX", 1),
     (attribution, "CONNECTIONS_MAX", 1),
     (naming, "LOOK_AHEAD_EVENTS", 1),
@@ -116,7 +116,8 @@ def _lower_limits() -> Generator[None]:
 
 def _read_further(rng: random.Random, events: list[Event]) -> None:
     wanted = parse(rng.choice(_EXPRESSIONS[:-1]))
-    totals, checker = Totals(), Checker(complete=rng.random() < 0.5)
+    totals = Totals()
+    checker = Checker(complete=rng.random() < 0.5)
     for event in events:
         wanted(event)
         totals.add(event)
@@ -126,32 +127,32 @@ def _read_further(rng: random.Random, events: list[Event]) -> None:
         try:
             checker.feed(record)
         except ValueError:
-            pass  # a mark of the suite that makes no sense
+            pass  # a malformed trace event
     timeline = build_timeline(records(events), everything=rng.random() < 0.5)
     assert all(row.source in timeline.nodes for row in timeline.rows if isinstance(row, Arrow))
     for event in events:
-        if isinstance(event, Seen):
+        if isinstance(event, FrameEvent):
             problems_of(event.frame, first=rng.choice((None, True, False)))
             again = frame_of(json.loads(json.dumps(frame_object(event.frame))))
             assert again.type == event.frame.type
-    list(redacted(events, parse_marks(rng.choice(_MARKS))))
+    list(redacted(events, parse_redactions(rng.choice(_REDACTIONS))))
 
 
-def expression(rng: random.Random) -> None:
+def fuzz_filter(rng: random.Random) -> None:
     """Parse a mutated filter expression, which may fail only with FilterError."""
-    text = worse(rng, rng.choice(_EXPRESSIONS).encode(), rng.randint(0, 2)).decode("utf-8", "replace")
+    text = mutate(rng, rng.choice(_EXPRESSIONS).encode(), rng.randint(0, 2)).decode("utf-8", "replace")
     try:
         parse(text)
     except FilterError:
         pass
 
 
-def written(rng: random.Random) -> None:
+def fuzz_arguments(rng: random.Random) -> None:
     """Parse a mutated JSON frame and `--names` value, which may fail only with a usage or JSON error."""
     text = json.dumps(frame_object(rng.choice(some_frames(rng))))
     try:
-        frame_of(json.loads(worse(rng, text.encode(), rng.randint(1, 2)).decode("utf-8", "replace")))
-        parse_names(worse(rng, b"n1=127.0.0.1:1,n2=2", 1).decode("utf-8", "replace"))
+        frame_of(json.loads(mutate(rng, text.encode(), rng.randint(1, 2)).decode("utf-8", "replace")))
+        parse_names(mutate(rng, b"n1=127.0.0.1:1,n2=2", 1).decode("utf-8", "replace"))
     except (UsageError, json.JSONDecodeError):
         pass
 
@@ -186,8 +187,8 @@ def try_one(seed: int, number: int, counts: Counter[str]) -> str:
     signal.setitimer(signal.ITIMER_PROF, SECONDS_MAX)
     try:
         if number % 20 == 0:
-            expression(rng)
-            written(rng)
+            fuzz_filter(rng)
+            fuzz_arguments(rng)
         counts["events"] += read(rng, damaged_input(rng))
     except Exception as error:
         return f"{type(error).__name__}: {error}"

@@ -8,13 +8,18 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from tests.tools.wire_dump.samples import hello
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.input import Input
 from wire_dump.read.sources import source_of
 
-FIN, SYN, RST, ACK = 1, 2, 4, 16
-HERE, THERE = b"\x0a\0\0\1", b"\x0a\0\0\2"
-HERE6, THERE6 = bytes(15) + b"\1", bytes(15) + b"\2"
+FIN = 1
+SYN = 2
+RST = 4
+ACK = 16
+CLIENT_IP = b"\x0a\0\0\1"
+SERVER_IP = b"\x0a\0\0\2"
+CLIENT_IP6 = bytes(15) + b"\1"
+SERVER_IP6 = bytes(15) + b"\2"
 
 
 class Packet(NamedTuple):
@@ -51,13 +56,13 @@ def ipv4(
 ) -> bytes:
     """Build an IPv4 packet from the client to the server, or in the opposite direction if `back` is true."""
     size = 20 + len(content) if total is None else total
-    ends = (THERE, HERE) if back else (HERE, THERE)
+    ends = (SERVER_IP, CLIENT_IP) if back else (CLIENT_IP, SERVER_IP)
     return struct.pack(">BBHHHBBH4s4s", 0x45, 0, size, identity, fragment, 64, protocol, 0, *ends) + content
 
 
 def ipv6(content: bytes, *, back: bool = False, following: int = 6) -> bytes:
     """Build an IPv6 packet from the client to the server, or in the opposite direction if `back` is true."""
-    ends = (THERE6, HERE6) if back else (HERE6, THERE6)
+    ends = (SERVER_IP6, CLIENT_IP6) if back else (CLIENT_IP6, SERVER_IP6)
     return struct.pack(">IHBB16s16s", 6 << 28, len(content), following, 64, *ends) + content
 
 
@@ -72,9 +77,9 @@ def pcap(packets: Iterable[Packet], link: int = 101, *, order: str = "<", nano: 
     magic, tick = (0xA1B23C4D, 1) if nano else (0xA1B2C3D4, 1000)
     out = [struct.pack(order + "IHHiIII", magic, 2, 4, 0, 0, 65535, link)]
     for data, nanoseconds, captured in packets:
-        there = data if captured is None else data[:captured]
+        stored = data if captured is None else data[:captured]
         seconds, rest = divmod(nanoseconds, 1_000_000_000)
-        out.append(struct.pack(order + "IIII", seconds, rest // tick, len(there), len(data)) + there)
+        out.append(struct.pack(order + "IIII", seconds, rest // tick, len(stored), len(data)) + stored)
     return b"".join(out)
 
 
@@ -98,10 +103,10 @@ def interface(link: int = 101, order: str = "<", snap: int = 0, options: bytes =
 def enhanced(packet: Packet, order: str = "<", number: int = 0, ticks_a_second: int = 1_000_000) -> bytes:
     """Build a pcapng Enhanced Packet Block for the interface with the given number."""
     data, nanoseconds, captured = packet
-    there = data if captured is None else data[:captured]
+    stored = data if captured is None else data[:captured]
     ticks = nanoseconds * ticks_a_second // 1_000_000_000
-    head = struct.pack(order + "IIIII", number, ticks >> 32, ticks & 0xFFFFFFFF, len(there), len(data))
-    return block(6, head + there, order)
+    head = struct.pack(order + "IIIII", number, ticks >> 32, ticks & 0xFFFFFFFF, len(stored), len(data))
+    return block(6, head + stored, order)
 
 
 def simple_packet(data: bytes, order: str) -> bytes:
@@ -119,35 +124,35 @@ def events(data: bytes, **options: Any) -> list[Event]:
     return list(source_of(Input(io.BytesIO(data)), **options).events)
 
 
-def opened(data: bytes) -> tuple[list[Event], str]:
+def read_with_skips(data: bytes) -> tuple[list[Event], str]:
     """Read an input, and return its events and wire-dump's summary of what it skipped."""
     source = source_of(Input(io.BytesIO(data)))
     return list(source.events), source.unread.text()
 
 
-def seen(data: bytes, **options: Any) -> list[Seen]:
+def frame_events(data: bytes, **options: Any) -> list[FrameEvent]:
     """Read an input, and return only its frame events."""
-    return [event for event in events(data, **options) if isinstance(event, Seen)]
+    return [event for event in events(data, **options) if isinstance(event, FrameEvent)]
 
 
 def all_frames(data: bytes) -> list[bytes]:
     """Return the encoded frames of an input, asserting that nothing in it was unreadable or skipped."""
-    found, unread = opened(data)
-    assert (troubles(found), unread) == ([], "")
+    found, unread = read_with_skips(data)
+    assert (bad_regions(found), unread) == ([], "")
     return frames(found)
 
 
 def frames(found: Iterable[Event]) -> list[bytes]:
     """Return the encoded bytes of each frame among the events."""
-    return [event.frame.encode() for event in found if isinstance(event, Seen)]
+    return [event.frame.encode() for event in found if isinstance(event, FrameEvent)]
 
 
-def troubles(found: Iterable[Event]) -> list[Trouble]:
+def bad_regions(found: Iterable[Event]) -> list[BadBytes]:
     """Return the events that report unreadable bytes."""
-    return [event for event in found if isinstance(event, Trouble)]
+    return [event for event in found if isinstance(event, BadBytes)]
 
 
-class Talk:
+class TcpBuilder:
     """A chainable builder for the packets of one TCP connection. `back=True` selects the server's direction."""
 
     def __init__(self, start: int = 1000) -> None:
@@ -155,33 +160,35 @@ class Talk:
         self.packets: list[Packet] = []
         self._time = 0
 
-    def open(self) -> Talk:
+    def open(self) -> TcpBuilder:
         """Add the SYN and SYN-ACK of the TCP handshake."""
         self._add(segment(sequence=self.next[False], flags=SYN), back=False)
         self._add(segment(sequence=self.next[True], flags=SYN | ACK, ports=(8001, 50000)), back=True)
         self.next = {back: number + 1 for back, number in self.next.items()}
         return self
 
-    def greet(self) -> Talk:
+    def greet(self) -> TcpBuilder:
         """Add the TCP handshake, followed by hello frames from the client n1 and the server n2."""
-        return self.open().say(hello("n1")).say(hello("n2"), back=True)
+        return self.open().send(hello("n1")).send(hello("n2"), back=True)
 
-    def say(self, data: bytes, *, back: bool = False, captured: int | None = None) -> Talk:
+    def send(self, data: bytes, *, back: bool = False, captured: int | None = None) -> TcpBuilder:
         """Add a segment with the next bytes of one direction. `captured` truncates its payload in
         the capture.
         """
-        self.again(data, self.next[back], back=back, captured=captured)
+        self.send_at(data, self.next[back], back=back, captured=captured)
         self.next[back] += len(data)
         return self
 
-    def skip(self, size: int, *, back: bool = False) -> Talk:
+    def skip(self, size: int, *, back: bool = False) -> TcpBuilder:
         """Advance the sequence number by `size` bytes without adding a packet, as if the capture
         had missed it.
         """
         self.next[back] += size
         return self
 
-    def again(self, data: bytes, sequence: int, *, back: bool = False, captured: int | None = None) -> Talk:
+    def send_at(
+        self, data: bytes, sequence: int, *, back: bool = False, captured: int | None = None
+    ) -> TcpBuilder:
         """Add a segment at an arbitrary sequence number, without advancing the stream."""
         ports = (8001, 50000) if back else (50000, 8001)
         size = None if captured is None else 40 + captured
@@ -190,13 +197,13 @@ class Talk:
         )
         return self
 
-    def end(self, *, back: bool = False, flags: int = FIN | ACK) -> Talk:
+    def end(self, *, back: bool = False, flags: int = FIN | ACK) -> TcpBuilder:
         """Add an empty segment that closes one direction, with a FIN unless `flags` says otherwise."""
         ports = (8001, 50000) if back else (50000, 8001)
         self._add(segment(sequence=self.next[back], flags=flags, ports=ports), back=back)
         return self
 
-    def later(self, seconds: float) -> Talk:
+    def later(self, seconds: float) -> TcpBuilder:
         """Advance the clock that timestamps the following packets."""
         self._time += round(seconds * 1_000_000_000)
         return self

@@ -11,7 +11,7 @@ import pytest
 from wire_dump.cli import main
 
 
-class Told(NamedTuple):
+class CommandResult(NamedTuple):
     """The exit status, standard output and standard error of a command."""
 
     status: int
@@ -32,7 +32,7 @@ class Tool:
     file: Path
     capsys: pytest.CaptureFixture[str]
 
-    def __call__(self, *arguments: object) -> Told:
+    def __call__(self, *arguments: object) -> CommandResult:
         for each in arguments:
             if isinstance(each, bytes):
                 self.file.write_bytes(each)
@@ -40,4 +40,4 @@ class Tool:
             status = main([str(self.file if isinstance(each, bytes) else each) for each in arguments])
         except SystemExit as end:
             status = int(end.code or 0)
-        return Told(status, *self.capsys.readouterr())
+        return CommandResult(status, *self.capsys.readouterr())

@@ -30,7 +30,7 @@ from tests.tools.wire_dump.test_replicas import (
 )
 from wire_dump.json_frames import frame_of
 from wire_dump.output import writer
-from wire_dump.read.events import Seen
+from wire_dump.read.events import FrameEvent
 from wire_dump.read.traces import Clock
 from wire_dump.select import actors
 from wire_dump.select.actors import ActorTracker
@@ -40,9 +40,9 @@ from wire_dump.text import Style
 SHOP = DATA / "shop.pcap.gz"
 
 
-def label(tracker: ActorTracker, sent: Message, route: str = "ab", connection: int = 1) -> Seen:
-    event = tracker.label(Seen(0.0, connection, route[0], route[1], encode(sent), 0))
-    assert isinstance(event, Seen)
+def label(tracker: ActorTracker, sent: Message, route: str = "ab", connection: int = 1) -> FrameEvent:
+    event = tracker.label(FrameEvent(0.0, connection, route[0], route[1], encode(sent), 0))
+    assert isinstance(event, FrameEvent)
     return event
 
 
@@ -129,6 +129,8 @@ def test_damaged_requests_responses_and_batches_raise_nothing() -> None:
         for _ in range(100):
             payload = bytearray(frame.payload)
             payload[random.randrange(len(payload))] = random.randrange(256)
-            event = tracker.label(Seen(0.0, 1, "a", "a", Frame(frame.type, frame.name, bytes(payload)), 0))
+            event = tracker.label(
+                FrameEvent(0.0, 1, "a", "a", Frame(frame.type, frame.name, bytes(payload)), 0)
+            )
             wanted(event)
             assert all(list(each.lines(event)) for each in writers)

@@ -15,30 +15,30 @@ from tests.tools.wire_dump.packets import (
     RST,
     SYN,
     Packet,
-    Talk,
+    TcpBuilder,
+    bad_regions,
     block,
     enhanced,
     ethernet,
     events,
+    frame_events,
     frames,
     interface,
     ipv4,
     old_packet,
-    opened,
     pcap,
+    read_with_skips,
     section,
-    seen,
     segment,
     simple_packet,
-    troubles,
 )
 from tests.tools.wire_dump.samples import answer, heartbeat, hello
 from wire_dump.errors import SourceError
 from wire_dump.read.capture import PACKET_BYTES_MAX
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.events import BadBytes, FrameEvent
 
-SAID = hello("n1") + heartbeat("n1", 1)
-PLAIN = [ipv4(segment(sequence=9, flags=SYN)), ipv4(segment(SAID, 10))]
+SENT = hello("n1") + heartbeat("n1", 1)
+PLAIN = [ipv4(segment(sequence=9, flags=SYN)), ipv4(segment(SENT, 10))]
 
 
 @pytest.mark.parametrize("order", ["<", ">"])
@@ -46,7 +46,7 @@ PLAIN = [ipv4(segment(sequence=9, flags=SYN)), ipv4(segment(SAID, 10))]
 def test_times_are_right_in_both_byte_orders_and_resolutions(order: str, nano: bool) -> None:
     """Event times are measured from the first packet of the capture."""
     packets = [Packet(PLAIN[0], 5_000_000_000), Packet(PLAIN[1], 5_250_001_000)]
-    times = [event.time for event in seen(pcap(packets, order=order, nano=nano))]
+    times = [event.time for event in frame_events(pcap(packets, order=order, nano=nano))]
     assert times == pytest.approx([0.250001, 0.250001], abs=1e-9)
 
 
@@ -67,7 +67,7 @@ def test_pcapng_gives_the_same_frames(order: str) -> None:
         + section(order)
         + interface(101, order, snap=65535)
         + simple_packet(ipv4(segment(heartbeat("n1", 1), 10 + len(hello("n1")))), order)
-        + old_packet(ipv4(segment(heartbeat("n1", 2), 10 + len(SAID))), order)
+        + old_packet(ipv4(segment(heartbeat("n1", 2), 10 + len(SENT))), order)
     )
     assert frames(events(data)) == [hello("n1"), heartbeat("n1", 1), heartbeat("n1", 2)]
 
@@ -110,7 +110,7 @@ def test_a_damaged_file_is_reported_and_reading_ends(name: str) -> None:
     """The last event of a corrupt capture says what was expected, and that the rest of the file was skipped."""
     data, expected = DAMAGED[name]
     last = events(data)[-1]
-    assert isinstance(last, Trouble)
+    assert isinstance(last, BadBytes)
     assert expected in last.expected
     assert last.next == "the rest of the file is not read"
 
@@ -118,51 +118,51 @@ def test_a_damaged_file_is_reported_and_reading_ends(name: str) -> None:
 def test_other_packets_than_tcp_are_skipped_and_counted() -> None:
     """UDP, empty and truncated packets are counted as skipped, and do not disturb the TCP stream."""
     other = [ipv4(b"datagram", protocol=17), b"", b"\x45", ipv4(segment(b"x")[:12])]
-    found, unread = opened(pcap(map(Packet, [*other, *PLAIN])))
-    assert (len(frames(found)), troubles(found)) == (2, [])
+    found, unread = read_with_skips(pcap(map(Packet, [*other, *PLAIN])))
+    assert (len(frames(found)), bad_regions(found)) == (2, [])
     assert unread == "3 packets with a truncated header, 1 packet of UDP"
 
 
 def test_headers_with_wrong_lengths_are_refused() -> None:
     """A TCP segment is skipped if its header length is below 20 bytes or extends beyond the packet."""
-    short = bytearray(segment(SAID, 10))
+    short = bytearray(segment(SENT, 10))
     short[12] = 0x40
     long = bytearray(segment(b"", 10))
     long[12] = 0xF0
-    found, unread = opened(pcap([Packet(ipv4(bytes(short))), Packet(ipv4(bytes(long)))]))
+    found, unread = read_with_skips(pcap([Packet(ipv4(bytes(short))), Packet(ipv4(bytes(long)))]))
     assert (found, unread) == ([], "2 packets with an inconsistent TCP header")
 
 
 def test_a_snap_length_damages_only_truncated_frames() -> None:
     """A truncated frame's header gives its length, so reading resumes at the next frame."""
     long = hello("n1") + heartbeat("n1", 1)
-    talk = Talk().open().say(long, captured=len(hello("n1")) + 30).say(heartbeat("n1", 2)).end()
-    found = events(talk.file())
+    tcp = TcpBuilder().open().send(long, captured=len(hello("n1")) + 30).send(heartbeat("n1", 2)).end()
+    found = events(tcp.file())
     assert frames(found) == [hello("n1"), heartbeat("n1", 2)]
-    [trouble] = troubles(found)
-    assert trouble.expected == f"all {len(heartbeat('n1', 1))} bytes of this APPEND_ENTRIES_REQ"
-    assert trouble.offset == len(hello("n1"))
+    [bad_region] = bad_regions(found)
+    assert bad_region.expected == f"all {len(heartbeat('n1', 1))} bytes of this APPEND_ENTRIES_REQ"
+    assert bad_region.offset == len(hello("n1"))
 
 
 def test_the_end_of_a_connection_is_reported() -> None:
     """Each FIN and reset is reported, and reusing the ports afterwards starts a new connection."""
-    first = Talk().greet().end().end(back=True)
-    second = Talk(500_000).open().say(hello("n1")).end(flags=RST)
-    third = Talk(900_000).open().say(hello("n3")).say(answer("n3", 1))
+    first = TcpBuilder().greet().end().end(back=True)
+    second = TcpBuilder(500_000).open().send(hello("n1")).end(flags=RST)
+    third = TcpBuilder(900_000).open().send(hello("n3")).send(answer("n3", 1))
     packets = [*first.packets, *second.packets, *third.packets]
     found = events(pcap(packets))
     ends = [(event.connection, event.how) for event in found if isinstance(event, Closed)]
     assert ends == [(1, "fin"), (1, "fin"), (2, "reset")]
-    assert [event.connection for event in found if isinstance(event, Seen)] == [1, 1, 2, 3, 3]
+    assert [event.connection for event in found if isinstance(event, FrameEvent)] == [1, 1, 2, 3, 3]
 
 
 def test_a_new_syn_begins_a_new_connection_even_without_a_fin() -> None:
     """When a SYN replaces a connection, the old connection's incomplete frame is reported."""
-    old = Talk().open().say(hello("n1")[:30])
-    new = Talk(70_000).open().say(hello("n1"))
+    old = TcpBuilder().open().send(hello("n1")[:30])
+    new = TcpBuilder(70_000).open().send(hello("n1"))
     found = events(pcap([*old.packets, *new.packets]))
     assert frames(found) == [hello("n1")]
-    assert troubles(found)[0].got == "30, then the end"
+    assert bad_regions(found)[0].got == "30, then the end"
 
 
 def test_the_file_format_of_a_changed_libpcap_is_read() -> None:
@@ -172,7 +172,7 @@ def test_the_file_format_of_a_changed_libpcap_is_read() -> None:
         for packet in PLAIN:
             data += struct.pack(order + "IIIIIHBx", 0, 0, len(packet), len(packet), 3, 0x0800, 0) + packet
         assert frames(events(data)) == [hello("n1"), heartbeat("n1", 1)]
-        assert "24 bytes of the header of a packet" in troubles(events(data[:40]))[0].expected
+        assert "24 bytes of the header of a packet" in bad_regions(events(data[:40]))[0].expected
 
 
 def test_sections_of_a_pcapng_file_may_differ_in_their_byte_order() -> None:
@@ -181,7 +181,7 @@ def test_sections_of_a_pcapng_file_may_differ_in_their_byte_order() -> None:
         section(order) + block(number, b"?", order) + interface(101, order) + enhanced(Packet(packet), order)
         for order, number, packet in (("<", 9, PLAIN[0]), (">", 0xBAD, PLAIN[1]))
     )
-    found, unread = opened(data)
+    found, unread = read_with_skips(data)
     assert frames(found) == [hello("n1"), heartbeat("n1", 1)]
     assert unread == "1 pcapng block of type 0x00000009, 1 pcapng block of type 0x00000bad"
 
@@ -190,16 +190,16 @@ def test_sections_of_a_pcapng_file_may_differ_in_their_byte_order() -> None:
 @pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress])
 def test_compressed_captures_can_be_read(pack: Callable[[bytes], bytes]) -> None:
     """Concatenated archives are read in full, truncated ones up to the cut, and nested ones are rejected."""
-    talk = Talk().open().say(hello("n1"))
+    tcp = TcpBuilder().open().send(hello("n1"))
     for number in range(1000):
-        talk.say(heartbeat("n1", number))
-    data = talk.file()
+        tcp.send(heartbeat("n1", number))
+    data = tcp.file()
     assert frames(events(pack(data))) == frames(events(data)) != []
     assert frames(events(pack(data[:1000]) + pack(data[1000:]))) == frames(events(data))
     packed = pack(data)
     found = events(packed[: len(packed) // 2])
     assert frames(found) == frames(events(data))[: len(frames(found))]
-    assert [trouble.expected for trouble in troubles(found)][-1] == "compressed data"
+    assert [bad_region.expected for bad_region in bad_regions(found)][-1] == "compressed data"
     with pytest.raises(SourceError, match="is compressed"):
         events(pack(packed))
 
@@ -210,4 +210,4 @@ def test_a_damaged_compressed_file_is_reported() -> None:
     for at in range(2, len(packed)):
         wrong = bytes(packed[:at]) + bytes([packed[at] ^ 0xFF]) + bytes(packed[at + 1 :])
         assert isinstance(events(wrong), list)
-    assert troubles(events(bytes(packed[:-4]) + b"xxxx"))[-1].expected == "compressed data"
+    assert bad_regions(events(bytes(packed[:-4]) + b"xxxx"))[-1].expected == "compressed data"

@@ -9,7 +9,7 @@ import pytest
 from conformance.wire.message import check
 from tests.conformance.golden import INVALID, VALID, Vector, id_of, wire_of
 from tests.support import for_each
-from tests.tools.wire_dump.packets import seen
+from tests.tools.wire_dump.packets import frame_events
 from tests.tools.wire_dump.running import Tool
 from wire_dump.errors import JsonError
 from wire_dump.json_frames import frame_object, frame_of
@@ -22,7 +22,7 @@ CANONICAL = [vector for vector in VALID if vector["canonical"] and len(wire_of(v
 def test_every_canonical_vector_comes_back_from_json_byte_for_byte(vector: Vector) -> None:
     """Each canonical vector survives a round trip through JSON, and that JSON matches the vector's own."""
     wire = wire_of(vector)
-    [event] = seen(wire, kind=Kind.RAW)
+    [event] = frame_events(wire, kind=Kind.RAW)
     found = frame_object(event.frame)
     assert frame_of(json.loads(json.dumps(found))).encode() == wire
     written = vector["frame"]
@@ -39,14 +39,14 @@ def test_the_vectors_have_every_type() -> None:
 @for_each("vector", INVALID, ids=id_of)
 def test_invalid_vectors_keep_their_error_or_their_bytes(vector: Vector) -> None:
     """A round trip through JSON does not change whether a frame passes validation."""
-    found = seen(wire_of(vector), kind=Kind.RAW)
+    found = frame_events(wire_of(vector), kind=Kind.RAW)
     assert found or vector["stage"] == "frame"
     for event in found:
         again = frame_of(json.loads(json.dumps(frame_object(event.frame))))
         assert bool(check(again)) == bool(check(event.frame))
 
 
-WRONGS = {
+INVALID_INPUTS = {
     "[]": "expected an object",
     '{"type": "VOTE"}': "type: expected one of",
     '{"type": 256}': "type: expected one of",
@@ -65,12 +65,12 @@ WRONGS = {
 }
 
 
-@pytest.mark.parametrize("text", WRONGS)
+@pytest.mark.parametrize("text", INVALID_INPUTS)
 def test_wrong_json_is_reported_with_its_path(text: str) -> None:
     """The error for JSON that is not a frame gives the path of the bad value and what was expected."""
     with pytest.raises(JsonError) as error:
         frame_of(json.loads(text))
-    assert WRONGS[text] in str(error.value)
+    assert INVALID_INPUTS[text] in str(error.value)
 
 
 def test_a_name_too_long_is_refused() -> None:

@@ -14,7 +14,7 @@ import pytest
 from conformance.wire.message import encode, message
 from conformance.wire.value import Dataclass
 from tests.support import ROOT
-from tests.tools.wire_dump.packets import RST, Talk, pcap
+from tests.tools.wire_dump.packets import RST, TcpBuilder, pcap
 from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import DATA, answer, heartbeat, hello, vote, vote_request
 from wire_dump.commands import check as checking
@@ -27,9 +27,9 @@ TOOL = str(ROOT / "tools" / "wire-dump")
 
 def test_one_aligned_line_per_frame(tool: Tool) -> None:
     """Each line shows a frame's time, sender, receiver, type, key fields, size and number."""
-    capture = Talk().greet().say(heartbeat("n1", 7)).say(vote("n2", 3), back=True).file()
-    told = tool(capture)
-    assert told.lines == [
+    capture = TcpBuilder().greet().send(heartbeat("n1", 7)).send(vote("n2", 3), back=True).file()
+    result = tool(capture)
+    assert result.lines == [
         "[   0.002000] n1 → n2 PEER_LIST.hello      lane=raft cluster='casty' size=3 address=10.0.0.1:8001 "
         "store=6e312020… boot=00000000…  <133 B #1>",
         "[   0.003000] n2 → n1 PEER_LIST.hello      lane=raft cluster='casty' size=3 address=10.0.0.2:8001 "
@@ -37,12 +37,12 @@ def test_one_aligned_line_per_frame(tool: Tool) -> None:
         "[   0.004000] n1 → n2 APPEND_ENTRIES_REQ   term=1 prev=(0,0) heartbeat commit=0 seq=7  <76 B #3>",
         "[   0.005000] n2 → n1 VOTE_RESPONSE        term=1 vote_granted=true seq=3  <49 B #4>",
     ]
-    assert tool(capture).out == told.out
+    assert tool(capture).out == result.out
 
 
 def test_the_levels_of_detail(tool: Tool) -> None:
     """Levels 0 to 4 successively add types, key fields, all fields, raw bytes and connection events."""
-    capture = Talk().open().say(vote("n2", 3)).end().file()
+    capture = TcpBuilder().open().send(vote("n2", 3)).end().file()
     lines = [tool(capture, "-d", detail, "--names", "n1=8001").lines for detail in range(5)]
     assert [len(each) for each in lines] == [1, 1, 10, 14, 16]
     assert "vote_granted" not in lines[0][0]
@@ -52,7 +52,7 @@ def test_the_levels_of_detail(tool: Tool) -> None:
 
 
 def test_times_are_relative_absolute_or_differences(tool: Tool) -> None:
-    capture = Talk().open().say(vote("n2", 3)).later(1).say(vote("n2", 4)).file()
+    capture = TcpBuilder().open().send(vote("n2", 3)).later(1).send(vote("n2", 4)).file()
     times = [line.partition("]")[0] for line in tool(capture, "-t", "delta").lines]
     assert times == ["[   0.002000", "[   1.001000"]
     assert tool(capture, "-t", "abs").lines[1].startswith("1970-01-01 00:00:01.004000")
@@ -85,22 +85,22 @@ def test_control_characters_in_frames_are_escaped(tool: Tool) -> None:
     error = encode(message("ERROR", "", code="\x1bc", rule="\x1b[H", text="\x1b]0;x\x07yyy"))
     capture = nasty.encode() + error.encode()
     for form in (["-d4"], ["-d0"], ["-o", "json"], ["-o", "hex"], ["-o", "fields=name,text,code,message"]):
-        told = tool(capture, "--input", "raw", *form)
-        assert told.status == 0
-        assert not re.search(r"[\x00-\x09\x0b-\x1f]", told.out.replace("\t", "")), form
+        result = tool(capture, "--input", "raw", *form)
+        assert result.status == 0
+        assert not re.search(r"[\x00-\x09\x0b-\x1f]", result.out.replace("\t", "")), form
     for command in ("check", "stats", "follow"):
         assert "\x1b" not in tool(command, capture, "--input", "raw").out
 
 
 def test_json_lines_can_be_encoded_again(tool: Tool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Piping JSON output into `encode` reproduces every frame byte for byte."""
-    told = tool(TRACE, "-o", "json")
-    first = json.loads(told.lines[0])
+    result = tool(TRACE, "-o", "json")
+    first = json.loads(result.lines[0])
     assert first["mark"] == "start"
     hexed = tool(TRACE, "-o", "hex").out
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(told.out.encode())))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(result.out.encode())))
     assert tool("encode", "-").out == hexed
-    assert len(hexed.splitlines()) == sum('"type"' in line for line in told.lines) > 0
+    assert len(hexed.splitlines()) == sum('"type"' in line for line in result.lines) > 0
 
 
 def test_integers_of_very_many_digits_are_written(tool: Tool) -> None:
@@ -116,11 +116,11 @@ def test_integers_of_very_many_digits_are_written(tool: Tool) -> None:
         assert tool(capture, "-o", "fields=message").out.strip() == text
         for form in ("-d2", "-d4", "-ojson"):
             assert tool(capture, form).status == 0
-    for said in ("1" * 5000, {"$int": "1" * 5000}):
+    for sent in ("1" * 5000, {"$int": "1" * 5000}):
         frame = json.dumps({"type": 5, "name": "a", "payload": {"id": 1, "message": "?"}})
-        told = tool("encode", frame.replace('"?"', json.dumps(said) if isinstance(said, dict) else said))
-        assert (told.status, told.out) == (64, "")
-        assert "integer" in told.err
+        result = tool("encode", frame.replace('"?"', json.dumps(sent) if isinstance(sent, dict) else sent))
+        assert (result.status, result.out) == (64, "")
+        assert "integer" in result.err
 
 
 def test_filters_times_and_counts_limit_the_output(tool: Tool) -> None:
@@ -151,41 +151,45 @@ def test_redaction_hides_values_in_all_frames(tool: Tool) -> None:
 def test_check_finds_no_violation_in_a_correct_cluster(tool: Tool) -> None:
     """Recordings of a correct cluster satisfy the frame schemas and the invariants W1 to W12."""
     for capture in (TRACE, CAPTURE):
-        told = tool("check", capture)
-        assert told.status == 0
-        assert told.lines[-1].endswith("frames: no violations")
+        result = tool("check", capture)
+        assert result.status == 0
+        assert result.lines[-1].endswith("frames: no violations")
 
 
 def test_check_fails_without_frames(tool: Tool) -> None:
     """An input with no frames, such as a capture of the wrong port, must not be reported as free of
     violations.
     """
-    for capture in (b"", Talk().open().file()):
-        told = tool("check", capture)
-        assert (told.status, told.lines[-1]) == (2, "0 frames: nothing was checked")
+    for capture in (b"", TcpBuilder().open().file()):
+        result = tool("check", capture)
+        assert (result.status, result.lines[-1]) == (2, "0 frames: nothing was checked")
 
 
 def test_check_reports_violations_and_other_bytes(tool: Tool) -> None:
     """`check` exits with status 1 for a violated rule, and 2 for unreadable bytes."""
     asked = vote_request("n1", 1, term=5), vote_request("n1", 2, term=4)
-    two = Talk().greet().say(asked[0]).say(asked[1]).file()
-    told = tool("check", two, "--complete")
-    assert told.status == 1
-    assert told.lines[0] == (
+    two = TcpBuilder().greet().send(asked[0]).send(asked[1]).file()
+    result = tool("check", two, "--complete")
+    assert result.status == 1
+    assert result.lines[0] == (
         "[   0.005000] W3 n1: n1 said term 5 (#3), then term 4 (#4) (TERM-4, PERSIST-1)  #3 #4"
     )
     found = json.loads(tool("check", two, "-o", "json", "--complete").lines[0])
     assert (found["invariant"], found["frames"]) == ("W3", [3, 4])
     wrong = (
-        Talk().open().say(hello("n1")).say(heartbeat("n1", 1).replace(b"\xa3seq\x01", b"\xa3seq\xc0")).file()
+        TcpBuilder()
+        .open()
+        .send(hello("n1"))
+        .send(heartbeat("n1", 1).replace(b"\xa3seq\x01", b"\xa3seq\xc0"))
+        .file()
     )
-    told = tool("check", wrong)
-    assert told.status == 1
-    assert "W12" in told.out and "^^ seq" in told.out
-    cut = Talk().open().say(hello("n1")).say(heartbeat("n1", 1)[:-5]).end(flags=RST).file()
-    told = tool("check", cut)
-    assert told.status == 2
-    assert told.lines[-1] == "1 frame: no violations; 1 place where bytes are not frames"
+    result = tool("check", wrong)
+    assert result.status == 1
+    assert "W12" in result.out and "^^ seq" in result.out
+    cut = TcpBuilder().open().send(hello("n1")).send(heartbeat("n1", 1)[:-5]).end(flags=RST).file()
+    result = tool("check", cut)
+    assert result.status == 2
+    assert result.lines[-1] == "1 frame: no violations; 1 unreadable region"
     assert (tool(cut).status, tool(cut, "--strict").status) == (0, 2)
 
 
@@ -193,21 +197,23 @@ def test_check_names_frames_after_any_number_of_other_records(
     tool: Tool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Frame numbers stay correct after `check` has discarded the positions of old non-frame records."""
-    monkeypatch.setattr(checking, "OTHERS_MAX", 3)
-    packets = [packet for number in range(20) for packet in Talk(9 * number).open().end(flags=RST).packets]
+    monkeypatch.setattr(checking, "NON_FRAMES_MAX", 3)
+    packets = [
+        packet for number in range(20) for packet in TcpBuilder(9 * number).open().end(flags=RST).packets
+    ]
     asked = vote_request("n1", 1, term=5), vote_request("n1", 2, term=4)
-    talk = Talk().greet().say(asked[0]).say(asked[1])
-    capture = pcap([*packets, *talk.packets])
-    told = tool("check", capture, "--complete")
-    assert "n1 said term 5 (#3), then term 4 (#4)" in told.lines[0]
+    tcp = TcpBuilder().greet().send(asked[0]).send(asked[1])
+    capture = pcap([*packets, *tcp.packets])
+    result = tool("check", capture, "--complete")
+    assert "n1 said term 5 (#3), then term 4 (#4)" in result.lines[0]
 
 
 def test_stats_count_and_time(tool: Tool) -> None:
     """`stats` measures latency by matching each response to the request with the same `seq`."""
-    conversation = Talk().greet()
+    conversation = TcpBuilder().greet()
     for seq in range(10):
-        conversation.say(heartbeat("n1", seq)).later(0.009).say(answer("n2", seq), back=True)
-    capture = conversation.say(heartbeat("n1", 99)).file()
+        conversation.send(heartbeat("n1", seq)).later(0.009).send(answer("n2", seq), back=True)
+    capture = conversation.send(heartbeat("n1", 99)).file()
     found = json.loads(tool("stats", capture, "-o", "json").out)
     assert found["types"]["APPEND_ENTRIES_REQ"] == {"frames": 11, "bytes": 11 * 76, "least": 76, "most": 76}
     times = found["latencies"]["APPEND_ENTRIES_REQ → APPEND_ENTRIES_RES"]
@@ -230,16 +236,16 @@ def test_percentiles_are_exact_within_two_percent() -> None:
 
 def test_follow_lists_connections_and_shows_one(tool: Tool) -> None:
     """`follow` lists all connections, shows one when given its number, and rejects an unknown number."""
-    capture = Talk().greet().end(flags=RST).file()
+    capture = TcpBuilder().greet().end(flags=RST).file()
     listed = tool("follow", capture).lines
     assert listed[1].split() == ["1", "0.000000", "n1", "→", "n2", "2", "266", "reset"]
     shown = tool("follow", capture, 1).out
     assert shown.count("lane = 'raft'") == 2
-    told = tool("follow", capture, 2)
-    assert (told.out, told.status) == ("", 64)
-    assert told.err == "wire-dump: there is no connection 2; `follow FILE` lists all\n"
+    result = tool("follow", capture, 2)
+    assert (result.out, result.status) == ("", 64)
+    assert result.err == "wire-dump: there is no connection 2; run `follow FILE` to list them\n"
     assert tool("follow", capture, 2, "-f", "type==AE").status == 0
-    assert len(tool("follow", CAPTURE, 4, "-c", 3, "-d", 1).lines) == 3  # of its frames, not of all
+    assert len(tool("follow", CAPTURE, 4, "-c", 3, "-d", 1).lines) == 3  # -c counts only this connection
 
 
 BAD_LINES = {
@@ -268,16 +274,16 @@ BAD_LINES = {
 @pytest.mark.parametrize("line", BAD_LINES)
 def test_a_wrong_command_line_gives_a_message_and_a_status(line: str, tool: Tool) -> None:
     """An invalid command line produces an error message and the documented exit status, never a traceback."""
-    told = tool(*line.split())
-    assert told.status == BAD_LINES[line]
-    assert "wire-dump" in told.err
-    assert "Traceback" not in told.err
+    result = tool(*line.split())
+    assert result.status == BAD_LINES[line]
+    assert "wire-dump" in result.err
+    assert "Traceback" not in result.err
 
 
 def test_the_help_describes_filters_and_exit_statuses(tool: Tool) -> None:
-    told = tool("--help")
-    assert told.status == 0
-    assert "AE APPEND_ENTRIES_REQ" in told.out and "Exit status" in told.out
+    result = tool("--help")
+    assert result.status == 0
+    assert "AE APPEND_ENTRIES_REQ" in result.out and "Exit status" in result.out
 
 
 def test_the_tool_ends_quietly_when_its_reader_ends() -> None:
@@ -308,6 +314,6 @@ def test_tool_runs_without_casty_and_pytest() -> None:
 @pytest.mark.parametrize("text", ["nan", "inf", "-1", "1e300", "x", "0x10"])
 def test_a_wrong_time_is_refused(text: str, tool: Tool) -> None:
     """A time option accepts only a decimal number of seconds that is neither negative nor absurdly large."""
-    told = tool(TRACE, f"--since={text}")
-    assert told.status != 0
-    assert f"expected seconds, 0 or more; got {text!r}" in told.err
+    result = tool(TRACE, f"--since={text}")
+    assert result.status != 0
+    assert f"expected seconds, 0 or more; got {text!r}" in result.err

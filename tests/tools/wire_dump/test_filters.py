@@ -15,9 +15,9 @@ from conformance.wire.value import Dataclass, EnumMember, pack
 from tests.conformance.valid_messages import built
 from tests.tools.wire_dump.samples import hello
 from wire_dump.errors import FilterError
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.events import BadBytes, FrameEvent
 from wire_dump.select.actors import ActorTracker
-from wire_dump.select.fields import ABOUT, ALIASES, SPECIFIED, shown, values
+from wire_dump.select.fields import ALIASES, METADATA_FIELDS, PAYLOAD_FIELDS, shown, values
 from wire_dump.select.filters import parse
 
 ENTRIES = [Entry(2, "noop", b""), Entry(3, "command", b"x")]
@@ -44,8 +44,8 @@ REPLY = encode(message("RESPONSES", "", responses=pack([[5, "ok", pack(7)]])))
 WRONG = Frame(8, b"n2", b"\x80")
 
 
-def seen(frame: Frame) -> Seen:
-    return Seen(1.5, 2, "n1", "n2", frame, 64, number=9)
+def event_for(frame: Frame) -> FrameEvent:
+    return FrameEvent(1.5, 2, "n1", "n2", frame, 64, number=9)
 
 
 HOLDS = [
@@ -108,10 +108,10 @@ HOLDS = [
 
 @pytest.mark.parametrize(("text", "frame", "expected"), HOLDS)
 def test_expressions_match_the_right_frames(text: str, frame: Frame, expected: bool) -> None:
-    assert parse(text)(ActorTracker().label(seen(frame))) is expected
+    assert parse(text)(ActorTracker().label(event_for(frame))) is expected
 
 
-WRONGS = {
+INVALID_INPUTS = {
     'term<"a"': ("can never match: term is an unsigned integer", 5),
     'term!="3"': ("term is an unsigned integer", 6),
     "term<0": ("term is an unsigned integer", 5),
@@ -154,41 +154,41 @@ WRONGS = {
 }
 
 
-@pytest.mark.parametrize("text", WRONGS)
+@pytest.mark.parametrize("text", INVALID_INPUTS)
 def test_an_error_is_marked_with_a_caret(text: str) -> None:
     """A filter error has three lines: the problem, the expression, and a caret under the offending position."""
-    expected, at = WRONGS[text]
+    expected, at = INVALID_INPUTS[text]
     with pytest.raises(FilterError) as error:
         parse(text)
-    said, shown_text, caret = str(error.value).split("\n")
-    assert expected in said
+    sent, shown_text, caret = str(error.value).split("\n")
+    assert expected in sent
     assert shown_text == "  " + text
     assert caret == "  " + " " * at + "^"
 
 
 def test_every_field_of_the_specification_has_a_name() -> None:
     """Filters know the specification's payload fields, and no frame type has two aliases."""
-    assert {"term", "entries", "store_id", "leader_commit", "done", "found"} <= SPECIFIED
-    assert not ABOUT.keys() & {"term"}
+    assert {"term", "entries", "store_id", "leader_commit", "done", "found"} <= PAYLOAD_FIELDS
+    assert not METADATA_FIELDS.keys() & {"term"}
     assert len(set(ALIASES.values())) == len(ALIASES)
 
 
 def test_columns_are_text() -> None:
     """`-o fields=…` joins multiple values with commas, prints bytes as hex, and escapes control characters."""
-    event = seen(APPEND)
+    event = event_for(APPEND)
     assert shown(event, "entries.kind") == "noop,command"
     assert shown(event, "entries.data") == ",78"
     assert shown(event, "type") == "APPEND_ENTRIES_REQ"
-    assert shown(seen(VOTE), "vote_granted") == "true"
-    assert shown(seen(ASK), "message.deep.a") == "1,2"
-    assert shown(seen(HELLO), "match_index") == ""
-    odd = seen(encode(message("ACTOR_MSG", "a", message=["\x1b[2J", None, 1.0, [b"\0"]])))
+    assert shown(event_for(VOTE), "vote_granted") == "true"
+    assert shown(event_for(ASK), "message.deep.a") == "1,2"
+    assert shown(event_for(HELLO), "match_index") == ""
+    odd = event_for(encode(message("ACTOR_MSG", "a", message=["\x1b[2J", None, 1.0, [b"\0"]])))
     assert shown(odd, "message") == "['\\x1b[2J' nil 1.000000 [00]]"
 
 
 def test_filters_know_the_fields_of_unreadable_bytes() -> None:
     """An event for unreadable bytes has metadata fields such as `conn` and `error`, but no payload fields."""
-    trouble = Trouble(1.0, 3, "n1", "n2", 7, "a frame", "none")
-    assert values(trouble, "conn") == [3]
-    assert values(trouble, "error") == ["NOT_A_FRAME"]
-    assert values(trouble, "term") == []
+    bad_region = BadBytes(1.0, 3, "n1", "n2", 7, "a frame", "none")
+    assert values(bad_region, "conn") == [3]
+    assert values(bad_region, "error") == ["NOT_A_FRAME"]
+    assert values(bad_region, "term") == []

@@ -53,11 +53,11 @@ def test_inputs_are_of_every_kind() -> None:
     assert set(kinds) == {"pcap", "pcapng", "trace", "hex", "raw"}
 
 
-class Endless:
+class GeneratedCapture:
     """A file-like pcap capture with any number of packets, which are generated as it is read."""
 
     def __init__(self, packets: int) -> None:
-        self._parts = self._made(packets)
+        self._parts = self._generate(packets)
 
     def read(self, size: int, /) -> bytes:
         return next(self._parts, b"")
@@ -65,23 +65,23 @@ class Endless:
     def close(self) -> None:
         """Do nothing, since there is no underlying file."""
 
-    def _made(self, packets: int) -> Iterator[bytes]:
+    def _generate(self, packets: int) -> Iterator[bytes]:
         yield pcap([], 1)
         places = {False: 0, True: 0}
-        said = {False: hello("n1"), True: hello("n2")}
+        sent = {False: hello("n1"), True: hello("n2")}
         for number in range(packets):
             back = bool(number % 2)
             ports = (8001, 50000) if back else (50000, 8001)
-            content = segment(said[back], places[back], ACK, ports=ports)
+            content = segment(sent[back], places[back], ACK, ports=ports)
             yield pcap([Packet(ethernet(ipv4(content, back=back)), number * 1000)], 1)[24:]
-            places[back] += len(said[back])
-            said[back] = answer("n2", number) if back else heartbeat("n1", number)
+            places[back] += len(sent[back])
+            sent[back] = answer("n2", number) if back else heartbeat("n1", number)
 
 
 def peak(packets: int) -> tuple[int, int]:
     """Format a capture with this many packets, and return the peak memory in bytes and the number of lines."""
     tracemalloc.start()
-    source = source_of(Input(Endless(packets)))
+    source = source_of(Input(GeneratedCapture(packets)))
     out = writer("text", Style(detail=0), source.clock)
     lines = sum(1 for event in source.events for _ in out.lines(event))
     _, most = tracemalloc.get_traced_memory()
@@ -93,7 +93,8 @@ def peak(packets: int) -> tuple[int, int]:
 def test_memory_does_not_grow_with_the_capture() -> None:
     """Reading 3,500 packets takes about the same peak memory as reading 2,000."""
     peak(100)
-    small, large = peak(2000), peak(3500)
+    small = peak(2000)
+    large = peak(3500)
     assert (small[1], large[1]) == (2000, 3500)
     assert large[0] < small[0] * 1.1 + 20_000
 
@@ -108,7 +109,7 @@ from wire_dump.cli import main
 raise SystemExit(main([sys.argv[1], "-d", "0", "-c", "100000"]))
 """
     path = f"{tmp_path}/large.pcap"
-    endless = Endless(3000)
+    endless = GeneratedCapture(3000)
     huge = b"\x0c\0\2n1" + (16_000_000).to_bytes(4) + bytes(60_000)
     with open(path, "wb") as file:
         while part := endless.read(0):

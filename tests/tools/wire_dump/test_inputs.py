@@ -15,22 +15,22 @@ from conformance.trace.store import Trace
 from conformance.wire.frame import Frame
 from tests.conformance.golden import VALID, wire_of
 from tests.support import ROOT
-from tests.tools.wire_dump.packets import Talk, events, frames, pcap, seen, troubles
+from tests.tools.wire_dump.packets import TcpBuilder, bad_regions, events, frame_events, frames, pcap
 from tests.tools.wire_dump.samples import heartbeat, hello
 from wire_dump.errors import SourceError, UsageError
 from wire_dump.read import traces
-from wire_dump.read.events import Event, Seen
-from wire_dump.read.naming import Names, Naming, parse_names
+from wire_dump.read.events import Event, FrameEvent
+from wire_dump.read.naming import NamingQueue, NodeNames, parse_names
 from wire_dump.read.sources import Kind, kind_of, open_source
 
-SAID = hello("n1") + heartbeat("n1", 1)
+SENT = hello("n1") + heartbeat("n1", 1)
 DUMPS = {
-    "plain": SAID.hex(),
-    "spaces and lines": "\n".join(SAID[at : at + 7].hex(" ") for at in range(0, len(SAID), 7)),
+    "plain": SENT.hex(),
+    "spaces and lines": "\n".join(SENT[at : at + 7].hex(" ") for at in range(0, len(SENT), 7)),
     "comments": f"# a hello\n{hello('n1').hex()}\n\n# and a heartbeat\n{heartbeat('n1', 1).hex()}\n",
-    "0x and commas": ", ".join(f"0x{byte:02x}" for byte in SAID),
-    "colons": SAID.hex(":"),
-    "an escaped string": "".join(f"\\x{byte:02x}" for byte in SAID),
+    "0x and commas": ", ".join(f"0x{byte:02x}" for byte in SENT),
+    "colons": SENT.hex(":"),
+    "an escaped string": "".join(f"\\x{byte:02x}" for byte in SENT),
 }
 
 
@@ -42,19 +42,19 @@ def test_hex_is_read_in_many_formats(name: str) -> None:
 
 def test_dumps_of_other_programs_are_read() -> None:
     """The dump layouts of xxd, hexdump -C, od, wire-dump and the specification all yield the same frames."""
-    rows = [(at, SAID[at : at + 16]) for at in range(0, len(SAID), 16)]
+    rows = [(at, SENT[at : at + 16]) for at in range(0, len(SENT), 16)]
     text = ["".join(chr(b) if 32 <= b < 127 else "." for b in row) for _, row in rows]
     pairs = [" ".join(row[i : i + 2].hex() for i in range(0, len(row), 2)) for _, row in rows]
     halves = [f"{row[:8].hex(' ')}  {row[8:].hex(' ')}".rstrip() for _, row in rows]
     shapes = {
-        "xxd": [f"{at:08x}: {pair:<39}  {said}" for (at, _), pair, said in zip(rows, pairs, text, strict=True)],
+        "xxd": [f"{at:08x}: {pair:<39}  {sent}" for (at, _), pair, sent in zip(rows, pairs, text, strict=True)],
         "hexdump -C": [
-            f"{at:08x}  {half:<49} |{said}|" for (at, _), half, said in zip(rows, halves, text, strict=True)
+            f"{at:08x}  {half:<49} |{sent}|" for (at, _), half, sent in zip(rows, halves, text, strict=True)
         ]
-        + [f"{len(SAID):08x}"],
-        "od": [f"{at:06x} {row.hex(' '):<47}  >{said}<" for (at, row), said in zip(rows, text, strict=True)]
-        + [f"{len(SAID):06x}"],
-        "own": [f"{at:04x} | {row.hex(' '):<47} | {said}" for (at, row), said in zip(rows, text, strict=True)],
+        + [f"{len(SENT):08x}"],
+        "od": [f"{at:06x} {row.hex(' '):<47}  >{sent}<" for (at, row), sent in zip(rows, text, strict=True)]
+        + [f"{len(SENT):06x}"],
+        "own": [f"{at:04x} | {row.hex(' '):<47} | {sent}" for (at, row), sent in zip(rows, text, strict=True)],
         "the specification": [f"    {row.hex(' '):<35}  what it says" for _, row in rows],
     }
     for name, lines in shapes.items():
@@ -63,10 +63,10 @@ def test_dumps_of_other_programs_are_read() -> None:
 
 def test_an_error_in_hex_text_is_shown_with_its_place() -> None:
     """An invalid character in hex text is reported with its line and column."""
-    [trouble] = troubles(events(b"04 00 02\n6e 31 zz 00\n"))
-    assert trouble.got == "'zz 00' in line 2, column 7"
-    assert trouble.text[trouble.start] == "z"
-    [packet] = troubles(events(b"\t0x0000:  4500 003c\n"))[:1]
+    [bad_region] = bad_regions(events(b"04 00 02\n6e 31 zz 00\n"))
+    assert bad_region.got == "'zz 00' in line 2, column 7"
+    assert bad_region.text[bad_region.start] == "z"
+    [packet] = bad_regions(events(b"\t0x0000:  4500 003c\n"))[:1]
     assert "tcpdump -w" in packet.expected
 
 
@@ -74,23 +74,23 @@ def test_a_stream_of_frames_is_read() -> None:
     """Raw frames are detected automatically. A leading unknown frame type is accepted if the format
     is given.
     """
-    assert frames(events(SAID)) == [hello("n1"), heartbeat("n1", 1)]
-    strange = b"\xc8\0\0\0\0\0\1x" + SAID
+    assert frames(events(SENT)) == [hello("n1"), heartbeat("n1", 1)]
+    strange = b"\xc8\0\0\0\0\0\1x" + SENT
     assert frames(events(strange, kind=Kind.RAW))[1:] == [hello("n1"), heartbeat("n1", 1)]
-    assert frames(events(b"\xff" * 20 + SAID + heartbeat("n1", 2), resync=True))[-1] == heartbeat("n1", 2)
+    assert frames(events(b"\xff" * 20 + SENT + heartbeat("n1", 2), resync=True))[-1] == heartbeat("n1", 2)
 
 
 def test_an_incomplete_last_frame_is_reported() -> None:
     """The report for a truncated frame gives its type, its full size and the number of bytes present."""
-    [trouble] = troubles(events(SAID[:-4]))
-    assert trouble.expected == "all 76 bytes of this APPEND_ENTRIES_REQ"
-    assert trouble.got == "72, then the end"
+    [bad_region] = bad_regions(events(SENT[:-4]))
+    assert bad_region.expected == "all 76 bytes of this APPEND_ENTRIES_REQ"
+    assert bad_region.got == "72, then the end"
 
 
 def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
     """A trace is read up to a truncated or invalid line, which is reported."""
     trace = Trace(tmp_path / "trace.jsonl")
-    first, second = (event.frame for event in seen(SAID))
+    first, second = (event.frame for event in frame_events(SENT))
     trace.append(Opened(0.0, 1, "n1", "n2", "raft"))
     trace.append(Sent(0.1, 1, "n1", "n2", first))
     trace.append(Sent(0.2, 1, "n1", "n2", second, "dropped", "by a fault"))
@@ -100,10 +100,10 @@ def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
     whole = (tmp_path / "trace.jsonl").read_bytes()
     found = events(whole)
     assert frames(found) == [hello("n1"), heartbeat("n1", 1)]
-    assert [trouble.offset for trouble in troubles(found)] == [len(SAID)]
+    assert [bad_region.offset for bad_region in bad_regions(found)] == [len(SENT)]
     torn = events(whole[:-5])
-    assert "line 6" in troubles(torn)[-1].expected and "ends within" in troubles(torn)[-1].got
-    wrong = troubles(events(whole + b'{"t": 1, "event": "sung"}\n'))[-1]
+    assert "line 6" in bad_regions(torn)[-1].expected and "ends within" in bad_regions(torn)[-1].got
+    wrong = bad_regions(events(whole + b'{"t": 1, "event": "sung"}\n'))[-1]
     assert "'sung'" in wrong.got
 
 
@@ -117,12 +117,12 @@ def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
         (Kind.RAW, "a whole frame", "13, then the end"),
     ],
 )
-def test_an_input_of_another_format_tha_option_is_reported(kind: Kind, expected: str, got: str) -> None:
+def test_an_input_that_does_not_match_the_given_format_is_reported(kind: Kind, expected: str, got: str) -> None:
     """If an input does not match `--input`, the report says what that format requires."""
     data = b"\xaf\xa5Be\x87\xb6w\x196\xb6\xbf\xc2\n"
-    [trouble] = troubles(events(data, kind=kind))
-    assert trouble.expected == expected and got in trouble.got
-    assert troubles(events(data[:3], kind=kind))
+    [bad_region] = bad_regions(events(data, kind=kind))
+    assert bad_region.expected == expected and got in bad_region.got
+    assert bad_regions(events(data[:3], kind=kind))
 
 
 def test_connections_without_an_opened_record_need_bounded_memory(
@@ -132,8 +132,8 @@ def test_connections_without_an_opened_record_need_bounded_memory(
     monkeypatch.setattr(traces, "CONNECTIONS_MAX", 2)
     converter = traces.Converter()
     frame = Frame(HEARTBEAT, b"", b"\xc0")
-    told = [converter.event(Sent(0.0, number, "n1", "n2", frame)) for number in (1, 1, 2, 2, 3, 2, 1)]
-    assert [event.offset for event in told if isinstance(event, Seen)] == [0, 8, 0, 8, 0, 16, 0]
+    result = [converter.event(Sent(0.0, number, "n1", "n2", frame)) for number in (1, 1, 2, 2, 3, 2, 1)]
+    assert [event.offset for event in result if isinstance(event, FrameEvent)] == [0, 8, 0, 8, 0, 16, 0]
 
 
 def test_the_first_bytes_show_the_format() -> None:
@@ -159,10 +159,10 @@ def test_unreadable_files_are_reported(tmp_path: Path) -> None:
 
 def test_names_come_from_hellos_and_from_the_command_line() -> None:
     """A listener that never sends a frame is shown by its address, unless `--names` gives its node id."""
-    talk = Talk().open().say(heartbeat("n1", 1)).say(heartbeat("n1", 2))
-    assert {event.target for event in seen(talk.file())} == {"10.0.0.2:8001"}
+    tcp = TcpBuilder().open().send(heartbeat("n1", 1)).send(heartbeat("n1", 2))
+    assert {event.target for event in frame_events(tcp.file())} == {"10.0.0.2:8001"}
     for given in ("n7=10.0.0.2:8001", "n7=8001"):
-        assert {event.target for event in seen(talk.file(), names=parse_names(given))} == {"n7"}
+        assert {event.target for event in frame_events(tcp.file(), names=parse_names(given))} == {"n7"}
     for wrong in ("n1", "n1=", "n1=host:port"):
         with pytest.raises(UsageError, match="expected NODE=HOST:PORT"):
             parse_names(wrong)
@@ -170,28 +170,28 @@ def test_names_come_from_hellos_and_from_the_command_line() -> None:
 
 def test_gossip_names_silent_listeners() -> None:
     """A node id learned on one connection also labels the same listening address on later connections."""
-    first = Talk().open().say(hello("n2"), back=True)
-    second = Talk(9000).open().say(heartbeat("n1", 1))
-    assert seen(pcap([*first.packets, *second.packets]))[-1].target == "n2"
+    first = TcpBuilder().open().send(hello("n2"), back=True)
+    second = TcpBuilder(9000).open().send(heartbeat("n1", 1))
+    assert frame_events(pcap([*first.packets, *second.packets]))[-1].target == "n2"
 
 
 def test_standard_input_can_be_read() -> None:
     command = [sys.executable, str(ROOT / "tools" / "wire-dump"), "-", "-o", "fields=type,seq"]
-    done = subprocess.run(command, input=SAID, capture_output=True, check=False, timeout=200)
+    done = subprocess.run(command, input=SENT, capture_output=True, check=False, timeout=200)
     assert done.stdout.decode() == "PEER_LIST\t\nAPPEND_ENTRIES_REQ\t1\n"
     assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_marks_get_node_ids() -> None:
     """A trace event about an address is labeled with the node's id once its hello has been seen."""
-    naming = Naming(Names())
-    said = seen(hello("n2"))[0].frame
-    told: list[Event] = [
+    naming = NamingQueue(NodeNames())
+    sent = frame_events(hello("n2"))[0].frame
+    result: list[Event] = [
         Opened(0.0, 1, "10.0.0.1:5", "10.0.0.2:8001", None),
-        Seen(0.1, 1, "10.0.0.2:8001", None, said, 0),
+        FrameEvent(0.1, 1, "10.0.0.2:8001", None, sent, 0),
         Marked(0.2, "10.0.0.2:8001", "refused", ""),
         Marked(0.3, "10.0.0.9:1", "refused", ""),
         Marked(0.4, None, "live", ""),
     ]
-    found = [event for each in told for event in naming.push(event=each)] + list(naming.flush())
+    found = [event for each in result for event in naming.push(event=each)] + list(naming.flush())
     assert [event.node for event in found if isinstance(event, Marked)] == ["n2", "10.0.0.9:1", None]

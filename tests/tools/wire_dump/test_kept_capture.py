@@ -29,14 +29,15 @@ from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Entry
 from tests.conformance.valid_messages import built
 from tests.support import ROOT
-from tests.tools.wire_dump.packets import Talk, events, seen
+from tests.tools.wire_dump.packets import TcpBuilder, events, frame_events
 from tests.tools.wire_dump.samples import DATA, golden, heartbeat, hello, vote
-from wire_dump.read.capture import Packet, Unread, read_pcap
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.capture import Packet, SkipCounter, read_pcap
+from wire_dump.read.events import BadBytes, FrameEvent
 from wire_dump.read.input import Input
 from wire_dump.read.pcapng import read_pcapng
 
-TRACE, CAPTURE = DATA / "trace.jsonl", DATA / "cluster.pcap"
+TRACE = DATA / "trace.jsonl"
+CAPTURE = DATA / "cluster.pcap"
 
 type Conversation = tuple[tuple[str, tuple[bytes, ...]], ...]
 """The frames sent on one connection, as a (node, encoded frames) pair for each direction."""
@@ -52,8 +53,8 @@ def conversations(path: Path) -> Counter[Conversation]:
     """Return the multiset of a recording's connections, each reduced to the frames sent in either direction."""
     found: dict[int, dict[str, list[bytes]]] = {}
     for event in events(path.read_bytes()):
-        assert not isinstance(event, Trouble)
-        if isinstance(event, Seen):
+        assert not isinstance(event, BadBytes)
+        if isinstance(event, FrameEvent):
             ends = found.setdefault(event.connection, {})
             ends.setdefault(event.source or "", []).append(event.frame.encode())
     return Counter(
@@ -71,7 +72,8 @@ def test_live_has_the_same_frames_as_tcpdump() -> None:
 
 def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
     """The capture matches the trace, except that it also has the hellos sent to a node that was down."""
-    captured, traced = conversations(CAPTURE), conversations(TRACE)
+    captured = conversations(CAPTURE)
+    traced = conversations(TRACE)
     assert not traced - captured
     assert sum(traced.values()) >= 15
     assert sum(len(frames) for each in traced for _, frames in each) >= 200
@@ -105,10 +107,10 @@ def dissected(path: Path, *fields: str, only: str = "casty") -> list[list[str]]:
 
 def captured(folder: Path, *segments: bytes) -> Path:
     """Write a capture of one connection that carries the given TCP payloads, and return its path."""
-    talk = Talk().open()
+    tcp = TcpBuilder().open()
     for data in segments:
-        talk.say(data)
-    (folder / "talk.pcap").write_bytes(talk.end().file())
+        tcp.send(data)
+    (folder / "talk.pcap").write_bytes(tcp.end().file())
     return folder / "talk.pcap"
 
 
@@ -116,7 +118,7 @@ def captured(folder: Path, *segments: bytes) -> Path:
 @pytest.mark.needs("tshark")
 def test_the_dissector_finds_the_same_frames() -> None:
     """The Wireshark dissector and wire-dump find the same frame types and payloads in a capture."""
-    ours = [(str(event.frame.type), event.frame.payload.hex()) for event in seen(CAPTURE.read_bytes())]
+    ours = [(str(event.frame.type), event.frame.payload.hex()) for event in frame_events(CAPTURE.read_bytes())]
     theirs = [
         pair
         for types, payloads in dissected(CAPTURE, "casty.type", "casty.payload")
@@ -129,7 +131,7 @@ def test_the_dissector_finds_the_same_frames() -> None:
 @pytest.mark.needs("tshark")
 def test_the_dissector_s_filters_use_the_names_of_the_specification() -> None:
     """Wireshark filters can select boolean and string fields by their names in the specification."""
-    messages = [event.decoded for event in seen(CAPTURE.read_bytes())]
+    messages = [event.decoded for event in frame_events(CAPTURE.read_bytes())]
     granted = sum(getattr(each, "fields", {}).get("vote_granted") is True for each in messages)
     assert sum(map(len, dissected(CAPTURE, "casty.term", only="casty.vote_granted == 1"))) == granted > 0
     assert dissected(CAPTURE, "casty.kind", only='casty.kind == "noop"') == [["noop"], ["noop,command"]]
@@ -142,9 +144,10 @@ def test_the_dissector_s_filters_use_the_names_of_the_specification() -> None:
 @pytest.mark.needs("tshark")
 def test_the_dissector_reassembles_frames_and_reports_errors(tmp_path: Path) -> None:
     """The dissector reassembles frames that span segments, and flags malformed frames and unknown types."""
-    wrong, unknown = vote("n1", 2).replace(b"\xc3", b"\x01"), b"\xc8\0\0\0\0\0\1x"
-    said = hello("n1") + heartbeat("n1", 1) + wrong + unknown + vote("n1", 3)
-    path = captured(tmp_path, *(said[at : at + 50] for at in range(0, len(said), 50)))
+    wrong = vote("n1", 2).replace(b"\xc3", b"\x01")
+    unknown = b"\xc8\0\0\0\0\0\1x"
+    sent = hello("n1") + heartbeat("n1", 1) + wrong + unknown + vote("n1", 3)
+    path = captured(tmp_path, *(sent[at : at + 50] for at in range(0, len(sent), 50)))
     types = [type for row in dissected(path, "casty.type") for type in row[0].split(",")]
     assert types == ["4", "12", "8", "200", "8"]
     assert len(dissected(path, "casty.type", only="casty.malformed")) == 1
@@ -192,7 +195,7 @@ def test_tshark_reads_the_same_times_and_lengths_of_packets(form: str, tmp_path:
     """The pcap and pcapng readers agree with tshark on every packet's timestamp and captured length."""
     path = relayed(tmp_path / "relay.pcapng") if form == "pcapng" else CAPTURE
     file = Input(path.open("rb", buffering=0))
-    packets = read_pcapng(file, Unread()) if form == "pcapng" else read_pcap(file)
+    packets = read_pcapng(file, SkipCounter()) if form == "pcapng" else read_pcap(file)
     ours = [(packet.nanoseconds, len(packet.data)) for packet in packets if isinstance(packet, Packet)]
     file.close()
     theirs = [

@@ -22,8 +22,8 @@ from tests.tools.wire_dump.packets import (
     interface,
     ipv4,
     ipv6,
-    opened,
     pcap,
+    read_with_skips,
     section,
     segment,
 )
@@ -33,8 +33,8 @@ from wire_dump.read import fragments
 from wire_dump.read.links import LINK_NAMES
 from wire_dump.read.packet import LAYERS_MAX
 
-SAID = [hello("n1"), heartbeat("n1", 1)]
-CONTENTS = [(b"", 9, SYN), (SAID[0], 10, ACK), (SAID[1], 10 + len(SAID[0]), ACK)]
+SENT = [hello("n1"), heartbeat("n1", 1)]
+CONTENTS = [(b"", 9, SYN), (SENT[0], 10, ACK), (SENT[1], 10 + len(SENT[0]), ACK)]
 SEGMENTS = [segment(*each) for each in CONTENTS]
 IP4 = [ipv4(content) for content in SEGMENTS]
 IP6 = [ipv6(content) for content in SEGMENTS]
@@ -84,14 +84,15 @@ def options(packet: bytes) -> bytes:
     return b"\x47" + packet[1:2] + struct.pack(">H", total) + packet[4:20] + b"\1" * 7 + b"\0" + packet[20:]
 
 
-PPP4, PPP6 = b"\x00\x21", b"\x00\x57"
+PPP4 = b"\x00\x21"
+PPP6 = b"\x00\x57"
 LABELS = struct.pack(">II", 16 << 12 | 64, 17 << 12 | 0x100 | 64)
 NFLOG = b"\x02\0\0\0" + struct.pack("<HHI", 8, 1, 0) + struct.pack("<HH4s", 8, 10, b"x\0\0\0")
 CHAIN = bytes([43, 0]) + bytes(6) + bytes([6, 1]) + bytes(14)
 """Two IPv6 extension headers: hop-by-hop options, followed by a routing header."""
 
-# Where tshark is no oracle, because it does not take the packet for what it is without being told so.
-ALONE = {
+# The cases that tshark cannot confirm, because it does not recognize them without extra configuration.
+UNKNOWN_TO_TSHARK = {
     "an aggregated label of a bridge",
     "NFLOG in the other byte order",
     "PKTAP around raw IP",
@@ -181,7 +182,7 @@ CASES: dict[str, tuple[int, list[bytes]]] = {
 @for_each("name", CASES)
 def test_every_link_and_tunnel_gives_the_same_frames(name: str) -> None:
     link, packets = CASES[name]
-    assert all_frames(pcap(map(Packet, packets), link)) == SAID
+    assert all_frames(pcap(map(Packet, packets), link)) == SENT
 
 
 @for_each("name", CASES)
@@ -189,8 +190,8 @@ def test_a_truncated_packet_is_read_or_counted(name: str) -> None:
     """A packet truncated anywhere in its headers is counted as skipped, and raises no exception."""
     link, packets = CASES[name]
     whole = packets[1]
-    data = pcap([Packet(whole, captured=size) for size in range(len(whole) - len(SAID[0]))], link)
-    found, unread = opened(data)
+    data = pcap([Packet(whole, captured=size) for size in range(len(whole) - len(SENT[0]))], link)
+    found, unread = read_with_skips(data)
     assert frames(found) == []
     assert "cut off within their headers" in unread
 
@@ -201,7 +202,7 @@ def test_tshark_finds_the_same_bytes_in_every_link_and_tunnel(tmp_path: Path) ->
     """tshark extracts the same TCP payloads from the packets in `CASES`, which confirms that they are well
     formed.
     """
-    names = [name for name in CASES if name not in ALONE]
+    names = [name for name in CASES if name not in UNKNOWN_TO_TSHARK]
     parts = [section(), *(interface(CASES[name][0]) for name in names)]
     parts += [
         enhanced(Packet(packet), number=number)
@@ -213,12 +214,13 @@ def test_tshark_finds_the_same_bytes_in_every_link_and_tunnel(tmp_path: Path) ->
     found: dict[str, list[str]] = {name: [] for name in names}
     for number, payload in dissected(path, "frame.interface_id", "tcp.payload", only="tcp.payload"):
         found[names[int(number)]].append(payload)
-    assert found == {name: [said.hex() for said in SAID] for name in names}
+    assert found == {name: [sent.hex() for sent in SENT] for name in names}
 
 
 def fragmented(packet: bytes, size: int) -> list[bytes]:
     """Split an IPv4 packet into fragments with at most `size` bytes of payload each."""
-    content, identity = packet[20:], int.from_bytes(packet[26:28])
+    content = packet[20:]
+    identity = int.from_bytes(packet[26:28])
     return [
         ipv4(content[at : at + size], identity=identity, fragment=at // 8 | 0x2000 * (at + size < len(content)))
         for at in range(0, len(content), size)
@@ -248,8 +250,8 @@ def test_fragments_are_reassembled_in_any_order(seed: int, cut: Callable[[bytes,
     parts = [part for packet in packets for part in cut(packet, rng.choice((8, 24, 64)))]
     parts += rng.choices(parts, k=3)
     rng.shuffle(parts)
-    found, unread = opened(pcap(map(Packet, [first, *parts])))
-    assert frames(found) == SAID
+    found, unread = read_with_skips(pcap(map(Packet, [first, *parts])))
+    assert frames(found) == SENT
     assert unread == "" or unread.endswith("of incomplete packets")
 
 
@@ -259,24 +261,24 @@ def test_fragments_of_incomplete_packets_are_counted(monkeypatch: pytest.MonkeyP
     """
     parts = fragmented(IP4[1], 24)
     missing = f"{len(parts) - 1} IP fragments of incomplete packets"
-    assert opened(pcap(map(Packet, parts[1:])))[1] == missing
+    assert read_with_skips(pcap(map(Packet, parts[1:])))[1] == missing
     monkeypatch.setattr(fragments, "UNFINISHED_MAX", 1)
     others = fragmented(IP4[2], 24)[1:]
-    found, unread = opened(pcap(map(Packet, [*parts[1:], *others, *parts[:1]])))
+    found, unread = read_with_skips(pcap(map(Packet, [*parts[1:], *others, *parts[:1]])))
     assert frames(found) == []
     assert unread == f"{len(parts) + len(others)} IP fragments of incomplete packets"
     monkeypatch.setattr(fragments, "PARTS_MAX", 2)
-    assert opened(pcap(map(Packet, parts)))[1].endswith("of incomplete packets")
+    assert read_with_skips(pcap(map(Packet, parts)))[1].endswith("of incomplete packets")
 
 
-def test_a_long_packet_of_the_card_is_cut_where_the_capture_cut_it() -> None:
+def test_truncation_of_an_offloaded_packet_is_detected() -> None:
     """With segmentation offload the IP length is 0, so the missing bytes are computed from the capture's
     length.
     """
-    packet = ipv4(segment(b"".join(SAID) + bytes(500), 10), total=0)
-    data = pcap([Packet(ipv4(SEGMENTS[0])), Packet(packet, captured=40 + sum(map(len, SAID)))])
-    found, _ = opened(data)
-    assert frames(found) == SAID
+    packet = ipv4(segment(b"".join(SENT) + bytes(500), 10), total=0)
+    data = pcap([Packet(ipv4(SEGMENTS[0])), Packet(packet, captured=40 + sum(map(len, SENT)))])
+    found, _ = read_with_skips(data)
+    assert frames(found) == SENT
     assert any("500 bytes" in getattr(event, "got", "") for event in found)
 
 
@@ -285,7 +287,7 @@ def stacked(levels: int) -> bytes:
     return ethernet(IP4[1], vlans=[0x8100] * levels)
 
 
-LEFT_OUT: dict[str, tuple[int, Iterable[bytes]]] = {
+SKIPPED: dict[str, tuple[int, Iterable[bytes]]] = {
     "2 packets of link type 127 (IEEE 802.11 with radiotap)": (127, [b"", b"x"]),
     "1 packet of link type 147 (private use)": (147, [b"x"]),
     "1 packet of link type 65000": (65000, [b"x"]),
@@ -319,18 +321,18 @@ LEFT_OUT: dict[str, tuple[int, Iterable[bytes]]] = {
 }
 
 
-@pytest.mark.parametrize("expected", LEFT_OUT)
+@pytest.mark.parametrize("expected", SKIPPED)
 def test_skipped_packets_are_counted_by_reason(expected: str) -> None:
     """Each kind of unsupported or malformed packet is reported with its own reason."""
-    link, packets = LEFT_OUT[expected]
-    found, unread = opened(pcap(map(Packet, packets), link))
+    link, packets = SKIPPED[expected]
+    found, unread = read_with_skips(pcap(map(Packet, packets), link))
     assert (frames(found), unread) == ([], expected)
 
 
 def test_checksum_bits_are_not_part_of_the_link_type() -> None:
     """The high bits of a pcap link type announce a trailing checksum, which is ignored like padding."""
     data = pcap(map(Packet, [frame + b"\1\2\3\4" for frame in ETHERNET]), 1 | 0x04000000 | 4 << 28)
-    assert opened(data)[1] == "" and frames(opened(data)[0]) == SAID
+    assert read_with_skips(data)[1] == "" and frames(read_with_skips(data)[0]) == SENT
 
 
 def test_no_link_type_has_two_meanings() -> None:
@@ -344,17 +346,17 @@ def test_files_from_editcap_can_be_read(form: str, tmp_path: Path) -> None:
     """Converting a capture to another file format with editcap does not change its frames."""
     path = tmp_path / "again"
     subprocess.run(["editcap", "-F", form, DATA / "cluster.pcap", path], check=True, timeout=200)
-    expected, found = (opened(each.read_bytes()) for each in (DATA / "cluster.pcap", path))
+    expected, found = (read_with_skips(each.read_bytes()) for each in (DATA / "cluster.pcap", path))
     assert frames(found[0]) == frames(expected[0]) and found[1] == ""
 
 
 @pytest.mark.needs("tshark")
 def test_files_from_text2pcap_can_be_read(tmp_path: Path) -> None:
     """The IPv4 and IPv6 captures that text2pcap builds from hex yield the original frames."""
-    rows = [(at, said[at : at + 16]) for said in SAID for at in range(0, len(said), 16)]
+    rows = [(at, sent[at : at + 16]) for sent in SENT for at in range(0, len(sent), 16)]
     text = "".join(f"{at:06x} {row.hex(' ')}\n" for at, row in rows)
     (tmp_path / "hex").write_text(text, encoding="ascii")
     for headers in (["-T", "50000,8001"], ["-6", "::1,::2", "-T", "50000,8001"]):
         command = ["text2pcap", "-q", *headers, str(tmp_path / "hex"), str(tmp_path / "made.pcap")]
         subprocess.run(command, check=True, timeout=200, capture_output=True)
-        assert frames(opened((tmp_path / "made.pcap").read_bytes())[0]) == SAID
+        assert frames(read_with_skips((tmp_path / "made.pcap").read_bytes())[0]) == SENT

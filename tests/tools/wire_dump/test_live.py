@@ -16,12 +16,12 @@ import pytest
 
 from conformance.wire.frame import FrameReader
 from tests.support import ROOT
-from tests.tools.wire_dump.packets import Talk, seen
+from tests.tools.wire_dump.packets import TcpBuilder, frame_events
 from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import answer, heartbeat, hello
 
 TOOL = str(ROOT / "tools" / "wire-dump")
-BOUND = 100.0
+TIMEOUT_SECONDS = 100.0
 """A timeout in seconds that only a hang should reach, even on a busy machine."""
 
 
@@ -60,20 +60,20 @@ class Live:
         return self.wait()
 
     def wait(self) -> tuple[str, int]:
-        out, err = self.process.communicate(timeout=BOUND)
+        out, err = self.process.communicate(timeout=TIMEOUT_SECONDS)
         assert "Traceback" not in err
         return out, self.process.returncode
 
 
-async def talked(port: int, *said: bytes) -> bytes:
+async def exchange(port: int, *sent: bytes) -> bytes:
     """Send the frames to a local port, half-close the connection, and return all bytes received."""
-    async with asyncio.timeout(BOUND):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(b"".join(said))
+        writer.write(b"".join(sent))
         writer.write_eof()
-        heard = await reader.read()
+        received = await reader.read()
         writer.close()
-        return heard
+        return received
 
 
 async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> None:
@@ -81,9 +81,9 @@ async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> 
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
         files = ("--save", str(tmp_path / "live.pcap"), "--trace", str(tmp_path / "live.jsonl"))
         live = await asyncio.to_thread(Live, server.sockets[0].getsockname()[1], *files)
-        heard = await talked(live.port, hello("n1"), heartbeat("n1", 1), heartbeat("n1", 2))
+        received = await exchange(live.port, hello("n1"), heartbeat("n1", 1), heartbeat("n1", 2))
         out, status = await asyncio.to_thread(live.end)
-    assert heard == hello("n2") + answer("n2", 1) + answer("n2", 2)
+    assert received == hello("n2") + answer("n2", 1) + answer("n2", 2)
     assert status == 0
     routes = re.findall(r"(n\d → n\d) (\w+)", out)
     assert sorted(routes) == sorted(
@@ -91,8 +91,8 @@ async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> 
         + [("n1 → n2", "APPEND_ENTRIES_REQ"), ("n2 → n1", "APPEND_ENTRIES_RES")] * 2
     )
     for name in ("live.pcap", "live.jsonl"):
-        kept = [(event.source, event.frame.encode()) for event in seen((tmp_path / name).read_bytes())]
-        assert b"".join(frame for node, frame in kept if node == "n2") == heard
+        kept = [(event.source, event.frame.encode()) for event in frame_events((tmp_path / name).read_bytes())]
+        assert b"".join(frame for node, frame in kept if node == "n2") == received
         assert len(kept) == 6
 
 
@@ -101,8 +101,8 @@ async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         live = await asyncio.to_thread(Live, port, "-f", "type==AE", "-c", "1", "--redact", "*.value")
-        with suppress(ConnectionError):  # it ends while they talk
-            await talked(live.port, hello("n1"), heartbeat("n1", 1), heartbeat("n1", 2))
+        with suppress(ConnectionError):  # the relay exits mid-connection
+            await exchange(live.port, hello("n1"), heartbeat("n1", 1), heartbeat("n1", 2))
         out, status = await asyncio.to_thread(live.wait)
     assert status == 0
     assert len(out.splitlines()) == 1 and "seq=1" in out
@@ -114,8 +114,8 @@ async def test_a_full_disk_ends_live_with_a_message() -> None:
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         live = await asyncio.to_thread(Live, port, "--save", "/dev/full")
-        with suppress(ConnectionError):  # it may end while they talk
-            await talked(live.port, hello("n1"), heartbeat("n1", 1))
+        with suppress(ConnectionError):  # the relay may exit mid-connection
+            await exchange(live.port, hello("n1"), heartbeat("n1", 1))
         _, status = await asyncio.to_thread(live.wait)
     assert status == 74
 
@@ -124,18 +124,18 @@ async def replayed(tmp_path: Path, term: int, *options: str) -> tuple[str, int]:
     """Replay a hello and two heartbeats of term 1 to a fake node in `term`. Return the output and
     exit status.
     """
-    talk = Talk().greet()
+    tcp = TcpBuilder().greet()
     for seq in (1, 2):
-        talk.say(heartbeat("n1", seq)).say(answer("n2", seq), back=True)
-    (tmp_path / "talk.pcap").write_bytes(talk.file())
+        tcp.send(heartbeat("n1", seq)).send(answer("n2", seq), back=True)
+    (tmp_path / "talk.pcap").write_bytes(tcp.file())
 
     async with await asyncio.start_server(partial(node, term=term), "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         command = [TOOL, "replay", str(tmp_path / "talk.pcap"), "--from", "n1", "--to", f"127.0.0.1:{port}"]
         process = await asyncio.create_subprocess_exec(
-            sys.executable, *command, "--wait", str(BOUND), *options, stdout=asyncio.subprocess.PIPE
+            sys.executable, *command, "--wait", str(TIMEOUT_SECONDS), *options, stdout=asyncio.subprocess.PIPE
         )
-        out, _ = await asyncio.wait_for(process.communicate(), BOUND)
+        out, _ = await asyncio.wait_for(process.communicate(), TIMEOUT_SECONDS)
     assert process.returncode is not None
     return out.decode(), process.returncode
 
@@ -144,7 +144,7 @@ async def replayed(tmp_path: Path, term: int, *options: str) -> tuple[str, int]:
 async def test_replay_finds_no_difference_in_equal_answers(tmp_path: Path) -> None:
     """`replay --diff` exits with status 0 if the node responds as it did in the recording."""
     out, status = await replayed(tmp_path, 1, "--diff")
-    assert (out, status) == ("3 frames sent, 3 answers, 0 differences\n", 0)
+    assert (out, status) == ("3 frames sent, 3 responses, 0 differences\n", 0)
     out, _ = await replayed(tmp_path, 1)
     assert out.count("APPEND_ENTRIES_RES") == 2
 
@@ -154,11 +154,11 @@ async def test_replay_names_the_fields_that_differ(tmp_path: Path) -> None:
     out, status = await replayed(tmp_path, 4, "--diff")
     assert status == 1
     assert "#3 APPEND_ENTRIES_RES.term: recorded 1, now 4" in out
-    assert out.endswith("3 frames sent, 3 answers, 4 differences\n")
+    assert out.endswith("3 frames sent, 3 responses, 4 differences\n")
 
 
 def test_a_port_in_use_is_reported(tool: Tool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        told = tool("live", f"{taken.getsockname()[1]}=127.0.0.1:1")
-    assert told.status == 69
-    assert "cannot listen" in told.err
+        result = tool("live", f"{taken.getsockname()[1]}=127.0.0.1:1")
+    assert result.status == 69
+    assert "cannot listen" in result.err

@@ -17,25 +17,25 @@ from conformance.wire.frame import Frame
 from conformance.wire.message import decode, encode, message
 from conformance.wire.value import Dataclass
 from tests.support import DOCS
-from tests.tools.wire_dump.packets import seen
+from tests.tools.wire_dump.packets import frame_events
 from tests.tools.wire_dump.samples import DATA, golden
 from wire_dump.cli import main
 
 TRACE = DATA / "trace.jsonl"
 
 
-def turns(records: list[Record]) -> list[tuple[str, str]]:
+def node_events(records: list[Record]) -> list[tuple[str, str]]:
     return [(row.node, row.text) for row in build_timeline(records).rows if isinstance(row, NodeEvent)]
 
 
 def test_the_timeline_of_a_failover_names_leaders_deaths_and_commits() -> None:
     """The timeline lists elections, the leader's crash and commits in the order in which they happened."""
     records = list(read_trace(TRACE))
-    told = turns(records)
-    first, second = [node for node, text in told if text.startswith("leader of term")]
-    changes = [text for _, text in told if text.startswith(("leader", "killed"))]
+    result = node_events(records)
+    first, second = [node for node, text in result if text.startswith("leader of term")]
+    changes = [text for _, text in result if text.startswith(("leader", "killed"))]
     assert changes == ["leader of term 1", "killed", "leader of term 2"]
-    assert (first, "killed") in told and first != second
+    assert (first, "killed") in result and first != second
     chips = [chip for row in build_timeline(records).rows for chip in row.chips.values()]
     assert [chip for chip in chips if chip.startswith("commit")] == [f"commit {n}" for n in (1, 2, 2, 3, 4)]
     assert build_timeline(records).nodes == ["n1", "n2", "n3", "client"]
@@ -44,7 +44,8 @@ def test_the_timeline_of_a_failover_names_leaders_deaths_and_commits() -> None:
 def test_heartbeats_and_gossip_are_grouped_by_default() -> None:
     """Collapsing heartbeats and peer lists reduces a trace of about 250 frames to fewer than 90 rows."""
     records = list(read_trace(TRACE))
-    few, all_of_them = build_timeline(records), build_timeline(records, everything=True)
+    few = build_timeline(records)
+    all_of_them = build_timeline(records, everything=True)
     assert len(few.rows) < 90 < 240 < len(all_of_them.rows)
     assert any("heartbeats and" in row.text for row in few.rows if isinstance(row, Band))
     assert not any(isinstance(row, Band) for row in all_of_them.rows)
@@ -84,7 +85,7 @@ def frame(kind: str, name: str, /, **fields: object) -> Frame:
     return encode(message(kind, name, **fields))
 
 
-def strange() -> list[Record]:
+def hostile_trace() -> list[Record]:
     """Return a trace with injected faults, invalid frames, unreadable bytes and hostile text."""
     vote = {"term": 1, "seq": 1, "last_log_index": 0, "last_log_term": 0, "formation": False, "members": []}
     beat = {"term": 2, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [], "leader_commit": 0}
@@ -111,20 +112,20 @@ def strange() -> list[Record]:
 
 def test_any_trace_gives_a_well_formed_and_harmless_picture() -> None:
     """The SVG is always well-formed XML, and markup or escape sequences from the trace are neutralized."""
-    for records in (list(read_trace(TRACE)), strange(), []):
+    for records in (list(read_trace(TRACE)), hostile_trace(), []):
         for everything in (False, True):
             drawn = svg(build_timeline(records, everything=everything), "A <title> & more")
             root = ElementTree.fromstring(drawn)
             assert root.tag.endswith("svg")
             assert "<script" not in drawn and "\x1b" not in drawn
-    text = page(build_timeline(strange()), title="</title><script>")
+    text = page(build_timeline(hostile_trace()), title="</title><script>")
     assert "<script" not in text
     assert not re.search(r'(?:src|href)\s*=\s*"|url\(|@import', text)
 
 
 def test_faults_are_drawn_by_their_effects() -> None:
     """A dropped frame is drawn with a cross, a partition as a rule, and a paused node in its own style."""
-    timeline = build_timeline(strange())
+    timeline = build_timeline(hostile_trace())
     fates = [row.fate for row in timeline.rows if isinstance(row, Arrow)]
     assert {"dropped", "delayed", "held", "duplicated"} <= set(fates)
     assert [row.tone for row in timeline.rows if isinstance(row, Note)] == ["fault", "note"]
@@ -138,9 +139,9 @@ def test_captures_without_marks_show_who_fell_silent() -> None:
     beat = {"term": 2, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [], "leader_commit": 0}
     sent = Sent(0.1, 1, "n1", "n2", frame("APPEND_ENTRIES_REQ", "n1", **beat))
     records: list[Record] = [Opened(0.0, 1, "n1", "n2", None), sent, Closed(0.2, 1, "n1", "reset")]
-    assert turns(records) == [("n1", "leader of term 2"), ("n1", "closed all its connections")]
+    assert node_events(records) == [("n1", "leader of term 2"), ("n1", "closed all its connections")]
     live = Marked(0.0, None, "live", "earlier frames were not seen")
-    assert turns([live, *records])[-1] == ("n1", "closed all its connections")
+    assert node_events([live, *records])[-1] == ("n1", "closed all its connections")
     peers = Sent(0.4, 2, "n1", "n2", frame("PEER_LIST.peers", "n1", peers=[]))
     timeline = build_timeline(
         [*records, Opened(0.3, 2, "n1", "n2", None), peers, replace(sent, time=0.5, connection=2)]
@@ -167,8 +168,8 @@ def test_the_readme_s_picture_is_one_of_ours() -> None:
 
 def test_changes_of_the_members_and_transfers_are_labelled() -> None:
     """[MEMBERS-8, TRANSFER-1] Captions list the members, with a storage id where one node id has two."""
-    said = b"".join(map(golden, ("APPEND-JOINT", "APPEND-LEARNERS", "TIMEOUT-NOW")))
-    assert [caption(decode(event.frame))[0] for event in seen(said)] == [
+    sent = b"".join(map(golden, ("APPEND-JOINT", "APPEND-LEARNERS", "TIMEOUT-NOW")))
+    assert [caption(decode(event.frame))[0] for event in frame_events(sent)] == [
         "AppendEntries entries 101–102 (voters n1,n2,n3/09090909; outgoing n1,n2,n3/03030303)",
         "AppendEntries entry 101 (voters n1,n2,n3; learners n4,n5)",
         "TimeoutNow term 5: campaign",

@@ -175,7 +175,8 @@ def test_the_tool_counts_the_writes_and_lists_them_on_request(tool: Tool) -> Non
 @pytest.mark.extended
 @pytest.mark.parametrize("id", ["STORE-KINDS", "STORE-JOBS"])
 def test_a_damaged_batch_raises_nothing(id: str) -> None:
-    batch, random = batch_of(id), Random(1)
+    batch = batch_of(id)
+    random = Random(1)
     for at in range(len(batch)):
         damaged = append(batch[:at] + random.randbytes(1) + batch[at + 1 :])
         assert all(line.isprintable() for line in (details(damaged), *batch_lines(damaged)))
@@ -236,7 +237,8 @@ FRAMES = {
 def test_requests_and_responses_are_decoded_unless_they_are_redacted(text: str, tool: Tool) -> None:
     """[REPLICA-1, REPLICA-11, SESSION-8, VALUE-9, JOB-1, CHANGES-2]"""
     frame = encode(FRAMES[text]).encode()
-    plain, hidden = tool(frame), tool(frame, "--redact", "it/a.card", "-d3")
+    plain = tool(frame)
+    hidden = tool(frame, "--redact", "it/a.card", "-d3")
     assert (plain.status, hidden.status) == (0, 0)
     assert text.replace("PAY", "shop:Pay(card='4111')") in plain.out
     assert FRAMES[text].kind in hidden.out

@@ -11,24 +11,24 @@ from conformance.wire.message import decode
 from tests.tools.wire_dump.packets import (
     RST,
     Packet,
-    Talk,
+    TcpBuilder,
     all_frames,
+    bad_regions,
     events,
+    frame_events,
     frames,
     ipv4,
     pcap,
-    seen,
     segment,
-    troubles,
 )
 from tests.tools.wire_dump.samples import answer, golden, heartbeat, hello
 from wire_dump.read import connections, reassembly
-from wire_dump.read.frame_search import Search
+from wire_dump.read.frame_search import FrameSearch
 from wire_dump.read.packet import Segment
 from wire_dump.read.reassembly import Gap, Stream
 
 BEATS = [heartbeat("n1", number) for number in range(40)]
-SAID = hello("n1") + b"".join(BEATS)
+SENT = hello("n1") + b"".join(BEATS)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -38,9 +38,11 @@ def test_any_cut_order_and_repetition_gives_the_same_frames(seed: int) -> None:
     """
     rng = random.Random(seed)
     start = rng.choice([1, 1000, 1 << 31, (1 << 32) - 200, (1 << 32) - 1])
-    talk = Talk(start).open()
-    base, at, parts = talk.next[False], 0, []
-    while at < len(SAID):
+    tcp = TcpBuilder(start).open()
+    base = tcp.next[False]
+    at = 0
+    parts = []
+    while at < len(SENT):
         size = rng.randint(1, 90)
         parts.append((max(0, at - rng.randint(0, 20)), at + size))
         at += size
@@ -48,15 +50,15 @@ def test_any_cut_order_and_repetition_gives_the_same_frames(seed: int) -> None:
     order = sorted(range(len(parts)), key=lambda index: index % (len(parts) - 8) + rng.uniform(0, 6))
     for index in order:
         begin, end = parts[index]
-        talk.again(SAID[begin:end], base + begin)
-    talk.skip(len(SAID))
-    assert all_frames(talk.end().file()) == [hello("n1"), *BEATS]
+        tcp.send_at(SENT[begin:end], base + begin)
+    tcp.skip(len(SENT))
+    assert all_frames(tcp.end().file()) == [hello("n1"), *BEATS]
 
 
 def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
     """Each frame's offset is counted within its own direction of the connection."""
-    talk = Talk().greet().say(BEATS[0]).say(answer("n2", 0), back=True)
-    found = seen(talk.file())
+    tcp = TcpBuilder().greet().send(BEATS[0]).send(answer("n2", 0), back=True)
+    found = frame_events(tcp.file())
     assert [(event.source, event.target, event.offset) for event in found] == [
         ("n1", "n2", 0),
         ("n2", "n1", 0),
@@ -68,38 +70,38 @@ def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
 def test_client_is_distinguished_from_a_member_with_the_same_node_id() -> None:
     """[CLIENT-3]"""
     light = golden("HELLO-LIGHT")
-    talk = Talk().open().say(light).say(hello("web"), back=True).say(heartbeat("web", 0))
-    found = seen(talk.file())
+    tcp = TcpBuilder().open().send(light).send(hello("web"), back=True).send(heartbeat("web", 0))
+    found = frame_events(tcp.file())
     assert [event.source for event in found] == ["web/light", "web", "web/light"]
     assert "light client" in details(decode(found[0].frame))
 
 
 def test_a_gap_loses_only_frames_in_its_direction() -> None:
     """After a gap, reading resumes at three plausible headers, and the opposite direction is unaffected."""
-    talk = Talk().greet().skip(1000).say(BEATS[0])
-    talk.later(2).say(answer("n2", 0), back=True).say(BEATS[1]).say(answer("n2", 1), back=True).say(BEATS[2])
-    found = events(talk.file())
+    tcp = TcpBuilder().greet().skip(1000).send(BEATS[0])
+    tcp.later(2).send(answer("n2", 0), back=True).send(BEATS[1]).send(answer("n2", 1), back=True).send(BEATS[2])
+    found = events(tcp.file())
     expected = [hello("n1"), hello("n2"), answer("n2", 0), answer("n2", 1), *BEATS[:3]]
     assert frames(found) == expected
-    [gap] = troubles(found)
+    [gap] = bad_regions(found)
     assert (gap.offset, gap.got) == (len(hello("n1")), "a gap of 1,000 bytes in the capture")
     assert gap.next == "searching for 3 plausible headers in a row"
 
 
 def test_a_gap_within_a_frame_loses_only_that_frame() -> None:
     """No search is needed after a gap inside a frame, because its header locates the next frame."""
-    talk = Talk().open().say(hello("n1")).say(BEATS[0][:20]).skip(len(BEATS[0]) - 30)
-    found = events(talk.say(BEATS[0][-10:] + BEATS[1]).end().file())
+    tcp = TcpBuilder().open().send(hello("n1")).send(BEATS[0][:20]).skip(len(BEATS[0]) - 30)
+    found = events(tcp.send(BEATS[0][-10:] + BEATS[1]).end().file())
     assert frames(found) == [hello("n1"), BEATS[1]]
-    assert troubles(found)[0].next.startswith("this frame is skipped")
+    assert bad_regions(found)[0].next.startswith("this frame is skipped")
 
 
 def test_resync_continues_after_a_gap() -> None:
     """The partial frame that follows a gap is skipped and reported as informational."""
-    talk = Talk().open().say(hello("n1")).skip(1000).say(BEATS[0][7:] + b"".join(BEATS[1:6])).end()
-    found = events(talk.file(), resync=True)
+    tcp = TcpBuilder().open().send(hello("n1")).skip(1000).send(BEATS[0][7:] + b"".join(BEATS[1:6])).end()
+    found = events(tcp.file(), resync=True)
     assert frames(found) == [hello("n1"), *BEATS[1:6]]
-    assert [(trouble.serious, trouble.next) for trouble in troubles(found)][1][0] is False
+    assert [(bad_region.serious, bad_region.next) for bad_region in bad_regions(found)][1][0] is False
 
 
 @pytest.mark.parametrize("cut", [0, 1, 7, 40, 75])
@@ -110,7 +112,9 @@ def test_a_capture_that_starts_mid_stream_can_be_read(cut: int) -> None:
     for resync in (False, True):
         found = events(capture, resync=resync)
         assert frames(found) == BEATS[bool(cut) : 5]
-        assert [(trouble.serious, trouble.offset) for trouble in troubles(found)] == [(False, 0)] * bool(cut)
+        assert [(bad_region.serious, bad_region.offset) for bad_region in bad_regions(found)] == [
+            (False, 0)
+        ] * bool(cut)
 
 
 def test_a_stream_may_end_before_three_headers() -> None:
@@ -125,7 +129,7 @@ def test_frames_inside_payloads_are_not_found() -> None:
     """The search for a frame boundary rejects false candidates in random bytes, and finds the first
     real frame.
     """
-    search = Search()
+    search = FrameSearch()
     noise = random.Random(5).randbytes(3000)
     found = None
     for at in range(0, len(noise), 100):
@@ -138,18 +142,22 @@ def test_frames_inside_payloads_are_not_found() -> None:
 def test_a_frame_over_the_limit_stops_the_direction_with_its_lengths_marked() -> None:
     """[FRAME-4] An oversized frame is detected from its header alone."""
     large = b"\x0c\0\2n1" + (1 << 30).to_bytes(4) + b"x" * 100
-    found = events(Talk().open().say(hello("n1")).say(large).say(BEATS[0]).file())
-    [trouble] = troubles(found)
-    assert "16,777,216" in trouble.expected and "FRAME-4" in trouble.expected
-    assert (trouble.start, trouble.end) == (5, 9)
-    resumed = events(Talk().open().say(hello("n1")).say(large + b"".join(BEATS[:3])).file(), resync=True)
+    found = events(TcpBuilder().open().send(hello("n1")).send(large).send(BEATS[0]).file())
+    [bad_region] = bad_regions(found)
+    assert "16,777,216" in bad_region.expected and "FRAME-4" in bad_region.expected
+    assert (bad_region.start, bad_region.end) == (5, 9)
+    resumed = events(
+        TcpBuilder().open().send(hello("n1")).send(large + b"".join(BEATS[:3])).file(), resync=True
+    )
     assert frames(resumed) == [hello("n1"), *BEATS[:3]]
 
 
 def test_other_protocols_are_not_read() -> None:
     """HTTP traffic in a capture is reported once per direction as not being a frame."""
-    found = events(Talk().open().say(b"GET / HTTP/1.1\r\n\r\n").say(b"HTTP/1.1 200 OK\r\n", back=True).file())
-    assert [trouble.got for trouble in troubles(found)] == [
+    found = events(
+        TcpBuilder().open().send(b"GET / HTTP/1.1\r\n\r\n").send(b"HTTP/1.1 200 OK\r\n", back=True).file()
+    )
+    assert [bad_region.got for bad_region in bad_regions(found)] == [
         "47 45 54 20 2f 20 48 54 ('GET / HT')",
         "48 54 54 50 2f 31 2e 31 ('HTTP/1.1')",
     ]
@@ -173,13 +181,13 @@ def test_the_bytes_in_memory_are_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
     """At the memory limit, the direction with a large incomplete frame is abandoned, but the other is still
     read.
     """
-    monkeypatch.setattr(connections, "HELD_BYTES_MAX", 20_000)
+    monkeypatch.setattr(connections, "BUFFERED_BYTES_MAX", 20_000)
     large = b"\x01\0\1a" + (1 << 20).to_bytes(4) + bytes(1000)
-    greedy = Talk().open()
+    greedy = TcpBuilder().open()
     for _ in range(30):
-        greedy.say(large if greedy.next[False] == 1001 else bytes(1000))
-    found = events(greedy.say(hello("n2"), back=True).file())
-    assert "bytes are in memory" in troubles(found)[0].next
+        greedy.send(large if greedy.next[False] == 1001 else bytes(1000))
+    found = events(greedy.send(hello("n2"), back=True).file())
+    assert "bytes are in memory" in bad_regions(found)[0].next
     assert frames(found) == [hello("n2")]
 
 
@@ -190,18 +198,18 @@ def test_connections_are_bounded_in_number(monkeypatch: pytest.MonkeyPatch) -> N
     packets += [Packet(ipv4(segment(BEATS[0][20:], 21, ports=(50004, 8001))))]
     found = events(pcap(packets))
     assert frames(found) == [BEATS[0]]
-    assert len(troubles(found)) == 4
+    assert len(bad_regions(found)) == 4
 
 
-def test_a_connection_that_gives_way_may_hold_the_most_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_evicted_connection_may_be_the_one_that_buffers_the_most(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 1)
-    monkeypatch.setattr(connections, "HELD_BYTES_MAX", 60)
-    old = Talk().open().say(hello("n1")).skip(5).say(BEATS[0][:70])
+    monkeypatch.setattr(connections, "BUFFERED_BYTES_MAX", 60)
+    old = TcpBuilder().open().send(hello("n1")).skip(5).send(BEATS[0][:70])
     new = Packet(ipv4(segment(BEATS[1], 1, ports=(50001, 8001))))
     assert frames(events(pcap([*old.packets, new]))) == [hello("n1"), BEATS[1]]
 
 
 def test_a_gap_before_the_end_is_reported() -> None:
     """The FIN's sequence number reveals bytes that are missing at the end of a stream."""
-    found = events(Talk().open().say(hello("n1")).skip(50).end().file())
-    assert [trouble.got for trouble in troubles(found)] == ["a gap of 50 bytes in the capture"]
+    found = events(TcpBuilder().open().send(hello("n1")).skip(50).end().file())
+    assert [bad_region.got for bad_region in bad_regions(found)] == ["a gap of 50 bytes in the capture"]

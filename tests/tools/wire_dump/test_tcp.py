@@ -14,18 +14,18 @@ from tests.tools.wire_dump.packets import (
     RST,
     SYN,
     Packet,
-    Talk,
+    TcpBuilder,
     all_frames,
+    bad_regions,
     enhanced,
     events,
     frames,
     interface,
     ipv4,
-    opened,
     pcap,
+    read_with_skips,
     section,
     segment,
-    troubles,
 )
 from tests.tools.wire_dump.samples import answer, heartbeat, hello
 from wire_dump.read import reassembly
@@ -66,8 +66,9 @@ PROBES = {
 @pytest.mark.parametrize("probes", [1, 3])
 def test_a_capture_may_begin_with_a_keep_alive(garbage: bytes, probes: int) -> None:
     """A keep-alive probe uses the previous sequence number, and may carry a garbage byte (RFC 9293, 3.8.4)."""
-    probe, said = at(-1, garbage), back(acknowledged=0)
-    assert all_frames(pcap([*[probe, said] * probes, *beats(0, 3)])) == BEATS[:3]
+    probe = at(-1, garbage)
+    sent = back(acknowledged=0)
+    assert all_frames(pcap([*[probe, sent] * probes, *beats(0, 3)])) == BEATS[:3]
 
 
 @pytest.mark.parametrize("garbage", PROBES.values(), ids=PROBES)
@@ -77,9 +78,11 @@ def test_keep_alives_change_nothing(garbage: bytes) -> None:
     probes = [at(-1, garbage), back(-1, garbage)]
     for first in (opening, []):
         packets = [*first, *(probes if first else []), *beats(0, 3), at(3 * SIZE - 1, garbage), *beats(3, 5)]
-        found, unread = opened(pcap([*packets, back(0, answer("n2", 1)), back(-1, garbage), *beats(5, 6)]))
+        found, unread = read_with_skips(
+            pcap([*packets, back(0, answer("n2", 1)), back(-1, garbage), *beats(5, 6)])
+        )
         assert frames(found) == [*BEATS[:5], answer("n2", 1), BEATS[5]]
-        assert (troubles(found), unread) == ([], "")
+        assert (bad_regions(found), unread) == ([], "")
 
 
 def test_single_bytes_are_not_mistaken_for_keep_alives() -> None:
@@ -121,10 +124,10 @@ def test_a_syn_captured_after_its_data_begins_no_new_connection() -> None:
 
 def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
     """Capturing on the `any` device can record every packet twice, either back to back or slightly later."""
-    talk = Talk().greet()
+    tcp = TcpBuilder().greet()
     for beat in BEATS:
-        talk.say(beat).say(answer("n2", 1), back=True)
-    packets = talk.end().end(back=True).packets
+        tcp.send(beat).send(answer("n2", 1), back=True)
+    packets = tcp.end().end(back=True).packets
     once = frames(events(pcap(packets)))
     assert len(once) == 2 + 2 * len(BEATS)
     for distance in (1, 5):
@@ -135,8 +138,8 @@ def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
         ]
         data = section() + interface() + interface()
         data += b"".join(enhanced(packet, number=number % 2) for number, packet in enumerate(twice))
-        found, unread = opened(data)
-        assert (frames(found), troubles(found), unread) == (once, [], "")
+        found, unread = read_with_skips(data)
+        assert (frames(found), bad_regions(found), unread) == (once, [], "")
         ends = [type(event) for event in found if isinstance(event, Opened | Closed)]
         assert ends == [Opened, Closed, Closed]
 
@@ -144,12 +147,12 @@ def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
 @pytest.mark.parametrize("flags", [FIN | ACK, RST, RST | ACK])
 def test_retransmission_after_close_is_not_a_new_connection(flags: int) -> None:
     """Data and closing segments that are retransmitted after a FIN or reset are ignored."""
-    talk = Talk().greet().say(BEATS[0])
-    data = talk.packets[2:]
-    talk.end(flags=flags)
+    tcp = TcpBuilder().greet().send(BEATS[0])
+    data = tcp.packets[2:]
+    tcp.end(flags=flags)
     if flags & FIN:
-        talk.end(back=True)
-    found = events(pcap([*talk.packets, *data, *talk.packets[-2:]]))
+        tcp.end(back=True)
+    found = events(pcap([*tcp.packets, *data, *tcp.packets[-2:]]))
     assert frames(found) == [hello("n1"), hello("n2"), BEATS[0]]
     assert sum(isinstance(event, Opened) for event in found) == 1
 
@@ -186,7 +189,7 @@ def test_a_connection_without_syn_ends_when_its_port_is_reused() -> None:
 
 def test_a_reset_of_another_connection_is_ignored() -> None:
     """A reset far outside the window is stale or forged, so it is counted but does not close the connection."""
-    found, unread = opened(pcap([*beats(0, 2), at(1 << 30, b"", flags=RST), *beats(2, 4)]))
+    found, unread = read_with_skips(pcap([*beats(0, 2), at(1 << 30, b"", flags=RST), *beats(2, 4)]))
     assert (frames(found), unread) == (BEATS[:4], "1 TCP reset of another connection")
     assert not any(isinstance(event, Closed) for event in found)
 
@@ -198,8 +201,8 @@ def test_reading_continues_after_a_gap() -> None:
     packets = [at(-1, b"", flags=SYN), *(at(begin, data[begin:end]) for begin, end in parts)]
     found = events(pcap(packets))
     assert frames(found) == [BEATS[0], *BEATS[5:]]
-    assert [trouble.serious for trouble in troubles(found)] == [True, False]
-    assert troubles(found)[1].next == f"frames continue at offset {5 * SIZE:,}"
+    assert [bad_region.serious for bad_region in bad_regions(found)] == [True, False]
+    assert bad_regions(found)[1].next == f"frames continue at offset {5 * SIZE:,}"
 
 
 def test_a_frame_between_two_gaps_is_found() -> None:
@@ -207,7 +210,7 @@ def test_a_frame_between_two_gaps_is_found() -> None:
     packets = [*beats(0, 1), *beats(2, 3), *beats(5, 7)]
     found = events(pcap(packets))
     assert frames(found) == [BEATS[0], BEATS[2], *BEATS[5:7]]
-    assert [trouble.got for trouble in troubles(found)] == [
+    assert [bad_region.got for bad_region in bad_regions(found)] == [
         f"a gap of {SIZE} bytes in the capture",
         f"a gap of {2 * SIZE} bytes in the capture",
     ]
@@ -217,13 +220,13 @@ def test_a_gap_at_the_start_is_reported() -> None:
     """If the first frame after the SYN is missing, the gap is reported and the later frames are still read."""
     found = events(pcap([at(-1, b"", flags=SYN), *beats(1, 4)]))
     assert frames(found) == BEATS[1:4]
-    assert troubles(found)[0].got == f"a gap of {SIZE} bytes in the capture"
+    assert bad_regions(found)[0].got == f"a gap of {SIZE} bytes in the capture"
 
 
 def test_segments_after_their_gap_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """A segment that arrives after its bytes were reported as a gap is counted as too late."""
     monkeypatch.setattr(reassembly, "WAITING_SEGMENTS_MAX", 3)
-    found, unread = opened(pcap([*beats(0, 1), *beats(2, 9), *beats(1, 2), *beats(9, 10)]))
+    found, unread = read_with_skips(pcap([*beats(0, 1), *beats(2, 9), *beats(1, 2), *beats(9, 10)]))
     assert frames(found) == [BEATS[0], *BEATS[2:10]]
     assert unread == "1 TCP segment that arrived too late"
 
@@ -232,15 +235,22 @@ def test_segments_from_before_the_capture_are_counted() -> None:
     """If a capture starts with a reordered segment, those that precede it in the stream are counted
     as skipped.
     """
-    found, unread = opened(pcap([*beats(2, 3), *beats(0, 2), *beats(3, 4)]))
+    found, unread = read_with_skips(pcap([*beats(2, 3), *beats(0, 2), *beats(3, 4)]))
     assert frames(found) == BEATS[2:4]
     assert unread == "2 TCP segments from before the start of the capture"
 
 
 def test_segments_after_unreadable_bytes_are_counted() -> None:
     """Unreadable bytes stop the reading of their own direction only."""
-    talk = Talk().open().say(b"GET / HTTP/1.1\r\n").say(b"Host: x\r\n").say(b"\r\n").say(hello("n2"), back=True)
-    found, unread = opened(talk.file())
+    tcp = (
+        TcpBuilder()
+        .open()
+        .send(b"GET / HTTP/1.1\r\n")
+        .send(b"Host: x\r\n")
+        .send(b"\r\n")
+        .send(hello("n2"), back=True)
+    )
+    found, unread = read_with_skips(tcp.file())
     assert frames(found) == [hello("n2")]
     assert unread == "2 TCP segments after bytes that are not frames"
 
@@ -248,15 +258,15 @@ def test_segments_after_unreadable_bytes_are_counted() -> None:
 def test_a_search_without_a_result_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed search for a frame boundary is reported at the end of the stream or at the search limit."""
     noise = bytes(range(32, 127)) * 20
-    [trouble] = troubles(events(pcap([at(0, noise)])))
-    assert trouble.got.endswith(f"and no frame in {len(noise):,} bytes")
-    [trouble] = troubles(events(pcap([at(0, noise)]), resync=True))
-    assert trouble.got == f"no frame in {len(noise):,} bytes"
+    [bad_region] = bad_regions(events(pcap([at(0, noise)])))
+    assert bad_region.got.endswith(f"and no frame in {len(noise):,} bytes")
+    [bad_region] = bad_regions(events(pcap([at(0, noise)]), resync=True))
+    assert bad_region.got == f"no frame in {len(noise):,} bytes"
     monkeypatch.setattr("wire_dump.read.stream.SEARCHED_BYTES_MAX", 3000)
-    found, unread = opened(
+    found, unread = read_with_skips(
         pcap([at(0, noise), at(len(noise), noise), *beats(50, 50), at(2 * len(noise), noise)])
     )
-    assert troubles(found)[0].next == STOPPED
+    assert bad_regions(found)[0].next == STOPPED
     assert unread == "1 TCP segment after bytes that are not frames"
 
 
@@ -266,14 +276,17 @@ def test_the_search_in_a_foreign_stream_is_bounded(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("wire_dump.read.stream.SEARCHED_BYTES_MAX", 1 << 17)
     count = (1 << 19) // len(part)
     began = time.process_time()
-    found, unread = opened(pcap([at(0, b"??"), *(at(2 + len(part) * number, part) for number in range(count))]))
+    found, unread = read_with_skips(
+        pcap([at(0, b"??"), *(at(2 + len(part) * number, part) for number in range(count))])
+    )
     assert frames(found) == [] and "after bytes that are not frames" in unread
     assert time.process_time() - began < 20
 
 
 def test_alternating_directions_are_read() -> None:
     """Frames are reassembled when segments split them arbitrarily and the two directions alternate."""
-    here, there = b"".join(BEATS), b"".join(answer("n2", number) for number in range(12))
+    here = b"".join(BEATS)
+    there = b"".join(answer("n2", number) for number in range(12))
     packets = [
         packet
         for place in range(0, max(len(here), len(there)), 37)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.wire_dump.packets import Packet, Talk, ethernet, ipv4, pcap, section
+from tests.tools.wire_dump.packets import Packet, TcpBuilder, ethernet, ipv4, pcap, section
 from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import DATA, heartbeat, hello
-from wire_dump.read.capture import REASONS_MAX, SHOWN_MAX, Unread
+from wire_dump.read.capture import REASONS_MAX, SHOWN_MAX, SkipCounter
 
-SAID = Talk().open().say(hello("n1")).say(heartbeat("n1", 1))
+SENT = TcpBuilder().open().send(hello("n1")).send(heartbeat("n1", 1))
 UDP = [Packet(ipv4(bytes(12), protocol=17))] * 3
 FILES = {
     "nothing read": (
@@ -27,15 +27,15 @@ FILES = {
         "no frame was found; not read: 1 packet of EtherType 0x894f (NSH)",
     ),
     "another protocol": (
-        Talk().open().say(b"GET / HTTP/1.1\r\n").file(),
+        TcpBuilder().open().send(b"GET / HTTP/1.1\r\n").file(),
         2,
         "no frame was found",
     ),
-    "some": (pcap([*SAID.packets, *UDP]), 0, "not read: 3 packets of UDP"),
-    "all": (SAID.file(), 0, ""),
+    "some": (pcap([*SENT.packets, *UDP]), 0, "not read: 3 packets of UDP"),
+    "all": (SENT.file(), 0, ""),
     "no packets": (pcap([]), 0, "the capture contains no packets"),
     "no packets, newer format": (section(), 0, "the capture contains no packets"),
-    "no data": (Talk().open().file(), 0, "no frame was found: no TCP segment carries data"),
+    "no data": (TcpBuilder().open().file(), 0, "no frame was found: no TCP segment carries data"),
     "nothing": (b"", 0, "the input is empty"),
     "no capture at all": (b"\xff" * 40, 2, "no frame was found"),
     "no hex": (b"00 zz", 2, "no frame was found"),
@@ -54,13 +54,13 @@ def test_skipped_parts_are_reported_and_an_unreadable_input_is_an_error(
     capture = gzip.compress(data) if compressed and data else data
     picture = ["graph", "-o", str(tmp_path / "g.svg")]
     for command in (["show"], ["show", "-o", "json"], ["stats"], ["follow"], picture):
-        told = tool(command[0], capture, *command[1:])
-        assert told.status == status, command
+        result = tool(command[0], capture, *command[1:])
+        assert result.status == status, command
         if expected:
-            assert told.err.startswith(f"wire-dump: {tool.file}: {expected}"), command
-            assert told.err.count("\n") == 1
+            assert result.err.startswith(f"wire-dump: {tool.file}: {expected}"), command
+            assert result.err.count("\n") == 1
         else:
-            assert told.err == ""
+            assert result.err == ""
     checked = tool("check", capture)
     assert checked.status == (0 if name in ("some", "all") else 2)
     assert bool(checked.err) == bool(expected)
@@ -68,16 +68,16 @@ def test_skipped_parts_are_reported_and_an_unreadable_input_is_an_error(
 
 def test_compressed_data_that_ends_early_is_not_empty(tool: Tool) -> None:
     """A truncated gzip file that yields no bytes is reported as unreadable rather than as empty."""
-    capture = gzip.compress(SAID.file())[:15]
-    told = tool(capture)
-    assert (told.status, told.err) == (2, f"wire-dump: {tool.file}: no frame was found\n")
+    capture = gzip.compress(SENT.file())[:15]
+    result = tool(capture)
+    assert (result.status, result.err) == (2, f"wire-dump: {tool.file}: no frame was found\n")
 
 
 def test_a_partly_read_input_is_not_an_error(tool: Tool) -> None:
     """Stopping early with `-c`, or a filter that matches nothing, does not make an input count as
     unreadable.
     """
-    capture = pcap([*UDP[:1], *SAID.packets, *UDP])
+    capture = pcap([*UDP[:1], *SENT.packets, *UDP])
     first = tool(capture, "-c", 1)
     assert first.status == 0 and first.err.startswith(f"wire-dump: {tool.file}: not read: ")
     none = tool(capture, "-f", "type == PING")
@@ -86,15 +86,15 @@ def test_a_partly_read_input_is_not_an_error(tool: Tool) -> None:
 
 
 def test_decode_without_digits_fails(tool: Tool) -> None:
-    told = tool("decode", "")
-    assert (told.status, told.err) == (2, "wire-dump: no frame to decode\n")
+    result = tool("decode", "")
+    assert (result.status, result.err) == (2, "wire-dump: no frame to decode\n")
 
 
 def test_json_has_no_remarks(tool: Tool) -> None:
     """The line about skipped packets is not in the JSON output."""
-    capture = pcap([*SAID.packets, *UDP])
-    told = tool(capture, "-o", "json")
-    assert [json.loads(line)["type"] for line in told.lines] == ["PEER_LIST", "APPEND_ENTRIES_REQ"]
+    capture = pcap([*SENT.packets, *UDP])
+    result = tool(capture, "-o", "json")
+    assert [json.loads(line)["type"] for line in result.lines] == ["PEER_LIST", "APPEND_ENTRIES_REQ"]
 
 
 def test_the_stored_captures_are_read_in_full(tool: Tool) -> None:
@@ -109,7 +109,7 @@ def test_reasons_are_bounded_in_number() -> None:
     """A corrupt file can have any number of reasons for skipping, so the excess is merged without losing the
     total.
     """
-    unread = Unread()
+    unread = SkipCounter()
     for number in range(10 * REASONS_MAX):
         unread.add(f"packets of link type {number}", 1 + (number < 5))
     assert len(unread.counts) == REASONS_MAX + 1

@@ -62,8 +62,9 @@ def large_frame(rng: random.Random, size: int) -> bytes:
 
 def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
     """Generate random votes, appends and snapshots between two nodes, as (sender, receiver, frame) tuples."""
-    said = [(node, built("PEER_LIST.hello", node, store_id=store)) for node, store in _SERVERS]
-    index, seq = 0, 0
+    sent = [(node, built("PEER_LIST.hello", node, store_id=store)) for node, store in _SERVERS]
+    index = 0
+    seq = 0
     for _ in range(rng.randint(1, 3)):
         leader, other = rng.choice((("n1", "n2"), ("n2", "n1")))
         term = rng.randint(1, 3)
@@ -75,9 +76,9 @@ def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
                 case "VOTE":
                     log = {"last_log_index": index, "last_log_term": min(term, index)}
                     ask = {**log, "formation": not index, "members": _SERVERS}
-                    said.append((leader, built("VOTE_REQUEST", leader, **base, **ask)))
+                    sent.append((leader, built("VOTE_REQUEST", leader, **base, **ask)))
                     granted = rng.random() < 0.8
-                    said.append((other, built("VOTE_RESPONSE", other, **answer, vote_granted=granted)))
+                    sent.append((other, built("VOTE_RESPONSE", other, **answer, vote_granted=granted)))
                 case "APPEND_ENTRIES":
                     first = rng.randint(0, index)
                     entries = [Entry(term, "noop", b"") for _ in range(rng.randint(0, 2))]
@@ -87,14 +88,14 @@ def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
                     index = max(index, first + len(entries))
                     commit = rng.randint(0, index)
                     ask = {**log, "entries": entries, "leader_commit": commit}
-                    said.append((leader, built("APPEND_ENTRIES_REQ", leader, **base, **ask)))
+                    sent.append((leader, built("APPEND_ENTRIES_REQ", leader, **base, **ask)))
                     match = {"success": rng.random() < 0.8, "match_index": rng.randint(0, index)}
                     hint = {} if match["success"] else {"conflict_index": rng.randint(1, 3)}
-                    said.append((other, built("APPEND_ENTRIES_RES", other, **answer, **match, **hint)))
+                    sent.append((other, built("APPEND_ENTRIES_RES", other, **answer, **match, **hint)))
                 case _:
                     last = {"last_included_index": index + 1, "last_included_term": term}
                     ask = {**last, "members": _SERVERS, "configuration": _CONFIGURATION}
-                    said.append((leader, built("INSTALL_SNAPSHOT_REQ", leader, **base, **ask)))
+                    sent.append((leader, built("INSTALL_SNAPSHOT_REQ", leader, **base, **ask)))
                     done = {"last_included_index": index + 1, "offset": 1, "installed": rng.random() < 0.8}
-                    said.append((other, built("INSTALL_SNAPSHOT_RES", other, **answer, **done)))
-    return [(source, "n2" if source == "n1" else "n1", each) for source, each in said]
+                    sent.append((other, built("INSTALL_SNAPSHOT_RES", other, **answer, **done)))
+    return [(source, "n2" if source == "n1" else "n1", each) for source, each in sent]

@@ -12,7 +12,7 @@ from typing import Any
 from child import Child
 
 from bench.counters import CLIENTS, KEYS, OBSERVERS, Counters
-from bench.worker import Cluster, Options, Roles, Worker, ask, colleague, repeated
+from bench.worker import Cluster, Options, Roles, Worker, ask, repeated, start_worker
 from casty import (
     TLS,
     Actor,
@@ -152,7 +152,9 @@ async def hosting(
         for name, kind in kinds.items():
             node.replicate(name, kind)
         async with node:
-            yield Worker({"lead": lambda _: asyncio.sleep(0)}, str(node.listen), leads=lambda: node.is_leader)
+            yield Worker(
+                {"lead": lambda _: asyncio.sleep(0)}, str(node.listen), is_leader=lambda: node.is_leader
+            )
 
 
 async def roles_of(hosts: list[Child]) -> Roles:
@@ -198,7 +200,7 @@ def asking(counter: ActorRef[int]) -> Any:
 @asynccontextmanager
 async def remote(options: Options) -> AsyncIterator[Worker]:
     async with (
-        await colleague("casty", "server", options) as server,
+        await start_worker("casty", "server", options) as server,
         DistributedActorSystem(
             "127.0.0.1", 0, [server.listen], 1, node_id="b", member=False, tls=certificates(options)
         ) as node,
@@ -228,7 +230,7 @@ async def cluster(role: str, options: Options, module: str = "casty") -> AsyncIt
         seeds: list[str] = []
         members = []
         for number in range(options["nodes"]):
-            member = await colleague(module, role, options, number=number, seeds=seeds[:1])
+            member = await start_worker(module, role, options, number=number, seeds=seeds[:1])
             members.append(await stack.enter_async_context(member))
             seeds.append(member.listen)
         yield members
@@ -259,7 +261,7 @@ async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterat
                         raise RuntimeError("leadership was lost")
 
             yield Worker(
-                {"append": append}, ready=str(node.listen), role="leader", leads=lambda: node.is_leader
+                {"append": append}, ready=str(node.listen), role="leader", is_leader=lambda: node.is_leader
             )
 
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from bench.worker import Options, Worker, colleague
+from bench.worker import Options, Worker, start_worker
 from casty import ActorSystem, Askable, Client, Cluster, Context, actor
 
 
@@ -58,7 +58,7 @@ async def local(options: Options) -> AsyncIterator[Worker]:
 @asynccontextmanager
 async def remote(options: Options) -> AsyncIterator[Worker]:
     async with (
-        await colleague("casty_0_30", "server", options) as server,
+        await start_worker("casty_0_30", "server", options) as server,
         Client(seeds=(server.listen,)) as client,
     ):
         yield Worker({"ask": asking(client.ref(counter, "one"))}, others={"server": [server.pid]})

@@ -37,7 +37,8 @@ async def client(options: Options) -> AsyncIterator[Counters]:
 
 @asynccontextmanager
 async def log(options: Options) -> AsyncIterator[Worker]:
-    key, value = options["command"]["key"], options["command"]["value"]
+    key = options["command"]["key"]
+    value = options["command"]["value"]
     put = field(1, key) + field(2, value)
     async with connected(options) as (call_put, _, roles):
         yield Worker({"append": repeated(lambda: call_put(put))}, others=roles, role="client")
@@ -51,7 +52,7 @@ async def connected(options: Options) -> AsyncIterator[tuple[Any, Any, Roles]]:
     """
     ports = free_ports(options["nodes"])
     async with servers(ports) as pids:
-        leader = await asyncio.to_thread(leading, ports)
+        leader = await asyncio.to_thread(find_leader, ports)
         roles = {"leader": [pids.pop(leader)], "follower": pids}
         async with grpc.aio.insecure_channel(f"127.0.0.1:{ports[leader]}") as channel:
             yield (
@@ -69,23 +70,27 @@ def value_of(message: bytes, wanted: int) -> Any:
     """
     at = 0
     while at < len(message):
-        tag, number, shift = message[at], 0, 0
+        tag = message[at]
+        number = 0
+        shift = 0
         at += 1
         while message[at] > 127:
             number |= (message[at] & 127) << shift
-            at, shift = at + 1, shift + 7
+            at = at + 1
+            shift = shift + 7
         number |= message[at] << shift
         at += 1
         has_length = tag & 7 == 2
         if tag >> 3 == wanted:
             return message[at : at + number] if has_length else number
         at += number if has_length else 0
-    raise ValueError(f"the answer of etcd has no field {wanted}")
+    raise ValueError(f"etcd's response has no field {wanted}")
 
 
 def field(number: int, text: str) -> bytes:
     """Encode a string as the Protocol Buffers field with the given number."""
-    data, size = text.encode(), bytearray()
+    data = text.encode()
+    size = bytearray()
     length = len(data)
     while length > 127:
         size.append(length & 127 | 128)
@@ -127,7 +132,7 @@ async def servers(clients: list[int]) -> AsyncIterator[list[int]]:
             await asyncio.gather(*(server.wait() for server in running))
 
 
-def leading(ports: list[int]) -> int:
+def find_leader(ports: list[int]) -> int:
     """Wait until an etcd server is the leader, and return its index in `ports`."""
     while True:
         for at, port in enumerate(ports):

@@ -81,7 +81,8 @@ async def transfers(options: Options) -> AsyncIterator[Transfers]:
     async with running(ACCOUNTS, options) as servers, connections(servers) as free:
 
         async def transfer(name: str, source: int, target: int, cents: int) -> None:
-            connection, now = free.pop(), datetime.now(UTC)
+            connection = free.pop()
+            now = datetime.now(UTC)
             sides = [(source, DEBIT, target, -cents), (target, CREDIT, source, cents)]
             async with connection.transaction():
                 await connection.execute(POST, source, name, target, -cents, now)
@@ -180,7 +181,7 @@ class Servers:
             await self._pause()
 
     async def roles(self) -> Roles:
-        primary, *standbys = (family_of(server.pid) for server in self._running)
+        primary, *standbys = (process_tree(server.pid) for server in self._running)
         return {"leader": [primary], "follower": standbys}
 
     def stop(self) -> None:
@@ -191,7 +192,7 @@ class Servers:
 
     async def _pause(self) -> None:
         if any(server.poll() is not None for server in self._running):
-            raise RuntimeError("a server of PostgreSQL has ended")
+            raise RuntimeError("a PostgreSQL server exited unexpectedly")
         await asyncio.sleep(0.05)
 
     def _serve(self, port: int, *settings: str) -> None:
@@ -218,7 +219,7 @@ class Servers:
         )
 
 
-def family_of(parent: int) -> tuple[int, ...]:
+def process_tree(parent: int) -> tuple[int, ...]:
     """Return the ids of a process and its direct children. Children are found only on systems with `/proc`."""
     family = [parent]
     for status in Path("/proc").glob("[0-9]*"):

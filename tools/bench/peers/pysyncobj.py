@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from pysyncobj import SyncObj, replicated
 
-from bench.worker import Cluster, Options, Worker, colleague, free_ports
+from bench.worker import Cluster, Options, Worker, free_ports, start_worker
 
 
 class Store(SyncObj):
@@ -30,7 +30,7 @@ async def log(options: Options) -> AsyncIterator[Cluster]:
         members = []
         for own in addresses:
             others = [each for each in addresses if each != own]
-            member = await colleague("pysyncobj", "member", options, own=own, others=others)
+            member = await start_worker("pysyncobj", "member", options, own=own, others=others)
             members.append(await stack.enter_async_context(member))
         yield Cluster(members)
 
@@ -39,7 +39,8 @@ async def log(options: Options) -> AsyncIterator[Cluster]:
 async def member(options: Options, own: str, others: list[str]) -> AsyncIterator[Worker]:
     store = Store(own, others)
     loop = asyncio.get_running_loop()
-    key, value = options["command"]["key"], options["command"]["value"]
+    key = options["command"]["key"]
+    value = options["command"]["value"]
 
     async def append(count: int) -> None:
         for _ in range(count):
@@ -47,11 +48,13 @@ async def member(options: Options, own: str, others: list[str]) -> AsyncIterator
             while failed:  # there may be no leader for a moment on a busy machine
                 done: asyncio.Future[int] = loop.create_future()
 
-                def told(_: object, error: int, done: asyncio.Future[int] = done) -> None:
+                def on_done(_: object, error: int, done: asyncio.Future[int] = done) -> None:
                     loop.call_soon_threadsafe(done.set_result, error)
 
-                store.put(key, value, callback=told)
+                store.put(key, value, callback=on_done)
                 failed = await done
 
-    yield Worker({"append": append}, own, role="leader", leads=lambda: store._isReady() and store._isLeader())
+    yield Worker(
+        {"append": append}, own, role="leader", is_leader=lambda: store._isReady() and store._isLeader()
+    )
     store.destroy()

@@ -13,16 +13,16 @@ from conformance.trace.record import Marked, Raw
 from conformance.wire.hexdump import hexdump
 from conformance.wire.message import check as problems_of
 from wire_dump.arguments import EXIT_FOUND, EXIT_UNREADABLE
-from wire_dump.read.events import Event, Seen, Trouble, records
+from wire_dump.read.events import BadBytes, Event, FrameEvent, records
 from wire_dump.read.sources import Kind, Source
 from wire_dump.select.selection import opened
 from wire_dump.terminal import print_lines
-from wire_dump.text import Lines, Style
+from wire_dump.text import Style, TextWriter
 
 _RECORD = re.compile(r"\brecord (\d+)\b")
 LIVE_MARK = "live"
 """The event that starts a trace written by `wire-dump live`, and signals that earlier frames are missing."""
-OTHERS_MAX = 65_536
+NON_FRAMES_MAX = 65_536
 """The number of non-frame records whose positions are remembered to compute frame numbers.
 
 Up to twice as many are kept between cleanups. Violations omit the numbers of older frames.
@@ -36,22 +36,22 @@ def check(parsed: argparse.Namespace) -> int:
         The exit status: 1 if there are violations, 2 if the input has unreadable bytes or no frames, and 0
         otherwise.
     """
-    with opened(parsed) as (source, watch):
-        lines = Lines(Style(is_coloured(parsed.color)), source.clock)
+    with opened(parsed) as (source, counter):
+        lines = TextWriter(Style(is_coloured(parsed.color)), source.clock)
         checker = _FrameChecker(source, complete=parsed.complete)
         as_json = parsed.output == "json"
         for event in source.events:
-            if isinstance(event, Trouble) and not as_json:
+            if isinstance(event, BadBytes) and not as_json:
                 print(*lines.lines(event), sep="\n")
             for violation in checker.feed(event):
                 if as_json:
                     print(json_text(checker.as_object(violation)))
                 else:
                     print_lines(checker.as_lines(violation, event))
-        print(*checker.summary(watch.frames, watch.unreadable, as_json=as_json), sep="\n")
+        print(*checker.summary(counter.frames, counter.unreadable, as_json=as_json), sep="\n")
         if checker.found:
             return EXIT_FOUND
-        return EXIT_UNREADABLE if watch.unreadable or not watch.frames else 0
+        return EXIT_UNREADABLE if counter.unreadable or not counter.frames else 0
 
 
 class _FrameChecker:
@@ -60,11 +60,11 @@ class _FrameChecker:
     def __init__(self, source: Source, *, complete: bool | None) -> None:
         self._is_trace = source.kind is Kind.TRACE
         self._complete = self._is_trace if complete is None else complete
-        self._asked = complete
+        self._complete_option = complete
         self._checker: Checker | None = None
         self._fed = 0
-        self._others: list[int] = []  # indexes of records that are not frames, from `_since` on
-        self._others_before = 0
+        self._non_frames: list[int] = []  # indexes of records that are not frames, from `_since` on
+        self._non_frames_dropped = 0
         self._since = 0
         self.found = 0
 
@@ -72,37 +72,37 @@ class _FrameChecker:
         """Check one event, and yield the new violations that it reveals."""
         if self._checker is None:
             is_live = isinstance(event, Marked) and event.event == LIVE_MARK
-            self._checker = Checker(complete=self._complete and not (is_live and self._asked is None))
+            self._checker = Checker(complete=self._complete and not (is_live and self._complete_option is None))
         before = len(self._checker.violations)
         for record in records([event]):
             if isinstance(record, Raw) and not self._is_trace:
-                continue  # bytes that a capture lacks are not the node's error
-            if not isinstance(event, Seen):
+                continue  # gaps in a capture are not the node's fault
+            if not isinstance(event, FrameEvent):
                 self._remember(self._fed)
             self._fed += 1
             try:
                 self._checker.feed(record)
             except ValueError:
-                continue  # a mark of another program
+                continue  # a trace event that the checker does not understand
         new = [violation for violation in self._checker.violations[before:] if not violation.harness]
         self.found += len(new)
         yield from new
 
     def _remember(self, index: int) -> None:
-        self._others.append(index)
-        if len(self._others) > 2 * OTHERS_MAX:
-            self._since = self._others[OTHERS_MAX]
-            del self._others[:OTHERS_MAX]
-            self._others_before += OTHERS_MAX
+        self._non_frames.append(index)
+        if len(self._non_frames) > 2 * NON_FRAMES_MAX:
+            self._since = self._non_frames[NON_FRAMES_MAX]
+            del self._non_frames[:NON_FRAMES_MAX]
+            self._non_frames_dropped += NON_FRAMES_MAX
 
     def as_lines(self, violation: Violation, event: Event) -> Iterator[str]:
         """Format a violation as text, followed by a hex dump if the frame itself is malformed."""
         frames = " ".join(f"#{number}" for number in self._numbers(violation))
         rules = ", ".join(violation.rules)
-        said = self._with_frames(violation.text)
-        text = f"{violation.invariant} {violation.node or '?'}: {said} ({rules})"
+        content = self._with_frames(violation.text)
+        text = f"{violation.invariant} {violation.node or '?'}: {content} ({rules})"
         yield f"[{violation.time:11.6f}] {text}  {frames}".rstrip()
-        if violation.invariant == "W12" and isinstance(event, Seen):
+        if violation.invariant == "W12" and isinstance(event, FrameEvent):
             for problem in problems_of(event.frame)[:1]:
                 shown = hexdump(event.frame.encode(), problem.start, problem.end, problem.path)
                 yield from (f"            {line}" for line in shown.splitlines())
@@ -122,16 +122,21 @@ class _FrameChecker:
         """Yield the final line of output, with the totals of frames, violations and unreadable regions."""
         left_out = self._checker.left_out if self._checker else 0
         if as_json:
-            said = {"frames": frames, "violations": self.found, "left_out": left_out, "unreadable": unreadable}
-            yield json_text(said)
+            content = {
+                "frames": frames,
+                "violations": self.found,
+                "left_out": left_out,
+                "unreadable": unreadable,
+            }
+            yield json_text(content)
             return
         more = f" and {left_out:,} more like them" if left_out else ""
-        places = "place" if unreadable == 1 else "places"
-        tail = f"; {unreadable:,} {places} where bytes are not frames" if unreadable else ""
+        regions = "region" if unreadable == 1 else "regions"
+        tail = f"; {unreadable:,} unreadable {regions}" if unreadable else ""
         noun = "violation" if self.found == 1 else "violations"
-        fine = "no violations" if frames else "nothing was checked"
+        verdict = "no violations" if frames else "nothing was checked"
         counted = f"{frames:,} frame{'s' * (frames != 1)}"
-        yield f"{counted}: {f'{self.found:,} {noun}{more}' if self.found else fine}{tail}"
+        yield f"{counted}: {f'{self.found:,} {noun}{more}' if self.found else verdict}{tail}"
 
     def _with_frames(self, text: str) -> str:
         """Replace each "record N" in a violation's text with the corresponding frame number."""
@@ -142,6 +147,6 @@ class _FrameChecker:
         return [int(number[1:]) for index in violation.records if (number := self._number(index))]
 
     def _number(self, index: int) -> str:
-        others = bisect_left(self._others, index)
-        is_other = others < len(self._others) and self._others[others] == index
-        return "" if is_other or index < self._since else f"#{index - self._others_before - others + 1}"
+        others = bisect_left(self._non_frames, index)
+        is_other = others < len(self._non_frames) and self._non_frames[others] == index
+        return "" if is_other or index < self._since else f"#{index - self._non_frames_dropped - others + 1}"

@@ -16,12 +16,12 @@ from wire_dump.commands.show import style_of, write
 from wire_dump.errors import JsonError
 from wire_dump.json_frames import frame_of
 from wire_dump.output import writer
-from wire_dump.read.events import Event, Seen
+from wire_dump.read.events import Event, FrameEvent
 from wire_dump.read.input import Input
 from wire_dump.read.sources import Kind, open_source, source_of
 from wire_dump.select.actors import ActorTracker
-from wire_dump.select.redaction import parse_marks, redacted
-from wire_dump.select.selection import Watch
+from wire_dump.select.redaction import parse_redactions, redacted
+from wire_dump.select.selection import InputCounter
 from wire_dump.terminal import complain
 
 
@@ -35,20 +35,21 @@ def decode(parsed: argparse.Namespace) -> int:
         source = open_source("-")
     else:
         source = source_of(Input(io.BytesIO(" ".join(parsed.hex).encode())), kind=Kind.HEX)
-    watch, broken = Watch(source), list[int]()
-    events = _watched(ActorTracker().label_all(watch.over(source.events)), broken)
-    marks = parse_marks(parsed.redact)
+    counter = InputCounter(source)
+    broken = list[int]()
+    events = _watched(ActorTracker().label_all(counter.over(source.events)), broken)
+    redactions = parse_redactions(parsed.redact)
     out = writer(parsed.output, style_of(parsed), source.clock)
-    write(redacted(events, marks) if marks else events, out)
-    if not watch.frames and not watch.unreadable:
+    write(redacted(events, redactions) if redactions else events, out)
+    if not counter.frames and not counter.unreadable:
         complain("wire-dump: no frame to decode")
         return EXIT_UNREADABLE
-    return EXIT_UNREADABLE if watch.unreadable else EXIT_FOUND if broken else 0
+    return EXIT_UNREADABLE if counter.unreadable else EXIT_FOUND if broken else 0
 
 
 def _watched(events: Iterable[Event], broken: list[int]) -> Iterator[Event]:
     for event in events:
-        if isinstance(event, Seen) and isinstance(event.decoded, PayloadError):
+        if isinstance(event, FrameEvent) and isinstance(event.decoded, PayloadError):
             broken.append(event.number)
         yield event
 

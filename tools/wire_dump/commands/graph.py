@@ -11,7 +11,7 @@ from conformance.trace.record import Sent
 from conformance.trace.timeline import build_timeline
 from wire_dump.commands.show import status_of
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Event, Seen, records
+from wire_dump.read.events import Event, FrameEvent, records
 from wire_dump.select.actors import ActorTracker
 from wire_dump.select.filters import parse
 from wire_dump.select.selection import opened
@@ -23,24 +23,24 @@ def graph(parsed: argparse.Namespace) -> int:
     draw = {".svg": svg, ".html": page}.get(path.suffix)
     if draw is None:
         raise UsageError(f"-o {parsed.output}: expected a file name ending in .svg or .html")
-    asked = _Asked(parsed)
-    parsed.since = parsed.filter = parsed.count = None  # hidden frames also show who leads
-    with opened(parsed) as (source, watch):
+    selector = _FrameSelector(parsed)
+    parsed.since = parsed.filter = parsed.count = None  # hidden frames still reveal the leader
+    with opened(parsed) as (source, counter):
         timeline = build_timeline(
-            records(asked.over(ActorTracker().label_all(source.events))),
-            since=asked.since,
+            records(selector.over(ActorTracker().label_all(source.events))),
+            since=selector.since,
             until=parsed.until,
             everything=parsed.everything,
-            is_asked=asked,
+            is_asked=selector,
         )
         try:
             path.write_text(draw(timeline, parsed.title), encoding="utf-8", errors="backslashreplace")
         except OSError as error:
             raise UsageError(f"-o {parsed.output}: {error.strerror}") from None
-    return status_of(parsed, watch)
+    return status_of(parsed, counter)
 
 
-class _Asked:
+class _FrameSelector:
     """A predicate that says whether the frame just read passes `-f`, `--since` and `-c`, and should
     be drawn.
     """
@@ -48,20 +48,20 @@ class _Asked:
     def __init__(self, parsed: argparse.Namespace) -> None:
         self.since: float | None = parsed.since
         self._wanted = parse(parsed.filter) if parsed.filter is not None else None
-        self._left: int | None = parsed.count
-        self._is_asked = True
+        self._remaining: int | None = parsed.count
+        self._is_selected = True
 
     def over(self, events: Iterable[Event]) -> Iterator[Event]:
         """Yield all events up to the last frame to draw, updating the predicate before each frame."""
         for event in events:
-            if self._left == 0:
+            if self._remaining == 0:
                 return
-            if isinstance(event, Seen):
+            if isinstance(event, FrameEvent):
                 is_late = self.since is None or event.time >= self.since
-                self._is_asked = is_late and (self._wanted is None or self._wanted(event))
-                if self._left is not None:
-                    self._left -= self._is_asked
+                self._is_selected = is_late and (self._wanted is None or self._wanted(event))
+                if self._remaining is not None:
+                    self._remaining -= self._is_selected
             yield event
 
     def __call__(self, _: Sent) -> bool:
-        return self._is_asked
+        return self._is_selected

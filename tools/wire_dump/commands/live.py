@@ -26,12 +26,12 @@ from wire_dump.commands.check import LIVE_MARK
 from wire_dump.commands.show import style_of
 from wire_dump.errors import UsageError
 from wire_dump.output import Writer, writer
-from wire_dump.read.events import Event, Seen, records
-from wire_dump.read.naming import Names, Naming
+from wire_dump.read.events import Event, FrameEvent, records
+from wire_dump.read.naming import NamingQueue, NodeNames
 from wire_dump.read.traces import Clock, Converter
 from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
-from wire_dump.select.redaction import parse_marks, redacted
+from wire_dump.select.redaction import parse_redactions, redacted
 from wire_dump.select.selection import filtered
 from wire_dump.terminal import complain
 
@@ -94,16 +94,16 @@ class Tap:
     def __init__(self, parsed: argparse.Namespace, stack: ExitStack) -> None:
         self.done: asyncio.Event | None = None
         self.failure: BaseException | None = None
-        self._zero = monotonic()
+        self._started = monotonic()
         self._connections = 0
         self._frames = 0
         self._count: int | None = parsed.count
         self._converter = Converter()
-        self._naming = Naming(Names())
+        self._naming = NamingQueue(NodeNames())
         self._wanted: Filter | None = parse(parsed.filter) if parsed.filter is not None else None
         self._actors = ActorTracker() if needs_actors(parsed.filter, parsed.output) else None
-        self._marks = parse_marks(parsed.redact)
-        self._trace = Trace(_checked(parsed.trace), keep=False)
+        self._redactions = parse_redactions(parsed.redact)
+        self._trace = Trace(_create_output(parsed.trace), keep=False)
         self._trace.append(Marked(0.0, None, LIVE_MARK, "earlier frames are missing"))
         stack.callback(self._trace.close)
         clock = Clock()
@@ -112,7 +112,7 @@ class Tap:
         self._capture: PcapWriter | None = None
         self._flushes: list[Callable[[], Any]] = [sys.stdout.flush]
         if parsed.save:
-            path = _checked(parsed.save)
+            path = _create_output(parsed.save)
             file = stack.enter_context(path.open("wb"))
             form = Pcapng(file) if path.suffix == ".pcapng" else Pcap(file)
             self._capture = PcapWriter(form, self._trace.header)
@@ -120,7 +120,7 @@ class Tap:
 
     def now(self) -> float:
         """Return the seconds elapsed since the tap was created."""
-        return monotonic() - self._zero
+        return monotonic() - self._started
 
     def next_connection(self) -> int:
         """Allocate a number for a new connection."""
@@ -129,11 +129,11 @@ class Tap:
 
     def append(self, record: Record) -> None:
         """Handle a record from a relay. It may be buffered until the node ids of its connection are known."""
-        self._pass_on(self._naming.push(self._converter.event(record)))
+        self._emit_all(self._naming.push(self._converter.event(record)))
 
     def flush(self) -> None:
         """Print and save all buffered events."""
-        self._pass_on(self._naming.flush())
+        self._emit_all(self._naming.flush())
         try:
             for flush in self._flushes:
                 flush()
@@ -146,7 +146,7 @@ class Tap:
             await asyncio.sleep(WAIT_SECONDS)
             self.flush()
 
-    def _pass_on(self, events: Iterable[Event]) -> None:
+    def _emit_all(self, events: Iterable[Event]) -> None:
         """Print and save events. An output error stops the program, but is not raised into the
         calling relay.
         """
@@ -154,7 +154,7 @@ class Tap:
             events = self._actors.label_all(events)
         try:
             for event in events:
-                self._one(event)
+                self._emit(event)
         except (OSError, ValueError) as error:
             self._fail(error)
 
@@ -164,31 +164,31 @@ class Tap:
         if self.done is not None:
             self.done.set()
 
-    def _one(self, event: Event) -> None:
+    def _emit(self, event: Event) -> None:
         for record in records([event]):
             self._trace.append(record)
             if self._capture is not None:
                 self._capture.write(record)
-        if isinstance(event, Seen):
+        if isinstance(event, FrameEvent):
             self._frames += 1
             event.number = self._frames
         shown: Iterable[Event] = [event]
         if self._wanted is not None:
             shown = filtered(shown, self._wanted)
-        if self._marks:
-            shown = redacted(shown, self._marks)
+        if self._redactions:
+            shown = redacted(shown, self._redactions)
         for each in shown:
             if self._count is not None and self._count <= 0:
                 return
             for line in self._writer.lines(each):
                 sys.stdout.write(line + "\n")
-            if isinstance(each, Seen) and self._count is not None:
+            if isinstance(each, FrameEvent) and self._count is not None:
                 self._count -= 1
                 if not self._count and self.done is not None:
                     self.done.set()
 
 
-def _checked(text: str | None) -> Any:
+def _create_output(text: str | None) -> Any:
     """Create or truncate an output file and return its path, or return None if no path is given.
 
     Raises:

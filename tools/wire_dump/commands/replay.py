@@ -16,11 +16,11 @@ from conformance.harness.replayer import Pairing, Step, decoded, differences
 from conformance.harness.replayer import replay as send_again
 from wire_dump.arguments import EXIT_FOUND, EXIT_UNAVAILABLE
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Event, Seen
+from wire_dump.read.events import Event, FrameEvent
 from wire_dump.read.traces import Clock
 from wire_dump.select.selection import opened
 from wire_dump.terminal import complain, print_lines
-from wire_dump.text import Lines, Style
+from wire_dump.text import Style, TextWriter
 
 FRAMES_MAX: Final = 100_000
 """The maximum number of frames to replay, which are all held in memory."""
@@ -58,7 +58,7 @@ def recorded(events: Iterable[Event], sender: str, receiver: str | None) -> list
     receivers: set[str] = set()
     senders: set[str] = set()
     for event in events:
-        if not isinstance(event, Seen):
+        if not isinstance(event, FrameEvent):
             continue
         senders.add(event.source or "?")
         if event.source == sender and receiver in (None, event.target):
@@ -73,14 +73,14 @@ def recorded(events: Iterable[Event], sender: str, receiver: str | None) -> list
         elif event.target == sender:
             pairing.add_answer(event.connection, event.frame)
     if not found:
-        raise ReplayError(f"{sender} sent nothing; these did: {', '.join(sorted(senders)) or 'no node'}")
+        raise ReplayError(f"no frames from {sender}; the senders are: {', '.join(sorted(senders)) or 'none'}")
     if len(receivers) > 1:
         raise ReplayError(f"{sender} sent to {', '.join(sorted(receivers))}: choose one with --recorded NODE")
     return [step for number, steps in found.items() for step in (*steps, Step(0, number, sender, b""))]
 
 
 async def _replay(steps: list[Step], parsed: argparse.Namespace) -> int:
-    lines = Lines(Style(), Clock())
+    lines = TextWriter(Style(), Clock())
     found = sent = answered = 0
     async for step, now in send_again(parsed.target, steps, parsed.wait):
         sent += 1
@@ -94,10 +94,10 @@ async def _replay(steps: list[Step], parsed: argparse.Namespace) -> int:
             ways = [(parsed.sender, parsed.target, step.frame)]
             ways += [(parsed.target, parsed.sender, answer) for answer in now.answers]
             for source, target, frame in ways:
-                print(*lines.lines(Seen(0.0, 0, source, target, frame, 0, step.number)), sep="\n")
+                print(*lines.lines(FrameEvent(0.0, 0, source, target, frame, 0, step.number)), sep="\n")
     left = sum(bool(step.data) for step in steps) - sent
     print(
-        f"{sent:,} frames sent, {answered:,} answers"
+        f"{sent:,} frames sent, {answered:,} responses"
         + (f", {found:,} differences" if parsed.diff else "")
         + (f"; {left:,} frames not sent, because the node closed the connection" if left else "")
     )

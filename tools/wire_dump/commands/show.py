@@ -12,8 +12,8 @@ from conformance.trace.record import Closed, Marked, Opened
 from wire_dump.arguments import EXIT_UNREADABLE
 from wire_dump.errors import UsageError
 from wire_dump.output import Writer, writer
-from wire_dump.read.events import Event, Seen, Trouble
-from wire_dump.select.selection import Watch, first, opened
+from wire_dump.read.events import BadBytes, Event, FrameEvent
+from wire_dump.select.selection import InputCounter, first, opened
 from wire_dump.terminal import print_lines
 from wire_dump.text import Style
 
@@ -27,10 +27,10 @@ def style_of(parsed: argparse.Namespace) -> Style:
 
 def show(parsed: argparse.Namespace) -> int:
     """Print the selected events, and return the exit status."""
-    with opened(parsed) as (source, watch):
+    with opened(parsed) as (source, counter):
         out = writer(parsed.output, style_of(parsed), source.clock)
         write(source.events, out)
-        return status_of(parsed, watch)
+        return status_of(parsed, counter)
 
 
 def write(events: Iterable[Event], out: Writer) -> None:
@@ -44,12 +44,12 @@ def write(events: Iterable[Event], out: Writer) -> None:
             stream.flush()
 
 
-def status_of(parsed: argparse.Namespace, watch: Watch) -> int:
+def status_of(parsed: argparse.Namespace, counter: InputCounter) -> int:
     """Return exit status 2 if none of the input was readable, or if part of it was not under `--strict`.
 
     Otherwise, return 0.
     """
-    return EXIT_UNREADABLE if watch.is_unreadable or (parsed.strict and watch.unreadable) else 0
+    return EXIT_UNREADABLE if counter.is_unreadable or (parsed.strict and counter.unreadable) else 0
 
 
 def follow(parsed: argparse.Namespace) -> int:
@@ -57,29 +57,31 @@ def follow(parsed: argparse.Namespace) -> int:
     count = parsed.count
     if parsed.connection is not None:
         parsed.count = None  # counts the frames of this connection only
-    with opened(parsed) as (source, watch):
+    with opened(parsed) as (source, counter):
         if parsed.connection is None:
-            print_lines(_listed(source.events))
+            print_lines(_connection_table(source.events))
         else:
             out = writer(parsed.output, style_of(parsed), source.clock)
             is_whole = parsed.filter is None and parsed.since is None and parsed.until is None
-            write(_of(source.events, parsed.connection, count, must_be=is_whole), out)
-        return status_of(parsed, watch)
+            write(_connection_events(source.events, parsed.connection, count, must_exist=is_whole), out)
+        return status_of(parsed, counter)
 
 
-def _of(events: Iterable[Event], connection: int, count: int | None, *, must_be: bool) -> Iterator[Event]:
+def _connection_events(
+    events: Iterable[Event], connection: int, count: int | None, *, must_exist: bool
+) -> Iterator[Event]:
     """Yield the events of one connection, stopping after `count` frames.
 
     Raises:
         UsageError: `must_exist` is true and the input has no such connection.
     """
     found = (event for event in events if _is_about(event, connection))
-    is_there = False
+    exists = False
     for event in found if count is None else first(found, count):
-        is_there = True
+        exists = True
         yield event
-    if must_be and not is_there and count != 0:
-        raise UsageError(f"there is no connection {connection}; `follow FILE` lists all")
+    if must_exist and not exists and count != 0:
+        raise UsageError(f"there is no connection {connection}; run `follow FILE` to list them")
 
 
 def _is_about(event: Event, connection: int) -> bool:
@@ -94,28 +96,33 @@ class _Connection:
     ended: str = "open"
     frames: int = 0
     bytes: int = 0
-    troubles: int = field(default=0)
+    bad_regions: int = field(default=0)
 
 
-def _listed(events: Iterable[Event]) -> Iterator[str]:
+def _connection_table(events: Iterable[Event]) -> Iterator[str]:
     found: dict[int, _Connection] = {}
     for event in events:
         if isinstance(event, Marked) or (event.connection not in found and len(found) >= LISTED_MAX):
             continue
-        one = found.setdefault(event.connection, _Connection(event.time))
+        entry = found.setdefault(event.connection, _Connection(event.time))
         match event:
             case Opened(_, _, dialler, listener, _):
-                one.dialler, one.listener = dialler or "?", listener
-            case Seen():
-                one.frames, one.bytes = one.frames + 1, one.bytes + event.size
-                if one.dialler == "?":
-                    one.dialler, one.listener = event.source or "?", event.target or "?"
-            case Trouble():
-                one.troubles += 1
+                entry.dialler = dialler or "?"
+                entry.listener = listener
+            case FrameEvent():
+                entry.frames += 1
+                entry.bytes += event.size
+                if entry.dialler == "?":
+                    entry.dialler = event.source or "?"
+                    entry.listener = event.target or "?"
+            case BadBytes():
+                entry.bad_regions += 1
             case Closed(_, _, _, how):
-                one.ended = how
+                entry.ended = how
     yield f"{'conn':>5} {'began':>11}  {'dialler':>21} → {'listener':<21} {'frames':>9} {'bytes':>12}  ended"
-    for number, one in sorted(found.items()):
-        ends = f"{one.dialler:>21} → {one.listener:<21}"
-        trouble = f", {one.troubles} trouble{'s' * (one.troubles > 1)}" if one.troubles else ""
-        yield f"{number:>5} {one.began:11.6f}  {ends} {one.frames:>9,} {one.bytes:>12,}  {one.ended}{trouble}"
+    for number, entry in sorted(found.items()):
+        ends = f"{entry.dialler:>21} → {entry.listener:<21}"
+        regions = "region" if entry.bad_regions == 1 else "regions"
+        suffix = f", {entry.bad_regions} unreadable {regions}" if entry.bad_regions else ""
+        totals = f"{entry.frames:>9,} {entry.bytes:>12,}"
+        yield f"{number:>5} {entry.began:11.6f}  {ends} {totals}  {entry.ended}{suffix}"

@@ -14,11 +14,11 @@ from conformance.console import json_text
 from conformance.trace.record import Closed, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.commands.show import status_of
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.select.selection import opened
 from wire_dump.terminal import print_lines
 
-OPEN_MAX: Final = 65_536
+IN_FLIGHT_MAX: Final = 65_536
 """The maximum number of in-flight requests to track. Beyond it, the oldest is counted as unanswered."""
 PAIRS_MAX: Final = 1024
 _PRECISION: Final = log(1.02)
@@ -28,7 +28,7 @@ _TIME_MIN: Final = 1e-6
 
 def stats(parsed: argparse.Namespace) -> int:
     """Print the input's statistics as tables or JSON, and return the exit status."""
-    with opened(parsed) as (source, watch):
+    with opened(parsed) as (source, counter):
         totals = Totals()
         for event in source.events:
             totals.add(event)
@@ -36,7 +36,7 @@ def stats(parsed: argparse.Namespace) -> int:
             print(json_text(totals.as_object()))
         else:
             print_lines(totals.lines())
-        return status_of(parsed, watch)
+        return status_of(parsed, counter)
 
 
 @dataclass(slots=True)
@@ -45,13 +45,15 @@ class Sizes:
 
     count: int = 0
     bytes: int = 0
-    least: int = 0
-    most: int = 0
+    minimum: int = 0
+    maximum: int = 0
 
     def add(self, size: int) -> None:
         """Record a frame of `size` bytes."""
-        self.least = size if not self.count else min(self.least, size)
-        self.count, self.bytes, self.most = self.count + 1, self.bytes + size, max(self.most, size)
+        self.minimum = size if not self.count else min(self.minimum, size)
+        self.count += 1
+        self.bytes += size
+        self.maximum = max(self.maximum, size)
 
 
 @dataclass(slots=True)
@@ -59,23 +61,24 @@ class Latencies:
     """A histogram of response latencies, with logarithmic buckets."""
 
     count: int = 0
-    most: float = 0.0
+    maximum: float = 0.0
     buckets: dict[int, int] = field(default_factory=dict[int, int])
 
     def add(self, seconds: float) -> None:
         """Record the latency of one response."""
         bucket = round(log(max(seconds, _TIME_MIN) / _TIME_MIN) / _PRECISION)
         self.buckets[bucket] = self.buckets.get(bucket, 0) + 1
-        self.count, self.most = self.count + 1, max(self.most, seconds)
+        self.count += 1
+        self.maximum = max(self.maximum, seconds)
 
-    def percentile(self, share: float) -> float:
+    def percentile(self, quantile: float) -> float:
         """Return the latency in seconds at a quantile between 0 and 1, accurate to 2 %."""
-        left = share * self.count
+        left = quantile * self.count
         for bucket in sorted(self.buckets):
             left -= self.buckets[bucket]
             if left <= 0:
-                return min(self.most, _TIME_MIN * 1.02**bucket)
-        return self.most
+                return min(self.maximum, _TIME_MIN * 1.02**bucket)
+        return self.maximum
 
 
 class Totals:
@@ -85,28 +88,28 @@ class Totals:
         self.types: dict[str, Sizes] = {}
         self.pairs: dict[tuple[str, str], Sizes] = {}
         self.latencies: dict[str, Latencies] = {}
-        self.connections = self.resets = self.troubles = self.malformed = self.unanswered = 0
+        self.connections = self.resets = self.bad_regions = self.malformed = self.unanswered = 0
         self.first: float | None = None
         self.last = 0.0
-        self._open: OrderedDict[tuple[object, ...], float] = OrderedDict()
+        self._in_flight: OrderedDict[tuple[object, ...], float] = OrderedDict()
 
     def add(self, event: Event) -> None:
         """Update the statistics with one event."""
         self.first = event.time if self.first is None else self.first
         self.last = max(self.last, event.time)
         match event:
-            case Seen():
+            case FrameEvent():
                 self._frame(event)
             case Opened():
                 self.connections += 1
             case Closed(_, _, _, how):
                 self.resets += how == "reset"
-            case Trouble():
-                self.troubles += event.serious
+            case BadBytes():
+                self.bad_regions += event.serious
             case _:
                 pass
 
-    def _frame(self, event: Seen) -> None:
+    def _frame(self, event: FrameEvent) -> None:
         self.types.setdefault(event.frame.kind, Sizes()).add(event.size)
         pair = (event.source or "?", event.target or "?")
         if pair in self.pairs or len(self.pairs) < PAIRS_MAX:
@@ -119,16 +122,16 @@ class Totals:
             return
         kind = event.frame.type
         if kind in p.REPLIES and not message.get("pong"):
-            self._open[event.connection, event.source, p.REPLIES[kind], key] = event.time
-            if len(self._open) > OPEN_MAX:
-                self._open.popitem(last=False)
+            self._in_flight[event.connection, event.source, p.REPLIES[kind], key] = event.time
+            if len(self._in_flight) > IN_FLIGHT_MAX:
+                self._in_flight.popitem(last=False)
                 self.unanswered += 1
             return
-        asked = self._open.pop((event.connection, event.target, kind, key), None)
-        if asked is not None:
-            question = next(p.TYPE_NAMES[type] for type, reply in p.REPLIES.items() if reply == kind)
-            name = "PING" if question == "PING" else f"{question} → {event.frame.kind}"
-            self.latencies.setdefault(name, Latencies()).add(event.time - asked)
+        sent_at = self._in_flight.pop((event.connection, event.target, kind, key), None)
+        if sent_at is not None:
+            request_type = next(p.TYPE_NAMES[type] for type, reply in p.REPLIES.items() if reply == kind)
+            name = "PING" if request_type == "PING" else f"{request_type} → {event.frame.kind}"
+            self.latencies.setdefault(name, Latencies()).add(event.time - sent_at)
 
     @property
     def seconds(self) -> float:
@@ -141,27 +144,28 @@ class Totals:
         size = sum(sizes.bytes for sizes in self.types.values())
         yield f"{frames:,} frames, {size:,} bytes, {self.connections:,} connections in {self.seconds:,.3f} s"
         yield ""
-        yield f"{'type':<22}{'frames':>11}{'bytes':>15}{'least':>9}{'mean':>9}{'most':>12}"
+        yield f"{'type':<22}{'frames':>11}{'bytes':>15}{'min':>9}{'mean':>9}{'max':>12}"
         for name, sizes in sorted(self.types.items(), key=lambda item: (-item[1].count, item[0])):
             mean = sizes.bytes / sizes.count
             yield (
-                f"{name:<22}{sizes.count:>11,}{sizes.bytes:>15,}{sizes.least:>9,}{mean:>9,.0f}{sizes.most:>12,}"
+                f"{name:<22}{sizes.count:>11,}{sizes.bytes:>15,}{sizes.minimum:>9,}{mean:>9,.0f}{sizes.maximum:>12,}"
             )
         if self.latencies:
             yield ""
-            yield f"{'answer, milliseconds':<46}{'answers':>9}{'p50':>9}{'p99':>9}{'most':>10}"
+            yield f"{'response latency (ms)':<46}{'count':>9}{'p50':>9}{'p99':>9}{'max':>10}"
             for name, times in sorted(self.latencies.items(), key=lambda item: -item[1].count):
-                half, most = times.percentile(0.5) * 1000, times.percentile(0.99) * 1000
-                yield f"{name:<46}{times.count:>9,}{half:>9.2f}{most:>9.2f}{times.most * 1000:>10.2f}"
+                p50 = times.percentile(0.5) * 1000
+                p99 = times.percentile(0.99) * 1000
+                yield f"{name:<46}{times.count:>9,}{p50:>9.2f}{p99:>9.2f}{times.maximum * 1000:>10.2f}"
         yield ""
         yield f"{'from → to':<32}{'frames':>11}{'bytes':>15}"
         for (source, target), sizes in sorted(self.pairs.items()):
             yield f"{f'{source} → {target}':<32}{sizes.count:>11,}{sizes.bytes:>15,}"
-        unanswered = self.unanswered + len(self._open)
+        unanswered = self.unanswered + len(self._in_flight)
         yield ""
         yield (
             f"unanswered {unanswered:,}, malformed {self.malformed:,}, resets {self.resets:,}, "
-            f"places where bytes are not frames {self.troubles:,}"
+            f"unreadable regions {self.bad_regions:,}"
         )
 
     def as_object(self) -> dict[str, Any]:
@@ -171,10 +175,10 @@ class Totals:
             "connections": self.connections,
             "resets": self.resets,
             "malformed": self.malformed,
-            "troubles": self.troubles,
-            "unanswered": self.unanswered + len(self._open),
+            "troubles": self.bad_regions,
+            "unanswered": self.unanswered + len(self._in_flight),
             "types": {
-                name: {"frames": s.count, "bytes": s.bytes, "least": s.least, "most": s.most}
+                name: {"frames": s.count, "bytes": s.bytes, "least": s.minimum, "most": s.maximum}
                 for name, s in sorted(self.types.items())
             },
             "latencies": {
@@ -182,7 +186,7 @@ class Totals:
                     "count": t.count,
                     "p50": round(t.percentile(0.5), 6),
                     "p99": round(t.percentile(0.99), 6),
-                    "most": round(t.most, 6),
+                    "most": round(t.maximum, 6),
                 }
                 for name, t in sorted(self.latencies.items())
             },

@@ -33,7 +33,7 @@ class Packet(NamedTuple):
     """The packet's original length in bytes. `data` is shorter if the capture truncated it."""
 
 
-class Damage(NamedTuple):
+class Corruption(NamedTuple):
     """The point at which a capture file becomes unreadable. The fields match those of `events.BadBytes`."""
 
     offset: int
@@ -44,13 +44,13 @@ class Damage(NamedTuple):
     end: int
 
 
-class Unread:
+class SkipCounter:
     """Counts of the packets, segments and blocks that were skipped, by reason."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.packets: int | None = None
-        """Packets in the input, read or not; None if the input does not consist of packets."""
+        """The total number of packets in the input, or None if it is not a packet capture."""
 
     def add(self, reason: str, count: int = 1) -> None:
         """Count skipped items. `reason` starts with a plural noun, as in "packets of UDP"."""
@@ -88,14 +88,14 @@ _LINK_BITS: Final = 0x03FFFFFF
 """The mask for the link type in a pcap header. The remaining bits describe each packet's checksum."""
 
 
-def read_pcap(file: Input) -> Iterator[Packet | Damage]:
+def read_pcap(file: Input) -> Iterator[Packet | Corruption]:
     """Yield the packets of a pcap file in order. If the file is corrupt, yield a `Corruption` and stop."""
     head = file.read(24)
     if len(head) >= 4 and head[:4] not in _ORDERS:
-        yield Damage(0, "a pcap file, which begins with a1b2c3d4 or a1b23c4d", head[:4].hex(), head, 0, 4)
+        yield Corruption(0, "a pcap file, which begins with a1b2c3d4 or a1b23c4d", head[:4].hex(), head, 0, 4)
         return
     if len(head) < 24:
-        yield cut_off(0, head, 24, "the header of a pcap file")
+        yield truncation(0, head, 24, "the header of a pcap file")
         return
     order, tick, head_size = _ORDERS[head[:4]]
     link = struct.unpack(order + "I", head[20:24])[0] & _LINK_BITS
@@ -103,24 +103,24 @@ def read_pcap(file: Input) -> Iterator[Packet | Damage]:
     while header := file.read(head_size):
         at = file.offset - len(header)
         if len(header) < head_size:
-            yield cut_off(at, header, head_size, "the header of a packet")
+            yield truncation(at, header, head_size, "the header of a packet")
             return
         seconds, ticks, captured, original = unpack(header)
         if captured > PACKET_BYTES_MAX:
             expected = f"a packet of at most {PACKET_BYTES_MAX:,} bytes"
-            yield Damage(at, expected, f"a length of {captured:,}", header, 8, 12)
+            yield Corruption(at, expected, f"a length of {captured:,}", header, 8, 12)
             return
         data = file.read(captured)
         size = original if original > captured else captured
         yield Packet(seconds * 1_000_000_000 + ticks * tick, link, data, size)
         if len(data) < captured:
-            yield cut_off(file.offset - len(data), data, captured, "a packet")
+            yield truncation(file.offset - len(data), data, captured, "a packet")
             return
 
 
-def cut_off(offset: int, data: bytes, size: int, what: str) -> Damage:
+def truncation(offset: int, data: bytes, size: int, what: str) -> Corruption:
     """Describe a file that ends after `data`, where `size` bytes of `what` were expected."""
-    return Damage(
+    return Corruption(
         offset,
         f"{size:,} bytes of {what}",
         f"{len(data):,}, then the end of the file",

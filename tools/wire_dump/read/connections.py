@@ -8,59 +8,59 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from conformance.trace.record import Closed, Opened
-from wire_dump.read.capture import Damage, Packet, Unread
-from wire_dump.read.events import Event, Seen, Trouble
-from wire_dump.read.links import NotRead
-from wire_dump.read.packet import ACK, RST, SYN, Packets, Segment, address
+from wire_dump.read.capture import Corruption, Packet, SkipCounter
+from wire_dump.read.events import BadBytes, Event, FrameEvent
+from wire_dump.read.links import SkippedPacketError
+from wire_dump.read.packet import ACK, RST, SYN, PacketParser, Segment, address
 from wire_dump.read.reassembly import Piece, Stream
-from wire_dump.read.stream import Direction, Found, Lost
+from wire_dump.read.stream import BadRegion, FoundFrame, FrameSplitter
 
 CONNECTIONS_MAX: Final = 4096
 """The maximum number of connections to track. Beyond it, the least recently used is treated as closed.
 
 Closed connections count too, because they are kept to recognize late retransmissions.
 """
-HELD_BYTES_MAX: Final = 64 << 20
+BUFFERED_BYTES_MAX: Final = 64 << 20
 """The memory limit for incomplete frames and out-of-order segments, over all connections.
 
 Beyond it, the connection that buffers the most bytes loses its incomplete frames.
 """
 
 
-class _Half:
+class _Direction:
     """One direction of a TCP connection."""
 
     def __init__(self, source: str, target: str) -> None:
         self.source = source
         self.target = target
         self.stream = Stream()
-        self.direction: Direction | None = None
+        self.splitter: FrameSplitter | None = None
         self.closed = False
 
     @property
-    def held(self) -> int:
-        return self.stream.held + (self.direction.held if self.direction else 0)
+    def buffered(self) -> int:
+        return self.stream.buffered + (self.splitter.buffered if self.splitter else 0)
 
 
 @dataclass(slots=True)
 class _Connection:
     number: int
-    halves: dict[bytes, _Half]
+    halves: dict[bytes, _Direction]
     """The connection's two directions, keyed by the sender's packed address and port."""
     is_closed: bool = False
-    held: int = field(default=0)
+    buffered: int = field(default=0)
 
 
-class Connections:
+class ConnectionTracker:
     """A tracker that turns captured packets into frames and other events on TCP connections."""
 
-    def __init__(self, unread: Unread, *, resync: bool = False) -> None:
+    def __init__(self, unread: SkipCounter, *, resync: bool = False) -> None:
         self._unread = unread
-        self._packets = Packets()
+        self._packets = PacketParser()
         self._resync = resync
         self._open: OrderedDict[bytes, _Connection] = OrderedDict()
         self._count = 0
-        self._held = 0
+        self._buffered = 0
         self._began: int | None = None
 
     @property
@@ -68,14 +68,15 @@ class Connections:
         """The time of the first packet, in nanoseconds since 1970."""
         return self._began
 
-    def events(self, packets: Iterable[Packet | Damage]) -> Iterator[Event]:
+    def events(self, packets: Iterable[Packet | Corruption]) -> Iterator[Event]:
         """Yield the events in a sequence of packets, with times in seconds since the first packet."""
         time = 0.0
-        unread, find = self._unread, self._packets.segment
+        unread = self._unread
+        find = self._packets.segment
         count = unread.packets = 0
         for packet in packets:
-            if isinstance(packet, Damage):
-                yield Trouble(time, 0, None, None, *packet, next="the rest of the file is not read")
+            if isinstance(packet, Corruption):
+                yield BadBytes(time, 0, None, None, *packet, next="the rest of the file is not read")
                 break
             if self._began is None:
                 self._began = packet.nanoseconds
@@ -83,7 +84,7 @@ class Connections:
             time = (packet.nanoseconds - self._began) / 1_000_000_000
             try:
                 segment = find(packet.link, packet.data, packet.size)
-            except NotRead as why:
+            except SkippedPacketError as why:
                 unread.add(f"packets {why}")
                 continue
             if segment is not None:
@@ -97,30 +98,32 @@ class Connections:
             unread.add("IP fragments of incomplete packets", lost)
 
     def _segment(self, segment: Segment, nanoseconds: int, time: float) -> Iterator[Event]:
-        source, target, flags = segment.source, segment.target, segment.flags
+        source = segment.source
+        target = segment.target
+        flags = segment.flags
         key = source + target if source < target else target + source
         connection = self._open.get(key)
         if connection is not None and (flags & SYN or connection.is_closed):
-            if self._begins_anew(connection, segment):
+            if self._is_new_connection(connection, segment):
                 yield from self._finish(connection, time)
                 connection = None
             elif connection.is_closed:
-                return  # a retransmission after the end
+                return  # a retransmission after the connection closed
         if connection is None:
             if not (segment.data or segment.missing or flags & SYN):
                 return  # no data yet, or the end of an older connection
-            connection = yield from self._new(key, segment, time)
+            connection = yield from self._add_connection(key, segment, time)
         self._open.move_to_end(key)
         half = connection.halves[source]
         pieces = half.stream.accept(segment, nanoseconds)
         yield from self._pieces(connection, half, pieces, time)
-        if half.stream.is_astray:
+        if half.stream.is_port_reused:
             yield from self._finish(connection, time)
             yield from self._segment(segment, nanoseconds, time)
             return
         if flags & ACK:
             other = connection.halves[target]
-            if other.stream.held:
+            if other.stream.buffered:
                 yield from self._pieces(
                     connection, other, other.stream.acknowledged(segment, nanoseconds), time
                 )
@@ -132,35 +135,37 @@ class Connections:
             yield Closed(time, connection.number, half.source, "reset")
         elif half.stream.ended and not half.closed:
             half.closed = True
-            if half.direction:
-                yield from self._shown(connection, half, half.direction.finish(), time)
+            if half.splitter:
+                yield from self._to_events(connection, half, half.splitter.finish(), time)
             yield Closed(time, connection.number, half.source, "fin")
             if all(each.closed for each in connection.halves.values()):
                 yield from self._finish(connection, time)
 
-    def _begins_anew(self, connection: _Connection, segment: Segment) -> bool:
+    def _is_new_connection(self, connection: _Connection, segment: Segment) -> bool:
         """Return whether the segment starts a new connection that reuses the same addresses and ports."""
-        half, other = connection.halves[segment.source], connection.halves[segment.target]
-        if half.stream.begins_anew(segment):
+        half = connection.halves[segment.source]
+        other = connection.halves[segment.target]
+        if half.stream.is_new_connection(segment):
             return True
         is_dial = segment.flags & (SYN | ACK) == SYN
         if connection.is_closed:
-            return is_dial or (bool(segment.data) and half.stream.goes_on(segment))
+            return is_dial or (bool(segment.data) and half.stream.has_new_data(segment))
         # The listener sends no data before the SYN.
         return is_dial and not half.stream.begun and other.stream.next > 0
 
-    def _new(self, key: bytes, segment: Segment, time: float) -> Generator[Event, None, _Connection]:
+    def _add_connection(self, key: bytes, segment: Segment, time: float) -> Generator[Event, None, _Connection]:
         """Start tracking the segment's connection, yield its `Opened` event, and return it.
 
         If too many connections are tracked, first evict the least recently used and yield its remaining events.
         """
         if len(self._open) >= CONNECTIONS_MAX:
             oldest = next(iter(self._open))
-            yield from self._finish(self._open[oldest], time)  # `_relieve` must still find its bytes
+            yield from self._finish(self._open[oldest], time)  # it must stay listed while it flushes
             del self._open[oldest]
         self._count += 1
-        source, target = address(segment.source), address(segment.target)
-        halves = {segment.source: _Half(source, target), segment.target: _Half(target, source)}
+        source = address(segment.source)
+        target = address(segment.target)
+        halves = {segment.source: _Direction(source, target), segment.target: _Direction(target, source)}
         # Without a SYN, the first sender is probably the dialler, because it sends the first hello.
         answers = segment.flags & SYN and segment.flags & ACK
         dialler = segment.target if answers else segment.source
@@ -170,26 +175,26 @@ class Connections:
         return connection
 
     def _pieces(
-        self, connection: _Connection, half: _Half, pieces: Iterator[Piece], time: float
+        self, connection: _Connection, half: _Direction, pieces: Iterator[Piece], time: float
     ) -> Iterator[Event]:
         for piece in pieces:
-            if half.direction is None:
-                half.direction = Direction(trusted=False, whole=half.stream.whole, resync=self._resync)
-            yield from self._shown(connection, half, half.direction.feed(piece), time)
-        held = sum(each.held for each in connection.halves.values())
-        self._held += held - connection.held
-        connection.held = held
-        if self._held > HELD_BYTES_MAX:
-            yield from self._relieve(time)
+            if half.splitter is None:
+                half.splitter = FrameSplitter(trusted=False, whole=half.stream.whole, resync=self._resync)
+            yield from self._to_events(connection, half, half.splitter.feed(piece), time)
+        buffered = sum(each.buffered for each in connection.halves.values())
+        self._buffered += buffered - connection.buffered
+        connection.buffered = buffered
+        if self._buffered > BUFFERED_BYTES_MAX:
+            yield from self._free_memory(time)
 
-    def _relieve(self, time: float) -> Iterator[Event]:
-        largest = max(self._open.values(), key=lambda connection: connection.held)
-        self._held -= largest.held
-        largest.held = 0
+    def _free_memory(self, time: float) -> Iterator[Event]:
+        largest = max(self._open.values(), key=lambda connection: connection.buffered)
+        self._buffered -= largest.buffered
+        largest.buffered = 0
         for half in largest.halves.values():
-            if half.direction and half.direction.held:
-                why = f"{HELD_BYTES_MAX:,} bytes are in memory; the rest of this direction is not read"
-                yield from self._shown(largest, half, half.direction.abandon(why), time)
+            if half.splitter and half.splitter.buffered:
+                why = f"{BUFFERED_BYTES_MAX:,} bytes are in memory; the rest of this direction is not read"
+                yield from self._to_events(largest, half, half.splitter.abandon(why), time)
 
     def _finish(self, connection: _Connection, time: float) -> Iterator[Event]:
         """Mark a connection as closed, and yield the events for any data that it still buffers."""
@@ -200,27 +205,27 @@ class Connections:
             if not half.closed:
                 half.closed = True
                 yield from self._pieces(connection, half, half.stream.finish(), time)
-                if half.direction:
-                    yield from self._shown(connection, half, half.direction.finish(), time)
+                if half.splitter:
+                    yield from self._to_events(connection, half, half.splitter.finish(), time)
             self._count_unread(half)
-            half.direction = None
-        self._held -= connection.held
-        connection.held = 0
+            half.splitter = None
+        self._buffered -= connection.buffered
+        connection.buffered = 0
 
-    def _count_unread(self, half: _Half) -> None:
+    def _count_unread(self, half: _Direction) -> None:
         for reason, count in (
-            ("after bytes that are not frames", half.direction.dropped if half.direction else 0),
+            ("after bytes that are not frames", half.splitter.dropped if half.splitter else 0),
             ("from before the start of the capture", half.stream.before),
             ("that arrived too late", half.stream.late),
         ):
             if count:
                 self._unread.add(f"TCP segments {reason}", count)
 
-    def _shown(
-        self, connection: _Connection, half: _Half, items: Iterable[Found | Lost], time: float
+    def _to_events(
+        self, connection: _Connection, half: _Direction, items: Iterable[FoundFrame | BadRegion], time: float
     ) -> Iterator[Event]:
         for item in items:
-            if isinstance(item, Found):
-                yield Seen(time, connection.number, half.source, half.target, item.frame, item.offset)
+            if isinstance(item, FoundFrame):
+                yield FrameEvent(time, connection.number, half.source, half.target, item.frame, item.offset)
             else:
-                yield Trouble(time, connection.number, half.source, half.target, *item)
+                yield BadBytes(time, connection.number, half.source, half.target, *item)

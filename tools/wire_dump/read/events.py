@@ -15,7 +15,7 @@ EXCERPT_BYTES = 64
 
 
 @dataclass(slots=True)
-class Seen:
+class FrameEvent:
     """A frame in the input, with its time, sender, receiver and byte offset in the sender's stream."""
 
     time: float
@@ -57,7 +57,7 @@ class Seen:
 
 
 @dataclass(slots=True)
-class Trouble:
+class BadBytes:
     """A region of the input that could not be read as a frame.
 
     `expected` and `got` describe the problem, and `next` says how reading continues. `data` is an excerpt
@@ -81,14 +81,14 @@ class Trouble:
     """The offending line, if the input is text. `start` and `end` are then column numbers."""
 
 
-type Event = Seen | Trouble | Opened | Closed | Marked
+type Event = FrameEvent | BadBytes | Opened | Closed | Marked
 
 
 def records(events: Iterable[Event]) -> Iterator[Record]:
     """Convert events to the record types of the conformance suite's traces."""
     for event in events:
         match event:
-            case Seen():
+            case FrameEvent():
                 yield Sent(
                     event.time,
                     event.connection,
@@ -98,7 +98,7 @@ def records(events: Iterable[Event]) -> Iterator[Record]:
                     event.fate,
                     event.detail,
                 )
-            case Trouble():
+            case BadBytes():
                 problem = f"offset {event.offset}: expected {event.expected}, got {event.got}"
                 yield Raw(event.time, event.connection, event.source, event.target, event.data, problem)
             case _:

@@ -16,7 +16,7 @@ PACKET_BYTES_MAX: Final = 65_535
 @dataclass(slots=True)
 class _Packet:
     parts: dict[int, bytes] = field(default_factory=dict[int, bytes])
-    held: int = 0
+    buffered: int = 0
     size: int | None = None
 
 
@@ -48,11 +48,11 @@ class Fragments:
         before = packet.parts.get(offset, b"")
         if len(data) >= len(before):
             packet.parts[offset] = data
-            packet.held += len(data) - len(before)
+            packet.buffered += len(data) - len(before)
         if len(packet.parts) > PARTS_MAX or offset + len(data) > PACKET_BYTES_MAX:
             self.lost += len(self._unfinished.pop(key).parts)
             return None
-        if packet.size is None or packet.held < packet.size:
+        if packet.size is None or packet.buffered < packet.size:
             return None
         whole = _joined(packet.parts, packet.size)
         if whole is not None:

@@ -31,13 +31,13 @@ def frame_size(data: bytes | bytearray, at: int) -> int | None:
     """Return the size of the frame at offset `at`, 0 if its header is incomplete, or None if it is
     implausible.
     """
-    held = len(data) - at
-    if held <= 0:
+    buffered = len(data) - at
+    if buffered <= 0:
         return 0
     frame_name = FRAME_NAMES.get(data[at])
     if frame_name is None:
         return None
-    if held < 3:
+    if buffered < 3:
         return 0
     length = data[at + 1] << 8 | data[at + 2]
     if not _fits(frame_name, length):
@@ -45,14 +45,14 @@ def frame_size(data: bytes | bytearray, at: int) -> int | None:
     name = bytes(data[at + 3 : at + 3 + length])
     if frame_name == "node" and name and not _NODE_ID.fullmatch(name):
         return None
-    if held < HEAD_BYTES + length:
+    if buffered < HEAD_BYTES + length:
         return 0
     if not _is_text(name):
         return None
     size = HEAD_BYTES + length + int.from_bytes(data[at + 3 + length : at + HEAD_BYTES + length])
     if size > FRAME_BYTES_MAX:
         return None
-    if size > HEAD_BYTES + length < held and TYPE_NAMES[data[at]] in _WITH_FIELDS:
+    if size > HEAD_BYTES + length < buffered and TYPE_NAMES[data[at]] in _WITH_FIELDS:
         first = data[at + HEAD_BYTES + length]
         return size if first & 0xF0 == 0x80 or first in (0xDE, 0xDF) else None
     return size
@@ -73,18 +73,18 @@ def _is_text(name: bytes) -> bool:
         return False
 
 
-class Search:
+class FrameSearch:
     """An incremental search for the first chain of plausible frame headers in a stream."""
 
     def __init__(self, skipped: int = 0) -> None:
         self._data = bytearray()
         self._scanned = 0
-        self._open: list[tuple[int, int, int]] = []  # begins at, next header at, headers so far
+        self._candidates: list[tuple[int, int, int]] = []  # (start, offset of next header, headers so far)
         self.skipped = skipped
-        """The number of bytes in which no chain begins."""
+        """The number of bytes discarded because no chain of headers starts in them."""
 
     @property
-    def held(self) -> int:
+    def buffered(self) -> int:
         return len(self._data)
 
     def feed(self, data: bytes) -> bytes | None:
@@ -92,18 +92,18 @@ class Search:
         found.
         """
         self._data += data
-        still: list[tuple[int, int, int]] = []
-        for candidate in self._open:
-            found = self._follow(*candidate, still)
+        undecided: list[tuple[int, int, int]] = []
+        for candidate in self._candidates:
+            found = self._follow(*candidate, undecided)
             if found is not None:
-                return self._taken(found)
-        self._open = still
-        found = self._scan(is_whole=False)
+                return self._take_from(found)
+        self._candidates = undecided
+        found = self._scan(at_eof=False)
         if found is not None:
-            return self._taken(found)
-        if len(self._open) > CANDIDATES_MAX:
-            del self._open[:-CANDIDATES_MAX]
-        self._forget()
+            return self._take_from(found)
+        if len(self._candidates) > CANDIDATES_MAX:
+            del self._candidates[:-CANDIDATES_MAX]
+        self._discard_prefix()
         return None
 
     def finish(self) -> bytes | None:
@@ -111,13 +111,13 @@ class Search:
 
         Return the bytes from the start of the chain onward, or None if there is no such chain.
         """
-        found = self._scan(is_whole=True)
+        found = self._scan(at_eof=True)
         if found is not None:
-            return self._taken(found)
-        ends = [begin for begin, next, _ in self._open if next == len(self._data)]
-        return self._taken(min(ends)) if ends else None
+            return self._take_from(found)
+        ends = [begin for begin, next, _ in self._candidates if next == len(self._data)]
+        return self._take_from(min(ends)) if ends else None
 
-    def _scan(self, *, is_whole: bool) -> int | None:
+    def _scan(self, *, at_eof: bool) -> int | None:
         """Scan the new bytes, and return the offset of the first complete chain of headers, or None.
 
         The scan pauses at an incomplete header, unless `at_eof` says that no more data will arrive.
@@ -125,17 +125,17 @@ class Search:
         while (type := _TYPE.search(self._data, self._scanned)) is not None:
             self._scanned = type.start()
             size = frame_size(self._data, self._scanned)
-            if size == 0 and not is_whole:
+            if size == 0 and not at_eof:
                 return None
             if size:
-                found = self._follow(self._scanned, self._scanned + size, 1, self._open)
+                found = self._follow(self._scanned, self._scanned + size, 1, self._candidates)
                 if found is not None:
                     return found
             self._scanned += 1
         self._scanned = len(self._data)
         return None
 
-    def _follow(self, begin: int, next: int, headers: int, still: list[tuple[int, int, int]]) -> int | None:
+    def _follow(self, begin: int, next: int, headers: int, undecided: list[tuple[int, int, int]]) -> int | None:
         """Extend a candidate chain of headers, and return its start offset if it is now long enough.
 
         Otherwise return None, after appending the candidate to `undecided` if it only needs more data.
@@ -145,22 +145,25 @@ class Search:
             if size is None:
                 return None
             if size == 0:
-                still.append((begin, next, headers))
+                undecided.append((begin, next, headers))
                 return None
-            next, headers = next + size, headers + 1
+            next = next + size
+            headers = headers + 1
         return begin
 
-    def _taken(self, begin: int) -> bytes:
+    def _take_from(self, begin: int) -> bytes:
         self.skipped += begin
         rest = bytes(self._data[begin:])
         self._data.clear()
         return rest
 
-    def _forget(self) -> None:
+    def _discard_prefix(self) -> None:
         """Discard the buffered bytes that precede the earliest candidate chain."""
-        keep = min([self._scanned, *(begin for begin, _, _ in self._open)])
+        keep = min([self._scanned, *(begin for begin, _, _ in self._candidates)])
         if keep:
             del self._data[:keep]
             self._scanned -= keep
-            self._open = [(begin - keep, next - keep, headers) for begin, next, headers in self._open]
+            self._candidates = [
+                (begin - keep, next - keep, headers) for begin, next, headers in self._candidates
+            ]
             self.skipped += keep

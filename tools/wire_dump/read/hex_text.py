@@ -31,7 +31,7 @@ class NotHex(NamedTuple):
 
 
 def read_hex(lines: Iterable[bytes]) -> Iterator[bytes | NotHex]:
-    """Yields the bytes of each line. Stops with a `NotHex` at the first line that is not hex."""
+    """Yield the bytes of each line. Stop with a `NotHex` at the first line that is not hex."""
     canonical = False
     for number, raw in enumerate(lines, 1):
         text = raw.decode("utf-8", "replace").rstrip("\r\n")
@@ -47,14 +47,14 @@ def read_hex(lines: Iterable[bytes]) -> Iterator[bytes | NotHex]:
         elif canonical and _OFFSET_ALONE.fullmatch(bare):
             continue
         else:
-            match = _NUMBERED.fullmatch(bare) or _EXPLAINED.fullmatch(_without_marks(bare))
+            match = _NUMBERED.fullmatch(bare) or _EXPLAINED.fullmatch(_strip_punctuation(bare))
         if match is None:
             yield NotHex(number, _first_wrong(bare), text, "pairs of hex digits")
             return
         yield bytes.fromhex(match["hex"] or "")
 
 
-def _without_marks(text: str) -> str:
+def _strip_punctuation(text: str) -> str:
     """Strip the prefixes and separators that source code uses for hex, as in `0x0c, 0x00` or `0c:00`."""
     text = re.sub(r"(?:\b|^)0[xX](?=[0-9A-Fa-f])|\\x", "", text)
     return re.sub(r"(?<=[0-9A-Fa-f]{2})[,:;] ?(?=[0-9A-Fa-f]{2}|$)", " ", text).rstrip(" ,")

@@ -35,7 +35,7 @@ class Input:
         self._start = 0
         self._ended = False
         self.failure = ""
-        """The error of the decompression, if it failed. The input then ends at that place."""
+        """The decompression error that cut the input short, or an empty string."""
 
     @property
     def offset(self) -> int:
@@ -54,7 +54,7 @@ class Input:
         self._at += len(part)
         return part
 
-    def some(self) -> bytes:
+    def read_available(self) -> bytes:
         """Read whatever is available, waiting for at least one byte. Return no bytes at the end of
         the input.
         """
@@ -74,10 +74,10 @@ class Input:
             found = self._buffer.find(b"\n", self._at, self._at + limit)
             if found >= 0:
                 return self.read(found + 1 - self._at)
-            held = len(self._buffer) - self._at
-            if held >= limit or self._ended:
-                return self.read(min(held, limit))
-            self._fill(min(limit, held + 1))
+            buffered = len(self._buffer) - self._at
+            if buffered >= limit or self._ended:
+                return self.read(min(buffered, limit))
+            self._fill(min(limit, buffered + 1))
 
     def skip(self, size: int) -> int:
         """Discard up to `size` bytes without buffering them all, and return the number discarded."""
@@ -88,15 +88,16 @@ class Input:
 
     def _fill(self, size: int) -> None:
         parts: list[bytes] = []
-        held = len(self._buffer) - self._at
-        while held < size and not self._ended:
+        buffered = len(self._buffer) - self._at
+        while buffered < size and not self._ended:
             try:
                 part = self._file.read(CHUNK_BYTES)
             except _DAMAGED as error:
-                part, self.failure = b"", str(error)
+                part = b""
+                self.failure = str(error)
             self._ended = not part
             parts.append(part)
-            held += len(part)
+            buffered += len(part)
         if parts:
             self._start += self._at
             self._buffer = b"".join((self._buffer[self._at :], *parts))
@@ -114,10 +115,10 @@ def compression_of(start: bytes) -> str | None:
     return next((name for magic, name in COMPRESSED.items() if start.startswith(magic)), None)
 
 
-def unpacked(data: Input, compression: str) -> Input | None:
+def decompress(data: Input, compression: str) -> Input | None:
     """Wrap an input in a decompressor, or return None if the compression format is not supported."""
     opened = _OPEN.get(compression)
-    return None if opened is None else Input(_Unpacked(opened(io.BufferedReader(_Raw(data)))))
+    return None if opened is None else Input(_Decompressed(opened(io.BufferedReader(_Raw(data)))))
 
 
 class _Raw(io.RawIOBase):
@@ -139,7 +140,7 @@ class _Raw(io.RawIOBase):
         super().close()
 
 
-class _Unpacked:
+class _Decompressed:
     """A wrapper for a decompressor whose `read` returns available data instead of waiting for a full chunk."""
 
     def __init__(self, file: Any) -> None:

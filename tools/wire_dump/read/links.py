@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from struct import Struct
 from typing import Final, Literal
 
-type Place = tuple[int, int]
+type NextHeader = tuple[int, int]
 """The EtherType of the next header in a packet, and its byte offset."""
 
 IPV4: Final = 0x0800
@@ -26,11 +26,11 @@ _U32: Final = Struct(">I").unpack_from
 _LITTLE_U32: Final = Struct("<I").unpack_from
 
 
-class NotRead(Exception):
+class SkippedPacketError(Exception):
     """A packet has no readable TCP segment. The message completes the phrase "3 packets …", as in "of UDP"."""
 
 
-def place_in(link: int, data: bytes) -> Place:
+def skip_link_header(link: int, data: bytes) -> NextHeader:
     """Skip a packet's link-layer header, and return the type and offset of the next header.
 
     Raises:
@@ -39,15 +39,15 @@ def place_in(link: int, data: bytes) -> Place:
     """
     find = _LINKS.get(link)
     if find is None:
-        raise NotRead(f"of link type {link}{_named(LINK_NAMES, link)}")
+        raise SkippedPacketError(f"of link type {link}{_named(LINK_NAMES, link)}")
     return find(data, 0)
 
 
-def inside(kind: int, data: bytes, at: int) -> Place:
+def skip_header(kind: int, data: bytes, at: int) -> NextHeader:
     """Skip the header of EtherType `kind` at offset `at`. Results and errors are as for `skip_link_header`."""
     find = _WRAPPERS.get(kind)
     if find is None:
-        raise NotRead(f"of EtherType 0x{kind:04x}{_named(ETHERTYPE_NAMES, kind)}")
+        raise SkippedPacketError(f"of EtherType 0x{kind:04x}{_named(ETHERTYPE_NAMES, kind)}")
     return find(data, at)
 
 
@@ -55,48 +55,48 @@ def _named(names: Mapping[int, str], number: int) -> str:
     return f" ({names[number]})" if number in names else ""
 
 
-def by_version(data: bytes, at: int) -> Place:
+def by_version(data: bytes, at: int) -> NextHeader:
     """Identify a raw IP packet as IPv4 or IPv6 by its first four bits."""
     version = data[at] >> 4
     if version == 4:
         return IPV4, at
     if version == 6:
         return IPV6, at
-    raise NotRead("whose IP version is neither 4 nor 6")
+    raise SkippedPacketError("whose IP version is neither 4 nor 6")
 
 
-def ethernet(data: bytes, at: int) -> Place:
+def ethernet(data: bytes, at: int) -> NextHeader:
     """Skip an Ethernet II header, or an IEEE 802.3 header followed by LLC."""
     kind: int = _U16(data, at + 12)[0]
     return (kind, at + 14) if kind >= 0x600 else _llc(data, at + 14)
 
 
-def _llc(data: bytes, at: int) -> Place:
+def _llc(data: bytes, at: int) -> NextHeader:
     if data[at : at + 3] != b"\xaa\xaa\x03":
-        raise NotRead("of IEEE 802.2 without a SNAP header")
+        raise SkippedPacketError("of IEEE 802.2 without a SNAP header")
     return _U16(data, at + 6)[0], at + 8
 
 
-def _tag(size: int) -> Callable[[bytes, int], Place]:
+def _tag(size: int) -> Callable[[bytes, int], NextHeader]:
     """Return a parser that skips a `size`-byte tag whose last two bytes are the next EtherType."""
     return lambda data, at: (_U16(data, at + size - 2)[0], at + size)
 
 
-def _ip_after(size: int) -> Callable[[bytes, int], Place]:
+def _ip_after(size: int) -> Callable[[bytes, int], NextHeader]:
     return lambda data, at: by_version(data, at + size)
 
 
-def _cooked(data: bytes, at: int) -> Place:
+def _cooked(data: bytes, at: int) -> NextHeader:
     kind: int = _U16(data, at + 14)[0]
     return _llc(data, at + 16) if kind == 4 else (kind, at + 16)
 
 
-def _cooked2(data: bytes, at: int) -> Place:
+def _cooked2(data: bytes, at: int) -> NextHeader:
     kind: int = _U16(data, at)[0]
     return _llc(data, at + 20) if kind == 4 else (kind, at + 20)
 
 
-def mpls(data: bytes, at: int) -> Place:
+def mpls(data: bytes, at: int) -> NextHeader:
     """Skip an MPLS label stack, and guess whether IP or Ethernet follows.
 
     No field identifies the payload, and Ethernet may be preceded by a control word (RFC 4385, RFC 4448).
@@ -107,17 +107,17 @@ def mpls(data: bytes, at: int) -> Place:
         if label & 0x100:
             break
     else:
-        raise NotRead(f"of MPLS with more than {TAGS_MAX} labels")
+        raise SkippedPacketError(f"of MPLS with more than {TAGS_MAX} labels")
     first = data[at] >> 4
     if first in (4, 6):
         return by_version(data, at)
     for start in (at + 4, at) if first == 0 else (at,):
         if _U16(data, start + 12)[0] in _NETWORKS:
             return ethernet(data, start)
-    raise NotRead("of MPLS with neither IP nor Ethernet in it")
+    raise SkippedPacketError("of MPLS with neither IP nor Ethernet in it")
 
 
-def _ppp(data: bytes, at: int) -> Place:
+def _ppp(data: bytes, at: int) -> NextHeader:
     """Skip a PPP header, with optional address and control bytes and a one- or two-byte protocol (RFC 1661)."""
     if data[at : at + 2] in (b"\xff\x03", b"\x0f\x00", b"\x8f\x00"):
         is_cisco = data[at] != 0xFF
@@ -127,23 +127,23 @@ def _ppp(data: bytes, at: int) -> Place:
     protocol, at = (data[at], at + 1) if data[at] & 1 else (_U16(data, at)[0], at + 2)
     kind = _PPP_PROTOCOLS.get(protocol)
     if kind is None:
-        raise NotRead(f"of PPP protocol 0x{protocol:04x}")
+        raise SkippedPacketError(f"of PPP protocol 0x{protocol:04x}")
     return kind, at
 
 
-def _pppoe(data: bytes, at: int) -> Place:
+def _pppoe(data: bytes, at: int) -> NextHeader:
     return _ppp(data, at + 6)
 
 
-def _pppd(data: bytes, at: int) -> Place:
+def _pppd(data: bytes, at: int) -> NextHeader:
     return _ppp(data, at + 1)
 
 
-def _pflog(data: bytes, at: int) -> Place:
+def _pflog(data: bytes, at: int) -> NextHeader:
     return by_version(data, at + (data[at] + 3 & ~3))
 
 
-def _nflog(data: bytes, at: int) -> Place:
+def _nflog(data: bytes, at: int) -> NextHeader:
     """Skip NFLOG attributes up to type 9, which holds the packet. They use the capturing host's byte order."""
     order: Literal["little", "big"] = "little" if data[at + 4] or not data[at + 5] else "big"
     at += 4
@@ -152,25 +152,26 @@ def _nflog(data: bytes, at: int) -> Place:
         if int.from_bytes(data[at + 2 : at + 4], order) & 0x7FFF == 9:
             return by_version(data, at + 4)
         if size < 4:
-            raise NotRead("of NFLOG without a packet in it")
+            raise SkippedPacketError("of NFLOG without a packet in it")
         at += size + 3 & ~3
 
 
-def _pktap(data: bytes, at: int) -> Place:
+def _pktap(data: bytes, at: int) -> NextHeader:
     """Skip Apple's PKTAP header, which gives its own length and the link type of the enclosed packet."""
     size: int = _LITTLE_U32(data, at)[0]
     link: int = _LITTLE_U32(data, at + 8)[0]
     find = None if size < 12 or link == _PKTAP else _LINKS.get(link)
     if find is None:
-        raise NotRead(f"of PKTAP with link type {link}{_named(LINK_NAMES, link)}")
+        raise SkippedPacketError(f"of PKTAP with link type {link}{_named(LINK_NAMES, link)}")
     return find(data, at + size)
 
 
-def gre(data: bytes, at: int) -> Place:
+def gre(data: bytes, at: int) -> NextHeader:
     """Skip a GRE header, whose length depends on its flags (RFC 2784, RFC 2890, RFC 2637)."""
-    flags, kind = _U16(data, at)[0], _U16(data, at + 2)[0]
+    flags = _U16(data, at)[0]
+    kind = _U16(data, at + 2)[0]
     if flags & 0x4000:
-        raise NotRead("of GRE with source routing")
+        raise SkippedPacketError("of GRE with source routing")
     start = at + 4 + 4 * ((flags >> 15 & 1) + (flags >> 13 & 1) + (flags >> 12 & 1))
     if flags & 7 == 1:
         start += 4 * (flags >> 7 & 1)
@@ -181,7 +182,7 @@ def gre(data: bytes, at: int) -> Place:
     return kind, start
 
 
-def in_udp(data: bytes, at: int) -> Place:
+def in_udp(data: bytes, at: int) -> NextHeader:
     """Skip a UDP header and the VXLAN (RFC 7348) or GENEVE (RFC 8926) header implied by its port."""
     port: int = _U16(data, at + 2)[0]
     at += 8
@@ -189,13 +190,13 @@ def in_udp(data: bytes, at: int) -> Place:
         return ethernet(data, at + 8)
     if port == _GENEVE_PORT and data[at] >> 6 == 0:
         return _U16(data, at + 2)[0], at + 8 + 4 * (data[at] & 0x3F)
-    raise NotRead("of UDP")
+    raise SkippedPacketError("of UDP")
 
 
 _VXLAN_PORTS: Final = frozenset((4789, 8472))
 _GENEVE_PORT: Final = 6081
 _PPP_PROTOCOLS: Final = {0x21: IPV4, 0x57: IPV6, 0x281: _MPLS, 0x283: 0x8848, 0x31: _BRIDGED}
-_WRAPPERS: Final[dict[int, Callable[[bytes, int], Place]]] = {
+_WRAPPERS: Final[dict[int, Callable[[bytes, int], NextHeader]]] = {
     **dict.fromkeys((0x8100, 0x88A8, 0x9100, 0x9200, 0x9300), _tag(4)),
     0x8926: _tag(6),
     0x893F: _tag(8),
@@ -208,9 +209,9 @@ _WRAPPERS: Final[dict[int, Callable[[bytes, int], Place]]] = {
 }
 """The header parser for each EtherType that encapsulates another protocol."""
 _NETWORKS: Final = frozenset((IPV4, IPV6, *_WRAPPERS))
-_LINKS: Final[dict[int, Callable[[bytes, int], Place]]] = {
+_LINKS: Final[dict[int, Callable[[bytes, int], NextHeader]]] = {
     **dict.fromkeys((12, 14, 101, 228, 229), by_version),
-    **dict.fromkeys((0, 108), _ip_after(4)),  # the address family has different numbers on each system
+    **dict.fromkeys((0, 108), _ip_after(4)),  # address family numbers vary between systems
     1: ethernet,
     **dict.fromkeys((9, 50), _ppp),
     51: _pppoe,

@@ -11,14 +11,14 @@ from conformance._protocol import FRAME_NAMES, PEER_LIST
 from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 
 KNOWN_MAX: Final = 8192
 """The maximum number of addresses to remember. Beyond it, the oldest is forgotten."""
 LOOK_AHEAD_EVENTS: Final = 64
 LOOK_AHEAD_BYTES: Final = 1 << 20
 """The maximum total size of the frames buffered while waiting for a handshake to identify their receiver."""
-LIGHT: Final = "/light"
+CLIENT_SUFFIX: Final = "/light"
 """The suffix that distinguishes a client from a member with the same node id (CLIENT-3)."""
 _NODE_ID: Final = re.compile(rb"[A-Za-z0-9._:-]{1,64}")
 
@@ -34,7 +34,7 @@ def parse_names(text: str) -> dict[str, str]:
     return names
 
 
-class Names:
+class NodeNames:
     """A mapping from network addresses to node ids, which learns from the traffic."""
 
     def __init__(self, given: Mapping[str, str] | None = None) -> None:
@@ -49,7 +49,7 @@ class Names:
                 self._listeners[connection] = listener
                 if len(self._listeners) > KNOWN_MAX:
                     del self._listeners[next(iter(self._listeners))]
-            case Seen() if event.source is not None and FRAME_NAMES.get(event.frame.type) == "node":
+            case FrameEvent() if event.source is not None and FRAME_NAMES.get(event.frame.type) == "node":
                 self._learn_from(event, event.source)
             case _:
                 pass
@@ -62,9 +62,9 @@ class Names:
                 return given
         return self._known.get((connection, address)) or self._known.get((0, address))
 
-    def _learn_from(self, event: Seen, address: str) -> None:
+    def _learn_from(self, event: FrameEvent, address: str) -> None:
         known = self._known.get((event.connection, address), "")
-        if known.endswith(LIGHT) or not _NODE_ID.fullmatch(event.frame.name):
+        if known.endswith(CLIENT_SUFFIX) or not _NODE_ID.fullmatch(event.frame.name):
             return
         node = event.frame.name.decode()
         message = event.decoded if event.frame.type == PEER_LIST else None
@@ -76,7 +76,7 @@ class Names:
             and fields.get("member") is False
             and self._listeners.get(event.connection) != address
         ):
-            self._keep(event.connection, address, node + LIGHT)
+            self._keep(event.connection, address, node + CLIENT_SUFFIX)
             return
         if known != node:
             self._keep(event.connection, address, node)
@@ -94,49 +94,52 @@ class Names:
             self._known.popitem(last=False)
 
 
-def named(events: Iterable[Event], names: Names) -> Iterator[Event]:
+def named(events: Iterable[Event], names: NodeNames) -> Iterator[Event]:
     """Yield the events in order, replacing addresses with node ids where a bounded lookahead reveals them."""
-    naming = Naming(names)
+    naming = NamingQueue(names)
     for event in events:
         yield from naming.push(event)
     yield from naming.flush()
 
 
-class Naming:
+class NamingQueue:
     """A bounded queue that delays events until the node ids of their sender and receiver are known."""
 
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: NodeNames) -> None:
         self._names = names
         self._waiting: deque[Event] = deque()
-        self._held = 0
+        self._buffered = 0
 
     def push(self, event: Event) -> Iterator[Event]:
         """Enqueue an event, and yield the oldest events whose node ids are known or that exceed the limits."""
-        waiting, names = self._waiting, self._names
+        waiting = self._waiting
+        names = self._names
         names.learn(event)
         waiting.append(event)
-        self._held += _weight(event)
+        self._buffered += _frame_bytes(event)
         while waiting and (
-            len(waiting) > LOOK_AHEAD_EVENTS or self._held > LOOK_AHEAD_BYTES or _is_known(waiting[0], names)
+            len(waiting) > LOOK_AHEAD_EVENTS
+            or self._buffered > LOOK_AHEAD_BYTES
+            or _is_known(waiting[0], names)
         ):
             first = waiting.popleft()
-            self._held -= _weight(first)
+            self._buffered -= _frame_bytes(first)
             yield _with_names(first, names)
 
     def flush(self) -> Iterator[Event]:
         """Yield all buffered events, keeping the addresses of nodes that are still unknown."""
         while self._waiting:
             yield _with_names(self._waiting.popleft(), self._names)
-        self._held = 0
+        self._buffered = 0
 
 
-def _weight(event: Event) -> int:
-    return event.frame.size if isinstance(event, Seen) else 0
+def _frame_bytes(event: Event) -> int:
+    return event.frame.size if isinstance(event, FrameEvent) else 0
 
 
-def _is_known(event: Event, names: Names) -> bool:
+def _is_known(event: Event, names: NodeNames) -> bool:
     match event:
-        case Seen() | Trouble():
+        case FrameEvent() | BadBytes():
             ends = (event.source, event.target)
             return all(end is None or names.name(event.connection, end) for end in ends)
         case Opened(_, connection, dialler, listener, _):
@@ -145,12 +148,12 @@ def _is_known(event: Event, names: Names) -> bool:
             return True
 
 
-def _with_names(event: Event, names: Names) -> Event:
+def _with_names(event: Event, names: NodeNames) -> Event:
     def name(connection: int, address: str | None) -> str | None:
         return None if address is None else names.name(connection, address) or address
 
     match event:
-        case Seen() | Trouble():
+        case FrameEvent() | BadBytes():
             event.source = name(event.connection, event.source)
             event.target = name(event.connection, event.target)
             return event

@@ -8,7 +8,18 @@ from struct import Struct, error
 from typing import Final, NamedTuple
 
 from wire_dump.read.fragments import Fragments
-from wire_dump.read.links import IPV4, IPV6, NotRead, Place, ethernet, gre, in_udp, inside, mpls, place_in
+from wire_dump.read.links import (
+    IPV4,
+    IPV6,
+    NextHeader,
+    SkippedPacketError,
+    ethernet,
+    gre,
+    in_udp,
+    mpls,
+    skip_header,
+    skip_link_header,
+)
 
 LAYERS_MAX: Final = 16
 """The maximum number of nested headers, which only a hostile packet would exceed."""
@@ -18,7 +29,7 @@ _FRAGMENT: Final = 44
 _AUTHENTICATION: Final = 51
 _EXTENSIONS: Final = frozenset((0, 43, 60, 135, 139, 140))
 
-_INSIDE: Final[dict[int, Callable[[bytes, int], Place]]] = {
+_INSIDE: Final[dict[int, Callable[[bytes, int], NextHeader]]] = {
     4: lambda _, at: (IPV4, at),
     94: lambda _, at: (IPV4, at),
     41: lambda _, at: (IPV6, at),
@@ -76,7 +87,7 @@ that buffer.
 """
 
 
-class Packets:
+class PacketParser:
     """A parser that extracts TCP segments from packets, buffering IP fragments until they can be
     reassembled.
     """
@@ -96,14 +107,14 @@ class Packets:
             SkippedPacketError: The packet has no readable TCP segment.
         """
         try:
-            kind, at = place_in(link, data)
+            kind, at = skip_link_header(link, data)
             for _ in range(LAYERS_MAX):
                 if kind == IPV4:
                     content = self._in_ipv4(data, at, size)
                 elif kind == IPV6:
                     content = self._in_ipv6(data, at, size)
                 else:
-                    kind, at = inside(kind, data, at)
+                    kind, at = skip_header(kind, data, at)
                     continue
                 if content is None:
                     return None
@@ -113,33 +124,37 @@ class Packets:
                 find = _INSIDE.get(protocol)
                 if find is None:
                     name = _PROTOCOLS.get(protocol)
-                    raise NotRead(f"of {name}" if name else f"of IP protocol {protocol}")
+                    raise SkippedPacketError(f"of {name}" if name else f"of IP protocol {protocol}")
                 kind, at = find(data, at)
         except (error, IndexError):
             cut = len(data) < size
-            raise NotRead("cut off within their headers" if cut else "with a truncated header") from None
-        raise NotRead(f"with more than {LAYERS_MAX} layers")
+            raise SkippedPacketError(
+                "cut off within their headers" if cut else "with a truncated header"
+            ) from None
+        raise SkippedPacketError(f"with more than {LAYERS_MAX} layers")
 
     def _in_ipv4(self, data: bytes, at: int, size: int) -> _Content | None:
         first, total, identity, place, protocol, source, target = _IPV4_HEADER(data, at)
         start = at + (first & 0x0F) * 4
-        # The network card fills in a length of 0 later: use the size of the captured packet.
+        # With segmentation offload, the length is still 0 when captured, so use the packet's size.
         end = at + total if total else size
         if not 0x45 <= first <= 0x4F or end < start:
-            raise NotRead("with an inconsistent IPv4 header")
+            raise SkippedPacketError("with an inconsistent IPv4 header")
         if place & 0x3FFF:
             key = source + target + bytes((protocol,)) + identity.to_bytes(2)
             whole = self._whole(key, place & 0x1FFF, place & 0x2000, data[start:end], end - start)
             if whole is None:
                 return None
-            data, start, end = whole, 0, len(whole)
+            data = whole
+            start = 0
+            end = len(whole)
         if protocol == _AUTHENTICATION:
             protocol, start = _after_extensions(protocol, data, start)
         return protocol, source, target, data, start, end
 
     def _in_ipv6(self, data: bytes, at: int, size: int) -> _Content | None:
         length, protocol, source, target = _IPV6_HEADER(data, at)
-        end = at + 40 + length if length else size  # a jumbogram, or filled in by the network card
+        end = at + 40 + length if length else size  # 0 means a jumbogram or segmentation offload
         if protocol == _TCP:
             return protocol, source, target, data, at + 40, end
         protocol, at = _after_extensions(protocol, data, at + 40)
@@ -151,25 +166,29 @@ class Packets:
                 whole = self._whole(key, place >> 3, place & 1, data[at:end], end - at)
                 if whole is None:
                     return None
-                data, at, end = whole, 0, len(whole)
+                data = whole
+                at = 0
+                end = len(whole)
             protocol, at = _after_extensions(protocol, data, at)
         return protocol, source, target, data, at, end
 
     def _whole(self, key: bytes, place: int, more: int, part: bytes, size: int) -> bytes | None:
         if len(part) < size:
-            raise NotRead("with a truncated fragment")
+            raise SkippedPacketError("with a truncated fragment")
         return self.fragments.add(key, place * 8, part, is_last=not more)
 
 
 def _after_extensions(protocol: int, data: bytes, at: int) -> tuple[int, int]:
     for _ in range(LAYERS_MAX):
         if protocol in _EXTENSIONS:
-            protocol, at = data[at], at + 8 + 8 * data[at + 1]
+            protocol = data[at]
+            at = at + 8 + 8 * data[at + 1]
         elif protocol == _AUTHENTICATION:
-            protocol, at = data[at], at + 8 + 4 * data[at + 1]
+            protocol = data[at]
+            at = at + 8 + 4 * data[at + 1]
         else:
             return protocol, at
-    raise NotRead(f"with more than {LAYERS_MAX} IPv6 extension headers")
+    raise SkippedPacketError(f"with more than {LAYERS_MAX} IPv6 extension headers")
 
 
 def _tcp(data: bytes, at: int, end: int, source: bytes, target: bytes) -> Segment:
@@ -177,7 +196,7 @@ def _tcp(data: bytes, at: int, end: int, source: bytes, target: bytes) -> Segmen
     source_port, target_port, sequence, acknowledged, offset, flags = _TCP_HEADER(data, at)
     start = at + (offset >> 4) * 4
     if start < at + 20 or end < start:
-        raise NotRead("with an inconsistent TCP header")
+        raise SkippedPacketError("with an inconsistent TCP header")
     content = data[start:end]
     return Segment(
         source + source_port,
@@ -192,7 +211,8 @@ def _tcp(data: bytes, at: int, end: int, source: bytes, target: bytes) -> Segmen
 
 def address(endpoint: bytes) -> str:
     """Format a packed IP address and port as `host:port`, or `[host]:port` for IPv6."""
-    host, port = endpoint[:-2], int.from_bytes(endpoint[-2:])
+    host = endpoint[:-2]
+    port = int.from_bytes(endpoint[-2:])
     if len(host) == 4:
         return f"{inet_ntop(AF_INET, host)}:{port}"
     return f"[{inet_ntop(AF_INET6, host)}]:{port}"

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from wire_dump.read.capture import PACKET_BYTES_MAX, Damage, Packet, Unread, cut_off
+from wire_dump.read.capture import PACKET_BYTES_MAX, Corruption, Packet, SkipCounter, truncation
 from wire_dump.read.input import Input
 
 _INTERFACE: Final = 1
@@ -29,7 +29,7 @@ class _Interface(NamedTuple):
     offset_seconds: int
 
 
-def read_pcapng(file: Input, unread: Unread) -> Iterator[Packet | Damage]:
+def read_pcapng(file: Input, unread: SkipCounter) -> Iterator[Packet | Corruption]:
     """Yield the packets of a pcapng file in order. If the file is corrupt, yield a `Corruption` and stop.
 
     Blocks of unknown types are counted in `unread`, because they might contain packets.
@@ -42,13 +42,13 @@ def read_pcapng(file: Input, unread: Unread) -> Iterator[Packet | Damage]:
             return
         try:
             yield from reader.block(at, head)
-        except _Damaged as damaged:
+        except _CorruptionError as damaged:
             yield damaged.damage
             return
 
 
-class _Damaged(Exception):
-    def __init__(self, damage: Damage) -> None:
+class _CorruptionError(Exception):
+    def __init__(self, damage: Corruption) -> None:
         super().__init__(damage)
         self.damage = damage
 
@@ -56,7 +56,7 @@ class _Damaged(Exception):
 class _Reader:
     """A parser for pcapng blocks, which tracks the byte order and interfaces of the current section."""
 
-    def __init__(self, file: Input, unread: Unread) -> None:
+    def __init__(self, file: Input, unread: SkipCounter) -> None:
         self._file = file
         self._unread = unread
         self._order = "<"
@@ -71,17 +71,19 @@ class _Reader:
             _CorruptionError: The block is truncated or malformed.
         """
         if len(head) < 8:
-            raise _Damaged(cut_off(at, head, 8, "the header of a block"))
+            raise _CorruptionError(truncation(at, head, 8, "the header of a block"))
         if head[:4] == b"\x0a\x0d\x0d\x0a":
             self._section(at, head)
             return
         if not at:
-            raise _Damaged(Damage(0, "a pcapng file, which begins with 0a0d0d0a", head[:4].hex(), head, 0, 4))
+            raise _CorruptionError(
+                Corruption(0, "a pcapng file, which begins with 0a0d0d0a", head[:4].hex(), head, 0, 4)
+            )
         kind, size = struct.unpack(self._order + "II", head)
         kept = kind in _KEPT
         if size < 12 or (kept and size > PACKET_BYTES_MAX):
             expected = f"a block of 12 to {PACKET_BYTES_MAX:,} bytes"
-            raise _Damaged(Damage(at, expected, f"a length of {size:,}", head, 4, 8))
+            raise _CorruptionError(Corruption(at, expected, f"a length of {size:,}", head, 4, 8))
         padded = (size + 3) & ~3
         if not kept:
             there = self._file.skip(padded - 8)
@@ -90,13 +92,13 @@ class _Reader:
             body = self._file.read(padded - 8)
             there = len(body)
         if there < padded - 8:
-            raise _Damaged(cut_off(at, head + body, padded, "a block"))
+            raise _CorruptionError(truncation(at, head + body, padded, "a block"))
         if not kept and kind not in _WITHOUT_PACKETS:
             self._unread.add(f"pcapng blocks of type 0x{kind:08x}")
         if kept:
             if struct.unpack(self._order + "I", body[-4:])[0] not in (size, padded):
-                raise _Damaged(
-                    Damage(
+                raise _CorruptionError(
+                    Corruption(
                         at + padded - 4,
                         f"the block's length again, {size:,}",
                         f"{int.from_bytes(body[-4:], 'little' if self._order == '<' else 'big'):,}",
@@ -111,25 +113,29 @@ class _Reader:
         magic = self._file.read(4)
         if magic not in _ORDERS:
             expected = "a byte-order magic, 1a 2b 3c 4d either way round"
-            raise _Damaged(Damage(at, expected, magic.hex(" ") or "the end", head + magic, 8, 12))
+            raise _CorruptionError(Corruption(at, expected, magic.hex(" ") or "the end", head + magic, 8, 12))
         self._order = _ORDERS[magic]
         self._interfaces = []
         (size,) = struct.unpack(self._order + "I", head[4:])
         padded = (size + 3) & ~3
         if size < 28 or self._file.skip(padded - 12) < padded - 12:
-            raise _Damaged(Damage(at, "a whole section header", f"a length of {size:,}", head + magic, 4, 8))
+            raise _CorruptionError(
+                Corruption(at, "a whole section header", f"a length of {size:,}", head + magic, 4, 8)
+            )
 
     def _content(self, at: int, kind: int, body: bytes) -> Iterator[Packet]:
         order = self._order
         if kind == _INTERFACE:
             if len(body) < 8 or len(self._interfaces) >= _INTERFACES_MAX:
-                raise _Damaged(Damage(at, "an interface", f"{len(body)} bytes", body, 0, len(body)))
+                raise _CorruptionError(Corruption(at, "an interface", f"{len(body)} bytes", body, 0, len(body)))
             link, _, snap = struct.unpack(order + "HHI", body[:8])
             self._interfaces.append(_Interface(link, snap, *self._clock(body[8:])))
             return
         size = {_PACKET: 20, _OLD_PACKET: 20, _SIMPLE_PACKET: 4}[kind]
         if len(body) < size:
-            raise _Damaged(Damage(at, f"{size} bytes of a packet's header", f"{len(body)}", body, 0, len(body)))
+            raise _CorruptionError(
+                Corruption(at, f"{size} bytes of a packet's header", f"{len(body)}", body, 0, len(body))
+            )
         if kind == _SIMPLE_PACKET:
             (length,) = struct.unpack(order + "I", body[:4])
             interface = self._interface(at, 0, body)
@@ -146,19 +152,21 @@ class _Reader:
             nanoseconds = self._last = ticks + interface.offset_seconds * 1_000_000_000
         if captured > len(body) - size:
             expected = f"at most {len(body) - size:,} captured bytes in this block"
-            raise _Damaged(Damage(at, expected, f"{captured:,}", body, max(0, size - 8), size))
+            raise _CorruptionError(Corruption(at, expected, f"{captured:,}", body, max(0, size - 8), size))
         data = body[size : size + captured]
         yield Packet(nanoseconds, interface.link, data, max(original, captured))
 
     def _interface(self, at: int, number: int, body: bytes) -> _Interface:
         if number >= len(self._interfaces):
             expected = f"one of {len(self._interfaces)} interfaces"
-            raise _Damaged(Damage(at, expected, f"number {number}", body, 0, 4))
+            raise _CorruptionError(Corruption(at, expected, f"number {number}", body, 0, 4))
         return self._interfaces[number]
 
     def _clock(self, options: bytes) -> tuple[int, int]:
         """Parse an interface's options, and return its timestamp ticks per second and its offset in seconds."""
-        ticks, offset, at = 1_000_000, 0, 0
+        ticks = 1_000_000
+        offset = 0
+        at = 0
         while at + 4 <= len(options):
             code, length = struct.unpack(self._order + "HH", options[at : at + 4])
             value = options[at + 4 : at + 4 + length]

@@ -49,15 +49,13 @@ class Stream:
         self.next = 0
         self.retransmitted = 0
         self.before = 0
-        """Segments from before the first delivered byte, because the capture began later."""
-        self.is_astray = False
-        """Whether the last segment belongs to another connection, whose SYN the capture lacks. Its sequence
-        number is too far back.
-        """
+        """The number of segments ignored because they precede the first captured byte of the stream."""
+        self.is_port_reused = False
+        """Whether a segment was so far behind that it must belong to a new connection with a missed SYN."""
         self.late = 0
-        """Segments that arrived after their bytes had been reported as a gap."""
+        """The number of segments that arrived after their bytes had been reported as a gap."""
         self.whole = False
-        """Whether the stream begins with its SYN in the capture."""
+        """Whether the capture includes the stream's SYN, and hence its first byte."""
         self._base: int | None = None
         self._waiting: list[_Waiting] = []
         self._waiting_bytes = 0
@@ -76,11 +74,11 @@ class Stream:
         return self._end is not None and self.next >= self._end
 
     @property
-    def held(self) -> int:
+    def buffered(self) -> int:
         """The number of out-of-order bytes that are buffered."""
         return self._waiting_bytes
 
-    def begins_anew(self, segment: Segment) -> bool:
+    def is_new_connection(self, segment: Segment) -> bool:
         """Return whether the segment is the SYN of a new connection that reuses the same ports."""
         if not segment.flags & SYN or self._base is None:
             return False
@@ -88,7 +86,7 @@ class Stream:
         # A SYN may be captured after the first data of its own connection.
         return ahead > (0 if self.whole else WAITING_BYTES_MAX)
 
-    def goes_on(self, segment: Segment) -> bool:
+    def has_new_data(self, segment: Segment) -> bool:
         """Return whether the segment carries new data rather than a retransmission."""
         if self._base is None:
             return True
@@ -112,19 +110,19 @@ class Stream:
                 self.whole = True
         if self._base is None:
             if not segment.data and not segment.missing and not segment.flags & (SYN | FIN | RST):
-                return  # an acknowledgement; a keep-alive has a sequence number one too low
+                return  # a bare ACK may be a keep-alive, whose sequence number is one too low
             self._base = sequence & 0xFFFFFFFF
         start = self._offset(sequence)
         end = start + len(segment.data) + segment.missing
         if segment.flags & FIN and self._end is None and end >= self.next:
             self._end = end
         if end == start:
-            return  # no bytes of the stream
+            return  # the segment has no payload
         if end > self.next:
             yield from self._deliver(_Waiting(start, segment.data, segment.missing), nanoseconds)
         elif segment.data:
             if self.next - end > WINDOW_BYTES_MAX:
-                self.is_astray = True
+                self.is_port_reused = True
             self._repeated(start, end)
 
     def _repeated(self, start: int, end: int) -> None:
@@ -144,12 +142,12 @@ class Stream:
         if not self._waiting or nanoseconds - self._waiting_since < WAITING_NANOSECONDS_MAX:
             return
         if self._offset(segment.acknowledged) >= self._waiting[0].start:
-            yield from self._give_up()
+            yield from self._skip_gap()
 
     def finish(self) -> Iterator[Piece]:
         """Yield all remaining buffered data when the stream ends, with gaps for the missing bytes."""
         while self._waiting:
-            yield from self._give_up()
+            yield from self._skip_gap()
         if self._end is not None and self.next < self._end:
             yield self._gap(self._end - self.next)
 
@@ -165,7 +163,7 @@ class Stream:
             insort(self._waiting, part)
             self._waiting_bytes += len(part.data)
             if self._waiting_bytes > WAITING_BYTES_MAX or len(self._waiting) > WAITING_SEGMENTS_MAX:
-                yield from self._give_up()
+                yield from self._skip_gap()
             return
         if part.start < self.next:
             self.retransmitted += 1
@@ -195,7 +193,7 @@ class Stream:
         if missing > 0:
             yield self._gap(missing)
 
-    def _give_up(self) -> Iterator[Piece]:
+    def _skip_gap(self) -> Iterator[Piece]:
         """Stop waiting for the first run of missing bytes: yield a gap, then the buffered data that
         follows it.
         """

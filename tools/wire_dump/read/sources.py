@@ -12,15 +12,15 @@ from enum import StrEnum
 from typing import Any, Final
 
 from wire_dump.errors import SourceError
-from wire_dump.read.capture import MAGICS, Unread, read_pcap
-from wire_dump.read.connections import Connections
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.capture import MAGICS, SkipCounter, read_pcap
+from wire_dump.read.connections import ConnectionTracker
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.hex_text import LINE_BYTES_MAX as HEX_LINE_BYTES_MAX
 from wire_dump.read.hex_text import NotHex, read_hex
-from wire_dump.read.input import PEEK_BYTES, Input, compression_of, unpacked
-from wire_dump.read.naming import Names, named
+from wire_dump.read.input import PEEK_BYTES, Input, compression_of, decompress
+from wire_dump.read.naming import NodeNames, named
 from wire_dump.read.pcapng import read_pcapng
-from wire_dump.read.stream import Direction, Found, Lost
+from wire_dump.read.stream import BadRegion, FoundFrame, FrameSplitter
 from wire_dump.read.traces import Clock, from_trace
 
 _PCAPNG: Final = b"\x0a\x0d\x0d\x0a"
@@ -63,7 +63,7 @@ class Source:
     events: Iterator[Event]
     clock: Clock
     data: Input
-    unread: Unread
+    unread: SkipCounter
     """The counts of skipped packets and segments, which are final once `events` is exhausted."""
 
     @property
@@ -107,7 +107,7 @@ def source_of(
     try:
         start = data.peek(PEEK_BYTES)
         if (compression := None if kind is Kind.RAW else compression_of(start)) is not None:
-            inner = unpacked(data, compression)
+            inner = decompress(data, compression)
             if inner is None or compression_of(start := inner.peek(PEEK_BYTES)) is not None:
                 raise SourceError(
                     f"{path} is compressed ({compression}): decompress it and pipe the result to `wire-dump -`"
@@ -118,7 +118,8 @@ def source_of(
     guessed = kind is None
     if kind is None:
         kind = kind_of(start)
-    clock, unread = Clock(), Unread()
+    clock = Clock()
+    unread = SkipCounter()
     if kind in (Kind.PCAP, Kind.PCAPNG):
         events = _from_capture(data, resync, clock, unread, kind)
     else:
@@ -126,9 +127,9 @@ def source_of(
         events = read(data, resync, clock)
     events = _with_failure(events, data)
     if kind in (Kind.PCAP, Kind.PCAPNG):
-        events = named(events, Names(names))
+        events = named(events, NodeNames(names))
     elif kind is not Kind.TRACE:
-        events = named(_from_sender(events), Names(names))
+        events = named(_from_sender(events), NodeNames(names))
     return Source(kind, _numbered(events), clock, data, unread)
 
 
@@ -140,20 +141,20 @@ def _with_failure(events: Iterable[Event], data: Input) -> Iterator[Event]:
         yield event
     if data.failure:
         following = "the rest of the file is not read"
-        yield Trouble(time, 0, None, None, data.offset, "compressed data", data.failure, next=following)
+        yield BadBytes(time, 0, None, None, data.offset, "compressed data", data.failure, next=following)
 
 
 def _numbered(events: Iterable[Event]) -> Iterator[Event]:
     number = 0
     for event in events:
-        if isinstance(event, Seen):
+        if isinstance(event, FrameEvent):
             number += 1
             event.number = number
         yield event
 
 
-def _from_capture(data: Input, resync: bool, clock: Clock, unread: Unread, kind: Kind) -> Iterator[Event]:
-    connections = Connections(unread, resync=resync)
+def _from_capture(data: Input, resync: bool, clock: Clock, unread: SkipCounter, kind: Kind) -> Iterator[Event]:
+    connections = ConnectionTracker(unread, resync=resync)
     packets = read_pcapng(data, unread) if kind is Kind.PCAPNG else read_pcap(data)
     for event in connections.events(packets):
         if clock.began is None and connections.began is not None:
@@ -170,8 +171,8 @@ def _moment(nanoseconds: int) -> datetime | None:
 
 def _from_raw(data: Input, resync: bool, clock: Clock, *, trusted: bool = True) -> Iterator[Event]:
     del clock
-    direction = Direction(trusted=trusted, whole=not resync, resync=resync)
-    while part := data.some():
+    direction = FrameSplitter(trusted=trusted, whole=not resync, resync=resync)
+    while part := data.read_available():
         yield from _as_events(direction.feed(part))
     yield from _as_events(direction.finish())
 
@@ -183,14 +184,14 @@ def _from_guessed(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
 
 def _from_hex(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
     del clock
-    direction = Direction(whole=not resync, resync=resync)
+    direction = FrameSplitter(whole=not resync, resync=resync)
     for item in read_hex(iter(lambda: data.line(HEX_LINE_BYTES_MAX), b"")):
         if isinstance(item, NotHex):
             at = item.column
             got = f"{item.text[at : at + 20]!r} in line {item.line}, column {at + 1}"
             following = "the rest of the text is not read"
             shown, start = _around(item.text, at)
-            yield Trouble(
+            yield BadBytes(
                 0.0,
                 1,
                 None,
@@ -214,12 +215,12 @@ def _around(text: str, column: int) -> tuple[str, int]:
     return text[start : start + 100], column - start
 
 
-def _as_events(items: Iterable[Found | Lost]) -> Iterator[Event]:
+def _as_events(items: Iterable[FoundFrame | BadRegion]) -> Iterator[Event]:
     for item in items:
-        if isinstance(item, Found):
-            yield Seen(0.0, 1, None, None, item.frame, item.offset)
+        if isinstance(item, FoundFrame):
+            yield FrameEvent(0.0, 1, None, None, item.frame, item.offset)
         else:
-            yield Trouble(0.0, 1, None, None, *item)
+            yield BadBytes(0.0, 1, None, None, *item)
 
 
 def _from_sender(events: Iterable[Event]) -> Iterator[Event]:
@@ -227,7 +228,7 @@ def _from_sender(events: Iterable[Event]) -> Iterator[Event]:
     a node id.
     """
     for event in events:
-        if isinstance(event, Seen | Trouble):
+        if isinstance(event, FrameEvent | BadBytes):
             event.source = "sender"
         yield event
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from conformance.wire.frame import Frame, FrameError, FrameReader
 from wire_dump.read.events import EXCERPT_BYTES
-from wire_dump.read.frame_search import CHAIN, HEAD_BYTES, Search, frame_size
+from wire_dump.read.frame_search import CHAIN, HEAD_BYTES, FrameSearch, frame_size
 from wire_dump.read.reassembly import Gap, Piece
 
 STOPPED: Final = "the rest of this direction is not read (--resync searches for the next frame)"
@@ -17,14 +17,14 @@ SEARCHED_BYTES_MAX: Final = 1 << 20
 """How far to search for the first frame, without `--resync`, in a stream that predates the capture."""
 
 
-class Found(NamedTuple):
+class FoundFrame(NamedTuple):
     """A frame and its offset in the stream."""
 
     offset: int
     frame: Frame
 
 
-class Lost(NamedTuple):
+class BadRegion(NamedTuple):
     """A region of a stream that could not be read as frames. The fields match those of `events.BadBytes`."""
 
     offset: int
@@ -37,7 +37,7 @@ class Lost(NamedTuple):
     serious: bool = True
 
 
-class Direction:
+class FrameSplitter:
     """A parser that splits one direction of a connection into frames.
 
     It searches for a frame boundary after a gap, and at the start if the stream predates the capture.
@@ -53,18 +53,18 @@ class Direction:
         self._fed = 0
         self._reader: FrameReader | None = FrameReader()
         self._base = 0
-        self._search: Search | None = None
+        self._search: FrameSearch | None = None
         self._skipping = 0
-        self._judging = not trusted
+        self._checking_header = not trusted
         self._whole = whole
         self._may_be_probe = False
         self.dropped = 0
-        """The number of pieces after the end of reading."""
+        """The number of segments ignored after the parser gave up on the stream."""
         self._has_found = trusted
         self._excerpt = b""
         self._search_max = inf
         if resync and not whole:
-            self._look()
+            self._start_search()
 
     @property
     def is_searching(self) -> bool:
@@ -77,55 +77,59 @@ class Direction:
         return self._fed
 
     @property
-    def held(self) -> int:
+    def buffered(self) -> int:
         """The number of bytes buffered for an incomplete frame or an unfinished search."""
         if self._search:
-            return self._search.held
+            return self._search.buffered
         return self._fed - self._base - self._reader.offset if self._reader else 0
 
-    def feed(self, piece: Piece) -> Iterator[Found | Lost]:
+    def feed(self, piece: Piece) -> Iterator[FoundFrame | BadRegion]:
         """Process data or a gap, and yield the frames that it completes and any unreadable regions."""
         if isinstance(piece, Gap):
             yield from self._gap(piece.size)
             return
         self._fed += len(piece)
         if self._skipping:
-            self._skipping, piece = max(0, self._skipping - len(piece)), piece[self._skipping :]
+            skipped = min(self._skipping, len(piece))
+            self._skipping -= skipped
+            piece = piece[skipped:]
             self._base = self._fed - len(piece)
             if not piece:
                 return
         if self._search:
-            yield from self._looked(self._search.feed(piece))
+            yield from self._resume_at(self._search.feed(piece))
             if self._fed - self._base > self._search_max and self.is_searching:
-                yield from self._not_found()
+                yield from self._abandon_search()
         elif self._reader:
             self._reader.feed(piece)
             yield from self._read(self._reader)
         else:
             self.dropped += 1
 
-    def finish(self) -> Iterator[Found | Lost]:
+    def finish(self) -> Iterator[FoundFrame | BadRegion]:
         """Finish the stream, yielding any frames that a pending search finds and reporting leftover bytes."""
         if self._search:
-            yield from self._looked(self._search.finish())
+            yield from self._resume_at(self._search.finish())
         if self.is_searching:
-            yield from self._not_found()
+            yield from self._abandon_search()
         if self._reader and (rest := self._reader.rest):
             at = self._base + self._reader.offset
             expected = _whole_frame(rest)
-            yield Lost(at, expected, f"{len(rest):,}, then the end", rest[:EXCERPT_BYTES], len(rest), len(rest))
+            yield BadRegion(
+                at, expected, f"{len(rest):,}, then the end", rest[:EXCERPT_BYTES], len(rest), len(rest)
+            )
         elif self._skipping:
-            yield Lost(self._fed, f"{self._skipping:,} more bytes of a frame", "the end")
+            yield BadRegion(self._fed, f"{self._skipping:,} more bytes of a frame", "the end")
         self._reader = self._search = None
 
-    def abandon(self, why: str) -> Iterator[Lost]:
+    def abandon(self, why: str) -> Iterator[BadRegion]:
         """Report and discard the incomplete frame, and ignore the rest of the stream."""
-        at = self._fed - self.held
-        yield Lost(at, "a complete frame", f"{self.held:,} bytes of one", next=why)
+        at = self._fed - self.buffered
+        yield BadRegion(at, "a complete frame", f"{self.buffered:,} bytes of one", next=why)
         self._reader = self._search = None
 
-    def _read(self, reader: FrameReader) -> Iterator[Found | Lost]:
-        if self._judging:
+    def _read(self, reader: FrameReader) -> Iterator[FoundFrame | BadRegion]:
+        if self._checking_header:
             rest = reader.rest
             size = frame_size(rest, 0)
             if self._fed == 1:
@@ -141,7 +145,7 @@ class Direction:
                 return
             if size == 0:
                 return  # the header is not complete
-            self._judging = False
+            self._checking_header = False
             self._has_found = True
         while True:
             offset = self._base + reader.offset
@@ -152,9 +156,9 @@ class Direction:
                 return
             if frame is None:
                 return
-            yield Found(offset, frame)
+            yield FoundFrame(offset, frame)
 
-    def _without_probe(self, rest: bytes) -> Iterator[Found | Lost]:
+    def _without_probe(self, rest: bytes) -> Iterator[FoundFrame | BadRegion]:
         """Restart parsing after the garbage byte of a TCP keep-alive probe (RFC 9293, 3.8.4)."""
         self._may_be_probe = False
         self._base += 1
@@ -162,25 +166,26 @@ class Direction:
         self._reader.feed(rest[1:])
         yield from self._read(self._reader)
 
-    def _no_frame(self, rest: bytes) -> Iterator[Found | Lost]:
+    def _no_frame(self, rest: bytes) -> Iterator[FoundFrame | BadRegion]:
         if not self._whole and not self._resync:
-            self._look(rest, SEARCHED_BYTES_MAX)
-            yield from self._looked(self._search.feed(rest[1:]) if self._search else None)
+            self._start_search(rest, SEARCHED_BYTES_MAX)
+            yield from self._resume_at(self._search.feed(rest[1:]) if self._search else None)
             return
         expected = "the header of a frame"
         if self._whole:
             expected += ", starting with 04 00 on a new connection"
         end = min(len(rest), HEAD_BYTES)
-        yield Lost(self._base, expected, _shown(rest[:8]), rest[:EXCERPT_BYTES], 0, end, self._next)
+        yield BadRegion(self._base, expected, _format_bytes(rest[:8]), rest[:EXCERPT_BYTES], 0, end, self._next)
         yield from self._stop(rest)
 
-    def _over_limit(self, reader: FrameReader, error: FrameError) -> Iterator[Found | Lost]:
+    def _over_limit(self, reader: FrameReader, error: FrameError) -> Iterator[FoundFrame | BadRegion]:
         rest = reader.rest
         name_end = 3 + int.from_bytes(rest[1:3])
         start, end = (name_end, name_end + 4) if len(rest) >= name_end + 4 else (1, 3)
         if start >= EXCERPT_BYTES:
-            start, end = 1, 3
-        yield Lost(
+            start = 1
+            end = 3
+        yield BadRegion(
             self._base + error.offset,
             f"{error.expected} ({error.code}, {error.rule})",
             error.got,
@@ -191,16 +196,17 @@ class Direction:
         )
         yield from self._stop(rest)
 
-    def _gap(self, size: int) -> Iterator[Found | Lost]:
+    def _gap(self, size: int) -> Iterator[FoundFrame | BadRegion]:
         """Skip `size` missing bytes, and search for a frame boundary unless the gap lies within a frame of
         known size.
         """
         if self._search:
-            yield from self._looked(self._search.finish())
+            yield from self._resume_at(self._search.finish())
             searched = self._fed - self._base if self.is_searching else 0
             if searched:
-                yield Lost(self._base, "frames", f"{searched:,} other bytes", serious=False)
-        at, self._fed = self._fed, self._fed + size
+                yield BadRegion(self._base, "frames", f"{searched:,} other bytes", serious=False)
+        at = self._fed
+        self._fed = self._fed + size
         if self._skipping:
             over = size - self._skipping
             self._skipping = max(0, -over)
@@ -212,7 +218,7 @@ class Direction:
             whole = frame_size(rest, 0) if rest else None
             if whole and len(rest) + size <= whole:
                 kind = Frame(rest[0], b"", b"").kind
-                yield Lost(
+                yield BadRegion(
                     at - len(rest),
                     f"all {whole:,} bytes of this {kind}",
                     f"{len(rest):,}, then {size:,} missing ones",
@@ -222,55 +228,59 @@ class Direction:
                     "this frame is skipped",
                 )
                 self._skipping = whole - len(rest) - size
-                self._reader, self._base = FrameReader(), self._fed
+                self._reader = FrameReader()
+                self._base = self._fed
                 return
         elif not self._search:
             return
-        yield Lost(at, "more of the stream", f"a gap of {size:,} bytes in the capture", next=SEARCHING)
+        yield BadRegion(at, "more of the stream", f"a gap of {size:,} bytes in the capture", next=SEARCHING)
         self._skipping = 0
-        self._look(b"", inf if self._has_found or self._resync else SEARCHED_BYTES_MAX)
+        self._start_search(b"", inf if self._has_found or self._resync else SEARCHED_BYTES_MAX)
 
     @property
     def _next(self) -> str:
         return SEARCHING if self._resync else STOPPED
 
-    def _stop(self, rest: bytes) -> Iterator[Found | Lost]:
+    def _stop(self, rest: bytes) -> Iterator[FoundFrame | BadRegion]:
         """Handle invalid data in `rest` by giving up on the stream or, with `resync`, searching for the next
         frame.
         """
         self._reader = None
         self._skipping = 0
         if self._resync:
-            self._look(rest)
-            yield from self._looked(self._search.feed(rest[1:]) if self._search else None)
+            self._start_search(rest)
+            yield from self._resume_at(self._search.feed(rest[1:]) if self._search else None)
 
-    def _look(self, rest: bytes = b"", most: float = inf) -> None:
+    def _start_search(self, rest: bytes = b"", max_bytes: float = inf) -> None:
         """Start searching for a frame boundary after the first byte of `rest`, over at most `max_bytes`."""
-        self._reader, self._search = None, Search(skipped=len(rest[:1]))
-        self._search_max = most
-        self._judging = False
+        self._reader = None
+        self._search = FrameSearch(skipped=len(rest[:1]))
+        self._search_max = max_bytes
+        self._checking_header = False
         self._base = self._fed - len(rest)
         self._excerpt = rest[:EXCERPT_BYTES]
 
-    def _not_found(self) -> Iterator[Lost]:
+    def _abandon_search(self) -> Iterator[BadRegion]:
         """Abandon the search for a frame boundary, and report the bytes that it covered."""
         size = self._fed - self._base
         if size:
-            shown = f"{_shown(self._excerpt[:8])} and " if self._excerpt else ""
+            shown = f"{_format_bytes(self._excerpt[:8])} and " if self._excerpt else ""
             got = f"{shown}no frame in {size:,} byte{'s' * (size != 1)}"
-            yield Lost(self._base, "the header of a frame", got, self._excerpt, 0, 0, STOPPED)
+            yield BadRegion(self._base, "the header of a frame", got, self._excerpt, 0, 0, STOPPED)
         self._search = None
 
-    def _looked(self, found: bytes | None) -> Iterator[Found | Lost]:
+    def _resume_at(self, found: bytes | None) -> Iterator[FoundFrame | BadRegion]:
         """Resume parsing at `found`, the bytes from a frame boundary onward. Do nothing if it is None."""
         if found is None or self._search is None:
             return
         skipped = self._search.skipped
-        self._search, self._reader = None, FrameReader()
-        at, self._base = self._base, self._fed - len(found)
+        self._search = None
+        self._reader = FrameReader()
+        at = self._base
+        self._base = self._fed - len(found)
         if skipped:
             following = f"frames continue at offset {self._base:,}"
-            yield Lost(at, "frames", f"{skipped:,} other bytes", next=following, serious=False)
+            yield BadRegion(at, "frames", f"{skipped:,} other bytes", next=following, serious=False)
         self._reader.feed(found)
         yield from self._read(self._reader)
 
@@ -280,6 +290,6 @@ def _whole_frame(rest: bytes) -> str:
     return f"all {size:,} bytes of this {Frame(rest[0], b'', b'').kind}" if size else "a whole frame"
 
 
-def _shown(data: bytes) -> str:
+def _format_bytes(data: bytes) -> str:
     text = data.decode("ascii", "replace")
     return f"{data.hex(' ')} ({text!r})" if text.isprintable() and text.isascii() else data.hex(" ")

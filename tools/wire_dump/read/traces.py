@@ -9,7 +9,7 @@ from typing import Final
 from conformance.trace.json_lines import from_line
 from conformance.trace.record import Opened, Raw, Record, Sent
 from conformance.trace.store import Header
-from wire_dump.read.events import EXCERPT_BYTES, Event, Seen, Trouble
+from wire_dump.read.events import EXCERPT_BYTES, BadBytes, Event, FrameEvent
 from wire_dump.read.input import Input
 
 TRACE_LINE_BYTES_MAX: Final = 1 << 26
@@ -38,9 +38,10 @@ def from_trace(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
                 continue
             record = from_line(text)
         except ValueError as error:
-            at, following = data.offset - len(line), "the rest of the trace is not read"
+            at = data.offset - len(line)
+            following = "the rest of the trace is not read"
             expected = f"a record in line {number}" if number > 1 else "the first line of a trace"
-            yield Trouble(time, 0, None, None, at, expected, str(error), line[:EXCERPT_BYTES], next=following)
+            yield BadBytes(time, 0, None, None, at, expected, str(error), line[:EXCERPT_BYTES], next=following)
             return
         time = record.time
         yield converted.event(record)
@@ -69,11 +70,11 @@ class Converter:
         match record:
             case Sent(time, connection, source, target, frame, fate, detail):
                 offset = self._advance(connection, source, frame.size)
-                return Seen(time, connection, source, target, frame, offset, fate=fate, detail=detail)
+                return FrameEvent(time, connection, source, target, frame, offset, fate=fate, detail=detail)
             case Raw(time, connection, source, target, data, problem):
                 offset = self._advance(connection, source, len(data))
                 excerpt = data[:EXCERPT_BYTES]
-                return Trouble(
+                return BadBytes(
                     time, connection, source, target, offset, "a frame", problem, excerpt, 0, len(excerpt)
                 )
             case Opened(_, connection, _, _, _):

@@ -16,7 +16,7 @@ from conformance.wire.batch import STAMP_BYTES, Batch
 from conformance.wire.message import Message
 from conformance.wire.msgpack_writer import is_list
 from conformance.wire.problem import PayloadError
-from wire_dump.read.events import Event, Seen
+from wire_dump.read.events import Event, FrameEvent
 from wire_dump.read.requests import QUEUE_PREFIX, Item, decode_items
 
 MAX_REMEMBERED: Final = 65_536
@@ -45,12 +45,12 @@ class ActorTracker:
 
     def label(self, event: Event) -> Event:
         """Return the event, with `actors` set if it is a valid frame."""
-        if not isinstance(event, Seen) or isinstance(event.decoded, PayloadError):
+        if not isinstance(event, FrameEvent) or isinstance(event.decoded, PayloadError):
             return event
         actors = set(self._find_actors(event, event.decoded)) - {""}
         return replace(event, actors=tuple(sorted(actors)))
 
-    def _find_actors(self, event: Seen, message: Message) -> Iterator[str]:
+    def _find_actors(self, event: FrameEvent, message: Message) -> Iterator[str]:
         match message.kind:
             case "ACTOR_MSG" | "LOOKUP_REQ" | "LOOKUP_RES":
                 yield message.name
@@ -70,7 +70,7 @@ class ActorTracker:
             case _:
                 return
 
-    def _on_request(self, event: Seen, request: Item) -> list[str]:
+    def _on_request(self, event: FrameEvent, request: Item) -> list[str]:
         address = request.get("address", request.get("name"))
         if not isinstance(address, str):
             return []
@@ -81,7 +81,7 @@ class ActorTracker:
         _remember(self._requests, (event.connection, event.source, event.frame.kind, request["id"]), actors)
         return actors
 
-    def _on_response(self, event: Seen, response: Item) -> Iterator[str]:
+    def _on_response(self, event: FrameEvent, response: Item) -> Iterator[str]:
         key = (event.connection, event.target, _REQUEST_KINDS[event.frame.kind], response["id"])
         actors = self._requests.pop(key, [])
         yield from actors

@@ -18,7 +18,7 @@ from conformance.wire.message import Message
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
 from conformance.wire.problem import PayloadError
 from conformance.wire.value import Dataclass, EnumMember, Ref
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.requests import (
     QUEUE_PREFIX,
     REQUEST_FIELDS,
@@ -27,7 +27,7 @@ from wire_dump.read.requests import (
     decode_items,
 )
 
-ABOUT: Final = {
+METADATA_FIELDS: Final = {
     "number": "the frame's number in the input, from 1",
     "time": "seconds since the input began",
     "conn": "the connection's number",
@@ -46,7 +46,7 @@ ABOUT: Final = {
 }
 """The fields that describe a frame or its decoding error rather than its payload, with their descriptions."""
 
-SPECIFIED: Final = frozenset(field.name for fields in SHAPES.values() for field in fields)
+PAYLOAD_FIELDS: Final = frozenset(field.name for fields in SHAPES.values() for field in fields)
 """The top-level fields of payloads."""
 
 _KINDS: Final = {*SHAPES, *(TYPE_NAMES.get(number, f"type {number}") for number in range(256))}
@@ -139,7 +139,7 @@ def frame_types(name: str) -> frozenset[int]:
     first = name.removeprefix("payload.").partition(".")[0]
     if name in ("actor", "job"):
         kinds = ["MSG", "LQ", "LR", "ASK", "ANS", "AE", "REQUESTS", "RESPONSES"]
-    elif name in ABOUT:
+    elif name in METADATA_FIELDS:
         return ALL_TYPES
     elif name.startswith("requests."):
         kinds = ["REQUESTS"]  # In a hello, `requests` is a number.
@@ -157,15 +157,15 @@ def is_known(name: str) -> bool:
 def values(event: Event, name: str) -> list[Any]:
     """Return all values of a field, or an empty list if the event does not have it."""
     if name == "actor":
-        return list(event.actors) if isinstance(event, Seen) else []
+        return list(event.actors) if isinstance(event, FrameEvent) else []
     if name == "job":
         actors = values(event, "actor")
         return [actor.removeprefix(QUEUE_PREFIX) for actor in actors if actor.startswith(QUEUE_PREFIX)]
-    if name in ABOUT:
+    if name in METADATA_FIELDS:
         found = _about(event, name)
-        if found is not None or name not in SPECIFIED:
+        if found is not None or name not in PAYLOAD_FIELDS:
             return [] if found is None else [found]
-    if not isinstance(event, Seen) or isinstance(message := event.decoded, PayloadError):
+    if not isinstance(event, FrameEvent) or isinstance(message := event.decoded, PayloadError):
         return []
     return _payload_values(message, name)
 
@@ -193,23 +193,23 @@ def _payload_values(message: Message, name: str) -> list[Any]:
 
 def shown(event: Event, name: str) -> str:
     """Format a field's values as one comma-separated column of `-o fields=…`."""
-    if name == "type" and isinstance(event, Seen):
+    if name == "type" and isinstance(event, FrameEvent):
         return event.frame.kind
     return ",".join(map(_text, values(event, name)))
 
 
 def _about(event: Event, name: str) -> Any:
     match event:
-        case Seen():
+        case FrameEvent():
             return _about_frame(event, name)
-        case Trouble():
+        case BadBytes():
             about = {"src": event.source, "dst": event.target, "offset": event.offset, "error": "NOT_A_FRAME"}
             return about.get(name, getattr(event, {"conn": "connection"}.get(name, name), None))
         case _:
             return {"time": event.time, "conn": getattr(event, "connection", None)}.get(name)
 
 
-def _about_frame(event: Seen, name: str) -> Any:
+def _about_frame(event: FrameEvent, name: str) -> Any:
     match name:
         case "src":
             return event.source

@@ -25,7 +25,16 @@ from typing import Any, Final, NamedTuple, NoReturn
 from wire_dump.errors import FilterError
 from wire_dump.read.events import Event
 from wire_dump.select.comparisons import SEARCHES, are_comparable, compare, explain_mismatch
-from wire_dump.select.fields import ABOUT, ALL_TYPES, INNER, SPECIFIED, TYPES, frame_types, is_known, values
+from wire_dump.select.fields import (
+    ALL_TYPES,
+    INNER,
+    METADATA_FIELDS,
+    PAYLOAD_FIELDS,
+    TYPES,
+    frame_types,
+    is_known,
+    values,
+)
 
 type Filter = Callable[[Event], bool]
 
@@ -80,7 +89,7 @@ def _any_of(parts: Sequence[_Condition]) -> _Condition:
 class _Parser:
     def __init__(self, text: str) -> None:
         self._text = text
-        self._tokens = list(self._cut())
+        self._tokens = list(self._tokenize())
         self._at = 0
         self._nesting = 0
 
@@ -90,7 +99,7 @@ class _Parser:
             self._fail("expected and, or, or the end")
         return found.matches
 
-    def _cut(self) -> Sequence[_Token]:
+    def _tokenize(self) -> Sequence[_Token]:
         tokens: list[_Token] = []
         at = 0
         while at < len(self._text):
@@ -113,7 +122,7 @@ class _Parser:
     def _token(self) -> _Token:
         return self._tokens[self._at]
 
-    def _take(self, *texts: str) -> bool:
+    def _accept(self, *texts: str) -> bool:
         """Consume the next token if it is one of the given keywords or symbols, and return whether it was."""
         if self._token.text in texts and self._token.kind != "string":
             self._at += 1
@@ -128,7 +137,7 @@ class _Parser:
         if self._nesting > NESTING_MAX:
             self._fail(f"more than {NESTING_MAX} levels of parentheses")
         parts = [self._conjunction()]
-        while self._take("or"):
+        while self._accept("or"):
             parts.append(self._conjunction())
         self._nesting -= 1
         return _any_of(parts)
@@ -136,7 +145,7 @@ class _Parser:
     def _conjunction(self) -> _Condition:
         parts = [self._negation()]
         types = parts[0].types
-        while self._take("and"):
+        while self._accept("and"):
             start = self._token.at
             parts.append(self._negation())
             types &= parts[-1].types
@@ -149,7 +158,7 @@ class _Parser:
 
     def _negation(self) -> _Condition:
         inverted = False
-        while self._take("not"):
+        while self._accept("not"):
             inverted = not inverted
         inner = self._comparison()
         if inverted:
@@ -157,14 +166,14 @@ class _Parser:
         return inner
 
     def _comparison(self) -> _Condition:
-        if self._take("("):
+        if self._accept("("):
             inner = self._expression()
-            if not self._take(")"):
+            if not self._accept(")"):
                 self._fail("expected a closing parenthesis")
             return inner
         name = self._field().name
         for symbol in _COMPARISONS:
-            if self._take(symbol):
+            if self._accept(symbol):
                 return self._set(name) if symbol == "in" else self._operand(name, symbol)
         return _Condition(
             lambda event: any(value is not False for value in values(event, name)), frame_types(name)
@@ -194,12 +203,12 @@ class _Parser:
         return _Condition(_compared(name, symbol, wanted), types)
 
     def _set(self, name: str) -> _Condition:
-        if not self._take("("):
+        if not self._accept("("):
             self._fail("expected an opening parenthesis and values")
         choices = [self._operand(name, "==")]
-        while self._take(","):
+        while self._accept(","):
             choices.append(self._operand(name, "=="))
-        if not self._take(")"):
+        if not self._accept(")"):
             self._fail("expected a comma or a closing parenthesis")
         return _any_of(choices)
 
@@ -208,7 +217,7 @@ class _Parser:
         if token.kind != "word" or token.text in ("and", "or", "in", "contains"):
             self._fail("expected the name of a field")
         if not is_known(token.text):
-            close = get_close_matches(token.text, [*ABOUT, *sorted(SPECIFIED)], 1)
+            close = get_close_matches(token.text, [*METADATA_FIELDS, *sorted(PAYLOAD_FIELDS)], 1)
             hint = f"; did you mean {close[0]}?" if close else ""
             paths = [f"{outer}.{token.text}" for outer in INNER if is_known(f"{outer}.{token.text}")]
             if paths:

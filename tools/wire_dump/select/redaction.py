@@ -19,48 +19,50 @@ from conformance.wire.problem import PayloadError
 from conformance.wire.structs import Entry
 from conformance.wire.value import Dataclass
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 
 HIDDEN: Final = "«redacted»"
 
 
-def parse_marks(texts: Iterable[str]) -> list[tuple[str, str]]:
+def parse_redactions(texts: Iterable[str]) -> list[tuple[str, str]]:
     """Parse `--redact` options into (actor, field) pairs, where `*` matches any. Raise UsageError
     if invalid.
     """
-    marks: list[tuple[str, str]] = []
+    redactions: list[tuple[str, str]] = []
     for text in texts:
         actor, _, field = text.rpartition(".")
         if not actor or not field:
             raise UsageError(f"--redact {text!r}: expected ACTOR.FIELD, ACTOR.* or *.FIELD")
-        marks.append((actor, field))
-    return marks
+        redactions.append((actor, field))
+    return redactions
 
 
-def redacted(events: Iterable[Event], marks: Sequence[tuple[str, str]]) -> Iterator[Event]:
+def redacted(events: Iterable[Event], redactions: Sequence[tuple[str, str]]) -> Iterator[Event]:
     """Yield the events with the given (actor, field) pairs hidden. Frames still report their original size."""
     for event in events:
         match event:
-            case Seen():
-                event.redact(_without(event, marks))
-            case Trouble():
-                event.data, event.start, event.end = b"", 0, 0
+            case FrameEvent():
+                event.redact(_without(event, redactions))
+            case BadBytes():
+                event.data = b""
+                event.start = 0
+                event.end = 0
             case _:
                 pass
         yield event
 
 
-def _without(event: Seen, marks: Sequence[tuple[str, str]]) -> Frame:
+def _without(event: FrameEvent, redactions: Sequence[tuple[str, str]]) -> Frame:
     content = event.decoded
     if isinstance(content, PayloadError):
-        return Frame(event.frame.type, event.frame.name, b"\xc0")  # it may contain the hidden field
+        return Frame(event.frame.type, event.frame.name, b"\xc0")  # it might contain a secret
     fields = dict(content.fields)
     match content.kind:
         case "ACTOR_MSG" | "ASK_REQ":
-            hide = {field for actor, field in marks if actor in ("*", content.name)}
+            hide = {field for actor, field in redactions if actor in ("*", content.name)}
             fields["message"] = _hidden(fields["message"], hide) if hide else fields["message"]
         case "ASK_RES":
-            hide = {field for _, field in marks}
+            hide = {field for _, field in redactions}
             fields |= {name: _hidden(fields[name], hide) for name in ("value",) if name in fields}
             fields |= {name: HIDDEN for name in ("text",) if name in fields}
             fields |= {name: b"\0" * len(fields[name]) for name in ("error",) if name in fields}
@@ -96,6 +98,6 @@ def _hidden(value: Any, fields: set[str]) -> Any:
         return Dataclass(value.tag, _hidden(value.fields, fields))
     if is_list(value):
         return [_hidden(item, fields) for item in value]
-    if is_tuple(value) and not hasattr(value, "_fields"):  # a named tuple has no users' fields
+    if is_tuple(value) and not hasattr(value, "_fields"):  # named tuples hold no user data
         return tuple(_hidden(item, fields) for item in value)
     return value

@@ -7,16 +7,16 @@ import sys
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 
-from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_source
 from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
-from wire_dump.select.redaction import parse_marks, redacted
+from wire_dump.select.redaction import parse_redactions, redacted
 from wire_dump.terminal import complain
 
 
-class Watch:
+class InputCounter:
     """Counts of an input's frames and unreadable regions, which determine the exit status."""
 
     def __init__(self, source: Source) -> None:
@@ -29,9 +29,9 @@ class Watch:
     def over(self, events: Iterable[Event]) -> Iterator[Event]:
         """Yield the events unchanged while counting them."""
         for event in events:
-            if isinstance(event, Seen):
+            if isinstance(event, FrameEvent):
                 self.frames += 1
-            elif isinstance(event, Trouble) and event.serious:
+            elif isinstance(event, BadBytes) and event.serious:
                 self.unreadable += 1
             yield event
         self.has_ended = True
@@ -61,7 +61,7 @@ class Watch:
 
 
 @contextmanager
-def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, Watch]]:
+def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounter]]:
     """Open the input named on the command line, and apply the options that filter and redact its events.
 
     On exit, close the input and report anything that was skipped on standard error.
@@ -71,27 +71,27 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, Watch]]:
         UsageError: An option is invalid.
     """
     wanted = parse(arguments.filter) if arguments.filter is not None else None
-    marks = parse_marks(arguments.redact)
+    redactions = parse_redactions(arguments.redact)
     kind = Kind(arguments.input) if arguments.input else None
     names = parse_names(arguments.names)
     source = open_source(arguments.file, kind=kind, resync=arguments.resync, names=names)
-    watch = Watch(source)
-    events = watch.over(source.events)
+    counter = InputCounter(source)
+    events = counter.over(source.events)
     if needs_actors(arguments.filter, getattr(arguments, "output", "")):
         events = ActorTracker().label_all(events)
     events = within(events, arguments.since, arguments.until)
     if wanted is not None:
         events = filtered(events, wanted)
-    if marks:
-        events = redacted(events, marks)
+    if redactions:
+        events = redacted(events, redactions)
     if arguments.count is not None:
         events = first(events, arguments.count)
     source.events = events
     try:
-        yield source, watch
+        yield source, counter
     finally:
         source.data.close()
-        if not isinstance(sys.exception(), BrokenPipeError) and (remark := watch.remark()):
+        if not isinstance(sys.exception(), BrokenPipeError) and (remark := counter.remark()):
             sys.stdout.flush()  # so that the remark comes last
             complain(f"wire-dump: {arguments.file}: {remark}")
 
@@ -106,7 +106,7 @@ def within(events: Iterable[Event], since: float | None, until: float | None) ->
 def filtered(events: Iterable[Event], wanted: Filter) -> Iterator[Event]:
     """Yield the frames that match the filter and all `BadBytes` events, dropping other events."""
     for event in events:
-        if wanted(event) if isinstance(event, Seen) else isinstance(event, Trouble):
+        if wanted(event) if isinstance(event, FrameEvent) else isinstance(event, BadBytes):
             yield event
 
 
@@ -116,7 +116,7 @@ def first(events: Iterable[Event], count: int) -> Iterator[Event]:
         return
     for event in events:
         yield event
-        if isinstance(event, Seen):
+        if isinstance(event, FrameEvent):
             count -= 1
             if not count:
                 return
