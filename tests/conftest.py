@@ -23,13 +23,6 @@ from tests.support import run
 pytest_plugins = ["tests.support.skips"]
 
 NOT_YET_VIRTUAL = {
-    "base": "steady",
-    "cluster": "steady",
-    "log": "steady",
-    "remote": "steady",
-    "replicated": "steady",
-    "test_log_fields.py": "asyncio",
-    "test_otel.py": "asyncio",
     # Keep this line between the two groups.
     "client/test_tls.py": "steady",
     "project/test_docs.py": "steady",

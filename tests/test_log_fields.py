@@ -93,6 +93,7 @@ async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixtu
     assert all(node in ("a", "b") and node != peer for node, _, peer in fields(caplog))
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_format_of_the_page_fits_all_records(capsys: pytest.CaptureFixture[str]) -> None:
     handler = namespace(blocks((DOCS / "operations" / "tracing.md").read_text())["fields"][0])["handler"]
     try:

@@ -19,6 +19,7 @@ from tests.cluster.actors import Echo, Odd
 from tests.cluster.harness import client, cluster, node, until
 from tests.network.inside import address_book_of, routes_of
 from tests.support.peers import Listener, peer_of
+from tests.support.servers import StreamServer
 
 # Which lines.
 
@@ -73,7 +74,6 @@ async def failures(system: DistributedActorSystem, count: int) -> None:
     await until(lambda: any(tried.failures >= count for tried in address_book_of(system)._attempts.values()))
 
 
-@pytest.mark.extended
 async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     """For any number of attempts; and again if it was up in between."""
     caplog.set_level(logging.INFO)
@@ -104,9 +104,8 @@ async def test_a_seed_that_ends_every_connection_is_logged_once(caplog: pytest.L
     async def close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
 
-    async with await asyncio.start_server(close, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
-        async with node(f"127.0.0.1:{port}", node_id="a") as a:
+    with StreamServer(close) as server:
+        async with node(f"127.0.0.1:{server.port}", node_id="a") as a:
             await failures(a, 3)
             said = lines(caplog, "closed the connection without a hello: check that a node listens there")
             assert len(said) == 1
@@ -114,6 +113,7 @@ async def test_a_seed_that_ends_every_connection_is_logged_once(caplog: pytest.L
                 await a.wait_ready(0)
 
 
+@pytest.mark.real_time
 async def test_mistakes_are_logged_once_although_the_peer_connects_again(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

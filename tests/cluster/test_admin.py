@@ -6,7 +6,6 @@ import asyncio
 import shutil
 from contextlib import AsyncExitStack
 from pathlib import Path
-from threading import Event
 from typing import Any
 
 import pytest
@@ -28,8 +27,7 @@ from tests.cluster.harness import (
     within,
 )
 from tests.network.inside import identity_of
-
-pytestmark = pytest.mark.extended
+from tests.support import thread_event
 
 
 def voters(system: Any) -> list[str]:
@@ -68,7 +66,8 @@ async def test_a_cluster_grows_and_shrinks_by_calls_on_any_node() -> None:
 async def test_a_new_voter_is_incoming_while_the_change_is_joint() -> None:
     """MEMBERS-3, MEMBERS-9: otherwise a change that only adds would look complete too early."""
     async with cluster(1, heartbeat_interval=0.05, election_timeout=0.5) as (n1,), node(n1, node_id="n2"):
-        change, roles = asyncio.ensure_future(n1.change_members(["n2"])), dict[str, None]()
+        change = asyncio.ensure_future(n1.change_members(["n2"]))
+        roles: dict[str, None] = {}
         while not change.done():
             await asyncio.sleep(0)  # each step needs an answer of n2, and so several loop iterations
             roles |= {member.role: None for member in n1.members if member.node_id == "n2"}
@@ -144,11 +143,12 @@ async def test_members_without_disks_are_replaced_by_themselves() -> None:
     """MEMBERS-12, [ACTOR-38]: each restart is another server. When it is ready, the next one may restart."""
     async with AsyncExitStack() as started, cluster() as nodes:
         await append(nodes, 1)
-        for place in (0, 1):
-            old, rest = nodes[place], [each for each in nodes if each is not nodes[place]]
+        for index in (0, 1):
+            old = nodes[index]
+            rest = others(nodes, old)
             name = identity_of(old).node_id
             await old.shutdown()
-            nodes[place] = new = await started.enter_async_context(node(rest[0], node_id=name))
+            nodes[index] = new = await started.enter_async_context(node(rest[0], node_id=name))
             await within(new.wait_ready())
             assert is_settled(new)
         await append(nodes, 2)
@@ -158,10 +158,11 @@ async def test_a_call_on_the_leader_ends_with_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader cannot commit the change, because its disk has stopped."""
-    write, go_on = FileStorage.write, Event()
+    write = FileStorage.write
+    released = thread_event()
 
     def stopped(store: FileStorage, writes: Any) -> None:
-        go_on.wait(BOUND)
+        released.wait(BOUND)
         write(store, writes)
 
     async with cluster(1, each=durable(tmp_path)) as (alone,):
@@ -169,7 +170,7 @@ async def test_a_call_on_the_leader_ends_with_its_timeout(
         monkeypatch.setattr(FileStorage, "write", stopped)
         with pytest.raises(CommitUncertainError, match=r"after 0.05 s: node n1 has not finished"):
             await within(alone.change_members(["n1"], timeout=0.05))
-        go_on.set()
+        released.set()
 
 
 async def test_impossible_request_is_refused_with_a_reason() -> None:
@@ -191,6 +192,7 @@ async def test_impossible_request_is_refused_with_a_reason() -> None:
         await nodes[0].change_members()
 
 
+@pytest.mark.extended
 def test_a_connected_client_does_not_make_a_refusal_uncertain() -> None:
     """Only members are asked, and no attempt begins just before the deadline."""
 

@@ -430,6 +430,7 @@ async def test_a_result_waits_in_its_worker_until_a_member_declares_its_class(cl
 
 
 @pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
+@pytest.mark.real_time
 async def test_only_a_node_with_a_member_certificate_is_exempt(tmp_path: Path, role: str) -> None:
     """[ACTOR-108] CLIENT-7: A client is restricted whichever certificate it has."""
     certificates = authority(tmp_path)

@@ -30,6 +30,7 @@ def setup_counter(system: casty.DistributedActorSystem) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.real_time
 async def test_state_and_node_id_survive_restarts_on_any_port(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     for count, port in enumerate([0, None, 0], 1):
@@ -67,6 +68,7 @@ async def test_node_is_ready_on_entry_even_if_new_code_must_check_the_data(tmp_p
         assert await system.ref("counter/299", Counter).ask(1) == 2
 
 
+@pytest.mark.real_time
 async def test_socket_is_bound_only_if_a_port_is_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-98]"""
     bound: list[tuple[str, int]] = []
@@ -85,7 +87,6 @@ async def test_socket_is_bound_only_if_a_port_is_given(tmp_path: Path, monkeypat
             assert await client.ref("counter/a", Counter).ask(1) == 1
 
 
-@pytest.mark.extended
 async def test_second_node_is_told_the_alternatives(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     async with casty.embedded(tmp_path, setup_counter, port=0) as system:
@@ -96,6 +97,7 @@ async def test_second_node_is_told_the_alternatives(tmp_path: Path) -> None:
         assert await system.ref("counter/a", Counter).ask(1) == 1
 
 
+@pytest.mark.real_time
 async def test_node_waits_for_the_lock_and_port_of_another_process(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -131,7 +133,6 @@ def test_node_gives_up_on_the_lock_after_15_seconds(tmp_path: Path, caplog: pyte
     assert len(logged(caplog)) == 1
 
 
-@pytest.mark.extended
 async def test_directory_with_other_members_needs_a_port(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     async with casty.embedded(tmp_path, setup_counter, port=0) as system:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from casty import Actor, Context
 from casty.cluster.events import View, changes
 from casty.events import LeaderChanged, MembersChanged, NodeDown, NodeLeaving, NodeUp, ReadinessChanged
-from tests.cluster.harness import BOUND, client, cluster, leader_of, others, pair, within
+from tests.cluster.harness import client, cluster, leader_of, others, pair, within
 from tests.support import until_it_waits
 
 
@@ -29,7 +27,6 @@ def test_the_events_lead_from_one_view_to_the_next() -> None:
     assert list(changes(now, now)) == []
 
 
-@pytest.mark.extended
 async def test_a_node_reports_its_view_and_then_each_change() -> None:
     """Also a node that is not a member. The iterator ends with its node."""
     async with cluster() as nodes, client(nodes[0], node_id="c") as outside:
@@ -59,16 +56,19 @@ async def test_a_node_reports_its_view_and_then_each_change() -> None:
 
 async def test_node_announces_its_departure_before_its_actors_stop() -> None:
     """PEER-17."""
+    started = asyncio.Event()
     finish = asyncio.Event()
 
     class Busy(Actor[str]):
         async def receive(self, msg: str, ctx: Context[str]) -> None:
+            started.set()
             await finish.wait()
             ctx.reply("done")
 
     async with pair() as (a, b):
         await b.spawn(Busy, name="busy")
-        answer = await until_it_waits((await a.lookup("busy", timeout=BOUND)).ask("work", timeout=BOUND))
+        answer = asyncio.create_task((await a.lookup("busy")).ask("work"))
+        await within(started.wait())
         events = a.events()
         assert await within(anext(events)) == NodeUp("b")
         ending = asyncio.create_task(b.shutdown())
@@ -80,7 +80,6 @@ async def test_node_announces_its_departure_before_its_actors_stop() -> None:
         await ending
 
 
-@pytest.mark.extended
 async def test_a_node_tells_whether_it_is_ready() -> None:
     """[ACTOR-38]: once it has applied what was committed before it knew its leader; never without a leader."""
     async with cluster() as nodes:
@@ -95,7 +94,7 @@ async def test_a_node_tells_whether_it_is_ready() -> None:
                     return
 
         follower.set_apply_callback(lambda command: apply.wait())
-        assert await leader.append_command(1, timeout=BOUND)
+        assert await leader.append_command(1)
         events = follower.events()
         await within(until(LeaderChanged(leader.node_id), never=ReadinessChanged(is_ready=True)))
         ready = await until_it_waits(until(ReadinessChanged(is_ready=True)))

@@ -15,6 +15,8 @@ from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.replicated.execution.time_limit import TimeLimit
 from tests.cluster.harness import cluster, until, within
 
+pytestmark = pytest.mark.real_time  # The watchdog is a thread that reads the real clock.
+
 
 class Sleeper(Actor[float]):
     async def receive(self, msg: float, ctx: Context[float]) -> None:

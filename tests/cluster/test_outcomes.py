@@ -204,6 +204,7 @@ async def _awaited(call: Call, system: DistributedActorSystem) -> None:
 
 
 @pytest.mark.parametrize("call", [*RAFT, *SETTERS, *ACTORS])
+@pytest.mark.real_time
 async def test_calls_from_another_loop_raise(call: str) -> None:
     """[ACTOR-34]: RuntimeError at once; the node continues."""
     async with node(size=1, node_id="n1") as system:
@@ -223,6 +224,7 @@ async def test_calls_from_another_loop_raise(call: str) -> None:
         assert system.dead_letter_count == 0
 
 
+@pytest.mark.real_time
 async def test_a_setter_in_a_thread_without_a_loop_is_refused() -> None:
     """[ACTOR-34]: it would wake a task of another thread."""
     async with node(size=1, node_id="n1") as system:
@@ -235,6 +237,7 @@ async def test_a_setter_in_a_thread_without_a_loop_is_refused() -> None:
         system.set_apply_callback(print)
 
 
+@pytest.mark.real_time
 async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
     """[ACTOR-34]: the node can still be started in its own loop."""
     system = node(size=1, node_id="n1")
@@ -246,6 +249,7 @@ async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
         await system.wait_ready(BOUND)
 
 
+@pytest.mark.real_time
 async def test_a_local_system_belongs_to_its_loop_too() -> None:
     """[ACTOR-34]: asks, lookups, stops and the shutdown; and sends to an actor that is idle."""
     async with ActorSystem() as system:

@@ -60,6 +60,7 @@ def test_creating_a_cluster() -> None:
     assert system.listen == other.listen
 
 
+@pytest.mark.real_time
 async def test_starting_the_server() -> None:
     """Starting the Server: the context manager."""
     # shutdown() and cleanup are called automatically

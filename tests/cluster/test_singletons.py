@@ -51,13 +51,13 @@ async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
     async with cluster() as nodes, client(*nodes, node_id="outside") as outside:
         await meshed(outside, *nodes)
         refs = [await each.singleton("scheduler", Scheduler) for each in nodes]
-        answers = {await ref.ask("who", timeout=BOUND) for ref in refs}
+        answers = {await ref.ask("who") for ref in refs}
         assert len(answers) == 1
         ((where, _),) = answers
         assert {ref.node_id for ref in refs} == {where}
-        found = await outside.lookup("scheduler", Scheduler, timeout=BOUND)
+        found = await outside.lookup("scheduler", Scheduler)
         assert found.node_id == where
-        assert await found.ask("who", timeout=BOUND) in answers
+        assert await found.ask("who") in answers
         assert len(set(refs)) == 3, "each follows the actor by the table of its own node"
         values = node_of(nodes[0]).wire.values
         assert node_of(outside).wire.values.decode(values.encode(refs[0])) == found
@@ -67,12 +67,12 @@ async def test_the_next_node_runs_it_at_once_after_a_shutdown() -> None:
     """[ACTOR-53], [ACTOR-54]: an ask waits meanwhile."""
     async with cluster() as nodes:
         refs = [await each.singleton("scheduler", Scheduler, duration=600) for each in nodes]
-        where, token = await refs[0].ask("who", timeout=BOUND)
+        where, token = await refs[0].ask("who")
         here = next(each for each in nodes if each.node_id == where)
         left = [ref for ref, each in zip(refs, nodes, strict=True) if each is not here]
         _, answer = await asyncio.gather(here.shutdown(), ask_until_it_moves(left[0], where))
         assert answer[1] > token
-        assert await left[1].ask("who", timeout=BOUND) == answer
+        assert await left[1].ask("who") == answer
 
 
 async def ask_until_it_moves(ref: Any, where: str) -> Any:
@@ -86,14 +86,15 @@ async def ask_until_it_moves(ref: Any, where: str) -> Any:
                 return answer
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_supervision_strategy_applies_before_failover() -> None:
     """[ACTOR-53]: a restart keeps the lease. An actor that has ended runs on the next node."""
     async with cluster() as nodes:
         options: dict[str, Any] = {"duration": 600, "supervision": Restart(times=1)}
         refs = [await each.singleton("scheduler", Scheduler, **options) for each in nodes]
-        first = await refs[0].ask("who", timeout=BOUND)
+        first = await refs[0].ask("who")
         await refs[0].send("fail")
-        assert await refs[0].ask("who", timeout=BOUND) == first
+        assert await refs[0].ask("who") == first
         ended = asyncio.create_task(refs[0].terminated())
         await asyncio.sleep(0)  # the watch leaves before the message
         await refs[0].send("fail")
@@ -117,7 +118,7 @@ async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.L
             await each.singleton("scheduler", fail, duration=600)
         await until(lambda: len([line for line in logged(caplog) if "did not start" in line]) == 2)
         ref = await nodes[0].singleton("scheduler", Scheduler)
-        assert (await ref.ask("who", timeout=BOUND))[0] == "n1"
+        assert (await ref.ask("who"))[0] == "n1"
 
 
 async def test_messages_sent_while_no_singleton_runs(virtual_time: None) -> None:
@@ -145,7 +146,7 @@ async def test_an_ask_ends_with_its_node() -> None:
     """[ACTOR-54]: also without a timeout."""
     async with node(size=1) as alone:
         ref = await alone.singleton("scheduler", Scheduler)
-        await ref.ask("who", timeout=BOUND)
+        await ref.ask("who")
     with pytest.raises(SystemStoppedError):
         await within(ref.ask("who", timeout=None))
 
@@ -220,7 +221,7 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
     async with node(size=1) as alone:
         await alone.wait_ready(BOUND)
         ref = await alone.singleton("stubborn", make, duration=1.0)
-        go_on = await ref.ask("work", timeout=BOUND)
+        go_on = await ref.ask("work")
         (renewer,) = lease_client_of(alone)._renewers
         renewer.lose("the test says so")
         if resists:

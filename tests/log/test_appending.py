@@ -278,6 +278,6 @@ async def test_very_many_small_commands_fit_their_frames() -> None:
         leader = await leader_of(nodes)
         # The overhead alone of 2,500 empty entries exceeds a frame.
         for _ in range(2):
-            outcomes = await asyncio.gather(*(leader.append_command(None, timeout=BOUND) for _ in range(2500)))
+            outcomes = await asyncio.gather(*(leader.append_command(None) for _ in range(2500)))
             assert outcomes == [True] * 2500
         await until(lambda: all(len(machine.commands) == 5000 for machine in machines))

@@ -149,6 +149,7 @@ async def test_members_may_be_restarted_with_another_size(tmp_path: Path) -> Non
         await append_command(nodes, "x")
 
 
+@pytest.mark.real_time
 async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -191,6 +192,7 @@ async def test_another_protocol_is_named_by_its_first_bytes(
     assert f"the peer is not a Casty node: the data it sent begins with {word}" in line
 
 
+@pytest.mark.real_time
 async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: Path) -> None:
     """With TLS 1.3, the dialing node learns of the rejection only after its own handshake has finished."""
     ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")

@@ -12,7 +12,7 @@ from casty import DistributedActorSystem, OverloadedError, testing
 from casty.log.apply.backlog import MEMORY_BYTES_MAX
 from casty.log.apply.callback_applier import AHEAD_MAX
 from casty.log.apply.snapshotter import SNAPSHOT_BYTES
-from tests.cluster.harness import BOUND, cluster, until
+from tests.cluster.harness import cluster, until
 from tests.log.appliers import bench
 from tests.log.harness import raft_of
 
@@ -27,8 +27,8 @@ async def test_a_command_that_would_wait_too_long_is_refused() -> None:
 
         alone.set_apply_callback(slowly)
         for _ in range(3):
-            assert await alone.append_command("a", timeout=BOUND)
-        calls = [asyncio.create_task(alone.append_command("b", timeout=BOUND)) for _ in range(50)]
+            assert await alone.append_command("a")
+        calls = [asyncio.create_task(alone.append_command("b")) for _ in range(50)]
         await asyncio.sleep(0)
         with pytest.raises(OverloadedError, match=r"waiting for the apply callback, .* the timeout is 0.1 s"):
             await alone.append_command("c", timeout=0.1)

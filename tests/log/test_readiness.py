@@ -142,7 +142,7 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
         await late.wait_ready(BOUND)
         connection = accepted(late, str(leader.node_id), "raft")
         connection.hold()
-        assert await leader.append_command("second", timeout=BOUND)  # with the other follower's help
+        assert await leader.append_command("second")  # with the other follower's help
         waiting = asyncio.create_task(late.wait_ready(BOUND))
         await until(lambda: raft_host_of(late).readiness.waiters)
         request = connection._decoder.next_frame()  # the oldest held frame, sent before the call

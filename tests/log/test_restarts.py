@@ -46,6 +46,7 @@ async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
         assert raft_of(leader).status().term > term
 
 
+@pytest.mark.real_time
 async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path) -> None:
     """SNAP-9, COMMIT-3; rules 59, 60: Followers take and keep snapshots too."""
     async with cluster(each=durable(tmp_path)) as nodes:

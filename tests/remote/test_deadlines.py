@@ -22,7 +22,7 @@ async def test_each_ask_ends_at_its_own_deadline() -> None:
     async with pair() as (a, b):
         await a.spawn(Mute, name="mute")
         await a.spawn(Echo, name="echo")
-        mute, echo = [await b.lookup(name, timeout=10) for name in ("mute", "echo")]
+        mute, echo = [await b.lookup(name) for name in ("mute", "echo")]
         ended: list[float] = []
 
         async def ask(timeout: float) -> None:
@@ -32,8 +32,7 @@ async def test_each_ask_ends_at_its_own_deadline() -> None:
             ended.append(timeout)
 
         long = asyncio.create_task(mute.ask(1, timeout=1000))
-        # In this order: on a busy machine much may pass between the start of one and of the next.
-        await asyncio.gather(ask(0.0), ask(0.02), ask(0.1), ask(0.2))
+        await asyncio.gather(ask(0.2), ask(0.0), ask(0.1), ask(0.02))
         assert ended == [0.0, 0.02, 0.1, 0.2]
         assert await echo.ask(5, timeout=SECONDS_MAX) == 5
         assert await echo.ask(6, timeout=None) == 6

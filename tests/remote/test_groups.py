@@ -12,7 +12,7 @@ from casty import Actor, ActorFailedError, ActorRef, Context, DistributedActorSy
 from casty.remote.service import ActorService
 from casty.remote.watches import ACTOR
 from casty.testing import Probe
-from tests.cluster.harness import BOUND, client, dialled, pair, until, within
+from tests.cluster.harness import client, dialled, pair, until, within
 from tests.network.inside import identity_of, node_of, routes_of
 from tests.remote.inside import messaging_of, remote_groups_of
 from tests.support import logged, until_it_waits
@@ -44,7 +44,7 @@ async def test_every_node_sees_the_members_of_all() -> None:
             both = await within(a.group("members").wait(2))
             assert list(map(str, both)) == ["m on node a", "m on node b"]
             assert await within(b.group("members").wait(2)) == both
-            assert {await a.group("members").next().ask("where", timeout=BOUND) for _ in range(2)} == {"a", "b"}
+            assert {await a.group("members").next().ask("where") for _ in range(2)} == {"a", "b"}
             for key in range(20):
                 assert a.group("members").by_key(key) == b.group("members").by_key(key)
             await b.spawn(Member)
@@ -76,7 +76,7 @@ async def test_a_node_that_shuts_down_has_no_members() -> None:
 
         await b.spawn(Busy, name="m")
         (member,) = await within(a.group("members").wait())
-        answer = await until_it_waits(member.ask("work", timeout=BOUND))
+        answer = await until_it_waits(member.ask("work"))
         await until(lambda: node_of(b).registry.find("m") is not None)
         ending = asyncio.create_task(b.shutdown())
         await until(lambda: not names(a))
@@ -107,7 +107,7 @@ async def test_no_ask_fails_when_a_node_shuts_down() -> None:
 
         async def work() -> None:
             while answers["c"] < 2000:
-                answers[await members.next().ask("where", timeout=BOUND)] += 1
+                answers[await members.next().ask("where")] += 1
 
         working = asyncio.gather(*(work() for _ in range(20)))
         await until(lambda: answers["b"] > 100)
@@ -169,7 +169,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
             with pytest.raises(
                 ActorFailedError, match="100 requests to \\$actors are already pending on node a"
             ):
-                await b.ref(ACTOR, node="a").ask(request, timeout=BOUND)
+                await b.ref(ACTOR, node="a").ask(request)
             await a.spawn(Member, name="member")
             member = b.ref("member", node="a")  # the other ops have limits of their own
             ended = await until_it_waits(member.terminated())
@@ -181,7 +181,7 @@ async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
     """A node of Casty 0.2 may ask for a spawn."""
     async with pair() as (a, _):
         with pytest.raises(ActorFailedError, match=r"\$actors accepts only 'watch' and 'group'"):
-            await a.ref(ACTOR, node="b").ask({"op": "spawn"}, timeout=BOUND)
+            await a.ref(ACTOR, node="b").ask({"op": "spawn"})
 
 
 async def test_an_actor_of_another_node_is_added_there() -> None:
@@ -189,7 +189,7 @@ async def test_an_actor_of_another_node_is_added_there() -> None:
     async with pair() as (a, b):
         await b.spawn(Probe[str], name="probe")
         with pytest.raises(ValueError, match="probe on node b> does not belong to this system"):
-            a.group("members").join(await a.lookup("probe", timeout=BOUND))
+            a.group("members").join(await a.lookup("probe"))
 
 
 async def test_groups_without_members_are_freed_on_both_nodes(virtual_time: None) -> None:

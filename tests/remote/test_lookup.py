@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 
 import pytest
 
@@ -11,7 +10,7 @@ from casty import ActorNotFoundError
 from casty.base import _protocol as p
 from casty.remote.lookup import GRACE
 from tests.cluster.actors import Counter, Echo
-from tests.cluster.harness import client, meshed, pair, until, within
+from tests.cluster.harness import client, free_port, meshed, pair, until, within
 from tests.network.inside import mesh_of, routes_of
 from tests.remote.inside import messaging_of
 from tests.support.peers import Listener
@@ -46,13 +45,12 @@ async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
 
 async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> None:
     """A wrong seed is a common mistake, and the log has it only at level INFO."""
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        seed = f"127.0.0.1:{unused.getsockname()[1]}"
-        async with client(seed, node_id="a") as a:
-            await until(lambda: mesh_of(a).refusals.problems() != [])
-            with pytest.raises(ActorNotFoundError, match=rf"is connected, .*; {seed} cannot be reached: Conn"):
-                await a.lookup("x", timeout=0.05)
+    seed = f"127.0.0.1:{free_port()}"
+    async with client(seed, node_id="a") as a:
+        await until(lambda: mesh_of(a).refusals.problems() != [])
+        reason = "cannot be reached: connection refused"
+        with pytest.raises(ActorNotFoundError, match=rf"is connected, .*; {seed} {reason}"):
+            await a.lookup("x", timeout=0.05)
 
 
 async def test_lookup_checks_the_class_here_and_elsewhere() -> None:
@@ -92,7 +90,7 @@ async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
 
 @pytest.mark.extended
 async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Rule 31: a node that never answers costs GRACE seconds, not the whole timeout. A shorter timeout finds
     the actor, too."""
@@ -103,11 +101,10 @@ async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
             await a.spawn(Counter, name="x")
             begun = asyncio.get_running_loop().time()
             assert (await b.lookup("x", timeout=20)).node_id == "a"
-            assert GRACE * 0.9 <= asyncio.get_running_loop().time() - begun < 10
+            assert asyncio.get_running_loop().time() - begun == pytest.approx(GRACE, abs=0.02)
             assert len(messaging_of(b).lookups.requests) == 0
             assert (await peer.next()).type == p.LOOKUP_REQ
-            monkeypatch.setattr("casty.remote.lookup.GRACE", 20.0)
-            assert (await b.lookup("x", timeout=1.0)).node_id == "a"
+            assert (await b.lookup("x", timeout=GRACE / 2)).node_id == "a"
     assert "several nodes" not in caplog.text, "a node that is asked twice counts once"
 
 

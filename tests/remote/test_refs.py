@@ -17,7 +17,7 @@ from casty import (
 )
 from casty.types import DeadLetter
 from tests.cluster.actors import Add, Counter, Echo, Host, Introduce, Keeper, Total, spawned
-from tests.cluster.harness import BOUND, client, free_port, meshed, pair, until, within
+from tests.cluster.harness import client, free_port, meshed, pair, until, within
 from tests.network.inside import node_of
 from tests.support.peers import Listener, peer_of
 
@@ -99,7 +99,7 @@ async def test_a_node_that_has_just_connected_is_answered_through_its_ref() -> N
         async with client(a, node_id="b") as b:
             keeper = Keeper()
             me = await b.spawn(lambda: keeper)
-            answering = await b.lookup("answering", timeout=BOUND)
+            answering = await b.lookup("answering")
             assert await within(answering.ask(me)) is None
             assert keeper.kept == ["a message", "an ask"]
 
@@ -114,6 +114,7 @@ async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialed(
         async with peer_of(a, address=refusing) as peer:  # what is for it goes where it came from (PEER-13)
             await within(a.ref("x", node="peer").send("refused"))
             assert (await peer.next()).payload == "refused"
+        # Give up before the dial does. A failed dial would fall back to the incoming connection.
         monkeypatch.setattr("casty.remote.messaging.REACH_SECONDS", 0.05)
         async with Listener() as silent, peer_of(a, "silent", address=silent.address):
             await silent.next()

@@ -66,7 +66,7 @@ async def test_an_ask_nested_too_deep_is_not_sent() -> None:
     async with client(node_id="a") as a:
         await a.spawn(Echo, name="echo")
         async with client(a, node_id="b") as b:
-            echo = await b.lookup("echo", timeout=10)
+            echo = await b.lookup("echo")
             assert await echo.ask(nested(255)) == nested(255)
             with pytest.raises(SerializationError, match="nested deeper than 256 levels"):
                 await echo.ask(nested(256))

@@ -10,6 +10,7 @@ import gc
 import inspect
 import logging
 import os
+import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from importlib import import_module
 from pathlib import Path
@@ -166,12 +167,26 @@ async def until_it_waits[T](coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T
     return task
 
 
+def thread_event() -> threading.Event:
+    """Return an event on which a node's thread can block while the test's event loop keeps running.
+
+    In virtual time, waiting for a plain `threading.Event` would stop the whole simulation. Call this function
+    from within the event loop.
+    """
+    return platform.current().event()
+
+
 def logged(caplog: pytest.LogCaptureFixture, by: str = "casty", level: int = logging.WARNING) -> list[str]:
-    """What was logged. Without what only a busy machine causes: asyncio's debug mode, a late loop or disk."""
-    found = [record for record in caplog.records if record.name.partition(".")[0] == by]
-    found = [record for record in found if record.name != "casty.cluster.loop_watchdog"]
-    found = [record for record in found if "is slow: a write took" not in record.getMessage()]
-    return [record.getMessage() for record in found if record.levelno >= level]
+    """Return the messages that the logger `by` and its children have logged at `level` or above.
+
+    Outside virtual time, warnings about a blocked event loop or a slow disk are omitted, because a busy
+    machine can cause them in any test.
+    """
+    records = [record for record in caplog.records if record.name.partition(".")[0] == by]
+    if event_loop != "virtual":
+        records = [record for record in records if record.name != "casty.cluster.loop_watchdog"]
+        records = [record for record in records if "is slow: a write took" not in record.getMessage()]
+    return [record.getMessage() for record in records if record.levelno >= level]
 
 
 class UnspeakableError(Exception):

@@ -18,7 +18,6 @@ from casty import (
     DistributedActorSystem,
     ReentrancyError,
 )
-from casty.log.apply import reentrancy
 from tests.cluster.actors import Mute, spawned
 from tests.cluster.harness import cluster, until, within
 from tests.log.harness import raft_of
@@ -90,9 +89,8 @@ async def test_a_callback_that_would_wait_for_itself_gets_an_error(call: str) ->
         assert await within(node.create_snapshot())
 
 
-async def test_a_task_that_its_callback_waits_for_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_task_that_its_callback_waits_for_gets_an_error() -> None:
     """ACTOR-36: The task and the callback would wait for each other, so the task's command is not appended."""
-    monkeypatch.setattr(reentrancy, "CALLBACK_SECONDS", 0.05)
     async with alone() as (node, _, waits):
         waits["begin"] = lambda: asyncio.create_task(node.append_command("from within", timeout=None))
         with pytest.raises(ApplyError, match=r"ReentrancyError.*started by .* calls append_command\(\)"):

@@ -12,6 +12,7 @@ import pytest
 
 from tests.cluster.harness import until, within
 from tests.log.appliers import bench
+from tests.support import thread_event
 
 
 async def test_a_snapshot_is_restored_without_an_apply_callback() -> None:
@@ -95,7 +96,8 @@ async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_asy
     """
     async with bench() as b:
         state: list[str] = []
-        may_make, threads = threading.Event(), set[int]()
+        may_make = thread_event()
+        threads: set[int] = set()
 
         def create() -> Callable[[], bytes]:
             copy = state.copy()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from threading import Event
 from typing import Any
 
 import pytest
@@ -14,6 +13,7 @@ from casty.storage.files import FileStorage
 from casty.storage.memory import MemoryStorage
 from tests.cluster.harness import BOUND, Cart, cluster, durable, node, until, within
 from tests.network.inside import node_of
+from tests.support import thread_event
 
 
 class Failing:
@@ -133,7 +133,9 @@ async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
     """`create_snapshot` returns only once the snapshot is durable, as launch.md requires of `$raft`. Rule 59:
     Cancelling another caller does not affect it.
     """
-    write, begun, go_on = FileStorage.write, Event(), Event()
+    write = FileStorage.write
+    begun = thread_event()
+    go_on = thread_event()
 
     def slow(store: FileStorage, writes: Any) -> None:
         if any(each.snapshot is not None for each in writes):

@@ -12,24 +12,24 @@ import pytest
 from casty import CommitUncertainError, UnusableStorageError
 from casty.base.disk import Disk
 from casty.base.threads import run_in_thread
-from casty.log.disk import writer as log_storage
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, node, until, within
+from tests.support import thread_event
 
 
 class Stuck:
     """A patch that blocks one method of `Disk` until `go_on` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
-        self.entered = threading.Event()
-        self.go_on = threading.Event()
+        self.entered = thread_event()
+        self.go_on = thread_event()
         self.is_stuck = False
         plain = getattr(Disk, call)
 
         def instead(disk: Disk, *args: Any) -> Any:
             if self.is_stuck:
                 self.entered.set()
-                assert self.go_on.wait(BOUND)
+                self.go_on.wait()
             return plain(disk, *args)
 
         monkeypatch.setattr(Disk, call, instead)
@@ -40,7 +40,6 @@ async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
     call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Rule 24: The directory stays locked until the disk continues."""
-    monkeypatch.setattr(log_storage, "CLOSE_SECONDS", 0.05)
     stuck = Stuck(monkeypatch, call)
     async with node(size=1, node_id="n", persistence_dir=tmp_path) as system:
         system.set_apply_callback(lambda command: None)
@@ -72,6 +71,7 @@ def _is_free(path: Path) -> bool:
     return True
 
 
+@pytest.mark.real_time
 async def test_a_working_disk_is_closed_without_a_log_line(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -82,6 +82,7 @@ async def test_a_working_disk_is_closed_without_a_log_line(
     assert "hung" not in caplog.text
 
 
+@pytest.mark.real_time
 async def test_run_in_thread_returns_the_result_or_the_exception() -> None:
     """A blocking call blocks only its own thread."""
     assert await run_in_thread(divmod, 7, 2) == (3, 1)
@@ -89,6 +90,7 @@ async def test_run_in_thread_returns_the_result_or_the_exception() -> None:
         await run_in_thread(divmod, 7, 0)
 
 
+@pytest.mark.real_time
 async def test_a_cancelled_call_in_a_thread_is_not_waited_for() -> None:
     """The thread is a daemon, so an exiting process does not wait for it either."""
     begun, go_on, ended = threading.Event(), threading.Event(), threading.Event()

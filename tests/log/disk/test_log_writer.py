@@ -19,6 +19,8 @@ from casty.raft.types import HardState, Write
 from tests.cluster.harness import until
 from tests.replicated.inside import calls_of
 
+pytestmark = pytest.mark.real_time
+
 
 class Disk:
     """Fake storage that blocks each write until `go_on` is released, and then raises `error` if given."""

@@ -20,7 +20,7 @@ from casty import (
 )
 from casty.log.apply.callbacks import is_environment_error
 from casty.testing import Cluster
-from tests.cluster.harness import BOUND, Recorder, append, node, until, within
+from tests.cluster.harness import Recorder, append, node, until, within
 from tests.log.harness import Lines, Members, Notes, commit, with_notes
 
 YEAR = 365 * 86400.0
@@ -139,7 +139,7 @@ async def test_a_command_that_stops_all_members_can_be_skipped(tmp_path: Path) -
     serving = asyncio.create_task(member.serve())
     await until(lambda: member.is_leader)
     with pytest.raises(CommitUncertainError, match="MemoryError"):
-        await member.append_command("huge", timeout=BOUND)
+        await member.append_command("huge")
     with pytest.raises(StorageError, match="MemoryError") as failed:
         await within(serving)
     skips = re.findall(r"--skip-entries ([\w:]+)", str(failed.value))

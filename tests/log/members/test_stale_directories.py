@@ -178,6 +178,8 @@ async def test_a_node_reports_its_revision_when_it_ends(tmp_path: Path) -> None:
         await n1.wait_ready(BOUND)
         async with peer_of(n1, "n2", greet=False) as peer:
             hello = await peer.greet(member=True, expected_size=1)
+            # A frame that reached the node after its shutdown would reset the connection.
+            await peer.ask("nobody", 1)
             assert await within(n1.append_command("x"))
             await n1.shutdown()
             lists = [said.payload async for said in rest_of(peer) if said.type == p.PEER_LIST]

@@ -24,7 +24,7 @@ from casty import (
 )
 from casty.types import DeadLetter
 from tests.cluster.actors import Echo
-from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, until
+from tests.cluster.harness import client, cluster, leader_of, meshed, node, others, until
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,7 @@ async def test_no_deposit_is_lost_or_duplicated_when_the_leader_stops() -> None:
 
         async def deposit(ref: ActorRef[Deposit | Balance]) -> None:
             for _ in range(30):
-                await ref.ask(Deposit(1), timeout=BOUND)
+                await ref.ask(Deposit(1))
 
         leader = await leader_of(nodes)
         follower = await others(nodes, leader)[0].lookup("account", Account)
@@ -107,7 +107,7 @@ async def test_no_deposit_is_lost_or_duplicated_when_the_leader_stops() -> None:
                 group.create_task(deposit(ref))
             await until(lambda: leader.last_applied > 20)
             await leader.shutdown()
-        assert await account.ask(Balance(), timeout=BOUND) == 60
+        assert await account.ask(Balance()) == 60
         assert local == account
 
 
@@ -129,14 +129,14 @@ async def test_refs_to_replicated_actors_can_be_sent() -> None:
         account = await outside.lookup("account/1", Account)
         await outside.spawn(Echo, name="echo")
         echo = await member.lookup("echo")
-        back = await echo.ask(account, timeout=BOUND)
+        back = await echo.ask(account)
         assert {back, await member.lookup("account/1")} == {account}
         assert back != await member.lookup("account/2")
-        assert await back.ask(Deposit(5), timeout=BOUND) == 15
+        assert await back.ask(Deposit(5)) == 15
         keeper = await outside.lookup("keeper", Keeper)
-        await keeper.ask(Keep(account), timeout=BOUND)
-        await keeper.ask(Keep(echo), timeout=BOUND)
-        assert await keeper.ask(Kept(), timeout=BOUND) == [account, echo]
+        await keeper.ask(Keep(account))
+        await keeper.ask(Keep(echo))
+        assert await keeper.ask(Kept()) == [account, echo]
 
 
 async def test_sent_messages_are_handled_in_order() -> None:
@@ -146,8 +146,8 @@ async def test_sent_messages_are_handled_in_order() -> None:
             keeper = await each.lookup(f"keeper/{number}")
             for value in range(50):
                 await keeper.send(Keep(value))
-            await keeper.ask(Keep("end"), timeout=BOUND)
-            assert await keeper.ask(Kept(), timeout=BOUND) == [*range(50), "end"]
+            await keeper.ask(Keep("end"))
+            assert await keeper.ask(Kept()) == [*range(50), "end"]
 
 
 async def test_a_node_that_ends_sends_its_messages_first() -> None:
@@ -157,10 +157,11 @@ async def test_a_node_that_ends_sends_its_messages_first() -> None:
         for value in range(50):
             await keeper.send(Keep(value))
         await outside.shutdown()
-        assert await (await member.lookup("keeper")).ask(Kept(), timeout=BOUND) == list(range(50))
+        assert await (await member.lookup("keeper")).ask(Kept()) == list(range(50))
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
     """[ACTOR-45]."""
     letters: list[DeadLetter] = []
@@ -168,16 +169,17 @@ async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
         for each in (member, outside):
             account = await each.lookup("account/1", Account)
             with pytest.raises(ActorFailedError, match=r"a deposit of -1 \(actor account/1, mess"):
-                await account.ask(Deposit(-1), timeout=BOUND)
+                await account.ask(Deposit(-1))
             with pytest.raises(SerializationError):
                 await account.ask(object())  # type: ignore[call-overload]  # pyright: ignore
             with pytest.raises(SerializationError):
                 await account.send(object())  # type: ignore[arg-type]  # pyright: ignore
             await account.send(Deposit(-1))
-            assert await account.ask(Balance(), timeout=BOUND) == 10
+            assert await account.ask(Balance()) == 10
         assert [letter.reason for letter in letters] == ["ValueError: a deposit of -1"] * 2
         letters.clear()
         await member.shutdown()
+        await until(lambda: not outside.peers)
         for message in (Deposit(1), Balance()):
             with pytest.raises(NodeUnreachableError, match="the message was not handled"):
                 await account.ask(message, timeout=0.01)
@@ -190,12 +192,12 @@ async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> 
     async with member_and_client() as (_, outside):
         account = outside.ref("account/1", node="n1")
         await account.send(Deposit(1))
-        assert await account.ask(Deposit(1), timeout=BOUND) == 12
-        assert await account.ask(Balance(), timeout=BOUND) == 12
+        assert await account.ask(Deposit(1)) == 12
+        assert await account.ask(Balance()) == 12
         with pytest.raises(ActorFailedError, match="ValueError: a deposit of -1"):
-            await account.ask(Deposit(-1), timeout=BOUND)
+            await account.ask(Deposit(-1))
         with pytest.raises(ActorNotFoundError):
-            await outside.ref("other/1", node="n1").ask(1, timeout=BOUND)
+            await outside.ref("other/1", node="n1").ask(1)
 
 
 async def test_names_have_no_slash() -> None:
@@ -219,4 +221,4 @@ async def test_a_replicated_actor_cannot_be_spawned() -> None:
         with pytest.raises(TypeError, match=r"declare it with replicate\(\)"):
             await alone.spawn(Account, name="account")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         alone.replicate("account", Account)
-        assert await (await alone.lookup("account")).ask(Deposit(2), timeout=BOUND) == 2
+        assert await (await alone.lookup("account")).ask(Deposit(2)) == 2

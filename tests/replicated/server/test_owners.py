@@ -34,6 +34,8 @@ from tests.network.test_tls import authority
 from tests.replicated.inside import RawClient, engine_of, stored
 from tests.replicated.scripts import ADD, echo, setup
 
+pytestmark = pytest.mark.real_time
+
 MINUTE = 60_000
 
 
