@@ -117,7 +117,7 @@ def write_journal(folder: Path, name: str, history: str, *, before: str = "") ->
     [
         ("1a 2b 3c", "1a 2b 3c", "", None),
         ("1a 2b 3c", "2- 3c", "ab", None),
-        ("1a 2b 3c", "2- 3c", "ba", "n2.journal has another history up to command 2 than others"),
+        ("1a 2b 3c", "2- 3c", "ba", "n2.journal differs from other journals at or before command 2"),
         ("1a 2b 3c", "1a 2c", "", "n2.journal has c as command 2, others have b"),
         ("1a 2b 3c", "1a 2b 3c 4b", "", "b was applied as commands 2 and 4"),
     ],

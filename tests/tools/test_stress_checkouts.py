@@ -14,7 +14,7 @@ import pytest
 
 from shop import Checkout, Summary
 from stress.checkouts.books import Books, Inventory, Parcel, Payment
-from stress.checkouts.run import SHARES, draw_plan
+from stress.checkouts.run import KILL_PROBABILITIES, draw_plan
 from tests.support import ROOT
 
 SEED = 94
@@ -35,7 +35,7 @@ def short_run(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
 def test_a_short_run_passes(tmp_path: Path) -> None:
     """[ACTOR-76, ACTOR-78, ACTOR-80, ACTOR-81, ACTOR-83]"""
     victims = {victim for planned in islice(draw_plan(SEED), ROUNDS) for victim in planned.victims}
-    assert victims == SHARES.keys()
+    assert victims == KILL_PROBABILITIES.keys()
     ended = short_run(tmp_path)
     assert (ended.returncode, ended.stderr) == (0, ""), ended.stdout
     assert "delivered" in ended.stdout and "cancelled" in ended.stdout

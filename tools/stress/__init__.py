@@ -1,1 +1,1 @@
-"""Stress tests of real nodes in processes. `python tools/stress --help` describes them."""
+"""Stress tests that run real node processes. `python tools/stress --help` describes them."""

@@ -1,4 +1,4 @@
-"""`python tools/stress` and `python -m stress`."""
+"""The entry point of `python tools/stress` and `python -m stress`."""
 
 from stress.cli import main
 

@@ -1,9 +1,9 @@
 """Stress tests: inject faults into real node processes while a workload checks Casty's guarantees.
 
     tools/dev run python tools/stress transfers               60 seconds; prints its seed
-    tools/dev run python tools/stress transfers --seed 7      the same faults as in each run with this seed
+    tools/dev run python tools/stress transfers --seed 7      repeat the faults of an earlier run
     tools/dev run python tools/stress transfers --help        what the workload does and checks
-    tools/dev run python tools/stress checkouts               another workload: the example `shop`
+    tools/dev run python tools/stress checkouts               another workload: the `shop` example
     tools/dev run python tools/stress upgrade [REVISION]      a rolling upgrade of Casty itself, and a rollback
     tools/dev hosts                                           the blocking client in Django, Celery and others
 
@@ -42,7 +42,7 @@ WORKLOADS = {
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """The options. Exits if they are wrong."""
+    """Parse the command line, or exit with a usage error."""
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="tools/stress", description=__doc__, formatter_class=raw)
     workloads = parser.add_subparsers(dest="workload", required=True)
@@ -70,7 +70,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def replay_command(arguments: Sequence[str], seed: int, rounds: int) -> str:
-    """The command that causes the same faults, also on a slower machine, in a new directory."""
+    """Return a command that injects the same faults again in a new directory, even on a slower machine."""
     replaced = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for option in ("--seconds", "--rounds", "--seed", "--keep"):
         replaced.add_argument(option)
@@ -80,7 +80,7 @@ def replay_command(arguments: Sequence[str], seed: int, rounds: int) -> str:
 
 @program
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs the command line. Returns 1 if a check failed."""
+    """Run the workload that the command line names, and return 1 if a check failed, or 0 otherwise."""
     arguments = sys.argv[1:] if arguments is None else arguments
     options = parse(arguments)
     folder = (options.keep or Path(tempfile.mkdtemp(prefix="casty-stress-"))).resolve()

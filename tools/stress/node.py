@@ -1,7 +1,7 @@
-"""The program of each node of a stress test. `Nodes.start` gives it its settings in JSON.
+"""The program that each node of a stress test runs. `Nodes.start` passes its settings as a JSON argument.
 
-The node prints its address and logs to standard error. Each line of standard input sets the extra delay
-of every sync, in seconds, and is answered with a report. The node exits when its input is closed.
+The node prints its address and logs to standard error. Each line of standard input sets the extra delay of
+every disk sync, in seconds, and is answered with a status report. The node exits when its input is closed.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ class SlowDisk(Disk):
 
 
 async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any]) -> None:
-    """Runs the node until its standard input ends.
+    """Run a node of the named workload until standard input is closed.
 
-    The workload's `serve` is a context manager. It starts and stops the node, and gives a function that returns
-    the workload's part of the report.
+    The workload's `node.serve` is a context manager that starts and stops the node. It yields a function that
+    returns the node's status report.
     """
     disk = platform.current().disk = SlowDisk()
     tls = TLS(*options.pop("tls")) if "tls" in options else None
@@ -54,7 +54,7 @@ async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any]
 
 @program
 def main() -> int:
-    """Runs the node."""
+    """Run the node with the settings from the command line."""
     faulthandler.enable()
     logging.basicConfig(level="INFO", format="%(created).3f %(levelname)s %(message)s")
     asyncio.run(run(*json.loads(sys.argv[1])))

@@ -1,4 +1,4 @@
-"""`Nodes`, the node processes of a workload, and the ways to wait for them."""
+"""`Nodes` manages the node processes of a workload. `polls` and `retry` wait for the cluster."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ from casty.errors import (
 )
 
 EXPECTED: Final = (NotExecutedError, AskTimeoutError, CommitUncertainError, SystemStoppedError)
-"""The errors that the faults explain. Any other error of a call is a failure of the test."""
+"""The errors that injected faults can cause. Any other error from a call fails the test."""
 
 POLL_SECONDS: Final = 0.05
-"""Between two checks of a condition."""
+"""The interval between two checks of a condition."""
 
 POLLS_MAX: Final = 2000
-"""How often a condition is checked that must come true. A count, because all is slower on a busy machine."""
+"""How often to check a condition before giving up. Unlike a deadline, a count allows for a busy machine."""
 
 RETRY_SECONDS: Final = 300.0
-"""For all attempts of one call, such as a change of the members."""
+"""The total time allowed for all attempts of one call, such as a membership change."""
 
 
 class CheckError(Exception):
-    """The cluster broke a guarantee; the text says which."""
+    """A check of a stress test failed. The message says which guarantee the cluster broke."""
 
 
 class Nodes:
-    """Processes of `stress/node.py`. The end of the `async with` block kills those that still run.
+    """A group of processes that run `stress/node.py`. Leaving the `async with` block kills any that remain.
 
-    Each node has a directory and a log in the folder. The name of the folder is the name of the cluster.
+    Each node has a data directory and a log file in `folder`. The folder's name is also the cluster's name.
     """
 
     def __init__(self, workload: str, folder: Path) -> None:
@@ -57,20 +57,21 @@ class Nodes:
 
     @property
     def addresses(self) -> list[str]:
-        """Where the running nodes listen."""
+        """The listening addresses of the running nodes."""
         return [node.listen for node in self.running.values()]
 
     def client(self, seeds: Iterable[str] | None = None) -> DistributedActorSystem:
-        """A node in this process that is not a member. Its default seeds are the running nodes."""
+        """Create a non-member node in this process. By default, its seeds are the running nodes."""
         return DistributedActorSystem(
             "127.0.0.1", 0, seeds or self.addresses, node_id="client", cluster=self.folder.name, member=False
         )
 
     async def start(self, name: str, parameters: Mapping[str, object], **options: object) -> str:
-        """Starts a node and returns its address.
+        """Start a node and return its address.
 
-        `parameters` are for the workload's `serve`, and `options` for `DistributedActorSystem`. `tls` is a list
-        of three paths.
+        `parameters` go to the workload's `serve`, and `options` go to `DistributedActorSystem`. The option
+        `tls` is
+        a list of the three paths that `casty.TLS` takes.
         """
         defaults = {
             "seeds": self.addresses,
@@ -92,28 +93,35 @@ class Nodes:
             node = await start(str(script), json.dumps(settings), errors=log, variables=variables)
         self.running[name] = node
         if not node.listen:
-            raise CheckError(f"{name} did not start; its log says why")
+            raise CheckError(f"{name} did not start; see its log")
         return node.listen
 
     async def end(self, names: Iterable[str], *, gracefully: bool = False) -> None:
-        """Kills those of the nodes that run, or shuts them down. Checks their exit statuses."""
+        """Kill the named nodes or shut them down gracefully, skipping any that are not running.
+
+        Raise CheckError if a node has an unexpected exit status.
+        """
         ending = {name: self.running.pop(name) for name in sorted(names) if name in self.running}
         ends = (node.stop() if gracefully else node.kill() for node in ending.values())
         for name, status in zip(ending, await asyncio.gather(*ends), strict=True):
             if status != (0 if gracefully else -signal.SIGKILL):
-                raise CheckError(f"{name} ended with status {status}; its log says why")
+                raise CheckError(f"{name} exited with status {status}; see its log")
 
     async def report(self, name: str, *, sync_delay: float = 0.0) -> dict[str, Any]:
-        """The report of a running node. From now on, each sync of its log takes `sync_delay` s longer."""
+        """Return a running node's status report, and delay each later sync of its log by
+        `sync_delay` seconds.
+        """
         try:
             report: dict[str, Any] = await self.running[name].command(str(sync_delay))
         except ValueError:
-            raise CheckError(f"{name} has ended by itself; its log says why") from None
+            raise CheckError(f"{name} exited unexpectedly; see its log") from None
         return report
 
 
 async def polls(failure: Callable[[], str]) -> AsyncIterator[None]:
-    """Yields until the caller leaves its loop. Raises CheckError with this text if that takes too long."""
+    """Yield at intervals until the caller leaves its loop. After `POLLS_MAX` turns, raise
+    `CheckError(failure())`.
+    """
     for _ in range(POLLS_MAX):
         yield
         await asyncio.sleep(POLL_SECONDS)
@@ -121,7 +129,7 @@ async def polls(failure: Callable[[], str]) -> AsyncIterator[None]:
 
 
 async def retry(call: Callable[[], Awaitable[None]]) -> None:
-    """Repeats a change of the members or of the leader until it is done."""
+    """Retry a membership change or leadership transfer until it succeeds, for at most `RETRY_SECONDS`."""
     deadline = time.monotonic() + RETRY_SECONDS
     while True:
         try:
@@ -129,5 +137,5 @@ async def retry(call: Callable[[], Awaitable[None]]) -> None:
             return
         except (ChangeRefusedError, CommitUncertainError) as error:
             if time.monotonic() > deadline:
-                raise CheckError(f"a change does not succeed: {error}") from None
+                raise CheckError(f"a membership or leadership change kept failing: {error}") from None
             await asyncio.sleep(POLL_SECONDS)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 
 class Rounds:
-    """Ends a plan after `count` rounds. Without a count, it ends it after `seconds`."""
+    """A limit on a fault plan: `count` rounds or, if `count` is None, as many as start within `seconds`."""
 
     def __init__(self, seconds: float, count: int | None) -> None:
         self.begun = 0
@@ -15,7 +15,9 @@ class Rounds:
         self._count = count
 
     def take[Round](self, plan: Iterable[Round]) -> Iterator[Round]:
-        """Prints and yields each round. The time counts from the first."""
+        """Print and yield the plan's rounds until the limit is reached. The clock starts with the
+        first round.
+        """
         end = time.monotonic() + self._seconds
         for planned in plan:
             if time.monotonic() >= end if self._count is None else self.begun >= self._count:

@@ -1,4 +1,4 @@
-"""The workload `checkouts`. It runs the files of the example `shop`, which import each other by plain names."""
+"""The workload `checkouts`. It runs the `shop` example, whose directory this module adds to `sys.path`."""
 
 import sys
 from pathlib import Path

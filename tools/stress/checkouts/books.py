@@ -1,4 +1,4 @@
-"""`Books` compares what the customers and the providers have recorded with what the shop says. Pure."""
+"""`Books` compares what the customers and the providers recorded with the shop's own state. Pure."""
 
 from __future__ import annotations
 
@@ -26,30 +26,31 @@ class Parcel:
 
 @dataclass
 class Inventory:
-    """What the shop says."""
+    """The shop's own view of its orders, stock and wallets."""
 
     orders: dict[str, Summary]
     amounts: dict[str, int]
-    """By the name of each stock and wallet."""
+    """The amount in each stock and wallet, by actor address."""
     copy: dict[str, tuple[object, ...]]
-    """The rows in SQLite."""
+    """The rows of the shop's SQLite copy, by order key."""
 
 
 @dataclass
 class Books:
-    """What has happened outside the cluster."""
+    """The orders, payments and parcels that were observed outside the cluster."""
 
     carts: dict[str, Checkout] = field(default_factory=dict[str, Checkout])
-    """Of the orders that were accepted."""
+    """The checkout of each accepted order, by order key."""
     supplied: Counter[str] = field(default_factory=Counter[str])
-    """All that each stock and wallet has got from outside, with its opening amount."""
+    """The total added to each stock and wallet from outside, including its opening amount."""
     payments: dict[str, Payment] = field(default_factory=dict[str, Payment])
     parcels: dict[str, Parcel] = field(default_factory=dict[str, Parcel])
-    """Both by their idempotency keys."""
+    """The parcels by idempotency key. `payments` is keyed in the same way."""
 
     def differences(self, inventory: Inventory) -> Iterator[str]:
-        """What is wrong, after all orders have ended."""
-        charges, parcels = defaultdict[str, list[int]](list), defaultdict[str, list[object]](list)
+        """Describe each mismatch between the books and the shop. Call this after all orders have finished."""
+        charges = defaultdict[str, list[int]](list)
+        parcels = defaultdict[str, list[object]](list)
         for payment in self.payments.values():
             charges[payment.order] += [] if payment.is_refunded else [payment.cents]
         for parcel in self.parcels.values():

@@ -1,4 +1,4 @@
-"""`Customers` makes all calls to the shop, through a client that never fails."""
+"""`Customers` makes all calls to the shop, through a client that is never killed."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ NAMES: Final = [f"c{number}" for number in range(20)]
 ACCOUNTS: Final = [f"stock/{product}" for product in PRICES] + [f"wallet/{name}" for name in NAMES]
 
 RATE: Final = 20.0
-"""Checkouts a second."""
+"""The number of checkouts a second."""
 
 ASK_SECONDS: Final = 1.0
-"""Shorter than an election, so that callers repeat messages whose outcome they do not know."""
+"""The timeout of one call. It is shorter than an election, so that calls with unknown outcomes are retried."""
 
 DELAY_SECONDS_MAX: Final = 3.0
-"""Of a cancellation, and of a delivery. So both often meet a running attempt."""
+"""The longest delay before a cancellation or delivery, chosen so that these often overlap a running job."""
 
 
 class Customers:
-    """Its tasks run in the group. An unexpected error of a call ends the group."""
+    """Simulated customers who place and cancel orders. An unexpected error fails their task group, `group`."""
 
     def __init__(self, client: Client, books: Books, rng: Random, group: asyncio.TaskGroup) -> None:
         self.sold_out = 0
-        self.repetitions = 0
-        """Of calls that have got no answer."""
+        self.retries = 0
+        """The number of calls that were retried because they got no reply."""
         self._client = client
         self._books = books
         self._rng = rng
@@ -48,12 +48,12 @@ class Customers:
         self._lanes = [self._group.create_task(self._lane(name)) for name in NAMES]
 
     async def stop(self) -> None:
-        """Waits until each checkout has its answer."""
+        """Stop placing orders, and wait for the replies to the checkouts in flight."""
         self._is_stopping = True
         await asyncio.gather(*self._lanes)
 
     async def progress(self) -> None:
-        """Waits until a new checkout is accepted."""
+        """Wait until the shop accepts another checkout."""
         before = len(self._books.carts)
         async for _ in polls(lambda: "a majority of the members is alive, but no checkout succeeds"):
             if len(self._books.carts) > before:
@@ -70,7 +70,9 @@ class Customers:
         return {key: summary for answer in answers for key, summary in answer.items()}
 
     def deliver(self, parcel: Parcel) -> None:
-        """Plays the carrier. It loses some parcels, and sends each webhook once, twice or never."""
+        """Simulate the carrier, which loses some parcels and sends each delivery webhook once,
+        twice or never.
+        """
 
         async def arrive() -> None:
             if parcel.state == "on its way":
@@ -93,7 +95,7 @@ class Customers:
             await asyncio.sleep(rng.uniform(0, 2 * len(NAMES) / RATE))
 
     async def _check_out(self, key: str, cart: Checkout) -> None:
-        """Asks twice, as a caller does that has lost the answer. New stock must not change the answer."""
+        """Place an order, then retry it as if the reply had been lost. Restocking must not change the reply."""
         refusal = await self._refusal(key, cart)
         if refusal is None:
             self._books.carts[key] = cart
@@ -103,7 +105,7 @@ class Customers:
             self.sold_out += 1
             await self._supply(f"stock/{refusal.partition(':')[0]}", 25)
         if (again := await self._refusal(key, cart)) != refusal:
-            raise CheckError(f"checkout {key} got {refusal!r}, and its repetition {again!r}")
+            raise CheckError(f"checkout {key} got {refusal!r}, but its retry got {again!r}")
 
     async def _refusal(self, key: str, cart: Checkout) -> str | None:
         try:
@@ -124,12 +126,12 @@ class Customers:
         self._group.create_task(wait_and_call())
 
     async def _ask(self, name: str, message: object, key: str | None = None) -> Any:
-        """Repeats the message until it has an answer."""
+        """Send a message with the idempotency key `key`, and retry until it gets a reply."""
         deadline = time.monotonic() + RETRY_SECONDS
         while time.monotonic() < deadline:
             try:
                 return await self._client.ref(name).ask(message, timeout=ASK_SECONDS, idempotency_key=key)
             except EXPECTED:
-                self.repetitions += 1
+                self.retries += 1
                 await asyncio.sleep(POLL_SECONDS)
         raise CheckError(f"{name} does not answer {message}")

@@ -1,4 +1,4 @@
-"""What runs in each node: the actors of the shop, with shorter times."""
+"""The application on each node: the shop's actors, with shorter delays."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from casty import DistributedActorSystem
 
 @asynccontextmanager
 async def serve(system: DistributedActorSystem) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Runs the node. An order without a webhook ends within the run, and so does a job that fails often."""
+    """Run the node with delays short enough that lost webhooks and failing jobs are resolved within
+    the test.
+    """
     shop.DELIVERY_TIME = timedelta(seconds=20)
     shop.Call.max_retry_delay = 2.0
     shop.setup(system)

@@ -14,16 +14,19 @@ from aiohttp import web
 from stress.checkouts.books import Books, Parcel, Payment
 
 FAULTS: Final = "is slow", "fails", "hangs", "acts and fails", "acts and hangs"
-FAULTY: Final = 0.3
-"""The share of requests with a fault. Each request with the card "flaky" has one."""
+FAULT_PROBABILITY: Final = 0.3
+"""The fraction of requests that get a fault. Requests with the card "flaky" always get one."""
 
 SLOW_SECONDS: Final = 2.0
 HANG_SECONDS: Final = 7.0
-"""Less and more than the timeout of the jobs."""
+"""How long a hanging request takes. This exceeds the jobs' timeout, whereas `SLOW_SECONDS` does not."""
 
 
 class Providers:
-    """They act once for each key. A refund or a recall that comes too early has no effect, also not later."""
+    """A fake payment provider and carrier, which act once for each idempotency key.
+
+    A refund or recall that arrives before its payment or shipment has no effect, either then or later.
+    """
 
     def __init__(self, books: Books, rng: Random, on_parcel: Callable[[Parcel], None]) -> None:
         self.attempts = Counter[str]()
@@ -34,11 +37,11 @@ class Providers:
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[str]:
-        """Gives the URL."""
+        """Serve the providers over HTTP for the duration of the block, and yield their URL."""
         app = web.Application()
         app.router.add_post("/{action}", self._serve)
-        # The shop assumes that a provider does not act after the timeout of the job. So a request ends when its
-        # caller has left.
+        # The shop assumes that a provider does not act after the job's timeout, so a request is canceled
+        # when its caller disconnects.
         runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         try:
@@ -52,7 +55,7 @@ class Providers:
         return await self.answer(request.match_info["action"], key, await request.json())
 
     async def answer(self, action: str, key: str, body: dict[str, Any]) -> web.Response:
-        is_faulty = body.get("card") == "flaky" or self._rng.random() < FAULTY
+        is_faulty = body.get("card") == "flaky" or self._rng.random() < FAULT_PROBABILITY
         fault = self._rng.choice(FAULTS) if is_faulty else "works"
         self.attempts[action] += 1
         self.faults[fault] += 1
@@ -66,7 +69,8 @@ class Providers:
         return web.Response(status=503)
 
     def act(self, action: str, key: str, body: dict[str, Any]) -> web.Response:
-        payments, parcels = self._books.payments, self._books.parcels
+        payments = self._books.payments
+        parcels = self._books.parcels
         match action:
             case _ if body.get("card") == "stolen" or body.get("address") == "nowhere":
                 return web.Response(status=402, text=f"{action} refused")
@@ -82,5 +86,5 @@ class Providers:
                     parcel.state = "recalled"
                 return web.Response(text=parcel.state)
             case _:
-                pass  # a repetition, or too early
+                pass  # a retry, or a refund or recall that came too early
         return web.Response(text=key)

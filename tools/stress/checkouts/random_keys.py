@@ -1,4 +1,4 @@
-"""The worker of the shop with a planted bug: each attempt gives the provider a new key."""
+"""The shop's worker with a deliberate bug: each attempt sends the provider a new idempotency key."""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
-"""Customers check out in the example `shop`, while leaders and workers are killed and its providers fail.
+"""Customers check out in the `shop` example while leaders and workers are killed and its providers fail.
 
-Three nodes run the shop's actors. Two processes of `casty worker` run its handlers, and one keeps its copy in
-SQLite. Each round kills some of them with SIGKILL, and starts them again.
+Three nodes run the shop's actors, two `casty worker` processes run its job handlers, and another process
+copies the orders into SQLite. Each round kills some of them with SIGKILL, and restarts them.
 
 Customers retry their checkouts, and cancel some. The providers are slow, fail, hang, refuse, or act and lose
-their answer. An early refund does not prevent a later payment. Parcels and webhooks get lost. The test fails if
+their reply. An early refund does not prevent a later payment. Parcels and webhooks get lost. The test fails if
 
-- a retried checkout gets a different answer, or no checkout succeeds after a round;
-- an order does not end, or stays among the open orders of its customer;
-- a delivered order does not have exactly one charge and one parcel, or another order keeps one of these;
+- a retried checkout gets a different reply, or no checkout succeeds after a round;
+- an order never finishes, or stays among its customer's open orders;
+- a delivered order lacks exactly one charge and one parcel, or any other order keeps a charge or a parcel;
 - a stock or a wallet does not match the supplies, parcels and charges;
 - the copy in SQLite differs from the orders.
 """
@@ -42,14 +42,14 @@ from stress.nodes import CheckError, Nodes
 from stress.rounds import Rounds
 
 MEMBERS: Final = "n1", "n2", "n3"
-SHARES: Final = {"leader": 0.5, "follower": 0.15, "worker1": 0.35, "worker2": 0.35, "copy": 0.2}
-"""The share of the rounds that kill each."""
+KILL_PROBABILITIES: Final = {"leader": 0.5, "follower": 0.15, "worker1": 0.35, "worker2": 0.35, "copy": 0.2}
+"""The probability that a round kills each process."""
 
 SETTLE_SECONDS: Final = 180.0
-"""After the last checkout, all orders must have ended within this time."""
+"""The time allowed after the last checkout for all orders to finish."""
 
 COPY_SECONDS: Final = 20.0
-"""Then the copy must have caught up within this time."""
+"""The time allowed for the SQLite copy to catch up once all orders have finished."""
 
 
 class Round(NamedTuple):
@@ -62,15 +62,17 @@ class Round(NamedTuple):
 
 
 def draw_plan(seed: int) -> Iterator[Round]:
-    """Yields rounds without end."""
+    """Yield an endless series of random rounds, each of which kills at least one process."""
     rng = Random(seed)
     while True:
-        if victims := tuple(name for name, share in SHARES.items() if rng.random() < share):
+        if victims := tuple(
+            name for name, probability in KILL_PROBABILITIES.items() if rng.random() < probability
+        ):
             yield Round(victims, after=rng.uniform(0, 6), lasts=rng.uniform(0, 2))
 
 
 class Processes:
-    """The members, the workers and the copy. Each member has a proxy, so its address outlasts a restart."""
+    """The members, the workers and the SQLite copier. A proxy keeps each member's address across restarts."""
 
     def __init__(self, nodes: Nodes, network: Network, worker: str) -> None:
         self.proxies: dict[str, str] = {}
@@ -91,7 +93,7 @@ class Processes:
         await asyncio.gather(*map(self._start, (*self._commands, "copy")))
 
     async def end_programs(self) -> None:
-        """Raises CheckError if one has ended by itself."""
+        """Kill the workers and the copier. Raise CheckError if one of them had already exited."""
         await asyncio.gather(*map(self._kill, list(self._programs)))
 
     async def close(self) -> None:
@@ -133,12 +135,17 @@ class Processes:
             self._network.serve(name, None)
             await self._nodes.end([name])
         elif (status := await self._programs.pop(name).kill()) != -signal.SIGKILL:
-            raise CheckError(f"{name} ended with status {status}; its log says why")
+            raise CheckError(f"{name} exited with status {status}; see its log")
 
 
 async def run(folder: Path, plan: Iterable[Round], *, worker: str, seed: int) -> None:
-    """Carries out the plan. `worker` is the argument of `casty worker`. Raises CheckError."""
-    network, books, rng = Network(Trace(keep=False), Random(0)), Books(), Random(f"checkouts {seed}")
+    """Run the plan under traffic, and audit the shop. Raise CheckError on failure.
+
+    `worker` is the `module:function` argument of `casty worker`.
+    """
+    network = Network(Trace(keep=False), Random(0))
+    books = Books()
+    rng = Random(f"checkouts {seed}")
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(network.close)
         processes = Processes(await stack.enter_async_context(Nodes("checkouts", folder)), network, worker)
@@ -157,7 +164,7 @@ async def run(folder: Path, plan: Iterable[Round], *, worker: str, seed: int) ->
         await processes.end_programs()
     outcomes = Counter(_outcome(each.status, each.problem) for each in inventory.orders.values())
     print(f"{len(books.carts):,} orders, {customers.sold_out:,} checkouts were sold out")
-    print(f"{customers.repetitions:,} calls got no answer, and were repeated")
+    print(f"{customers.retries:,} calls got no reply, and were retried")
     for title, counts in {
         "kills": processes.kills,
         "attempts": providers.attempts,
@@ -172,7 +179,7 @@ def _outcome(status: str, problem: str) -> str:
 
 
 async def _audit(books: Books, customers: Customers, folder: Path) -> Inventory:
-    """Waits until no order is open, and the copy agrees. Raises CheckError."""
+    """Wait until all orders have finished and the shop matches the books. Raise CheckError if it does not."""
     deadline = time.monotonic() + SETTLE_SECONDS
     while still_open := await customers.open_orders():
         if time.monotonic() > deadline:
@@ -200,6 +207,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 async def stress(options: argparse.Namespace, folder: Path, rounds: Rounds) -> None:
-    """Runs the workload. Raises CheckError."""
+    """Run the workload with the options from the command line. Raise CheckError on failure."""
     worker = "stress.checkouts.random_keys:setup" if options.random_keys else "shop_worker:setup"
     await run(folder, rounds.take(draw_plan(options.seed)), worker=worker, seed=options.seed)

@@ -1,4 +1,8 @@
-"""The calls that each host makes. The host's working directory has the files `seeds`, `records` and `stop`."""
+"""The calls that each host makes through the blocking client.
+
+The host's working directory holds the files `seeds` (the cluster's addresses), `records` (the results) and,
+when the host should finish, `stop`.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,11 @@ from stress.hosts.records import TIMEOUTS
 
 client = casty.connect_blocking(Path("seeds").read_text(encoding="utf-8").split(), cluster=Path.cwd().name)
 notes = client.ref("notes/all", Notes)
-notes.ask(Read(), timeout=TIMEOUTS["query"])  # so the client runs when the host forks
+notes.ask(Read(), timeout=TIMEOUTS["query"])  # starts the client before the host forks
 
 
 def record(kind: str, **fields: object) -> None:
-    """Appends a line with one system call, so that those of all processes stay whole."""
+    """Append an event to the file `records`. A single system call keeps concurrent lines from interleaving."""
     with open("records", "ab", buffering=0) as file:
         file.write(
             json.dumps({"kind": kind, "pid": os.getpid(), "at": time.monotonic(), **fields}).encode() + b"\n"
@@ -32,7 +36,9 @@ def is_over() -> bool:
 
 
 def call(kind: str, note: str, before: str) -> None:
-    """Makes one call. `before` is the note of an `ask` that has returned."""
+    """Make one call of the given kind. Reads must see `before`, the note of an `ask` that has
+    already returned.
+    """
     timeout = TIMEOUTS[kind]
     match kind:
         case "send":
@@ -57,7 +63,7 @@ def call(kind: str, note: str, before: str) -> None:
 
 
 def visit(after_each: Callable[[], object] = tuple) -> None:
-    """Makes each kind of call. `send` is the last, because some hosts end the process right after it."""
+    """Make and record one call of each kind. `send` comes last, because some hosts exit right after a visit."""
     name = uuid.uuid4().hex[:12]
     for kind in TIMEOUTS:
         record("begin", call=kind, id=f"{kind} {name}")

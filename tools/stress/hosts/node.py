@@ -1,4 +1,4 @@
-"""What runs in each node: a replicated actor that keeps each message."""
+"""The application on each node: a replicated actor that stores every message it receives."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Notes(ReplicatedActor[str | Read]):
 
 @asynccontextmanager
 async def serve(system: DistributedActorSystem) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Runs the node."""
+    """Run the node with the `Notes` actor."""
     system.replicate("notes", Notes)
     async with system:
         yield dict

@@ -1,13 +1,13 @@
 """Test the blocking client in Django, Celery and other hosts. `tools/dev hosts` installs them.
 
-Each host has a cluster of three members. It uses the client at import, and then makes the same calls again and
-again. The leader is killed while calls wait for it. The test fails if
+Each host has a cluster of three members. It uses the client at import, and then keeps making the same
+calls. The leader is killed while calls wait for it. The test fails if
 
-- a call fails, or ends after its timeout;
+- a call fails, or outlasts its timeout;
 - a `send` or an `ask` has not taken effect exactly once, or a later read does not see an `ask`;
-- two blocks of a lease overlap;
+- two holders of a lease overlap;
 - the caller sees an event loop that is not its own, or a call stops other greenlets;
-- the host logs a warning or a traceback, or does not end when it is told to;
+- the host logs a warning or a traceback, or does not exit when asked to;
 - the manual's page on clients shows a command that does not run here.
 """
 
@@ -47,35 +47,34 @@ HOSTS: Final = {
     **{name: f"python -m stress.hosts.scripts {name}" for name in ("fork", "spawn", "jupyter")},
 }
 MODULES: Final = {"mysite.wsgi": "stress.hosts.web", "mysite": "stress.hosts.tasks"}
-"""What the names in the manual stand for."""
+"""The real module behind each placeholder in the manual's commands."""
 
 GUIDE: Final = Path(__file__).parents[3] / "casty/docs/guides/clients.md"
-COMPLAINT: Final = re.compile("warning|traceback|error|exception", re.IGNORECASE)
+LOG_PROBLEM: Final = re.compile("warning|traceback|error|exception", re.IGNORECASE)
 HARMLESS: Final = re.compile(r"uWSGI as root|SecurityWarning|_security_error")
-"""CI runs as root."""
+"""Warnings about running as root, which CI does."""
 
 VISITS: Final = 6
-"""Before the leader dies, and again after that."""
+"""The number of visits (series of calls) to complete before the leader is killed, and again afterwards."""
 
 CALLERS: Final = 4
-"""Of a web server."""
+"""The number of concurrent HTTP clients of a web server."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options of this workload."""
     parser.add_argument("--only", nargs="+", choices=HOSTS, default=HOSTS, metavar="HOST", help="%(choices)s")
 
 
 async def stress(options: argparse.Namespace, folder: Path) -> None:
-    """Tries each host, two at a time."""
+    """Test each selected host, two at a time. Raise CheckError if any of them fails."""
     shown = set(re.findall(r"^\$ (.*)", GUIDE.read_text(encoding="utf-8"), re.MULTILINE))
     if not shown or not shown <= set(HOSTS.values()):
         raise CheckError(f"{GUIDE} shows {shown}; expected some of {list(HOSTS.values())}")
-    turns = asyncio.Semaphore(2)
+    slots = asyncio.Semaphore(2)
     failed: list[str] = []
 
     async def report(host: str) -> None:
-        async with turns:
+        async with slots:
             try:
                 result = await try_host(host, folder / host)
             except CheckError as error:
@@ -85,32 +84,34 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
 
     await asyncio.gather(*map(report, options.only))
     if failed:
-        raise CheckError(f"to repeat what has failed: tools/dev hosts --only {' '.join(failed)}")
+        raise CheckError(f"to rerun the failed hosts: tools/dev hosts --only {' '.join(failed)}")
 
 
 async def try_host(host: str, folder: Path) -> str:
-    """Kills the leader under one host. Returns a summary, or raises CheckError."""
+    """Run one host and kill the leader while it makes calls. Return a summary, or raise CheckError."""
     (folder / "queue").mkdir(parents=True)
     (path := folder / "records").touch()
 
     def check_log() -> None:
         for line in (folder / "host.log").read_text(encoding="utf-8").splitlines():
-            if COMPLAINT.search(line) and not HARMLESS.search(line):
-                raise CheckError(f"its log has {line!r}")
+            if LOG_PROBLEM.search(line) and not HARMLESS.search(line):
+                raise CheckError(f"the host's log contains {line!r}")
 
     async def until(what: str, condition: Callable[[Records], object]) -> None:
-        async for _ in polls(lambda: f"waited in vain for {what}; the open calls are {Records(path).open}"):
+        async for _ in polls(lambda: f"timed out waiting for {what}; in flight: {Records(path).in_flight}"):
             check_log()
             if condition(Records(path)):
                 return
 
     def has_stuck_call(records: Records) -> bool:
-        return any(line["call"] != "timeout" and line["at"] < time.monotonic() - 0.3 for line in records.open)
+        return any(
+            line["call"] != "timeout" and line["at"] < time.monotonic() - 0.3 for line in records.in_flight
+        )
 
     async with Nodes("hosts", folder) as nodes:
         for name in "abc":
             await nodes.start(name, {}, expected_cluster_size=3)
-        seeds = " ".join(nodes.addresses).replace("127.0.0.1", "localhost")  # a lookup needs a further thread
+        seeds = " ".join(nodes.addresses).replace("127.0.0.1", "localhost")  # resolving needs an extra thread
         (folder / "seeds").write_text(seeds, encoding="utf-8")
         client = connect(nodes.addresses, cluster=host)
         async with client, client.lease("taken", duration=60, timeout=60):
@@ -118,13 +119,13 @@ async def try_host(host: str, folder: Path) -> str:
                 await until("visits", lambda records: records.visits(since=0) >= VISITS)
                 await client.wait_ready()
                 leader = str(client.leader_id)
-                nodes.running[leader].signal(signal.SIGSTOP)  # so it dies with unanswered calls
+                nodes.running[leader].signal(signal.SIGSTOP)  # so that it dies with calls in flight
                 await until("a call that waits for the leader", has_stuck_call)
                 killed = time.monotonic()
                 await nodes.end([leader])
                 await until("visits after the kill", lambda records: records.visits(since=killed) >= VISITS)
                 (folder / "stop").touch()
-                await until("the last calls", lambda records: not records.open)
+                await until("the last calls", lambda records: not records.in_flight)
             notes = await client.ref("notes/all", Notes).ask(Read(), timeout=20)
     check_log()
     records = Records(path)
@@ -135,7 +136,10 @@ async def try_host(host: str, folder: Path) -> str:
 
 @asynccontextmanager
 async def running(command: str, folder: Path) -> AsyncIterator[None]:
-    """Runs a host, and sends requests to it if it is a web server. The block ends with the file `stop`."""
+    """Run a host for the duration of the block, and send it requests if it is a web server.
+
+    The block must create the file `stop`, which tells the host and its callers to finish.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener, (folder / "host.log").open("ab") as log:
         port = listener.getsockname()[1]
         settings = {
@@ -159,16 +163,16 @@ async def running(command: str, folder: Path) -> AsyncIterator[None]:
             if "mysite" in command:
                 process.terminate()
             if await process.wait() != 0:
-                raise CheckError(f"it has ended with status {process.returncode}")
+                raise CheckError(f"the host exited with status {process.returncode}")
     except TimeoutError:
-        raise CheckError("it does not end") from None
+        raise CheckError("the host did not exit") from None
     finally:
         await Child(process).kill()
         await asyncio.gather(*callers, return_exceptions=True)
 
 
 async def request(port: int, folder: Path) -> None:
-    """Sends one request after the other."""
+    """Send HTTP requests one at a time until the file `stop` exists."""
     while not (folder / "stop").exists():
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET / HTTP/1.0\r\n\r\n")

@@ -8,7 +8,7 @@ from stress.hosts import calls
 
 def in_pool(method: str) -> None:
     while not calls.is_over():
-        with multiprocessing.get_context(method).Pool(2) as pool:  # its end kills the workers
+        with multiprocessing.get_context(method).Pool(2) as pool:  # exiting kills the workers
             pool.starmap(calls.visit, [()] * 4)
 
 

@@ -1,4 +1,4 @@
-"""A Django project. Its view uses the database after each call, which Django refuses in an event loop."""
+"""A Django project whose view queries the database after each call, which Django refuses in an event loop."""
 
 import sys
 import time

@@ -1,1 +1,1 @@
-"""The workload `transfers`: replicated actors move money while the members change and nodes fail."""
+"""The workload `transfers`: replicated actors move money while the membership changes and nodes fail."""

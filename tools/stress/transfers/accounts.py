@@ -1,4 +1,4 @@
-"""Accounts that count each step of a transfer, and the job that charges it."""
+"""Bank accounts that count each step of a transfer, and the job that charges for a transfer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ACCOUNTS: Final = 1000
 OPENING_BALANCE: Final = 100
 
 FAILING_CHARGES: Final = 0.02
-"""The share of attempts that fail, so that a worker must repeat them."""
+"""The fraction of `Charge` attempts that fail on purpose, so that workers must retry."""
 
 type Statement = tuple[int, dict[tuple[str, int], int]]
 """The balance of an account, and how often each step of each transfer has happened there."""
@@ -34,8 +34,10 @@ type Statement = tuple[int, dict[tuple[str, int], int]]
 
 @dataclass(frozen=True)
 class Transfer(Request[bool]):
-    """Moves money, enqueues a charge, and starts a timer of `delay` seconds. False if the balance is too
-    low."""
+    """A request to move money, enqueue a `Charge` and start a timer of `delay` seconds.
+
+    The reply is False, and nothing happens, if the source's balance is too low.
+    """
 
     number: int
     source: int
@@ -71,15 +73,15 @@ type Message = Transfer | Credit | Ring | Done[Charge] | Audit
 
 
 async def charge(path: Path, job: Charge, ctx: JobContext) -> None:
-    """Appends the number of the transfer to a file, with the id of the job."""
+    """Handle a `Charge` by appending the transfer's number and the job's id to a file. Fail occasionally."""
     if random.random() < FAILING_CHARGES:
-        raise ConnectionError("a planned failure")
+        raise ConnectionError("a deliberate failure")
     with path.open("a", encoding="ascii") as file:
         file.write(f"{job.number} {ctx.id}\n")
 
 
 class Auditor(Actor[None]):
-    """Replies with the statements of all accounts, as its own node stores them."""
+    """An actor that replies with the statements of all accounts, read from its own node's replica."""
 
     def __init__(self, node: DistributedActorSystem) -> None:
         self._node = node
@@ -90,7 +92,7 @@ class Auditor(Actor[None]):
 
 
 def account_class(version: int) -> type[ReplicatedActor[Message]]:
-    """The accounts of one version of the program. Each version has another name for the balance."""
+    """Return the account class of an application version. Each version renames the balance attribute."""
     balance = f"balance_{version}"
 
     class Account(ReplicatedActor[Message]):
@@ -100,7 +102,10 @@ def account_class(version: int) -> type[ReplicatedActor[Message]]:
 
         @staticmethod
         def migrate(stored: dict[str, Any]) -> dict[str, Any]:
-            """Knows only earlier versions. So a leader must hand over if a later one has written an account."""
+            """Rename the balance of an earlier version.
+
+            An account written by a later version stays unreadable, which forces a leadership transfer.
+            """
             earlier = {f"balance_{each}" for each in range(version)}
             return {balance if name in earlier else name: value for name, value in stored.items()}
 
@@ -117,7 +122,8 @@ def account_class(version: int) -> type[ReplicatedActor[Message]]:
                 case Credit(number, amount):
                     self._book("credit", number, amount)
                 case Ring(number, due):
-                    self._book("timer" if ctx.time >= due - 1e-6 else "early timer", number, 0)  # for rounding
+                    # The tolerance allows for floating-point rounding.
+                    self._book("timer" if ctx.time >= due - 1e-6 else "early timer", number, 0)
                 case Done(job):
                     self._book("receipt", job.number, 0)
                 case Audit():

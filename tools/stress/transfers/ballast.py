@@ -18,7 +18,7 @@ ROW_BYTES: Final = 2048
 FILLS_IN_FLIGHT: Final = 8
 
 REWRITE_SECONDS: Final = 8.0
-"""The time in which the client rewrites as many bytes as the limit, which forces about two snapshots."""
+"""How long the client takes to rewrite as many bytes as the memory limit, which forces about two snapshots."""
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Rewrite(Request[int]):
 
 
 class Crate(ReplicatedActor[Rewrite]):
-    """A table whose contents follow from the actor's key and generation. Generation 0 is empty."""
+    """An actor whose table rows are derived from its key and generation. Generation 0 has no rows."""
 
     def __init__(self) -> None:
         self.generation = 0
@@ -50,7 +50,7 @@ def _rows_of(key: str, generation: int) -> dict[int, bytes]:
 
 
 class Ballast:
-    """The client of the crates, for members whose `max_store_size` is `limit` bytes."""
+    """A client that fills and rewrites `Crate` actors, on members whose `max_store_size` is `limit` bytes."""
 
     def __init__(self, client: Client, limit: int) -> None:
         self._client = client

@@ -1,4 +1,4 @@
-"""`Bank` makes the transfers through a client that never fails, and audits the accounts."""
+"""`Bank` makes transfers through a client that is never killed, and audits the accounts."""
 
 from __future__ import annotations
 
@@ -16,32 +16,34 @@ from stress.transfers.books import Books
 from stress.transfers.checks import Lines
 
 LANES: Final = 20
-"""Each has one transfer in flight."""
+"""The number of concurrent tasks that make transfers. Each has at most one transfer in flight."""
 
 DELAY_SECONDS_MAX: Final = 4.0
-"""The timer delay. It outlasts most faults, so that many timers are pending during each."""
+"""The longest timer delay. It outlasts most faults, so that many timers are pending during each fault."""
 
 ASK_SECONDS: Final = 30.0
 SETTLE_SECONDS: Final = 120.0
-"""After the last transfer, all messages, timers and jobs must have ended within this time."""
+"""The time allowed after the last transfer for all messages, timers and jobs to finish."""
 
 
 class Bank:
     def __init__(self, client: Client, folder: Path, seed: int) -> None:
         self.books = Books()
         self.charges: list[str] = []
-        """The lines that the workers of all nodes have written."""
+        """One line for each successful attempt of a `Charge` job, from the workers of all nodes."""
         self.unreadable = 0
-        """How many transfers an old version has refused during a deploy."""
+        """The number of transfers that an old version refused during a deploy."""
         self.is_stopping = False
         self._client = client
         self._charge_lines = Lines(folder, "*.charges")
         self._rng = Random(f"transfers {seed}")
         self._latest = -1
-        """The highest number of a transfer that was answered."""
+        """The highest transfer number that has received a reply."""
 
     async def run(self, rate: float) -> None:
-        """Makes at most about `rate` transfers a second, until `is_stopping`. Raises any unexpected error."""
+        """Make up to about `rate` transfers a second until `is_stopping` is set. Unexpected errors
+        propagate.
+        """
         await asyncio.gather(*(self._lane(rate / LANES) for _ in range(LANES)))
 
     async def _lane(self, rate: float) -> None:
@@ -57,7 +59,7 @@ class Bank:
             except ActorFailedError as error:
                 if error.error_type != "UnreadableState":
                     raise
-                answers[each] = False  # the old leader had no current voter to hand over to (REPLICA-10)
+                answers[each] = False  # no upgraded voter could take over as leader (REPLICA-10)
                 self.unreadable += 1
             except EXPECTED as error:
                 if error.effect == "no":
@@ -65,19 +67,19 @@ class Bank:
             await asyncio.sleep(rng.uniform(0, 2 / rate))
 
     async def progress(self) -> None:
-        """Waits until a new transfer is answered."""
+        """Wait until a transfer that starts after this call gets a reply."""
         first = len(self.books.answers)
         async for _ in polls(lambda: "a majority of the members is alive, but no transfer succeeds"):
             if self._latest >= first:
                 return
 
     async def audit(self, read: Callable[[], Awaitable[list[Statement]]]) -> None:
-        """Waits until the statements match the books. Raises CheckError if they do not in time."""
+        """Wait until the statements from `read` match the books. Raise CheckError after `SETTLE_SECONDS`."""
         deadline = time.monotonic() + SETTLE_SECONDS
         while True:
             try:
                 statements = await read()
-            except NotSentError as error:  # a node that has just restarted is dialled after a pause
+            except NotSentError as error:  # reconnecting to a restarted node takes a moment
                 found = [str(error)]
             else:
                 self.charges += (line for _, line in self._charge_lines.read())

@@ -1,4 +1,4 @@
-"""`Books` compares what the clients were told with what the accounts and the workers have recorded."""
+"""`Books` compares the replies that clients received with what the accounts and the workers recorded."""
 
 from __future__ import annotations
 
@@ -9,16 +9,20 @@ from stress.transfers.accounts import OPENING_BALANCE, Statement, Transfer
 
 
 class Books:
-    """The transfers of all clients."""
+    """The clients' record of every transfer and its outcome."""
 
     def __init__(self) -> None:
         self.answers: dict[Transfer, bool | None] = {}
-        """Whether each transfer has taken effect; None if its client does not know."""
+        """Whether each transfer took effect, or None if its outcome is unknown."""
 
     def differences(self, statements: Sequence[Statement], charges: Iterable[str]) -> list[str]:
-        """What is wrong or has not happened yet. Takes each account's statement, and the lines of charges."""
+        """Describe each effect of a transfer that is wrong or has yet to happen.
+
+        `statements` has one entry for each account, and `charges` holds the lines that the workers wrote.
+        """
         found: list[str] = []
-        total, opening = sum(balance for balance, _ in statements), OPENING_BALANCE * len(statements)
+        total = sum(balance for balance, _ in statements)
+        opening = OPENING_BALANCE * len(statements)
         if total != opening:
             found.append(f"the total is {total:,}; expected {opening:,}")
         done = [
@@ -26,10 +30,10 @@ class Books:
             for each, answer in self.answers.items()
             if answer or (answer is None and ("debit", each.number) in statements[each.source][1])
         ]
-        return found + _of_accounts(done, statements) + _of_charges(done, charges)
+        return found + _account_differences(done, statements) + _charge_differences(done, charges)
 
 
-def _of_accounts(done: Iterable[Transfer], statements: Sequence[Statement]) -> list[str]:
+def _account_differences(done: Iterable[Transfer], statements: Sequence[Statement]) -> list[str]:
     balances = [OPENING_BALANCE] * len(statements)
     expected = [Counter[tuple[str, int]]() for _ in statements]
     for each in done:
@@ -49,7 +53,7 @@ def _of_accounts(done: Iterable[Transfer], statements: Sequence[Statement]) -> l
     return found
 
 
-def _of_charges(done: Iterable[Transfer], charges: Iterable[str]) -> list[str]:
+def _charge_differences(done: Iterable[Transfer], charges: Iterable[str]) -> list[str]:
     ids: defaultdict[int, set[str]] = defaultdict(set)
     for number, job in map(str.split, charges):
         ids[int(number)].add(job)

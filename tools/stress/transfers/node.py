@@ -26,23 +26,24 @@ from stress.transfers.accounts import Auditor, Charge, account_class, charge
 from stress.transfers.ballast import Crate
 
 CLIENTS: Final = 2
-"""On each node."""
+"""The number of key-value clients on each node."""
 
 PAUSE_SECONDS: Final = (0.0, 0.1)
-"""Between two operations of a client."""
+"""The range of the random pause between two operations of a client."""
 
 KEY_SECONDS: Final = 2.0
-"""So long the clients of all nodes use the same keys. The check of a key with a long history takes long."""
+"""How long all clients use one set of keys. A key with a long history would be slow to check."""
 
 ASK_SECONDS: Final = 10.0
-"""Longer than an election. A client gives up only while no majority is alive."""
+"""The timeout of an operation. It outlasts an election, so a client gives up only without a quorum."""
 
 
 class Journal:
-    """The state of the apply callback: the number of its commands, and a checksum of all in their order.
+    """The apply callback's state: a count of its commands, and a running checksum over them.
 
-    Each line of the file has both and the command, or `restored`. It survives SIGKILL, because it is written at
-    once. If two nodes have the same checksum at one number, they were given the same commands up to there.
+    Each line of the file holds the count, the checksum, and either the command or `restored`. Lines are written
+    at once, so they survive SIGKILL. Two nodes with equal checksums at one count have applied the same
+    commands.
     """
 
     STATE: Final = struct.Struct(">QI")
@@ -71,7 +72,9 @@ class Get(Query[Any]):
 
 
 class Key(ReplicatedActor[dict[str, Any] | Get]):
-    """One key with the operations of `$kv`, so that the suite's checker understands its history."""
+    """An actor that stores one key. It accepts the operations of `$kv`, which the suite's checker
+    understands.
+    """
 
     def __init__(self) -> None:
         self.state = KeyValue().snapshot()
@@ -87,25 +90,25 @@ class Key(ReplicatedActor[dict[str, Any] | Get]):
 
 
 def id_of(operation: Operation) -> str:
-    """The same for both lines of an operation."""
+    """Return the id that links an operation's two lines in the history file."""
     return f"{operation.client}@{operation.called!r}"
 
 
 class Clients:
-    """Clients that send one operation after the other.
+    """The key-value clients of one node. Each sends one operation at a time, and records it in a history file.
 
-    Each operation has a line in the file before it begins, with an unknown outcome, and another one when it has
-    ended. So the outcome stays unknown if the node is killed.
+    An operation is written once before it starts, with an unknown outcome, and again when it finishes. Its
+    outcome therefore stays unknown if the node is killed.
     """
 
     def __init__(self, system: DistributedActorSystem, files: str, first: int) -> None:
-        """`first` is the number of the first client. No other process has clients with these numbers."""
+        """Create clients numbered from `first`. The caller keeps the numbers unique across processes."""
         self._system = system
         self._file = Path(f"{files}.history").open("x", buffering=1, encoding="utf-8")  # noqa: SIM115
         self._acknowledged = Path(f"{files}.acknowledged").open("x", buffering=1, encoding="ascii")  # noqa: SIM115
         self._numbers = range(first, first + CLIENTS)
-        self.is_ending = False
-        """Set it to end them after their next operation."""
+        self.is_stopping = False
+        """Set this to stop each client after its current operation."""
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -114,9 +117,11 @@ class Clients:
                 group.create_task(self._run(number, Random(number)))
 
     async def _append(self) -> None:
-        """While this node leads, it appends commands for the apply callback between the batches."""
+        """Append commands for the apply callback while this node leads, so that they mix with the actors'
+        batches.
+        """
         numbers = itertools.count()
-        while not self.is_ending:
+        while not self.is_stopping:
             command = f"{self._numbers[0]}-{next(numbers)}"
             try:
                 if self._system.is_leader and await self._system.append_command(command):
@@ -127,7 +132,7 @@ class Clients:
 
     async def _run(self, number: int, rng: Random) -> None:
         plan = Plan(rng, lambda: _choose_key(rng))
-        while not self.is_ending:
+        while not self.is_stopping:
             op, key, argument = plan.next(number)
             operation = Operation(number, op, key, argument, time.monotonic(), None, "unknown")
             operation.node = str(self._system.node_id)
@@ -138,7 +143,7 @@ class Clients:
             await asyncio.sleep(rng.uniform(*PAUSE_SECONDS))
 
     async def _complete(self, operation: Operation) -> None:
-        """Asks, and notes the outcome. An error that must not occur becomes its value."""
+        """Send an operation and record its outcome in place. An unexpected error is stored as its value."""
         key = self._system.ref(f"key/{operation.key}", Key)
         message = (
             Get() if operation.op == "get" else request_of(operation.op, operation.key, operation.argument)
@@ -158,13 +163,13 @@ class Clients:
 
 
 def _choose_key(rng: Random) -> tuple[str, str]:
-    """The kind and the name of a key that all nodes use now."""
+    """Return the kind and name of a random key from the set that all nodes currently use."""
     kind = rng.choice(tuple(MIXES))
     return kind, f"{kind}-{time.monotonic() // KEY_SECONDS:.0f}"
 
 
 def _resident_bytes() -> int:
-    """The resident memory of this process; 0 on other systems than Linux."""
+    """Return this process's resident memory in bytes, or 0 on a system other than Linux."""
     path = Path("/proc/self/statm")
     return int(path.read_text(encoding="ascii").split()[1]) * os.sysconf("SC_PAGE_SIZE") if path.exists() else 0
 
@@ -173,7 +178,10 @@ def _resident_bytes() -> int:
 async def serve(
     system: DistributedActorSystem, files: str, first_client: int, version: int
 ) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Runs the node and its clients. `files` is the path of their files, without a suffix."""
+    """Run the node and its clients, and yield a function that returns the node's status report.
+
+    `files` is the path prefix of the files that they write.
+    """
     journal = Journal(Path(f"{files}.journal"))
     system.set_apply_callback(journal.apply)
     system.set_snapshot_callbacks(journal.save, journal.restore)
@@ -186,7 +194,7 @@ async def serve(
 
     def report() -> dict[str, Any]:
         members = system.members
-        # A node counts as connected to itself only if the configuration names its present store id.
+        # A node counts as connected to itself only if the configuration names its current storage id.
         own = [
             each.storage_id.hex() for each in members if each.node_id == system.node_id and each.is_connected
         ]
@@ -208,5 +216,5 @@ async def serve(
     async with system:
         working = asyncio.create_task(clients.run())
         yield report
-    clients.is_ending = True
+    clients.is_stopping = True
     await working

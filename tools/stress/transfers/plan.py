@@ -1,6 +1,6 @@
-"""The plan: which members change and which nodes fail in each round. Pure.
+"""Fault plans, which say how the membership changes and which nodes fail in each round. Pure.
 
-The same seed always gives the same plan, and the first rounds do not depend on how many follow.
+A seed always gives the same plan, and its first rounds do not depend on how many follow.
 """
 
 from __future__ import annotations
@@ -13,52 +13,54 @@ from typing import NamedTuple
 
 NAMES = ("n1", "n2", "n3", "n4", "n5", "n6")
 FIRST = frozenset(NAMES[:3])
-"""The nodes that form the cluster."""
+"""The founding members of the cluster."""
 
 VOTERS_MAX = 5
 
 
 class Fault(StrEnum):
-    """How nodes fail for some time."""
+    """A way in which nodes fail temporarily."""
 
     KILL = "kill"
     SHUT_DOWN = "shut down"
     PAUSE = "pause"
-    """SIGSTOP, then SIGCONT."""
+    """The processes are suspended with SIGSTOP, and later resumed with SIGCONT."""
     CUT_OFF = "cut off"
-    """What they send, and what others send to them, arrives only afterwards."""
+    """Frames to and from the nodes are held back until the fault ends."""
     MUTE = "mute"
-    """What they send arrives only afterwards."""
+    """Frames from the nodes are held back until the fault ends."""
     DEAFEN = "deafen"
-    """What others send to them arrives only afterwards."""
+    """Frames to the nodes are held back until the fault ends."""
     SLOW_DISK = "slow the disk of"
 
 
 class Round(NamedTuple):
-    """One change of the members, during which nodes fail. Afterwards all members run."""
+    """One membership change, and the fault that happens during it. All members run again when the
+    round ends.
+    """
 
     voters: frozenset[str]
-    """After the round, as `learners`."""
+    """The voters at the end of the round. `learners` likewise lists the learners."""
     learners: frozenset[str] = frozenset()
     add: frozenset[str] = frozenset()
-    """The arguments of `change_members`, as `learn` and `remove`."""
+    """The nodes that `change_members` adds as voters. `learn` and `remove` are its other arguments."""
     learn: frozenset[str] = frozenset()
     remove: frozenset[str] = frozenset()
     wiped: frozenset[str] = frozenset()
-    """Nodes that lose their disks before the change. Those that are to be removed do not come back."""
+    """The nodes that lose their disks before the change. Any of them that is also in `remove` stays down."""
     leader: str | None = None
-    """The voter that gets the leadership meanwhile."""
+    """The voter to which leadership is transferred during the change, if any."""
     fault: Fault = Fault.KILL
     down: frozenset[str] = frozenset()
     """The nodes that fail during the change."""
     after: float = 0.0
-    """Seconds from the beginning of the change to the fault."""
+    """The delay in seconds between the start of the change and the fault."""
     lasts: float = 0.0
-    """The shortest duration of the fault, in seconds."""
+    """The minimum duration of the fault, in seconds."""
     has_majority: bool = True
-    """Commands must succeed meanwhile: the others are a majority of the old and of the new voters."""
+    """Whether a majority of both the old and the new voters survives, so that commands must keep succeeding."""
     deploys: bool = False
-    """Afterwards, one member after the other gets a new version of the accounts."""
+    """Whether the round ends with a rolling deploy of a new version of the accounts."""
 
     def __str__(self) -> str:
         parts = {
@@ -66,7 +68,7 @@ class Round(NamedTuple):
             "add": self.add,
             "learners": self.learn,
             "remove": self.remove,
-            "let lead": {self.leader} if self.leader is not None else (),
+            "transfer leadership to": {self.leader} if self.leader is not None else (),
             self.fault: self.down,
         }
         text = "; ".join(f"{what} {' '.join(sorted(names))}" for what, names in parts.items() if names)
@@ -76,20 +78,24 @@ class Round(NamedTuple):
 
 
 def draw_plan(seed: int, *, has_disks: bool = True) -> Iterator[Round]:
-    """Yields rounds without end. Without disks, there is no deploy, and no majority dies: its data would
-    be lost."""
+    """Yield an endless series of random rounds.
+
+    Without disks, the plan has no deploys and never stops a majority, because the cluster would lose its data.
+    """
     rng = Random(seed)
-    voters, learners = FIRST, frozenset[str]()
+    voters = FIRST
+    learners = frozenset[str]()
     for _ in count():
         drawn = _draw(rng, voters, learners)
         if not has_disks and not drawn.has_majority and drawn.fault in (Fault.KILL, Fault.SHUT_DOWN):
             drawn = drawn._replace(down=frozenset(), has_majority=True)
         yield drawn._replace(deploys=has_disks and rng.random() < 0.25)
-        voters, learners = drawn.voters, drawn.learners
+        voters = drawn.voters
+        learners = drawn.learners
 
 
 def rolling_restart() -> Iterator[Round]:
-    """Yields rounds without end. Each shuts the leader down and starts it again."""
+    """Yield endless rounds that each make a member the leader, shut it down gracefully, and restart it."""
     for name in cycle(sorted(FIRST)):
         yield Round(FIRST, leader=name, fault=Fault.SHUT_DOWN, down=frozenset({name}), after=1.0)
 
@@ -111,13 +117,13 @@ def kills_and_replacements(seed: int) -> Iterator[Round]:
 
 def _draw(rng: Random, before: frozenset[str], learned: frozenset[str]) -> Round:
     voters, learners = _new_roles(rng, before, learned)
-    wiped = _some(rng, NAMES, 0.15)
+    wiped = _random_subset(rng, NAMES, 0.15)
     if not _is_majority(before - wiped, before):
         wiped -= before
     remove = (before | learned) - voters - learners
     running = (before | learned | voters | learners) - (wiped & remove)
-    down = running if rng.random() < 0.2 else _some(rng, running, 0.3)
-    heirs = sorted(voters & before - wiped)
+    down = running if rng.random() < 0.2 else _random_subset(rng, running, 0.3)
+    successors = sorted(voters & before - wiped)
     return Round(
         voters,
         learners,
@@ -125,7 +131,7 @@ def _draw(rng: Random, before: frozenset[str], learned: frozenset[str]) -> Round
         learn=learners - (learned - wiped),
         remove=remove,
         wiped=wiped,
-        leader=rng.choice(heirs) if heirs and rng.random() < 0.3 else None,
+        leader=rng.choice(successors) if successors and rng.random() < 0.3 else None,
         down=down,
         fault=rng.choice((Fault.KILL, *Fault)),
         after=rng.uniform(0, 0.6),
@@ -137,7 +143,7 @@ def _draw(rng: Random, before: frozenset[str], learned: frozenset[str]) -> Round
 def _new_roles(
     rng: Random, voters: frozenset[str], learners: frozenset[str]
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """The voters and learners after up to three nodes have got another role, or none."""
+    """Return the new voters and learners after giving up to three random nodes a random role, or none."""
     while True:
         moved = frozenset(rng.sample(NAMES, rng.choice((0, 1, 1, 2, 3))))
         roles = {name: rng.choice(("voter", "voter", "learner", "none")) for name in sorted(moved)}
@@ -147,8 +153,8 @@ def _new_roles(
             return new_voters, learners - moved | of_role["learner"]
 
 
-def _some(rng: Random, names: Iterable[str], share: float) -> frozenset[str]:
-    return frozenset(name for name in sorted(names) if rng.random() < share)
+def _random_subset(rng: Random, names: Iterable[str], probability: float) -> frozenset[str]:
+    return frozenset(name for name in sorted(names) if rng.random() < probability)
 
 
 def _is_majority(part: frozenset[str], whole: frozenset[str]) -> bool:

@@ -1,24 +1,24 @@
-"""Replicated actors move money between 1,000 accounts, while the members change and nodes fail.
+"""Replicated actors move money between 1,000 accounts while the membership changes and nodes fail.
 
-A transfer comes from a client. It sends the money to another account, starts a timer, and enqueues a
-job that charges. More clients run on each member, and on a non-member node: they use registers,
-counters and texts. The leader also appends commands for the apply callback.
+A client requests each transfer, which sends money to another account, starts a timer, and enqueues a job.
+Further clients, on each member and on a non-member node, operate on registers, counters and strings. The
+leader also appends commands for the apply callback.
 
-Each node is a process with a disk, or with `--memory` without one. A round adds, removes and replaces voters
-and learners, deletes disks, and transfers the leadership. Meanwhile some nodes fail, or all: they are killed,
-suspended or cut off, frames from them or to them are late, or their disks are slow. Some rounds then deploy a
+Each node is a process with a data directory, or without one if you pass `--memory`. A round adds, removes and
+replaces voters and learners, wipes disks, and transfers leadership. Meanwhile, some or all nodes are killed,
+suspended or partitioned, or have their frames delayed or their disks slowed. Some rounds end by deploying a
 version that renames an attribute. The test fails if
 
-- the total of the accounts changes, or a member has balances that do not match the transfers;
+- the sum of the balances changes, or a member's balances do not match the transfers;
 - an acknowledged transfer is lost, or a refused one takes effect;
 - money arrives twice, or a timer fires twice, early or never;
 - a job never runs, its attempts have different ids, or its account does not get exactly one `Done`;
-- no order of the other clients' operations explains all that they saw (linearizability);
-- an acknowledged command is lost or was applied twice, or callbacks got different commands or another order;
-- a message fails (but see REPLICA-10), or a client does not succeed although a majority is alive;
-- a change does not succeed when all nodes run again, or the members disagree about their roles;
-- before the first fault, a member is considered dead or the leader changes;
-- the memory or the number of tasks grows on the node that never fails.
+- the history of the other clients is not linearizable;
+- an acknowledged command is lost or applied twice, or two callbacks see different sequences of commands;
+- a message fails (except under REPLICA-10), or a client makes no progress although a majority is alive;
+- a membership change fails even after all nodes are back, or the members disagree about their roles;
+- a member is considered dead, or the leader changes, before the first fault;
+- the one node that never fails leaks memory or tasks.
 
 With `--store-limit`, three members hold ten times as much data as fits in their memory limit, and a client
 keeps checking and rewriting it. The rounds only kill and replace members. After each round, every member takes
@@ -54,23 +54,26 @@ from stress.transfers.node import CLIENTS
 from stress.transfers.plan import FIRST, NAMES, Fault, Round, draw_plan, kills_and_replacements, rolling_restart
 
 OUTSIDER = "outsider"
-"""A node that is not a member, and has clients."""
+"""The name of a non-member node that runs clients and never fails."""
 
 CALM_SECONDS = 5.0
-"""The clients work for so long before the first fault. The members take several snapshots meanwhile."""
+"""How long the clients run before the first fault. The members take several snapshots in that time."""
 
 RATE = 100.0
-"""Transfers a second, at most."""
+"""The maximum number of transfers a second."""
 
 CHANGE_SECONDS = 10.0
-"""For one attempt to change the members."""
+"""The timeout of one attempt at a membership change."""
 
 CHECK_SECONDS = 120.0
-"""For the check of the whole history."""
+"""The time limit for checking that the whole history is linearizable."""
 
 
 class Cluster:
-    """Nodes behind proxies, which go through a plan round by round. Each keeps its seeds, as a machine does."""
+    """Node processes behind proxies, which run a fault plan round by round.
+
+    Each node keeps its original seeds across restarts, as a real machine would.
+    """
 
     def __init__(self, nodes: Nodes, network: Network, *, has_disks: bool, store_limit: int | None) -> None:
         self.store_limit = store_limit
@@ -85,32 +88,32 @@ class Cluster:
         self._seeds: dict[str, list[str]] = {}
         self._started = 0
         self._clients: dict[str, int] = {}
-        """The first client of the latest process of each node."""
+        """The number of the first client in each node's latest process."""
 
     @property
     def addresses(self) -> list[str]:
-        """The proxies of the running nodes."""
+        """The proxy addresses of the running nodes."""
         return [self._proxies[name] for name in self._nodes.running]
 
     @property
     def seeds(self) -> list[str]:
-        """The proxies of all nodes that can be members."""
+        """The proxy addresses of all nodes that can become members."""
         return [self._proxies[name] for name in NAMES]
 
     async def form(self) -> None:
-        """Starts the proxies and the first nodes, and waits until their clients succeed."""
+        """Start the proxies and the first nodes, and wait until their clients make progress."""
         for name in (*NAMES, OUTSIDER):
             self._proxies[name] = await self._network.listen(name)
-        for name in (*sorted(FIRST), OUTSIDER):  # one after the other, because each needs the others' addresses
+        for name in (*sorted(FIRST), OUTSIDER):  # in order, because earlier nodes are the seeds
             await self._start(name)
-        await self._progress(FIRST)
+        await self._wait_for_progress(FIRST)
 
     async def round(
         self, planned: Round, operator: DistributedActorSystem, bank: Bank
     ) -> tuple[list[Operation], float]:
-        """Returns the operations that have ended, and the longest pause in seconds while a majority was alive.
+        """Run one round, using `operator` to change the membership. Raise CheckError if a check fails.
 
-        `operator` changes the members. Raises CheckError.
+        Return the operations that finished, and the longest pause in seconds while a majority was alive.
         """
         began = time.monotonic()
         members = planned.voters | planned.learners
@@ -129,20 +132,20 @@ class Cluster:
             transfer = retry(lambda: operator.transfer_leadership(planned.leader))
             changes.append(asyncio.ensure_future(transfer))
         await asyncio.sleep(planned.after)
-        async with self._failing(planned.down, planned.fault):
+        async with self._inject_fault(planned.down, planned.fault):
             await asyncio.sleep(planned.lasts)
             if planned.has_majority:
-                await self._progress((self.members & members) - planned.wiped - planned.down)
+                await self._wait_for_progress((self.members & members) - planned.wiped - planned.down)
                 await bank.progress()
         if not planned.has_majority:
             began = time.monotonic()
         await asyncio.gather(*changes)
-        await retry(change)  # a node that had stored nothing yet came back as another server (STORE-20)
+        await retry(change)  # a node with no data yet restarts with a new storage id (STORE-20)
         self.members = members
-        await self._progress(members)
+        await self._wait_for_progress(members)
         await bank.progress()
         done = self.history.take_ended()
-        await self._compare(planned)
+        await self._wait_for_agreement(planned)
         await self._end(planned.remove)
         if planned.deploys:
             await self._deploy(planned, operator, bank)
@@ -178,8 +181,11 @@ class Cluster:
         return {name: await self._nodes.report(name) for name in sorted(self.members)}
 
     async def _deploy(self, planned: Round, operator: DistributedActorSystem, bank: Bank) -> None:
-        """The first voter with the new version leads for a while, and then one with the old version. So old
-        code meets accounts that new code has written."""
+        """Restart each member with the next application version.
+
+        The first upgraded voter leads for a while, and then a voter on the old version does, so that old code
+        meets accounts that new code has written.
+        """
         self.version += 1
         first, *others = sorted(planned.voters)
         await self._restart(first)
@@ -188,12 +194,12 @@ class Cluster:
             await bank.progress()
         for name in (*others, *sorted(planned.learners)):
             await self._restart(name)
-        await self._compare(planned)
+        await self._wait_for_agreement(planned)
 
     async def _restart(self, name: str) -> None:
         await self._end(frozenset({name}), gracefully=True)
         await self._start(name)
-        await self._progress([name])
+        await self._wait_for_progress([name])
 
     async def _start_all(self, names: Iterable[str]) -> None:
         await asyncio.gather(*(self._start(name) for name in sorted(names) if name not in self._nodes.running))
@@ -224,8 +230,8 @@ class Cluster:
         await self._nodes.end(names, gracefully=gracefully)
 
     @contextlib.asynccontextmanager
-    async def _failing(self, names: frozenset[str], fault: Fault) -> AsyncIterator[None]:
-        """Lets these nodes fail until the block ends."""
+    async def _inject_fault(self, names: frozenset[str], fault: Fault) -> AsyncIterator[None]:
+        """Inject a fault into the named nodes for the duration of the block."""
         match fault:
             case Fault.KILL | Fault.SHUT_DOWN:
                 await self._end(names, gracefully=fault is Fault.SHUT_DOWN)
@@ -242,7 +248,7 @@ class Cluster:
                 for name in names:
                     await self._nodes.report(name)
             case _:
-                # TCP sends again what was lost, so it is only late.
+                # TCP retransmits lost segments, so a partition only delays frames.
                 late = [faults.Fault(faults.Hold(), source=name) for name in names if fault is not Fault.DEAFEN]
                 late += [faults.Fault(faults.Hold(), target=name) for name in names if fault is not Fault.MUTE]
                 for each in late:
@@ -255,11 +261,13 @@ class Cluster:
         for name in names:
             self._nodes.running[name].signal(number)
 
-    async def _progress(self, names: Iterable[str]) -> None:
-        """Waits until a new operation of each client has succeeded, on these nodes and on the outsider."""
+    async def _wait_for_progress(self, names: Iterable[str]) -> None:
+        """Wait until every client on the named nodes and on the non-member node has completed a new
+        operation.
+        """
         now = time.monotonic()
         late = [self._clients[name] + number for name in (*names, OUTSIDER) for number in range(CLIENTS)]
-        async for _ in polls(lambda: f"a majority of the members is alive, but clients {late} do not succeed"):
+        async for _ in polls(lambda: f"a majority of the members is alive, but clients {late} are stuck"):
             self.history.read()
             if self.history.violations:
                 raise CheckError("\n".join(self.history.violations))
@@ -267,9 +275,12 @@ class Cluster:
             if not late:
                 return
 
-    async def _compare(self, planned: Round) -> None:
-        """Waits until all members have the planned roles, all acknowledged commands, and a later one. So a
-        command that was lost shows as a difference between the journals."""
+    async def _wait_for_agreement(self, planned: Round) -> None:
+        """Wait until all members have their planned roles and agree on the commands that they have applied.
+
+        Each must apply a command beyond the acknowledged ones, so that a lost command shows up in the
+        checksums.
+        """
         acknowledged = self._journals.take_acknowledged()
         async for _ in polls(lambda: f"acknowledged commands are lost: {self._journals.missing(acknowledged)}"):
             if not self._journals.missing(acknowledged):
@@ -296,7 +307,7 @@ async def run(
     seed: int = 0,
     store_limit: int | None = None,
 ) -> None:
-    """Forms a cluster and carries out the plan. Raises CheckError."""
+    """Form a cluster, run the plan under traffic, and audit the results. Raise CheckError on failure."""
     network = Network(Trace(keep=False), Random(0))
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(network.close)
@@ -310,14 +321,14 @@ async def run(
             group.create_task(bank.run(RATE))
             await bank.progress()
             if calm_seconds:
-                await _stay_calm(folder, calm_seconds)
+                await _expect_stable_cluster(folder, calm_seconds)
             churn = None
             if store_limit:
                 ballast = Ballast(client, store_limit)
                 async with cluster.stable_leader():
                     await ballast.fill()
                 churn = group.create_task(ballast.churn(seed))
-            await _carry_out(plan, cluster, nodes, operator, bank)
+            await _run_rounds(plan, cluster, nodes, operator, bank)
             if churn is not None:
                 churn.cancel()
             bank.is_stopping = True
@@ -328,25 +339,25 @@ async def run(
     print(f"{answers[True]:,} transfers were done, {answers[False]:,} refused, {answers[None]:,} unknown")
     print(f"{len(bank.charges):,} charges arrived; {cluster.version} deploys", flush=True)
     if bank.unreadable:
-        print(f"an old version has refused {bank.unreadable:,} transfers", flush=True)
+        print(f"an old version refused {bank.unreadable:,} transfers", flush=True)
         if not cluster.version:
             raise CheckError("an account was unreadable, although there was no deploy")
     if violation := cluster.history.violation(CHECK_SECONDS):
         raise CheckError(violation)
 
 
-async def _stay_calm(folder: Path, seconds: float) -> None:
+async def _expect_stable_cluster(folder: Path, seconds: float) -> None:
     logs = Lines(folder, "n?.log")
-    suspicions(logs)  # those of the first election
+    suspicions(logs)  # Skip the lines from the first election.
     await asyncio.sleep(seconds)
     if found := suspicions(logs):
         raise CheckError("\n".join(["no node has failed, but:", *found]))
 
 
-async def _carry_out(
+async def _run_rounds(
     plan: Iterable[Round], cluster: Cluster, nodes: Nodes, operator: DistributedActorSystem, bank: Bank
 ) -> None:
-    every = cluster.history.take_ended()
+    operations = cluster.history.take_ended()
     pauses = [0.0]
     reports = [await nodes.report(OUTSIDER)]
     for planned in plan:
@@ -358,11 +369,11 @@ async def _carry_out(
                 await cluster.wait_for_snapshots()
         else:
             done, pause = await cluster.round(planned, operator, bank)
-        every += done
+        operations += done
         pauses.append(pause)
         reports.append(await nodes.report(OUTSIDER))
         print(f"    {summary(done)}, in {time.monotonic() - began:.1f} s, longest pause {pause:.2f} s")
-    print(f"{summary(every)}, longest pause {max(pauses):.2f} s", flush=True)
+    print(f"{summary(operations)}, longest pause {max(pauses):.2f} s", flush=True)
     if grown := growth(reports[len(reports) // 4], reports[-1]):  # the first quarter warms up
         raise CheckError(f"{OUTSIDER}: {grown}")
 
@@ -376,7 +387,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 async def stress(options: argparse.Namespace, folder: Path, rounds: Rounds) -> None:
-    """Runs the workload. Raises CheckError."""
+    """Run the workload with the options from the command line. Raise CheckError on failure."""
     has_disks = not options.memory
     plan = rolling_restart() if options.rolling else draw_plan(options.seed, has_disks=has_disks)
     store_limit = None

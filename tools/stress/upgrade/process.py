@@ -41,16 +41,17 @@ DELAY_SECONDS_MAX: Final = 1.5
 """The longest timer delay. Many timers are pending whenever the leader changes."""
 
 KEPT_ENTRIES: Final = 3000
-"""Enough for a restarted member to catch up from the log, so that it keeps the state that it read from disk."""
+"""How many log entries survive compaction: enough for a restarted member to catch up without a snapshot."""
 
 FILLER: Final = "x" * 2000
 """A log command. It is large because compaction also keeps as many entries as fit in the snapshot's size."""
 
 
 class Teller(ReplicatedActor[Transfer]):
-    """Runs a transfer in one transaction with its account, and replies with the outcome and a serial number.
+    """An actor that runs a transfer in one transaction with its account, and replies with the outcome.
 
-    The serial number reveals a transfer that ran twice, even if the account refused it.
+    The reply includes a sequence number, which reveals a transfer that ran twice even if the account refused
+    it.
     """
 
     def __init__(self) -> None:

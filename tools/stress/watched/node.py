@@ -1,4 +1,4 @@
-"""What runs in each node: the HTTP port, and a replicated actor that causes faults when it is told to."""
+"""The application on each monitored node: the HTTP port, and an actor that creates problems on request."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from casty import DistributedActorSystem, Job, ReplicatedActor, ReplicatedContex
 
 @dataclass(frozen=True)
 class Print(Job[None]):
-    """It has no worker."""
+    """A job that no worker handles, so it waits forever."""
 
 
 class Unreadable:
-    """Only its sender can read it, as after a wrong deploy."""
+    """A message that only its sender can decode, which simulates an incompatible deploy."""
 
 
 _is_sender = ContextVar("is_sender", default=False)
@@ -30,7 +30,10 @@ def _decode(stored: object) -> Unreadable:
 
 
 class Sender(ReplicatedActor[str | Unreadable]):
-    """Each message adds an entry to the log. "send" and "enqueue" also leave something that waits."""
+    """An actor that counts its messages, so that each one adds a log entry.
+
+    The message "send" also leaves an undeliverable message in the outbox, and "enqueue" leaves a waiting job.
+    """
 
     def __init__(self) -> None:
         self.count = 0
@@ -47,7 +50,7 @@ class Sender(ReplicatedActor[str | Unreadable]):
 
 @asynccontextmanager
 async def serve(system: DistributedActorSystem, http: str) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Runs the node, with its metrics at the address `http`."""
+    """Run the node, and serve its metrics at the address `http`."""
     system.register_type(Unreadable, encode=lambda value: None, decode=_decode)
     system.register_type(Print, "Print")
     system.replicate("sender", Sender)
