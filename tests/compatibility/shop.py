@@ -36,7 +36,7 @@ class Item:
 
 @dataclass(frozen=True)
 class WarehouseItem:
-    """Registered as another `Item`, so that the store records two classes with one name."""
+    """A class registered as another `Item`, so that the store records two classes with one name."""
 
 
 TEA = Item("té", Decimal("4.50"), datetime(2020, 2, 29, tzinfo=UTC))
@@ -66,7 +66,7 @@ class Ship(casty.Job[str]):
 
 @dataclass(frozen=True)
 class Print(casty.Job[str]):
-    """Uses the limits that were added in 0.4."""
+    """A job that uses the limits that were added in 0.4."""
 
     label: str
     concurrency_per_key = 1
@@ -77,7 +77,7 @@ type Message = str | Get | casty.Done[Charge] | casty.Done[Ship] | casty.Done[Pr
 
 
 class Cart(casty.ReplicatedActor[Message]):
-    """Runs text commands, and records all other messages in `events`."""
+    """An actor that runs text commands, and records all other messages in `events`."""
 
     def __init__(self) -> None:
         self.count = 0

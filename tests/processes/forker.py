@@ -1,6 +1,7 @@
-"""A node that forks when it reads a line of input. The first argument selects how it forks.
+"""A node that forks when it reads a line of input.
 
-Standard output: `READY {"listen": …}`, then `CHILD pid`. The child waits for a signal that never comes.
+The arguments are a key of `FORK_METHODS`, a port and a data directory. The program prints
+`READY {"listen": …}` and then `CHILD pid`. The child sleeps until it is killed.
 """
 
 from __future__ import annotations
@@ -41,23 +42,23 @@ def by_multiprocessing() -> int:
 
 def by_pool() -> int:
     child = POOL.submit(os.getpid).result()
-    POOL.submit(signal.pause)  # busy, for one that waits for work sees its parent end
+    POOL.submit(signal.pause)  # An idle worker would notice that its parent has died.
     return child
 
 
 def by_subprocess() -> int:
-    """With every descriptor that it may inherit."""
+    """Start a subprocess that inherits every inheritable file descriptor, and return its process id."""
     code = "import signal; signal.pause()"
     return subprocess.Popen([sys.executable, "-c", code], close_fds=False).pid
 
 
-def by_subprocess_that_prepares() -> int:
+def by_subprocess_with_preexec_fn() -> int:
     code = "import signal; signal.pause()"
     return subprocess.Popen([sys.executable, "-c", code], close_fds=False, preexec_fn=int).pid
 
 
 def with_no_descriptor_left() -> int:
-    """The child cannot open any file more."""
+    """Fork with all file descriptors in use, so that the child cannot open any. Return its process id."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, most))
     taken: list[int] = []
@@ -72,18 +73,18 @@ def with_no_descriptor_left() -> int:
     return child
 
 
-WAYS: dict[str, Callable[[], int]] = {
+FORK_METHODS: dict[str, Callable[[], int]] = {
     "os": by_os,
     "thread": by_os,
     "multiprocessing": by_multiprocessing,
     "pool": by_pool,
     "subprocess": by_subprocess,
-    "preparing": by_subprocess_that_prepares,
+    "preparing": by_subprocess_with_preexec_fn,
     "full": with_no_descriptor_left,
 }
 
 
-async def serve(how: str, port: int, folder: str) -> None:
+async def serve(method: str, port: int, folder: str) -> None:
     system = DistributedActorSystem(
         "127.0.0.1",
         port,
@@ -96,18 +97,20 @@ async def serve(how: str, port: int, folder: str) -> None:
     async with system:
         await offer(system)
         print("READY", json.dumps({"listen": str(system.listen)}), flush=True)
-        if how != "thread":
+        if method != "thread":
             await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
-            print("CHILD", WAYS[how](), flush=True)
+            print("CHILD", FORK_METHODS[method](), flush=True)
         await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    way, number, place = sys.argv[1], int(sys.argv[2]), sys.argv[3]
-    if way == "thread":  # the node runs in another one than forks
-        threading.Thread(target=lambda: asyncio.run(serve(way, number, place)), daemon=True).start()
+    method = sys.argv[1]
+    number = int(sys.argv[2])
+    directory = sys.argv[3]
+    if method == "thread":  # One thread runs the node, and another forks.
+        threading.Thread(target=lambda: asyncio.run(serve(method, number, directory)), daemon=True).start()
         sys.stdin.readline()
-        print("CHILD", WAYS[way](), flush=True)
+        print("CHILD", FORK_METHODS[method](), flush=True)
         threading.Event().wait()
     else:
-        asyncio.run(serve(way, number, place))
+        asyncio.run(serve(method, number, directory))

@@ -1,6 +1,6 @@
-"""A two-process program that defines its own classes. The argument selects the start method.
+"""A two-process program that defines its own classes. The argument is a `multiprocessing` start method.
 
-Standard output: what the second node's process learned, as JSON.
+The second process asks an actor in the first, and prints what it observed as JSON.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def system(seed: str = "") -> DistributedActorSystem:
 
 
 AT_IMPORT = system()._parts.types.codec_for(Greeting).name
-"""What a class is called while the module still runs."""
+"""The wire name that a class gets while this module is still being imported."""
 
 
 def second(seed: str) -> None:
@@ -66,19 +66,19 @@ def second(seed: str) -> None:
 
 
 async def _second(seed: str) -> None:
-    said: dict[str, Any] = {"module": __name__, "at import": AT_IMPORT}
+    observed: dict[str, Any] = {"module": __name__, "at import": AT_IMPORT}
     async with asyncio.timeout(SECONDS), system(seed) as here:
         greeter = await here.lookup("greeter", Greeter, timeout=SECONDS)
         answer = await greeter.ask(Greet(Greet.Whom("you"), Tone.WARM), timeout=SECONDS)
-        said["answer"] = answer.text
-        said["is its own"] = isinstance(answer, Greeting) and answer.tone is Tone.WARM
-        print(json.dumps(said), flush=True)
+        observed["answer"] = answer.text
+        observed["is its own"] = isinstance(answer, Greeting) and answer.tone is Tone.WARM
+        print(json.dumps(observed), flush=True)
 
 
-async def first(how: str) -> None:
+async def first(start_method: str) -> None:
     async with system() as here:
         await here.spawn(Greeter, name="greeter")
-        context: Any = multiprocessing.get_context(how)
+        context: Any = multiprocessing.get_context(start_method)
         process = context.Process(target=second, args=(str(here.listen),), daemon=True)
         process.start()
         await asyncio.get_running_loop().run_in_executor(None, process.join, SECONDS)

@@ -1,4 +1,7 @@
-"""`casty node` with a hanging disk. Arguments: the call that hangs, and how many succeed first."""
+"""`casty node` with a hanging disk.
+
+The first two arguments are the `Disk` method that hangs, and the number of its calls that succeed first.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,15 @@ def hang(name: str, after: int) -> None:
     call = getattr(Disk, name)
     count = 0
 
-    def instead(self: Disk, *args: Any) -> Any:
+    def hanging_call(self: Disk, *args: Any) -> Any:
         nonlocal count
         count += 1
         if count > after:
-            os.write(1, b"HANGS\n")  # not print: the node may end before this thread has let go of its lock
+            os.write(1, b"HANGS\n")  # With `print`, the node could exit while this thread holds stdout's lock.
             Event().wait()
         return call(self, *args)
 
-    setattr(Disk, name, instead)
+    setattr(Disk, name, hanging_call)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """`casty node` in a process that exhausts and releases its file descriptors on command.
 
-Standard input: `hoard` is answered with HOARDED and how many there were, `let go` with LET GO.
+The input line `hoard` opens every free descriptor, and prints `HOARDED` and their number. The line `let go`
+closes them, and prints `LET GO`.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ _hoard: list[int] = []
 
 
 async def prepare(system: DistributedActorSystem) -> None:
-    asyncio.get_running_loop().add_reader(sys.stdin.fileno(), _obey)
+    asyncio.get_running_loop().add_reader(sys.stdin.fileno(), _run_command)
 
 
-def _obey() -> None:
+def _run_command() -> None:
     match os.read(sys.stdin.fileno(), 4096):
         case b"hoard\n":
             while True:

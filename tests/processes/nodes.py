@@ -1,4 +1,4 @@
-"""Starts node processes like a launcher, and reads their output, log and exit status."""
+"""Starts node processes for tests, and reads their output, log and exit status."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from tests.support import ROOT
 from tests.support.peers import Peer
 
 BOUND = 30.0
-"""Seconds within which a process has done whatever it is waited for, under strace and on a busy machine."""
+"""The timeout in seconds for any wait on a process. It allows for strace and a busy machine."""
 
 
-def injecting(fault: str, *calls: str) -> tuple[str, ...]:
-    """What comes before a command for strace to do that to these system calls of it."""
+def inject_fault(fault: str, *calls: str) -> tuple[str, ...]:
+    """Return a command prefix that makes strace inject `fault` into the named system calls."""
     names = ",".join(calls)
     return ("strace", "-f", "-qq", "-o", "/dev/null", "-e", f"trace={names}", "-e", f"inject={names}:{fault}")
 
 
-def limited(resource: str, most: int) -> tuple[str, ...]:
-    """What comes before a command for it to have no more of a resource: `RLIMIT_…`.
+def limit_resource(resource: str, most: int) -> tuple[str, ...]:
+    """Return a command prefix that sets a resource limit, such as `RLIMIT_NOFILE`, to `most`.
 
-    Its coverage is not measured, because that needs files of its own.
+    The prefix also disables coverage measurement, which needs files of its own.
     """
     limit = f"import os, resource, sys; resource.setrlimit(resource.{resource}, ({most}, {most}))"
     code = f"{limit}; os.environ.pop('COVERAGE_PROCESS_CONFIG', None); os.execv(sys.argv[1], sys.argv[1:])"
@@ -76,7 +76,7 @@ class NodeProcess(Child):
         self.listen = json.loads(line.removeprefix("READY "))["listen"]
 
     async def connect(self, node_id: str = "peer") -> Peer:
-        """A connection before the hellos."""
+        """Open a connection to the node as a scripted peer, without starting the handshake."""
         host, _, port = self.listen.rpartition(":")
         peer = Peer(*await asyncio.open_connection(host, int(port)), node_id, cluster="casty")
         self.peers.append(peer)
@@ -91,7 +91,12 @@ async def node(
     under: tuple[str, ...] = (),
     module: str = "casty",
 ) -> AsyncIterator[NodeProcess]:
-    """A node that is started, and killed in the end if it still runs. Its directory is `folder / node_id`."""
+    """Run `casty node`, or another `module`, and kill it at the end of the block if it is still running.
+
+    `under` is a command prefix, such as strace. The log goes to `folder`, and `casty node` uses the data
+    directory
+    `folder / node_id`.
+    """
     if module == "casty":
         arguments = ("node", "--node-id", node_id, "--persistence-dir", str(folder / node_id), *arguments)
     log = folder / f"{node_id}.log"
@@ -108,14 +113,17 @@ async def node(
 
 
 ALONE = ("--expected-cluster-size", "1", "--election-timeout", "0.1", "--heartbeat-interval", "0.03")
-"""Arguments of a node that soon leads itself."""
+"""The arguments for a single-node cluster that elects itself quickly."""
 
 STABLE = ("--election-timeout", str(REAL_ELECTION_SECONDS), "--heartbeat-interval", "0.1")
-"""Arguments of nodes that must keep their leader, also on a busy machine."""
+"""The arguments for nodes that must keep their leader even on a busy machine."""
 
 
 async def kv(peer: Peer, number: int, **request: Any) -> dict[str, Any]:
-    """What `$kv` answers, once there is a leader. AssertionError if the connection ends first."""
+    """Send a request to the actor `$kv`, retrying until the node leads, and return the reply.
+
+    Raise AssertionError if the connection closes first.
+    """
     while True:
         payload = await peer.ask("$kv", request, number, timeout_ms=int(BOUND * 1000))
         answer: dict[str, Any] = payload.get("value") or {"ok": False, "code": payload["code"]}

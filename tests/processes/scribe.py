@@ -1,6 +1,7 @@
 """A program that appends commands until its disk fails, then prints the errors it received.
 
-The first argument says how it runs its node, as a `block` or with `serve`, the second where it keeps its data.
+The first argument is `block` to run the node with `async with`, or `serve` to run it with `serve()`. The second
+is the data directory.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from casty import CommitUncertainError, DistributedActorSystem, StorageError
 
 
 async def append(system: DistributedActorSystem) -> None:
-    """Prints the error of the command that could not be written, and those of calls that come later."""
+    """Append commands until one fails. Print its error, and the errors of three later calls."""
     await system.wait_ready()
     print("READY", flush=True)
     while True:
@@ -28,12 +29,12 @@ async def append(system: DistributedActorSystem) -> None:
             print("LATER", error, flush=True)
 
 
-async def main(how: str, directory: str) -> None:
+async def main(mode: str, directory: str) -> None:
     system = DistributedActorSystem(
         "127.0.0.1", 0, (), 1, persistence_dir=directory, election_timeout=0.1, heartbeat_interval=0.03
     )
     try:
-        if how == "serve":
+        if mode == "serve":
             serving = asyncio.create_task(system.serve())
             while not system._parts.node.is_started or system._parts.raft_host.raft is None:
                 await asyncio.sleep(0.01)

@@ -8,12 +8,14 @@ import signal
 import sys
 from typing import Any
 
-number, event, word = signal.Signals[sys.argv[1]], sys.argv[2], sys.argv[3]
+number = signal.Signals[sys.argv[1]]
+event = sys.argv[2]
+word = sys.argv[3]
 sent: list[bool] = []
 
 
-def watch(happens: str, about: tuple[Any, ...]) -> None:
-    if not sent and happens == event and word in repr(about):
+def watch(name: str, arguments: tuple[Any, ...]) -> None:
+    if not sent and name == event and word in repr(arguments):
         sent.append(True)
         os.write(2, b"SENT\n")
         os.kill(os.getpid(), number)

@@ -15,7 +15,7 @@ import pytest
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_the_demonstration_loses_nothing() -> None:
-    """COMMIT-4, SNAP-8, MEMBERS-8, ACTOR-76, ACTOR-81: leaders die under load, and all nodes are replaced."""
+    """COMMIT-4, SNAP-8, MEMBERS-8, ACTOR-76, ACTOR-81: The demo kills leaders and replaces every node."""
     done = subprocess.run(
         [sys.executable, "-m", "casty", "demo"],
         stdin=subprocess.DEVNULL,
@@ -32,11 +32,11 @@ def test_the_demonstration_loses_nothing() -> None:
     assert "catches up from the log" in done.stdout
     assert "catches up through a snapshot" in done.stdout
     assert "the cluster has grown to 5" in done.stdout
-    assert "n5 killed" not in done.stdout  # nor before its start
+    assert "n5 killed" not in done.stdout  # not even before it has started
     assert "None of the first 3 machines is left. n4, n5, n6 have the same state" in done.stdout
     assert done.stderr == ""
-    assert done.stdout.endswith("...\n")  # what ASCII lacks has an equivalent
-    assert "\x1b" not in done.stdout  # no terminal, no colours
+    assert done.stdout.endswith("...\n")  # non-ASCII characters are replaced
+    assert "\x1b" not in done.stdout  # colors need a terminal
 
 
 @pytest.mark.slow

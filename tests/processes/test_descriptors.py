@@ -1,4 +1,4 @@
-"""File descriptors run out, or nearly: Raft continues on this node."""
+"""Raft keeps running on a node that has few or no file descriptors left."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from casty.network.listener import RESERVE_MIN
-from tests.processes.nodes import STABLE, NodeProcess, limited, node
+from tests.processes.nodes import STABLE, NodeProcess, limit_resource, node
 from tests.support import run
 from tests.support.peers import Peer, gone
 
@@ -19,23 +19,22 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(150)]
 
 DESCRIPTORS = 128
 IDLE = 220
-"""Far more than there are descriptors, and than PENDING_HELLOS_MAX."""
+"""The number of idle connections to open, which far exceeds `DESCRIPTORS` and `PENDING_HELLOS_MAX`."""
 
-FEW = limited("RLIMIT_NOFILE", DESCRIPTORS)
-TWO = ("--expected-cluster-size", "2", *STABLE)
+FEW_DESCRIPTORS = limit_resource("RLIMIT_NOFILE", DESCRIPTORS)
+TWO_NODES = ("--expected-cluster-size", "2", *STABLE)
 
 
-class Crowd:
-    """Connections that do nothing. They say that they are members, because those of clients have a lower
-    limit."""
+class IdleConnections:
+    """A set of idle connections to a node. They claim to be members, because clients have a lower limit."""
 
-    def __init__(self, crowded: NodeProcess) -> None:
+    def __init__(self, target: NodeProcess) -> None:
         self.open: list[Peer] = []
         self.refused = 0
-        self._node = crowded
+        self._node = target
 
-    async def grow(self) -> None:
-        """One more, which the node may accept or close."""
+    async def open_one(self) -> None:
+        """Open one more connection, and record whether the node accepted or closed it."""
         peer = await self._node.connect(f"idle{len(self.open) + self.refused}")
         try:
             await peer.greet(member=True, expected_size=2)
@@ -45,7 +44,7 @@ class Crowd:
             peer.close()
             await gone(peer)
 
-    async def leave(self) -> None:
+    async def close_all(self) -> None:
         for peer in self.open:
             peer.close()
         for peer in self.open:
@@ -55,23 +54,26 @@ class Crowd:
 
 @contextlib.asynccontextmanager
 async def two_nodes(folder: Path, **first: Any) -> AsyncIterator[tuple[NodeProcess, NodeProcess, Peer, Peer]]:
-    """A cluster of a node with few descriptors and one with many, and a greeted peer of each."""
+    """Start a cluster of two nodes, of which the first has few file descriptors.
+
+    Yield both nodes and a connected peer of each. `first` holds extra options for starting the first node.
+    """
     extra = first.pop("arguments", ())
-    async with node(folder, *extra, *TWO, under=FEW, **first) as poor:
-        await poor.ready()
-        async with node(folder, *TWO, "--seeds", poor.listen, node_id="n2") as rich:
-            await rich.ready()
-            peers = [await each.connect(f"peer{place}") for place, each in enumerate((poor, rich))]
+    async with node(folder, *extra, *TWO_NODES, under=FEW_DESCRIPTORS, **first) as limited:
+        await limited.ready()
+        async with node(folder, *TWO_NODES, "--seeds", limited.listen, node_id="n2") as unlimited:
+            await unlimited.ready()
+            peers = [await each.connect(f"peer{number}") for number, each in enumerate((limited, unlimited))]
             for peer in peers:
                 await peer.greet()
-            yield poor, rich, peers[0], peers[1]
+            yield limited, unlimited, peers[0], peers[1]
             for peer in peers:
                 peer.close()
                 await gone(peer)
 
 
-async def committed(*peers: Peer) -> int:
-    """Has a command committed by whichever node leads; its index."""
+async def commit_command(*peers: Peer) -> int:
+    """Commit a command through whichever peer's node is the leader, and return its log index."""
     number = 1
     while True:
         for peer in peers:
@@ -91,57 +93,57 @@ async def status(peer: Peer) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_idle_connections_take_no_descriptor_that_raft_needs(tmp_path: Path) -> None:
-    """PEER-5: connections above the limit are closed, with one log line for all; the others stay."""
+    """PEER-5: The node closes the connections above its limit and logs this once. The others stay open."""
 
     async def main() -> None:
-        async with two_nodes(tmp_path) as (poor, _, at_poor, at_rich):
-            first = await committed(at_poor, at_rich)
-            term = (await status(at_rich))["term"]
-            crowd = Crowd(poor)
+        async with two_nodes(tmp_path) as (limited, _, limited_peer, unlimited_peer):
+            first = await commit_command(limited_peer, unlimited_peer)
+            term = (await status(unlimited_peer))["term"]
+            idle = IdleConnections(limited)
             for _ in range(IDLE):
-                await crowd.grow()
-            assert crowd.refused > IDLE - DESCRIPTORS + RESERVE_MIN
-            assert len(crowd.open) > DESCRIPTORS // 2
+                await idle.open_one()
+            assert idle.refused > IDLE - DESCRIPTORS + RESERVE_MIN
+            assert len(idle.open) > DESCRIPTORS // 2
 
-            assert await committed(at_poor, at_rich) > first
-            assert (await at_poor.ask("$raft", {"op": "snapshot"}, 78))["value"] == {"ok": True}
-            assert (await status(at_rich))["term"] == term  # no election: no connection of Raft was lost
-            assert poor.log.count("this node is rejecting new connections: ") == 1
-            assert "lost node n2" not in poor.log
-            assert "Traceback" not in poor.log
+            assert await commit_command(limited_peer, unlimited_peer) > first
+            assert (await limited_peer.ask("$raft", {"op": "snapshot"}, 78))["value"] == {"ok": True}
+            assert (await status(unlimited_peer))["term"] == term  # Raft kept its connections
+            assert limited.log.count("this node is rejecting new connections: ") == 1
+            assert "lost node n2" not in limited.log
+            assert "Traceback" not in limited.log
 
-            await crowd.leave()
-            while crowd.open == []:
-                await crowd.grow()
-            await crowd.leave()
-            assert poor.log.count("new connections") == 1
+            await idle.close_all()
+            while idle.open == []:
+                await idle.open_one()
+            await idle.close_all()
+            assert limited.log.count("new connections") == 1
 
     run(main(), timeout=120)
 
 
 @pytest.mark.extended
 def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: Path) -> None:
-    """accept() fails: the connection waits in the kernel, the log has one line, and Raft continues."""
+    """While `accept` fails, new connections wait in the kernel, the node logs one line, and Raft continues."""
 
     async def main() -> None:
         own = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
         async with two_nodes(tmp_path, arguments=own, module="tests.processes.hoarder") as nodes:
-            poor, _, at_poor, at_rich = nodes
-            await committed(at_poor, at_rich)
-            term = (await status(at_rich))["term"]
-            poor.write_line("hoard")
-            assert (await poor.read_line()).startswith("HOARDED ")
-            waiting = [await poor.connect(f"waiting{number}") for number in range(5)]
+            limited, _, limited_peer, unlimited_peer = nodes
+            await commit_command(limited_peer, unlimited_peer)
+            term = (await status(unlimited_peer))["term"]
+            limited.write_line("hoard")
+            assert (await limited.read_line()).startswith("HOARDED ")
+            waiting = [await limited.connect(f"waiting{number}") for number in range(5)]
             greeted = [asyncio.create_task(peer.greet()) for peer in waiting]
-            while "this node has paused accepting connections: " not in poor.log:
-                await committed(at_poor, at_rich)
-            poor.write_line("let go")
-            assert await poor.read_line() == "LET GO\n"
+            while "this node has paused accepting connections: " not in limited.log:
+                await commit_command(limited_peer, unlimited_peer)
+            limited.write_line("let go")
+            assert await limited.read_line() == "LET GO\n"
             await asyncio.gather(*greeted)
             assert (await status(waiting[0]))["term"] == term
-            assert (await status(at_rich))["term"] == term
-            assert poor.log.count("Too many open files") == 1
-            assert "Traceback" not in poor.log
+            assert (await status(unlimited_peer))["term"] == term
+            assert limited.log.count("Too many open files") == 1
+            assert "Traceback" not in limited.log
             for peer in waiting:
                 peer.close()
                 await gone(peer)

@@ -1,4 +1,4 @@
-"""The lock of a data directory: one process holds it, and a second one is refused."""
+"""Only one process at a time can lock a data directory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 @pytest.mark.slow
 async def test_a_second_process_on_a_directory_that_is_in_use_is_refused(tmp_path: Path) -> None:
-    """PERSIST-5: exit status 78, and one line with the directory and its owner. The owner is not disturbed."""
+    """PERSIST-5: The second process names the directory's owner and exits with status 78. The owner runs on."""
     async with node(tmp_path, *ALONE) as holder:
         await holder.ready()
         (tmp_path / "second").mkdir()
@@ -22,12 +22,12 @@ async def test_a_second_process_on_a_directory_that_is_in_use_is_refused(tmp_pat
         async with node(tmp_path / "second", *ALONE, "--log-level", "error") as second:
             assert await second.wait() == 78
             assert await second.read_line() == ""
-        place = tmp_path / "second" / "n1"
-        said = (
-            f"casty node: {place}: in use by process {holder.pid}; "
+        directory = tmp_path / "second" / "n1"
+        expected = (
+            f"casty node: {directory}: in use by process {holder.pid}; "
             "a data directory can only be opened once at a time\n"
         )
-        assert second.log == said
+        assert second.log == expected
         peer = await holder.connect()
         await peer.greet()
         assert (await kv(peer, 1, op="put", key="a", value=1))["ok"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.nodes import ALONE, injecting, kv, limited, node
+from tests.processes.nodes import ALONE, inject_fault, kv, limit_resource, node
 from tests.support import run
 from tests.support.peers import Peer
 
@@ -16,17 +16,23 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 traced = pytest.mark.needs("strace")
 
-FAILS_ONCE = injecting("error=EIO:when=12", "fdatasync")
-"""The start and an election take fewer. The next sync would succeed, so a retry would hide the error."""
+FAILS_ONCE = inject_fault("error=EIO:when=12", "fdatasync")
+"""A command prefix that fails the twelfth sync, which comes after startup and the first election.
 
-NO_ROOM = limited("RLIMIT_FSIZE", 700 << 10)
-"""What a full disk is like: a file that cannot grow."""
+The next sync would succeed, so a retry would hide the error.
+"""
 
-FAILING = [pytest.param(FAILS_ONCE, "Input/output error", marks=traced, id="EIO"), (NO_ROOM, "File too large")]
+FULL_DISK = limit_resource("RLIMIT_FSIZE", 700 << 10)
+"""A command prefix that simulates a full disk by limiting the size of files."""
+
+FAILING = [
+    pytest.param(FAILS_ONCE, "Input/output error", marks=traced, id="EIO"),
+    (FULL_DISK, "File too large"),
+]
 
 
-async def incremented(peer: Peer) -> int:
-    """Counts up by one, as long as the node says it has; how often it said so."""
+async def increment_until_failure(peer: Peer) -> int:
+    """Increment a counter until a request fails, and return the number of acknowledged increments."""
     count = 0
     try:
         while (await kv(peer, count + 1, op="incr", key="n", value=1))["ok"]:
@@ -35,38 +41,37 @@ async def incremented(peer: Peer) -> int:
             if not padding["ok"]:
                 break
     except (AssertionError, ConnectionError):
-        pass  # the connection ended: the last request has no answer
+        pass  # The connection closed before the last reply.
     return count
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("under", "words"), FAILING, ids=["EIO", "no room"])
+@pytest.mark.parametrize(("under", "reason"), FAILING, ids=["EIO", "full disk"])
 def test_disk_error_exits_with_its_status_and_one_log_line(
-    under: tuple[str, ...], words: str, tmp_path: Path
+    under: tuple[str, ...], reason: str, tmp_path: Path
 ) -> None:
-    """PERSIST-4: exit status 74. Nothing is tried again, and acknowledged commands are there after a
-    restart."""
+    """PERSIST-4: The node exits with status 74 without retrying. Acknowledged commands survive a restart."""
 
     async def main() -> None:
         async with node(tmp_path, *ALONE, under=under) as failing:
             await failing.ready()
             peer = await failing.connect()
             await peer.greet()
-            acknowledged = await incremented(peer)
+            acknowledged = await increment_until_failure(peer)
             assert acknowledged > 0
             assert await failing.wait() == 74, failing.log
             assert await failing.read_line() == ""
             peer.close()
             lines = failing.log.splitlines()
-            said = [line for line in lines if line.startswith("casty node: ")]
-            assert said == [lines[-1]]
-            assert str(tmp_path / "n1") in said[0]
-            assert words in said[0]
+            errors = [line for line in lines if line.startswith("casty node: ")]
+            assert errors == [lines[-1]]
+            assert str(tmp_path / "n1") in errors[0]
+            assert reason in errors[0]
             assert "Traceback" not in failing.log
             assert sum("Raft has stopped on node n1: " in line for line in lines) == 1
-        async with node(tmp_path, *ALONE) as healed:
-            await healed.ready()
-            peer = await healed.connect()
+        async with node(tmp_path, *ALONE) as restarted:
+            await restarted.ready()
+            peer = await restarted.connect()
             await peer.greet()
             count = (await kv(peer, 1, op="get", key="n"))["value"]
             assert acknowledged <= count <= acknowledged + 1
@@ -76,27 +81,27 @@ def test_disk_error_exits_with_its_status_and_one_log_line(
 
 
 @pytest.mark.parametrize(
-    ("how", "under", "words"),
+    ("mode", "under", "reason"),
     [
         pytest.param("block", FAILS_ONCE, "Input/output error", marks=traced),
-        ("serve", NO_ROOM, "File too large"),
+        ("serve", FULL_DISK, "File too large"),
     ],
-    ids=["block-EIO", "serve-no room"],
+    ids=["block-EIO", "serve-full disk"],
 )
 def test_a_disk_error_is_raised_by_the_block_and_by_all_calls(
-    how: str, under: tuple[str, ...], words: str, tmp_path: Path
+    mode: str, under: tuple[str, ...], reason: str, tmp_path: Path
 ) -> None:
-    """PERSIST-4: by `async with`, `serve()`, the open call and every later one."""
+    """PERSIST-4: `async with`, `serve()`, the call in flight and every later call all report the disk error."""
 
     async def main() -> None:
         directory = str(tmp_path / "d")
-        async with node(tmp_path, how, directory, under=under, module="tests.processes.scribe") as scribe:
+        async with node(tmp_path, mode, directory, under=under, module="tests.processes.scribe") as scribe:
             assert await scribe.read_line() == "READY\n", scribe.log
-            told = [await scribe.read_line() for _ in range(5)]
+            output = [await scribe.read_line() for _ in range(5)]
             assert await scribe.wait() == 0, scribe.log
-        assert [line.split()[0] for line in told] == ["APPEND", "LATER", "LATER", "LATER", "RAISED"]
-        assert told[-1].startswith(f"RAISED StorageError {directory}: ")
-        assert all(words in line and directory in line for line in told)
+        assert [line.split()[0] for line in output] == ["APPEND", "LATER", "LATER", "LATER", "RAISED"]
+        assert output[-1].startswith(f"RAISED StorageError {directory}: ")
+        assert all(reason in line and directory in line for line in output)
 
     run(main(), timeout=100)
 
@@ -106,13 +111,13 @@ HANGING = "tests.processes.hanging_disk"
 
 @pytest.mark.extended
 async def test_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
-    """LAUNCH-4: what the disk never stored was not acknowledged."""
+    """LAUNCH-4: SIGTERM stops a node whose log sync hangs, and the node acknowledges no unsynced command."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     async with node(tmp_path, "sync_data", "8", *data, *ALONE, module=HANGING) as hanging:
         await hanging.ready()
         peer = await hanging.connect()
         await peer.greet()
-        counting = asyncio.create_task(incremented(peer))
+        counting = asyncio.create_task(increment_until_failure(peer))
         assert await hanging.read_line() == "HANGS\n"
         hanging.signal(signal.SIGTERM)
         assert await hanging.wait() == 0
@@ -121,9 +126,9 @@ async def test_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
         assert hanging.log.count("the disk of node n1 has hung for 5 s") == 1
         assert "Traceback" not in hanging.log
         peer.close()
-    async with node(tmp_path, *ALONE) as healed:
-        await healed.ready()
-        peer = await healed.connect()
+    async with node(tmp_path, *ALONE) as restarted:
+        await restarted.ready()
+        peer = await restarted.connect()
         await peer.greet()
         assert acknowledged <= (await kv(peer, 1, op="get", key="n"))["value"] <= acknowledged + 1
         peer.close()
@@ -131,7 +136,7 @@ async def test_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
 
 @pytest.mark.extended
 async def test_node_exits_although_a_snapshot_hangs(tmp_path: Path) -> None:
-    """LAUNCH-4: another thread writes the snapshot."""
+    """LAUNCH-4: A hanging snapshot thread blocks neither commits nor the shutdown."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     compacting = ("--snapshot-every", "1")
     async with node(tmp_path, "rename", "1", *data, *ALONE, *compacting, module=HANGING) as hanging:
@@ -140,7 +145,7 @@ async def test_node_exits_although_a_snapshot_hangs(tmp_path: Path) -> None:
         await peer.greet()
         assert (await kv(peer, 1, op="put", key="a", value=1))["ok"]
         assert await hanging.read_line() == "HANGS\n"
-        assert (await kv(peer, 2, op="put", key="a", value=2))["ok"]  # and holds up no commit
+        assert (await kv(peer, 2, op="put", key="a", value=2))["ok"]  # commits continue
         hanging.signal(signal.SIGTERM)
         assert await hanging.wait() == 0
         assert hanging.log.count("the disk of node n1 has hung for 5 s") == 1
@@ -150,7 +155,7 @@ async def test_node_exits_although_a_snapshot_hangs(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["make_directory", "lock_directory", "lock_file", "sync", "rename"])
 async def test_a_signal_stops_a_node_that_hangs_in_its_start(call: str, tmp_path: Path) -> None:
-    """LAUNCH-4: it never prints READY then."""
+    """LAUNCH-4: A node whose disk hangs during startup exits on SIGTERM without printing READY."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     async with node(tmp_path, call, "0", *data, *ALONE, module=HANGING) as hanging:
         assert await hanging.read_line() == "HANGS\n"

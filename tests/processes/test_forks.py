@@ -1,4 +1,4 @@
-"""Forked children of a node: they survive its death, and hold none of its sockets and locks."""
+"""A node's forked children outlive it without holding any of its sockets or locks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, until
-from tests.processes.forker import WAYS
+from tests.processes.forker import FORK_METHODS
 from tests.processes.nodes import kv, node
 from tests.support.peers import Peer
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 
 def is_running(process: int) -> bool:
-    """Whether it lives, and has not ended unseen."""
+    """Return whether a process id belongs to a live process rather than a zombie."""
     system = Path("/proc")
     try:
         os.kill(process, 0)
@@ -35,8 +35,8 @@ def is_running(process: int) -> bool:
         return False
 
 
-async def ends(peer: Peer) -> None:
-    """Waits until the other side has ended the connection."""
+async def wait_closed(peer: Peer) -> None:
+    """Wait until the other side closes the connection."""
     async with asyncio.timeout(BOUND):
         with contextlib.suppress(ConnectionResetError):
             while await peer.reader.read(1 << 16):
@@ -44,7 +44,7 @@ async def ends(peer: Peer) -> None:
 
 
 def is_free(address: str, directory: str) -> bool:
-    """Whether another node could have both."""
+    """Return whether a new node could bind the address and lock the data directory."""
     host, _, port = address.rpartition(":")
     try:
         socket.create_server((host, int(port))).close()
@@ -54,12 +54,14 @@ def is_free(address: str, directory: str) -> bool:
     return True
 
 
-@pytest.mark.parametrize("way", WAYS)
-async def test_a_forked_child_holds_nothing_of_a_killed_node(way: str, tmp_path: Path) -> None:
-    """[ACTOR-39], STORE-16, PERSIST-5: directory and port are free, and peers see the end. Before that, the
-    fork does not disturb the node."""
-    place = str(tmp_path / "n1")
-    async with node(tmp_path, way, "0", place, module="tests.processes.forker") as killed:
+@pytest.mark.parametrize("method", FORK_METHODS)
+async def test_a_forked_child_holds_nothing_of_a_killed_node(method: str, tmp_path: Path) -> None:
+    """[ACTOR-39], STORE-16, PERSIST-5: Forking does not disturb a node.
+
+    When the node is then killed, its directory and port become free and its connections close.
+    """
+    directory = str(tmp_path / "n1")
+    async with node(tmp_path, method, "0", directory, module="tests.processes.forker") as killed:
         await killed.ready()
         peer = await killed.connect()
         await peer.greet()
@@ -71,17 +73,17 @@ async def test_a_forked_child_holds_nothing_of_a_killed_node(way: str, tmp_path:
         late = await killed.connect("late")
         await late.greet()
         killed.signal(signal.SIGKILL)
-        await until(lambda: not is_running(killed.pid))  # the child has its pipes, so asyncio waits on
+        await until(lambda: not is_running(killed.pid))  # `wait` would block on the inherited pipes
         assert is_running(int(child))
-        await ends(peer)
-        await ends(late)
-        await until(lambda: is_free(killed.listen, place))  # the child may have run only now
+        await wait_closed(peer)
+        await wait_closed(late)
+        await until(lambda: is_free(killed.listen, directory))  # the child may not have run yet
         assert is_running(int(child))
         peer.close()
         late.close()
 
 
-REUSED = """
+REUSED_DESCRIPTOR = """
 import os
 from casty.base import descriptors
 
@@ -91,12 +93,12 @@ for claimed in (reading, dummy):
     descriptors.claim(claimed)
 os.close(dummy)
 fresh, its_end = os.pipe()
-assert fresh == dummy, "the number is given out again"
+assert fresh == dummy, "the descriptor number should be reused"
 child = os.fork()
 if child == 0:
     try:
         assert os.read(fresh, 9) == b"still a pipe"[:9]
-        assert os.read(reading, 9) == b"", "what is claimed is nothing here"
+        assert os.read(reading, 9) == b"", "a claimed descriptor should be inert in the child"
         assert not os.get_inheritable(reading)
         with descriptors.opening:
             descriptors.claim(os.open("/", os.O_RDONLY))
@@ -121,18 +123,20 @@ print("done")
 
 def test_a_child_closes_only_files_of_the_node() -> None:
     """[ACTOR-39] A descriptor number that was closed and used again for another file stays open."""
-    said = subprocess.run([sys.executable, "-c", REUSED], capture_output=True, text=True, check=False)
-    assert (said.stdout, said.stderr) == ("done\n", "")
+    result = subprocess.run(
+        [sys.executable, "-c", REUSED_DESCRIPTOR], capture_output=True, text=True, check=False
+    )
+    assert (result.stdout, result.stderr) == ("done\n", "")
 
 
-DURING = """
+FORK_DURING_OPEN = """
 import os, sys, threading
 from casty.base import descriptors
 
 def opens():
     with descriptors.opening:
         opened.set()
-        forks.wait(0.2)  # it does not, for the fork waits for this
+        forks.wait(0.2)  # times out, because the fork waits for this block
         descriptors.claim(os.open(sys.argv[1], os.O_RDONLY))
 
 opened, forks = threading.Event(), threading.Event()
@@ -151,7 +155,7 @@ print(os.waitpid(child, 0)[1])
 
 @pytest.mark.needs("proc")
 def test_no_fork_comes_between_opening_and_claiming(tmp_path: Path) -> None:
-    """STORE-16: a file that another thread opens during the fork is not in the child either."""
-    command = [sys.executable, "-W", "ignore", "-c", DURING, str(tmp_path)]
-    said = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (said.stdout, said.stderr) == ("0\n", "")
+    """STORE-16: A child does not inherit a file that another thread was opening at the time of the fork."""
+    command = [sys.executable, "-W", "ignore", "-c", FORK_DURING_OPEN, str(tmp_path)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.stdout, result.stderr) == ("0\n", "")

@@ -26,10 +26,11 @@ async def shell(disk: SmallDisk, command: str) -> None:
 
 
 class Writer:
-    """Asks `$kv` of the node that leads."""
+    """A client of the actor `$kv` that tries the nodes in turn until it finds the leader."""
 
     def __init__(self, nodes: list[NodeProcess]) -> None:
-        self._nodes, self._numbers = cycle(nodes), count(1)
+        self._nodes = cycle(nodes)
+        self._numbers = count(1)
         self._peer: Peer | None = None
 
     async def ask(self, **request: Any) -> dict[str, Any]:
@@ -45,12 +46,12 @@ class Writer:
             await asyncio.sleep(PAUSE_SECONDS)
 
     def close(self) -> None:
-        """Closes the connection. A node would end one that is not used, because it answers no pings."""
+        """Close the connection. The node would drop an idle one, because this client answers no pings."""
         if self._peer is not None:
             self._peer.close()
             self._peer = None
 
-    async def insist(self, **request: Any) -> Any:
+    async def retry_until_ok(self, **request: Any) -> Any:
         while not (answer := await self.ask(**request))["ok"]:
             assert "disk space is too low" in answer["text"]
             await asyncio.sleep(PAUSE_SECONDS)
@@ -58,12 +59,13 @@ class Writer:
 
 
 def test_the_disks_fill_up_and_are_freed_again(tmp_path: Path) -> None:
-    """REQUEST-9, PERSIST-8: no node exits, and nothing acknowledged is lost."""
+    """REQUEST-9, PERSIST-8: No node exits while the disks are full, and no acknowledged write is lost."""
 
     async def main(stack: AsyncExitStack) -> None:
         ports = [str(free_port()) for _ in range(3)]
         seeds = ("--seeds", ",".join(f"127.0.0.1:{port}" for port in ports))
-        disks, nodes = list[SmallDisk](), list[NodeProcess]()
+        disks = list[SmallDisk]()
+        nodes = list[NodeProcess]()
         for number, port in enumerate(ports):
             disks.append(disk := await SmallDisk.make(tmp_path / f"n{number}", "16m"))
             stack.push_async_callback(disk.close)
@@ -74,18 +76,20 @@ def test_the_disks_fill_up_and_are_freed_again(tmp_path: Path) -> None:
         writer = Writer(nodes)
         stack.callback(writer.close)
         for number in range(60):  # more than a disk holds
-            await writer.insist(op="put", key="large", value=bytes(300_000))
-            await writer.insist(op="put", key=f"k{number}", value=number)
+            await writer.retry_until_ok(op="put", key="large", value=bytes(300_000))
+            await writer.retry_until_ok(op="put", key=f"k{number}", value=number)
         writer.close()
         for disk in disks:
             await shell(disk, "cat /dev/zero > other 2> /dev/null")
-        late = asyncio.create_task(writer.insist(op="put", key="late", value=bytes(300_000)))
+        late = asyncio.create_task(writer.retry_until_ok(op="put", key="late", value=bytes(300_000)))
         while (await casty_until(2, "status", *seeds)).out.count("has a full disk. It has 0.0 KiB free") < 3:
             await asyncio.sleep(PAUSE_SECONDS)
         for disk in disks:
             await shell(disk, "rm other")
         await late
-        assert [await writer.insist(op="get", key=f"k{number}") for number in range(60)] == list(range(60))
+        assert [await writer.retry_until_ok(op="get", key=f"k{number}") for number in range(60)] == list(
+            range(60)
+        )
         assert [each.process.returncode for each in nodes] == [None] * 3
 
     async def closed() -> None:

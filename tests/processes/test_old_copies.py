@@ -18,13 +18,13 @@ from tests.processes.nodes import BOUND, NodeProcess, node
 
 pytestmark = pytest.mark.processes
 
-TIMES = ("--heartbeat-interval", "0.06", "--election-timeout", "0.25")
+FAST_TIMING = ("--heartbeat-interval", "0.06", "--election-timeout", "0.25")
 NAMES = ("n1", "n2", "n3")
 COMMANDS = 40
 
 
 class Cluster:
-    """Three processes, each with a directory, and a client that asks them."""
+    """Three node processes with data directories, and a scripted client that sends them requests."""
 
     def __init__(self, folder: Path, stack: contextlib.AsyncExitStack) -> None:
         self.folder = folder
@@ -35,7 +35,7 @@ class Cluster:
     async def start(self, name: str) -> None:
         seeds = ",".join(other.listen for other in self.nodes.values())
         seeding = ("--seeds", seeds) if seeds else ()
-        process = await self._stack.enter_async_context(node(self.folder, *TIMES, *seeding, node_id=name))
+        process = await self._stack.enter_async_context(node(self.folder, *FAST_TIMING, *seeding, node_id=name))
         await process.ready()
         self.nodes[name] = process
 
@@ -49,7 +49,7 @@ class Cluster:
         return answer
 
     async def ask_all(self, name: str, actor: str, requests: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """The answers, one after the other, on one connection."""
+        """Send requests in order over one connection, and return the replies. Stop at the first failure."""
         self._clients += 1
         peer = await self.nodes[name].connect(f"client-{self._clients}")
         await peer.greet()
@@ -63,7 +63,7 @@ class Cluster:
         return answers
 
     async def kv(self, requests: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """What `$kv` answers to these, where there is a leader for all of them."""
+        """Send requests to `$kv`, starting over until one node accepts them all, and return the replies."""
         async with asyncio.timeout(BOUND):
             while True:
                 for name in list(self.nodes):
@@ -73,11 +73,11 @@ class Cluster:
                 await asyncio.sleep(0.02)
 
     async def put(self, first: int, count: int) -> None:
-        """Returns when all are acknowledged; done twice, they are the same."""
+        """Write `count` numbered keys, starting at `first`, and wait until all are acknowledged."""
         await self.kv([{"op": "put", "key": f"k{n}", "value": n} for n in range(first, first + count)])
 
     async def expect(self, count: int) -> None:
-        """All that was acknowledged is there."""
+        """Assert that the first `count` numbered keys have the values that `put` wrote."""
         answers = await self.kv([{"op": "get", "key": f"k{n}"} for n in range(count)])
         assert [answer["value"] for answer in answers] == list(range(count))
 
@@ -85,21 +85,23 @@ class Cluster:
         answer: dict[str, Any] = await self.ask(name, "$raft", op="status")
         return answer
 
-    async def tell(self, name: str, copy: Path, first: int) -> int:
-        """Puts numbers from `first` on until both others keep a revision of it above the copy's: the next one.
+    async def write_until_copy_is_stale(self, name: str, copy: Path, first: int) -> int:
+        """Write keys from `first` on, until both other members know a newer revision of `name` than `copy` has.
 
-        They hear it within a second, and keep it with the next thing they write (PEER-11, HELLO-11).
+        Return the next unused key number. Members learn a peer's storage revision within a second, and persist
+        it
+        with their next write (PEER-11, HELLO-11).
         """
         scratch = self.folder / "scratch"
-        before, _ = looked_at(copy, scratch)
+        before, _ = read_revisions(copy, scratch)
         others = [self.folder / other for other in NAMES if other != name]
-        while any(looked_at(other, scratch)[1].get(name, 0) <= before for other in others):
+        while any(read_revisions(other, scratch)[1].get(name, 0) <= before for other in others):
             await self.put(first, 1)
             first += 1
         return first
 
-    async def a_member(self, *, leads: bool) -> str:
-        """Who leads, or one that does not."""
+    async def find_member(self, *, leads: bool) -> str:
+        """Wait for an election, and return the name of the leader or, if `leads` is false, of a follower."""
         async with asyncio.timeout(BOUND):
             while True:
                 for name in NAMES:
@@ -125,11 +127,14 @@ async def until(condition: Callable[[], object], what: str) -> None:
             while not condition():
                 await asyncio.sleep(0.02)
     except TimeoutError:
-        raise AssertionError(f"not within {BOUND} s: {what}") from None
+        raise AssertionError(f"timed out after {BOUND} s waiting for {what}") from None
 
 
-def looked_at(directory: Path, scratch: Path) -> tuple[int, dict[str, int]]:
-    """The revision of a directory, and those it remembers of others, from a copy that is looked at."""
+def read_revisions(directory: Path, scratch: Path) -> tuple[int, dict[str, int]]:
+    """Return a data directory's storage revision, and the revisions that it has recorded for its peers.
+
+    The directory may be in use, so this reads a copy in `scratch`.
+    """
     shutil.rmtree(scratch, ignore_errors=True)
     shutil.copytree(directory, scratch)
     store = FileStorage.open(scratch, NodeId(directory.name.removesuffix("-copy")))
@@ -143,29 +148,33 @@ def looked_at(directory: Path, scratch: Path) -> tuple[int, dict[str, int]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 async def test_a_member_with_a_stale_copy_is_refused_and_nothing_is_lost(leads: bool, tmp_path: Path) -> None:
-    """HELLO-11, PEER-11, LEADER-10: the copy was made while the process ran that was killed later."""
+    """HELLO-11, PEER-11, LEADER-10: Peers detect a copy of the directory that was made while the member ran."""
     async with cluster(tmp_path) as three:
-        victim = await three.a_member(leads=leads)
+        victim = await three.find_member(leads=leads)
         others = [name for name in NAMES if name != victim]
-        data, copy = tmp_path / victim, tmp_path / f"{victim}-copy"
+        data = tmp_path / victim
+        copy = tmp_path / f"{victim}-copy"
         shutil.copytree(data, copy)
-        had = (await three.status(victim))["last_log_index"]
+        copied_index = (await three.status(victim))["last_log_index"]
         await three.put(5, COMMANDS)
-        # A follower has acknowledged them to a leader that lives; what a leader did, only its revision tells.
-        number = await three.tell(victim, copy, 5 + COMMANDS) if leads else 5 + COMMANDS
-        tellers = 2 if leads else 1
+        # The leader remembers what a follower acknowledged. A stale leader is detected only by its revision.
+        number = await three.write_until_copy_is_stale(victim, copy, 5 + COMMANDS) if leads else 5 + COMMANDS
+        reporters = 2 if leads else 1
         await three.kill(victim)
         shutil.rmtree(data)
         shutil.copytree(copy, data)
         await three.start(victim)
-        back = three.nodes[victim]
-        await until(lambda: back.log.count("ERROR") >= tellers, f"{tellers} of {others} to tell it")
-        assert back.process.returncode is None  # a peer's word takes no node down
-        assert "is stale" in back.log
-        assert "restore its latest directory, or delete this one" in back.log
-        assert sum("STALE_DATA" in three.nodes[other].log for other in others) >= tellers
-        await three.put(number, 5)  # the other two go on
-        assert (await three.status(victim))["last_log_index"] <= had
+        restarted = three.nodes[victim]
+        await until(
+            lambda: restarted.log.count("ERROR") >= reporters,
+            f"{reporters} of {others} to report the stale data",
+        )
+        assert restarted.process.returncode is None  # a peer's report must not stop a node
+        assert "is stale" in restarted.log
+        assert "restore its latest directory, or delete this one" in restarted.log
+        assert sum("STALE_DATA" in three.nodes[other].log for other in others) >= reporters
+        await three.put(number, 5)  # the other two keep committing
+        assert (await three.status(victim))["last_log_index"] <= copied_index
         await three.expect(number + 5)
         await three.kill(victim)
         shutil.rmtree(data)

@@ -38,17 +38,17 @@ MOMENTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize(("moment", "number"), [*zip(MOMENTS, cycle(SIGNALS), strict=False)], ids=str)
 def test_a_signal_stops_a_node_that_starts(moment: str, number: signal.Signals, tmp_path: Path) -> None:
-    """LAUNCH-4: from its first instruction on."""
+    """LAUNCH-4: A node exits cleanly whichever step of its startup the signal interrupts."""
     config = tmp_path / "config.json"
     settings = {"node_id": "n1", "n": 1, "data_dir": str(tmp_path / "n1"), "seeds": ["127.0.0.1:9"]}
-    settings["event_loop"] = "asyncio"  # that of uvloop dials without an audit event
+    settings["event_loop"] = "asyncio"  # uvloop connects without an audit event
     config.write_text(json.dumps(settings))
     event, word = MOMENTS[moment]
     program = [sys.executable, "-m", "tests.processes.signalled", number.name, event, word]
     command = [*program, "node", "--config", str(config), "--log-level", "error"]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=BOUND, check=False)
-    assert (ended.returncode, ended.stderr) == (0, "SENT\n"), ended
-    assert ended.stdout == "" or moment in ("while it makes its log", "while it dials")  # it may be ready then
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=BOUND, check=False)
+    assert (result.returncode, result.stderr) == (0, "SENT\n"), result
+    assert result.stdout == "" or moment in ("while it makes its log", "while it dials")  # may print READY
 
 
 FAST_STARTUP = """
@@ -83,42 +83,44 @@ def test_signals_are_handled_before_slow_imports() -> None:
     program = (
         "import sys, casty.__main__; print(sys.modules.keys() & {'asyncio', 'contextlib', 're', 'typing'})"
     )
-    said = subprocess.run(
-        [sys.executable, "-S", "-c", program],  # without what the environment itself imports at the start
+    result = subprocess.run(
+        [sys.executable, "-S", "-c", program],  # -S skips the environment's own startup imports
         env={"PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert (said.stdout, said.stderr) == ("set()\n", "")
+    assert (result.stdout, result.stderr) == ("set()\n", "")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", SIGNALS, ids=str)
 async def test_repeated_signals_do_not_disturb_a_shutdown(number: signal.Signals, tmp_path: Path) -> None:
-    """LAUNCH-4: up to the last instruction."""
+    """LAUNCH-4: A node shuts down once and exits with status 0, although signals keep arriving
+    until it exits.
+    """
     async with node(tmp_path, *ALONE) as once:
         await once.ready()
-        assert await told_without_end(once, number) == 0
+        assert await signal_until_exit(once, number) == 0
         assert once.log.count("has shut down") == 1
         assert "Traceback" not in once.log
     async with node(tmp_path, *ALONE) as again:
         await again.ready()
 
 
-async def told_without_end(told: NodeProcess, number: signal.Signals) -> int:
-    """Its exit status, when a signal came again and again until it had one."""
-    ending = asyncio.create_task(told.wait())
-    while not ending.done():
-        if told.process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):  # it has just ended
-                told.signal(number)
-        await asyncio.wait([ending], timeout=0.002)
-    return ending.result()
+async def signal_until_exit(target: NodeProcess, number: signal.Signals) -> int:
+    """Send a signal repeatedly until the process exits, and return its exit status."""
+    exit_task = asyncio.create_task(target.wait())
+    while not exit_task.done():
+        if target.process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):  # it has just exited
+                target.signal(number)
+        await asyncio.wait([exit_task], timeout=0.002)
+    return exit_task.result()
 
 
 async def test_the_end_of_standard_input_is_noticed_while_a_node_starts(tmp_path: Path) -> None:
-    """LAUNCH-4: so a node whose launcher was killed does not first read a long log."""
+    """LAUNCH-4: A node whose launcher has died exits without first finishing a slow startup."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     os.environ["CASTY_EXIT_ON_EOF"] = "1"
     try:
@@ -149,9 +151,15 @@ with signals.handled_by(lambda: print("told", flush=True)):
 
 
 def test_a_signal_stops_a_forked_child_like_any_process() -> None:
-    """[ACTOR-39] So a pool can end its workers."""
-    said = subprocess.run([sys.executable, "-c", FORKS, "SIGTERM"], capture_output=True, text=True, check=False)
-    assert (said.stdout, said.stderr, said.returncode) == ("-15\ntold\n", "", 0)
-    said = subprocess.run([sys.executable, "-c", FORKS, "SIGINT"], capture_output=True, text=True, check=False)
-    assert said.stdout.endswith("told\n")
-    assert "KeyboardInterrupt" in said.stderr
+    """[ACTOR-39] A forked child gets the default signal handlers, so that a process pool can stop
+    its workers.
+    """
+    result = subprocess.run(
+        [sys.executable, "-c", FORKS, "SIGTERM"], capture_output=True, text=True, check=False
+    )
+    assert (result.stdout, result.stderr, result.returncode) == ("-15\ntold\n", "", 0)
+    result = subprocess.run(
+        [sys.executable, "-c", FORKS, "SIGINT"], capture_output=True, text=True, check=False
+    )
+    assert result.stdout.endswith("told\n")
+    assert "KeyboardInterrupt" in result.stderr

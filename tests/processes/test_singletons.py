@@ -1,4 +1,4 @@
-"""A singleton in real processes, which are stopped for a while and killed."""
+"""A singleton runs in one process at a time, even when processes are suspended or killed."""
 
 from __future__ import annotations
 
@@ -13,14 +13,18 @@ from tests.processes.nodes import node
 
 DURATION = 2.0
 LATE_MAX = 1
-"""Lines that a process may write after another one has begun: it was stopped between the look at its lease and
-the write."""
+"""How many lines a former lease holder may write after its successor has started.
+
+A process can be suspended between checking its lease and writing one line.
+"""
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 async def test_one_process_writes_at_a_time(tmp_path: Path) -> None:
-    """[ACTOR-52], [ACTOR-53]: after SIGSTOP, SIGCONT and SIGKILL."""
+    """[ACTOR-52], [ACTOR-53]: Fencing tokens keep increasing when the holder is suspended, resumed
+    or killed.
+    """
     path = tmp_path / "lines"
     ports = {f"n{number}": str(free_port()) for number in (1, 2, 3)}
 
@@ -29,9 +33,7 @@ async def test_one_process_writes_at_a_time(tmp_path: Path) -> None:
         return [(int(token), node_id) for token, node_id in map(str.split, lines)]
 
     async def next_writer(before: str) -> str:
-        await until(
-            lambda: written() and written()[-1][1] != before, f"another one than {before or 'none'} writes"
-        )
+        await until(lambda: written() and written()[-1][1] != before, f"a writer other than {before or 'none'}")
         return written()[-1][1]
 
     async with contextlib.AsyncExitStack() as stack:
@@ -47,4 +49,4 @@ async def test_one_process_writes_at_a_time(tmp_path: Path) -> None:
         nodes[second].signal(signal.SIGKILL)
         await next_writer(second)
     tokens = [token for token, _ in written()]
-    assert sum(token < max(tokens[: place + 1]) for place, token in enumerate(tokens)) <= LATE_MAX
+    assert sum(token < max(tokens[: index + 1]) for index, token in enumerate(tokens)) <= LATE_MAX

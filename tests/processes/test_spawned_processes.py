@@ -28,12 +28,13 @@ PROGRAMS = {
     [*((program, "spawn") for program in PROGRAMS), ("module", "forkserver"), ("script", "fork")],
 )
 def test_a_programs_classes_have_one_name_in_all_its_processes(program: str, method: str) -> None:
-    """VALUE-2, ACTOR-32: actors are found by their class, and dataclasses, enums and nested classes can be
-    sent."""
+    """VALUE-2, ACTOR-32: A child finds an actor by class, and sends it dataclasses, enums and
+    nested classes.
+    """
     arguments, name = PROGRAMS[program]
     command = [sys.executable, *arguments, method]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
-    assert ended.stdout, ended.stderr
-    said = json.loads(ended.stdout)
-    assert said.pop("module") == ("__main__" if method == "fork" else "__mp_main__")
-    assert said == {"at import": f"{name}:Greeting", "answer": "Hello, you", "is its own": True}
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
+    assert result.stdout, result.stderr
+    observed = json.loads(result.stdout)
+    assert observed.pop("module") == ("__main__" if method == "fork" else "__mp_main__")
+    assert observed == {"at import": f"{name}:Greeting", "answer": "Hello, you", "is its own": True}

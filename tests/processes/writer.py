@@ -1,7 +1,7 @@
-"""A member that may run the singleton `writer`, which writes its token and its node to a file all the time.
+"""A member that competes for the singleton `writer`, which keeps logging its fencing token and node id.
 
-Arguments: the node id, its port, the ports of all nodes, the duration of the lease, and the file. The program
-shuts down when it reads a line.
+The arguments are the node id, its port, the ports of all nodes, the lease's duration, and the file to write.
+The program shuts down when it reads a line.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PAUSE_SECONDS = 0.02
 
 
 class Writer(Actor[str]):
-    """Looks at its lease before each line."""
+    """An actor that appends a line to the file at intervals, checking first that it still holds its lease."""
 
     def __init__(self, lease: Lease, node_id: str, path: str) -> None:
         self.lease = lease

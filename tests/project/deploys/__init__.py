@@ -1,1 +1,1 @@
-"""The `deploys` workload: deploy each schema change listed in the manual to the `shop` example."""
+"""Helpers for `test_deploys_page.py`, which deploys each schema change in the manual to the `shop` example."""

@@ -14,12 +14,12 @@ type Deploy = Literal["works", "is refused", "does harm"]
 type Rollback = Literal["works", "needs more", "is refused"]
 
 ROLLBACKS: Final[dict[str, Rollback]] = {"Yes": "works", "Only": "needs more", "No": "is refused"}
-"""By the first word of the third column."""
+"""Maps the first word of the table's third column to the rollback result that it claims."""
 
 
 class Result(NamedTuple):
     deploy: Deploy
-    """Of the change alone, without what the second column says."""
+    """The result of deploying the change alone, without the remedy in the table's second column."""
     rollback: Rollback
 
 

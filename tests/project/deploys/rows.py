@@ -12,14 +12,14 @@ from tests.project.deploys.versions import SHOP, Version
 
 @dataclass(frozen=True)
 class Migrate:
-    """`casty actors migrate` with this name."""
+    """A step that runs `casty actors migrate` for the actor type `name`."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Clients:
-    """The clients get this version."""
+    """A step that switches the clients to `version`."""
 
     version: Version
 
@@ -30,23 +30,25 @@ type Step = Version | Migrate | Clients
 @dataclass(frozen=True)
 class Row:
     new: Version
-    """The change alone."""
+    """The version that has the change, but no remedy."""
     old: Version = SHOP
     past: Version | None = None
-    """It has run before `old`."""
+    """A version that runs and stores data before `old` does."""
     remedy: tuple[Step, ...] = ()
-    """What the second column says."""
+    """The steps that the table's second column prescribes for deploying the change."""
     undo: tuple[Step, ...] = ()
-    """What the third column says after "Only"."""
+    """The steps that the table's third column, after "Only", prescribes for rolling back."""
     orders_may_wait: bool = False
-    """Their jobs need a worker of the other version. Otherwise an order must end after each restart."""
+    """Whether jobs may wait for a worker of the other version. If not, an order must finish after
+    each restart.
+    """
 
 
 # ------------------------------------------------------------------------------------------------ the edits
 
 
 def method(version: Version, kind: str, code: str) -> Version:
-    """Gives a class this method. It comes first, so the class loses its docstring."""
+    """Insert a method at the top of the class named `kind`, which displaces the class's docstring."""
     return version.sub(rf"(?m)^class {kind}\b.*\n", r"\g<0>" + textwrap.indent(code, "    ") + "\n")
 
 
@@ -60,13 +62,16 @@ def renaming(version: Version, kind: str, old: str, new: str) -> Version:
 
 
 def converting(version: Version, kind: str, name: str, is_old: str, new: str) -> Version:
-    """In the two expressions, `{}` is the stored value."""
+    """Add a `migrate` to the class `kind` that replaces the value of `name` with `new` if `is_old` holds.
+
+    Both are Python expressions in which `{}` stands for the stored value.
+    """
     value = f"stored[{name!r}]"
     return migrating(version, kind, f"if {is_old.format(value)}:", f"    {value} = {new.format(value)}")
 
 
 def attribute(version: Version, name: str, first: str, *at_checkout: str) -> Version:
-    """Gives `Order` an attribute, and the lines that use it."""
+    """Add an attribute with the initial value `first` to `Order`, and lines that use it at checkout."""
     return version.after("self.credit = 0", f"self.{name} = {first}").after("ctx, self.cart =", *at_checkout)
 
 
@@ -75,7 +80,7 @@ def dataclass_of(header: str, *fields: str) -> str:
 
 
 def message(version: Version, header: str, *handling: str) -> Version:
-    """Gives `Order` a message type."""
+    """Add a message class to the shop, and a `case` to `Order` that runs the lines in `handling`."""
     name = header.partition("(")[0]
     case = "\n            ".join([f"case {name}():", *(f"    {line}" for line in handling), "case Show():"])
     return (
@@ -86,7 +91,7 @@ def message(version: Version, header: str, *handling: str) -> Version:
 
 
 def trying_out(version: Version, *lines: str) -> Version:
-    """New clients run these lines. The order 0 is delivered."""
+    """Add lines for new clients to run. They can use `order`, a reference to a delivered order."""
     body = "".join(f"    {line}\n" for line in ('order = client.ref("order/0")', *lines))
     return version.define(f"async def try_out(client):\n{body}")
 
@@ -116,12 +121,12 @@ PAID: Final = SHOP.edit("self.credit", "self.paid")
 STRICT: Final = method(
     SHOP, "Stock", '@staticmethod\ndef migrate(stored):\n    return {"count": stored.get("count", 0)}'
 )
-"""Its `migrate` returns only the attributes that it knows."""
+"""A version in which `Stock.migrate` returns only the attributes that it knows."""
 
 SOLD: Final = SHOP.after("self.count = count", "self.sold = Counter()").after(
     "self.count -= count", "self.sold[count] = self.sold.get(count, 0) + 1"
 )
-"""Each stock counts its sales by their size."""
+"""A version in which each stock counts its sales by size."""
 
 HISTORY: Final = SHOP.edit('self.jobs["booking"]', 'self.history["booking"]')
 
@@ -135,7 +140,7 @@ MONEY: Final = (
 
 
 def keyed(key: str, definition: str) -> Version:
-    """The open orders of a customer have this key."""
+    """Return a version that keys each customer's open orders by the expression `key`."""
     return (
         SHOP.define(definition, before="# ---- Jobs")
         .edit("Table[str, None]", "Table")
@@ -154,7 +159,7 @@ BY_CHANNEL: Final = keyed("order, Channel.web", enum_of("Channel", "web", "phone
 RECEIPT: Final = attribute(SHOP, "receipt", "None", "self.receipt = Receipt(cart.customer)").define(
     dataclass_of("Receipt", "name: str"), before="# ---- Jobs"
 )
-"""Each order has a dataclass that no client sees."""
+"""A version in which each order stores a dataclass that no client sees."""
 NAMES: Final = RECEIPT.edit("name: str", "name: list[str]").edit(
     "Receipt(cart.customer", "Receipt([cart.customer]"
 )
@@ -164,12 +169,12 @@ STATUSES: Final = "paying", "booking", "shipped", "delivered", "recalling", "ref
 ENUM: Final = SHOP.sub("type Status = .*", enum_of("Status", *STATUSES)).sub(
     rf'(?<!ctx\) != )"({"|".join(STATUSES)})"', r"Status.\1"
 )
-"""The status of an order is an enum, also for clients."""
+"""A version in which an order's status is an enum, both in storage and in replies."""
 DECLINED: Final = ENUM.after("class Status(", "    declined = auto()")
 HIDING: Final = DECLINED.edit(
     "customer, self.status,", "customer, Status.cancelled if self.status is Status.declined else self.status,"
 )
-"""Its replies do not have the new member, which old clients cannot read."""
+"""A version with a new enum member that it keeps out of replies, because old clients cannot read it."""
 
 REMINDING: Final = attribute(message(SHOP, "Remind", "pass"), "reminder", "None", "pass").after(
     "async def close(", "    self.reminder and self.reminder.cancel()"
@@ -189,7 +194,7 @@ SCREENING: Final = (
     .define('async def screen(job, ctx):\n    await post("/screenings", job, ctx)', before="def setup(client")
 )
 SCREENED: Final = SCREENING.edit("Charge(ctx.key, cart.card,", "Screen(cart.card,")
-"""A job checks each card before it is charged."""
+"""A version in which a job checks each card before it is charged."""
 
 EXPRESS: Final = SHOP.edit(
     "address: str\n\n\n@dataclass(frozen=True)\nclass Recall",

@@ -1,4 +1,4 @@
-"""`Traffic`: the customers and the providers of the shop during deploys. Each failed call is an error."""
+"""`Traffic` simulates the shop's customers and providers during deploys. Any failed call fails the test."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from tests.project.deploys.versions import Version
 ACCOUNTS: Final = "stock/tea", "stock/cup", "wallet/ann"
 
 WAIT_SECONDS: Final = 90.0
-"""For an answer, and for the next status of an order. A busy machine needs far less."""
+"""The time allowed for a reply, or for an order to reach its next status."""
 
 PAUSE_SECONDS: Final = 0.5
-"""Between two orders."""
+"""The pause between two orders."""
 
 
-class Story(NamedTuple):
-    """What happens to an order."""
+class Scenario(NamedTuple):
+    """The scenario of one order: its card and address, and the status in which it should finish."""
 
     card: str = "visa"
     address: str = "Rome"
     waits_at: str = "shipped"
-    """The status in which it waits for the end of a deploy, if it is held."""
+    """The status in which the order waits if it is held until the end of a deploy."""
     end: str = "delivered"
 
 
-STORIES: Final = Story(), Story(card="stolen", end="cancelled"), Story(end="cancelled")
-HELD: Final = Story(card="held", waits_at="paying"), Story(address="held", waits_at="booking"), Story()
+SCENARIOS: Final = Scenario(), Scenario(card="stolen", end="cancelled"), Scenario(end="cancelled")
+HELD: Final = Scenario(card="held", waits_at="paying"), Scenario(address="held", waits_at="booking"), Scenario()
 
 
 class SteadyProviders(Providers):
-    """They fail only for the card and the address "held", and only while they hold these."""
+    """Providers that fail only requests with the card or address "held", and only while `is_holding` is set."""
 
     is_holding = False
 
@@ -56,7 +56,7 @@ class SteadyProviders(Providers):
 
 @dataclass(frozen=True)
 class Caller:
-    """A light client with one version of the module `shop`."""
+    """A client together with the version of the module `shop` that it uses."""
 
     client: Client
     shop: Any
@@ -64,8 +64,8 @@ class Caller:
     async def ask(self, name: str, message: object, key: str | None = None) -> Any:
         return await self.client.ref(name).ask(message, timeout=WAIT_SECONDS, idempotency_key=key)
 
-    async def check_out(self, key: str, story: Story, tea: int = 2) -> None:
-        cart = self.shop.Checkout("ann", {"cup": 1, "tea": tea}, story.card, story.address)
+    async def check_out(self, key: str, scenario: Scenario, tea: int = 2) -> None:
+        cart = self.shop.Checkout("ann", {"cup": 1, "tea": tea}, scenario.card, scenario.address)
         await self.ask(f"order/{key}", cart, key)
 
     async def wait_for(self, key: str, status: str) -> Summary:
@@ -81,7 +81,7 @@ class Caller:
 
 
 def plain(summary: Any) -> Summary:
-    """The summary of any version, as the example has it."""
+    """Convert an order summary from any version of the shop to the unmodified example's `Summary`."""
     customer, status, since, tracking, problem, *_ = astuple(summary)
     return Summary(customer, getattr(status, "name", status), since, tracking, problem)
 
@@ -91,13 +91,13 @@ class Traffic:
         self._books = Books()
         self.providers = SteadyProviders(self._books, Random(0), lambda parcel: None)
         self._numbers = count()
-        self._stories: dict[str, Story] = {}
+        self._scenarios: dict[str, Scenario] = {}
         self._ended: dict[str, Summary] = {}
         self._has_ended = asyncio.Event()
 
     @asynccontextmanager
     async def caller(self, connect: Callable[[], Client], version: Version) -> AsyncIterator[Caller]:
-        """A version may define `prepare(client)`."""
+        """Connect a client that uses `version`, calling the version's `prepare(client)` if it has one."""
         shop = version.enter()
         async with connect() as client:
             if hasattr(shop, "prepare"):
@@ -105,24 +105,26 @@ class Traffic:
             yield Caller(client, shop)
 
     async def open(self, caller: Caller) -> None:
-        """Fills the stock and the wallet."""
+        """Fill the stock and the wallet."""
         for name in ACCOUNTS:
             await caller.ask(name, caller.shop.Add(100_000))
             self._books.supplied[name] = await caller.ask(name, caller.shop.Amount())
 
     async def visit(self, caller: Caller) -> None:
-        """Orders once for each story. A version may define `try_out(client)`, which uses what is new."""
-        await asyncio.gather(*(self._buy(caller, story) for story in STORIES))
+        """Place one order for each scenario, call the version's `try_out(client)` if it has one, and audit."""
+        await asyncio.gather(*(self._buy(caller, scenario) for scenario in SCENARIOS))
         if hasattr(caller.shop, "try_out"):
             await caller.shop.try_out(caller.client)
         await self._audit(caller)
 
     @asynccontextmanager
     async def running(self, caller: Caller) -> AsyncIterator[None]:
-        """Orders come all the time. Some begin before the block and end after it, with jobs that wait."""
+        """Keep placing orders during the block, and hold some orders' jobs from before it starts
+        until it ends.
+        """
         self.providers.is_holding = True
-        held = await asyncio.gather(*(self._begin(caller, story) for story in HELD))
-        await asyncio.gather(*(caller.wait_for(key, self._stories[key].waits_at) for key in held))
+        held = await asyncio.gather(*(self._begin(caller, scenario) for scenario in HELD))
+        await asyncio.gather(*(caller.wait_for(key, self._scenarios[key].waits_at) for key in held))
         may_stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._buy_until(caller, may_stop))
@@ -134,7 +136,7 @@ class Traffic:
         await self._audit(caller)
 
     async def progress(self) -> None:
-        """Waits until the next order has ended. Raises CheckError if none does."""
+        """Wait until another order finishes. Raise CheckError if none does in time."""
         self._has_ended.clear()
         try:
             await asyncio.wait_for(self._has_ended.wait(), WAIT_SECONDS)
@@ -142,32 +144,32 @@ class Traffic:
             raise CheckError(f"no order has ended for {WAIT_SECONDS:g} s") from None
 
     async def _buy_until(self, caller: Caller, may_stop: asyncio.Event) -> None:
-        stories = cycle(STORIES)
+        scenarios = cycle(SCENARIOS)
         while not may_stop.is_set():
-            await self._buy(caller, next(stories))
+            await self._buy(caller, next(scenarios))
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _buy(self, caller: Caller, story: Story) -> None:
-        await self._end(caller, await self._begin(caller, story))
+    async def _buy(self, caller: Caller, scenario: Scenario) -> None:
+        await self._end(caller, await self._begin(caller, scenario))
 
-    async def _begin(self, caller: Caller, story: Story) -> str:
+    async def _begin(self, caller: Caller, scenario: Scenario) -> str:
         key = str(next(self._numbers))
-        await caller.check_out(key, story)
-        self._stories[key] = story
-        self._books.carts[key] = Checkout("ann", {"cup": 1, "tea": 2}, story.card, story.address)
+        await caller.check_out(key, scenario)
+        self._scenarios[key] = scenario
+        self._books.carts[key] = Checkout("ann", {"cup": 1, "tea": 2}, scenario.card, scenario.address)
         return key
 
     async def _end(self, caller: Caller, key: str) -> None:
-        story = self._stories[key]
-        if story.card != "stolen":
+        scenario = self._scenarios[key]
+        if scenario.card != "stolen":
             tracking = (await caller.wait_for(key, "shipped")).tracking
             if tracking not in self._books.parcels:
                 raise CheckError(f"order {key} has the wrong tracking number {tracking!r}")
-            if story.end == "delivered":
+            if scenario.end == "delivered":
                 self._books.parcels[tracking].state = "delivered"
-            last = caller.shop.Delivered() if story.end == "delivered" else caller.shop.Cancel("too slow")
+            last = caller.shop.Delivered() if scenario.end == "delivered" else caller.shop.Cancel("too slow")
             await caller.ask(f"order/{key}", last)
-        self._ended[key] = await caller.wait_for(key, story.end)
+        self._ended[key] = await caller.wait_for(key, scenario.end)
         self._has_ended.set()
 
     async def _expect_open(self, caller: Caller, keys: list[str]) -> None:
@@ -175,10 +177,10 @@ class Traffic:
             raise CheckError(f"the open orders are {found}; expected {keys}")
 
     async def _audit(self, caller: Caller) -> None:
-        """Each order is as it was at its end, and the books agree. Repeated checkouts have no effect."""
-        await asyncio.gather(*(caller.check_out(key, story) for key, story in self._stories.items()))
+        """Check that retried checkouts have no effect, finished orders are unchanged, and the books agree."""
+        await asyncio.gather(*(caller.check_out(key, scenario) for key, scenario in self._scenarios.items()))
         with suppress(caller.shop.SoldOutError):
-            await caller.check_out("too-much", Story(), tea=1_000_000)
+            await caller.check_out("too-much", Scenario(), tea=1_000_000)
         await self._expect_open(caller, [])
         amounts = {name: await caller.ask(name, caller.shop.Amount()) for name in ACCOUNTS}
         inventory = Inventory(self._ended, amounts, {})

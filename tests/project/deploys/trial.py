@@ -1,4 +1,4 @@
-"""`try_row` deploys one row under traffic and rolls it back, on real processes or in virtual time."""
+"""`try_row` deploys one row of the schema change table under traffic, and rolls it back."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from tests.project.deploys.versions import Version
 NODES: Final = "n1", "n2", "n3"
 
 GATE_SECONDS: Final = 0.5
-"""Between two calls of `casty status`."""
+"""The interval between two calls of `casty status`."""
 
 
 class Site(Protocol):
-    """Three members and a worker, and what an operator does with them."""
+    """The operator's interface to a deployment of three members and a worker."""
 
     async def start(self, version: Version) -> None:
-        """Starts the members."""
+        """Start all members on `version`."""
 
     async def restart(self, node: str, version: Version) -> None:
-        """Shuts the member down in order, and starts it. It need not get ready."""
+        """Shut a member down gracefully and start it on `version`, without waiting until it is ready."""
 
     async def replace_worker(self, version: Version) -> None: ...
 
     async def status(self, restarted: str | None = None) -> tuple[int, str]:
-        """The exit status and the output of `casty status`, with `--restarted` if a node is given."""
+        """Return the exit status and output of `casty status`, with `--restarted` if a node is given."""
         ...
 
     async def migrate(self, name: str) -> None: ...
@@ -44,7 +44,10 @@ type NewSite = Callable[[SteadyProviders], AbstractAsyncContextManager[Site]]
 
 
 async def try_row(row: Row, new_site: NewSite, note: Callable[[str], object]) -> Result:
-    """What has happened. `note` gets each refusal and harm. Raises CheckError if a remedy does not help."""
+    """Deploy a row's change, roll it back, and return the result of each.
+
+    `note` receives a description of each refusal or harm. Raise CheckError if the row's remedy does not work.
+    """
     deploy: Deploy = "works"
     try:
         async with _running(row, new_site, note) as shop:
@@ -63,21 +66,22 @@ async def try_row(row: Row, new_site: NewSite, note: Callable[[str], object]) ->
 
 
 async def _roll_back(shop: _Shop, row: Row, deploy: Deploy) -> Result:
-    if await shop.deploy(row.old, is_back=True):
+    if await shop.deploy(row.old, is_rollback=True):
         return Result(deploy, "works")
     if not row.undo:
         return Result(deploy, "is refused")
-    await shop.follow(row.undo, is_back=True)
+    await shop.follow(row.undo, is_rollback=True)
     return Result(deploy, "needs more")
 
 
 class _HarmError(Exception):
-    """A call has failed or the audit has found a difference, in a deploy without its remedy."""
+    """A call failed or the audit found a difference, while a change was deployed without its remedy."""
 
 
 @asynccontextmanager
 async def _running(row: Row, new_site: NewSite, note: Callable[[str], object]) -> AsyncIterator[_Shop]:
-    traffic, first = Traffic(), row.past or row.old
+    traffic = Traffic()
+    first = row.past or row.old
     async with AsyncExitStack() as stack:
         site = await stack.enter_async_context(new_site(traffic.providers))
         await site.start(first)
@@ -111,12 +115,12 @@ class _Shop:
         self._site = site
         self._traffic = traffic
         self._caller = caller
-        """It keeps its version."""
+        """The long-running client, which stays on its version unless a `Clients` step replaces it."""
         self._version = version
         self._stack = stack
         self._note = note
 
-    async def follow(self, steps: tuple[Step, ...], *, is_back: bool = False) -> None:
+    async def follow(self, steps: tuple[Step, ...], *, is_rollback: bool = False) -> None:
         if not steps:
             raise CheckError("the deploy was refused, and the row has no remedy")
         for number, step in enumerate(steps, 1):
@@ -127,20 +131,20 @@ class _Shop:
                     caller = self._traffic.caller(self._site.connect, version)
                     self._caller = await self._stack.enter_async_context(caller)
                 case Version():
-                    if not await self.deploy(step, is_back=is_back):
+                    if not await self.deploy(step, is_rollback=is_rollback):
                         raise CheckError(f"step {number} of the remedy was refused")
 
-    async def deploy(self, version: Version, *, is_back: bool = False) -> bool:
-        """Returns False if the first member has refused it. All then have their former version."""
+    async def deploy(self, version: Version, *, is_rollback: bool = False) -> bool:
+        """Deploy a version. If the first member refuses it, restore the previous version and return False."""
         async with self._traffic.running(self._caller):
-            if is_back:
+            if is_rollback:
                 await self._site.replace_worker(version)
             if works := await self._restart_members(version):
                 self._version = version
-            if works != is_back:  # the workers follow the members, or return to them
+            if works != is_rollback:  # the workers follow the members, or return to them
                 await self._site.replace_worker(self._version)
         await self._expect_health()
-        if works and not is_back:
+        if works and not is_rollback:
             await asyncio.create_task(self._visit(version))  # a task sees one version
         return works
 
@@ -160,7 +164,10 @@ class _Shop:
         return True
 
     async def _restart(self, node: str, version: Version) -> str:
-        """Follows `upgrade.md`. Returns the output of `casty status` if the member cannot read the store."""
+        """Restart a member as `upgrade.md` describes.
+
+        Return the output of `casty status` if the member cannot read the store, or an empty string otherwise.
+        """
         await self._site.restart(node, version)
         try:
             async with asyncio.timeout(WAIT_SECONDS):
@@ -169,7 +176,7 @@ class _Shop:
             _, output = await self._site.status()
             raise CheckError(f"casty status still waits for {node}:\n{output}") from None
         if status != 0 and f"{node} cannot read the store" not in output:
-            raise CheckError(f"casty status has ended with {status}:\n{output}")
+            raise CheckError(f"casty status exited with {status}:\n{output}")
         if not self.orders_may_wait:
             await self._traffic.progress()
         return output if status != 0 else ""
@@ -178,5 +185,5 @@ class _Shop:
         deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
         while (result := await self._site.status())[0] != 0:
             if asyncio.get_running_loop().time() > deadline:
-                raise CheckError(f"after the deploy, casty status ends with {result[0]}:\n{result[1]}")
+                raise CheckError(f"after the deploy, casty status exits with {result[0]}:\n{result[1]}")
             await asyncio.sleep(GATE_SECONDS)

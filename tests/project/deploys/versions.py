@@ -26,29 +26,33 @@ _ENTERED: Final = ContextVar[Mapping[str, ModuleType]]("the modules of a version
 @dataclass(frozen=True, eq=False)
 class Version:
     sources: Mapping[str, str]
-    """By the name of the module. Each name begins with "shop"."""
+    """The source code of each module, by module name. Every name begins with "shop"."""
 
     def edit(self, old: str, new: str) -> Version:
-        """Replaces the text wherever it occurs. Raises ValueError if it occurs nowhere."""
+        """Return a version with every `old` replaced by `new`. Raise ValueError if there is none."""
         return self.sub(re.escape(old), new)
 
     def sub(self, pattern: str, new: str) -> Version:
-        """Like `edit`, for a regular expression."""
+        """Return a version with every match of a regular expression replaced. Raise ValueError if there is
+        none.
+        """
         sources = {name: re.sub(pattern, new, text) for name, text in self.sources.items()}
         if sources == self.sources:
             raise ValueError(f"this version of the shop has no {pattern!r}")
         return Version(sources)
 
     def after(self, line: str, *more: str) -> Version:
-        """Adds lines after each one that begins with this text, with its indentation."""
+        """Return a version with `more` inserted, at the same indentation, after each line that starts with
+        `line`.
+        """
         return self.sub(rf"(?m)^( *){re.escape(line)}.*", "\n\\1".join([r"\g<0>", *more]))
 
     def define(self, code: str, *, before: str = "def setup(system") -> Version:
-        """Adds code at the top level."""
+        """Return a version with top-level code inserted ahead of the text `before`."""
         return self.edit(before, f"{code}\n\n{before}")
 
     def move(self, section: str) -> Version:
-        """Moves a section of `shop.py` to a module of its own."""
+        """Return a version in which a section of `shop.py` has moved to a module of its own."""
         head, *sections = self.sources["shop"].split("# ---- ")
         (text,) = [each for each in sections if each.startswith(section)]
         module = f"shop_{section.lower()}"
@@ -56,7 +60,7 @@ class Version:
         return Version({**rest.sources, module: f"{head}# {text}"})
 
     def folder_in(self, parent: Path) -> Path:
-        """A folder with the files. The first call creates it."""
+        """Return a folder that contains this version's files, creating it on the first call."""
         folder = parent / f"version-{zlib.crc32(repr(self.sources).encode()):08x}"
         if not folder.exists():
             folder.mkdir()
@@ -65,7 +69,10 @@ class Version:
         return folder
 
     def enter(self, name: str = "shop") -> Any:
-        """Imports a module. From now on, this task and its children see this version: see `side_by_side`."""
+        """Import and return a module of this version.
+
+        From then on, the current task and its children see this version. See `side_by_side`.
+        """
         _ENTERED.set(modules := _LOADED.setdefault(self, {}))
         if name not in modules:
             module = modules[name] = ModuleType(name)
@@ -82,18 +89,18 @@ def _is_shop(module: object) -> bool:
 
 
 class _Modules(UserDict[str, ModuleType]):
-    """All modules of the process. Those of the shop are the ones of the version that was entered."""
+    """A replacement for `sys.modules` in which the shop's modules come from the current task's version."""
 
-    def _place(self, name: object) -> Mapping[str, ModuleType]:
+    def _namespace_for(self, name: object) -> Mapping[str, ModuleType]:
         return _ENTERED.get({}) if _is_shop(name) else self.data
 
     @override
     def __getitem__(self, name: str) -> ModuleType:
-        return self._place(name)[name]
+        return self._namespace_for(name)[name]
 
     @override
     def __contains__(self, name: object) -> bool:
-        return name in self._place(name)
+        return name in self._namespace_for(name)
 
     @override
     def __iter__(self) -> Iterator[str]:
@@ -113,9 +120,10 @@ def _subclasses(base: type) -> list[type]:
 
 @contextmanager
 def side_by_side() -> Iterator[None]:
-    """In this block, each task sees only the version that it has entered, as its own process would.
+    """Let each task see only the version that it has entered, as if it ran in a process of its own.
 
-    Casty finds classes in `sys.modules`, and errors among the subclasses of `ApplicationError`.
+    This patches `sys.modules`, where Casty finds classes, and `ApplicationError.__subclasses__`, where it finds
+    errors.
     """
     modules = _Modules()
     modules.data = sys.modules
@@ -128,7 +136,7 @@ def side_by_side() -> Iterator[None]:
     finally:
         while _LOADED:
             for kind in _errors_in(_LOADED.popitem()[1]):
-                kind.__qualname__ = f"Unloaded{id(kind)}"  # it may live on, so later code must not find it
+                kind.__qualname__ = f"Unloaded{id(kind)}"  # hides a class that is still alive
 
 
 IMPORTS: Final = (
@@ -146,4 +154,4 @@ SHOP: Final = (
     .edit("type Outcome", "# ---- Unions\n\ntype Outcome")
     .after("timeout = 5", "retry_delay = max_retry_delay = 0.5")
 )
-"""The example, with the imports that edits need. Its jobs never give up, so they can wait during a deploy."""
+"""The `shop` example with the imports that edits need. Its jobs retry forever, so they outlast a deploy."""
