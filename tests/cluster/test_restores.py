@@ -76,7 +76,6 @@ async def test_sessions_and_tokens_of_a_new_cluster_are_new(
         assert tokens[0] < tokens[1] < await token(n1)
 
 
-@pytest.mark.extended
 async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

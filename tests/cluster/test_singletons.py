@@ -25,8 +25,6 @@ from tests.network.inside import node_of
 from tests.replicated.inside import engine_of, lease_client_of
 from tests.support import logged
 
-pytestmark = pytest.mark.extended
-
 type Message = str
 
 
@@ -121,6 +119,7 @@ async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.L
         assert (await ref.ask("who"))[0] == "n1"
 
 
+@pytest.mark.extended
 async def test_messages_sent_while_no_singleton_runs(virtual_time: None) -> None:
     """[ACTOR-54]: the ask waits for its timeout, and what was sent is a dead letter. Its node was lost."""
     nodes, letters = Cluster(), list[DeadLetter]()
@@ -235,6 +234,7 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
         assert leases[1].token > leases[0].token
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("depth", [1, 8])
 @pytest.mark.parametrize("phase", ["start", "failed start", "restart", "work"])
 @pytest.mark.usefixtures("failing_actors")
@@ -282,6 +282,7 @@ async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtu
     assert set(held) == {True}
 
 
+@pytest.mark.extended
 async def test_a_singleton_can_be_declared_before_the_start(virtual_time: None) -> None:
     """[ACTOR-53]: so the `setup` of a test can do it, also for a node that is restarted."""
 

@@ -40,7 +40,6 @@ class Order:
     item: str
 
 
-@pytest.mark.extended
 async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> None:
     """FORM-3, COMMIT-3: `wait_ready`, `is_leader` and `leader_id` reflect the cluster's state."""
     async with cluster() as nodes:
@@ -56,7 +55,6 @@ async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> Non
         assert len({raft_of(each).configuration for each in nodes}) == 1
 
 
-@pytest.mark.extended
 async def test_false_means_certainly_not_appended() -> None:
     """COMMIT-4; rules 27b and 55: `append_command` returns False on a follower, on a node without Raft, and
     during startup.
@@ -90,7 +88,6 @@ async def _try_again_and_again(system: DistributedActorSystem) -> None:
         pass
 
 
-@pytest.mark.extended
 async def test_a_leader_without_a_majority_raises_commit_uncertain() -> None:
     """COMMIT-4, LEADER-4: The call raises at its timeout or when the leader steps down, and never returns
     False.
@@ -119,7 +116,6 @@ async def test_a_cancelled_append_leaves_no_inflight_call() -> None:
         assert not raft_host_of(alone).proposals._appending
 
 
-@pytest.mark.extended
 async def test_a_slow_callback_causes_no_election() -> None:
     """MSG-6, COMMIT-4: Callbacks run outside the steps of the Raft core."""
     async with cluster(election_timeout=0.8) as nodes:
@@ -153,7 +149,6 @@ async def test_a_callback_that_is_set_late_gets_everything_from_the_start() -> N
         assert machine.commands == [*range(200), "last"]
 
 
-@pytest.mark.extended
 async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_names() -> None:
     """VALUE-2: Every node applies its own decoded copy."""
     async with cluster(trusted_modules=()) as nodes:
@@ -172,7 +167,6 @@ async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_na
         assert seen[nodes.index(leader)][0] is not mine
 
 
-@pytest.mark.extended
 async def test_a_command_that_a_node_cannot_read_stops_raft_there() -> None:
     """COMMIT-3: A state that lacks one command must not get the next one."""
     with pytest.raises(StorageError, match=r"entry 2 cannot be decoded.*register_type"):  # noqa: PT012 (the block is what raises)

@@ -122,7 +122,6 @@ def test_peer_controlled_text_does_not_defeat_notice_deduplication() -> None:
 # What users see.
 
 
-@pytest.mark.extended
 async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCaptureFixture) -> None:
     """The node says so once in its log and in the error of `wait_ready`. Its seeds do not refuse it."""
     async with cluster(3) as nodes, node(nodes[0], node_id="n4") as outside:

@@ -17,7 +17,6 @@ from tests.log.appliers import bench
 from tests.log.harness import raft_of
 
 
-@pytest.mark.extended
 async def test_a_command_that_would_wait_too_long_is_refused() -> None:
     """COMMIT-4: The caller gets a definite error at once instead of an uncertain one later."""
     async with cluster(1) as (alone,):
@@ -108,7 +107,6 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
         b.applier.check_overload(0, 0.0)
 
 
-@pytest.mark.extended
 async def test_members_take_their_snapshots_at_different_times() -> None:
     """SNAP-9: Otherwise equal disks would be full at the same moment."""
     made: list[list[int]] = []

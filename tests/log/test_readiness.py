@@ -130,7 +130,6 @@ async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Pa
             assert seen == list(range(30))
 
 
-@pytest.mark.extended
 async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
     """[ACTOR-38], PEER-6: An AppendEntries sent before the call does not cover what was committed in the
     meantime.
@@ -168,7 +167,6 @@ async def test_each_ready_node_has_all_earlier_commands() -> None:
             assert [machine.commands[-1] for machine in machines] == [number] * 3
 
 
-@pytest.mark.extended
 async def test_the_wait_continues_with_a_new_leader() -> None:
     """[ACTOR-38], ELECT-1: The old leader fails during the wait."""
     async with cluster() as nodes:
@@ -186,7 +184,6 @@ async def test_the_wait_continues_with_a_new_leader() -> None:
         assert {each.leader_id for each in left} <= {each.node_id for each in left}
 
 
-@pytest.mark.extended
 async def test_a_leader_without_a_majority_stops_being_ready() -> None:
     """LEADER-4: The leader stops being ready within the documented time."""
     async with cluster(2, election_timeout=0.2) as nodes:
@@ -231,7 +228,6 @@ async def test_a_callback_may_shut_its_node_down() -> None:
             await within(alone.append_command("x", timeout=None))
 
 
-@pytest.mark.extended
 async def test_without_a_callback_committed_entries_are_enough() -> None:
     """COMMIT-3."""
     async with cluster() as nodes:
@@ -260,7 +256,6 @@ async def test_a_learner_is_ready_when_it_has_the_log(tmp_path: Path) -> None:
             assert recorder.commands == [1]
 
 
-@pytest.mark.extended
 async def test_an_ended_wait_leaves_nothing_open() -> None:
     """The wait cleans up after success, timeout and cancellation."""
     async with cluster() as nodes:
@@ -325,7 +320,6 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
                 go.set()
 
 
-@pytest.mark.extended
 async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
     """PEER-8: A routine pong proves nothing about the time since the call."""
     async with cluster() as nodes:

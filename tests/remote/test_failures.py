@@ -100,7 +100,6 @@ async def test_a_reply_that_cannot_be_sent_names_its_actor(caplog: pytest.LogCap
     assert two.startswith("actor r on node a replied to str of node b with a Sly that cannot be sent: ")
 
 
-@pytest.mark.extended
 async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
     """[ACTOR-10]: this is all that the node can know about it."""
     async with pair() as (a, b):

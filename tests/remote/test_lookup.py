@@ -88,7 +88,6 @@ async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
             assert len(messaging_of(b).lookups.requests) == 0
 
 
-@pytest.mark.extended
 async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -15,8 +15,6 @@ from tests.cluster.harness import Recorder, append, cluster, durable, leader_of,
 from tests.log.harness import raft_of
 from tests.network.inside import node_of
 
-pytestmark = pytest.mark.extended
-
 LIMIT = 64 << 10
 HEADER = 3
 """The msgpack encoding overhead, in bytes."""
@@ -65,6 +63,7 @@ def _errors_with(caplog: pytest.LogCaptureFixture, words: str) -> int:
     return sum(words in record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR)
 
 
+@pytest.mark.extended
 async def test_all_servers_continue_after_a_callback_has_raised(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

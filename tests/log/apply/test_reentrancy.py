@@ -127,7 +127,6 @@ async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, ac
         assert raft_of(node).log.last_index == 2
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("call", "error"), [("append", CommitUncertainError), ("ready", ReentrancyError)])
 async def test_a_deadlock_between_a_callback_and_an_actor_is_ended(call: str, error: type[Exception]) -> None:
     """ACTOR-36: The actor called the node before the callback asked it.

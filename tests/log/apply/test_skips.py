@@ -35,7 +35,6 @@ BAD = b"\x92\x01"
 """A truncated msgpack value, which no member can decode."""
 
 
-@pytest.mark.extended
 async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
     """VALUE-8: Once committed, such a command would stop Raft on every node at every start."""
     async with cluster(1) as (alone,):

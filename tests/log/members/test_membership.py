@@ -81,7 +81,6 @@ async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Pat
         assert identity_of(n1).expected_size == 2
 
 
-@pytest.mark.extended
 async def test_an_extra_node_hosts_actors_and_has_no_log(caplog: pytest.LogCaptureFixture) -> None:
     """MEMBERS-6: A node that arrives after the cluster has formed is not added automatically."""
     async with cluster() as nodes, node(nodes[0], node_id="extra") as extra:

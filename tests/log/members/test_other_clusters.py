@@ -14,7 +14,6 @@ from tests.network.inside import mesh_of, routes_of
 from tests.support.peers import peer_of
 
 
-@pytest.mark.extended
 async def test_a_member_closes_all_connections_with_a_server_of_another_cluster() -> None:
     """MEMBERS-15: This includes connections on which the server has not announced its cluster id."""
     boot_id, store_id = os.urandom(16), os.urandom(16)
@@ -28,7 +27,6 @@ async def test_a_member_closes_all_connections_with_a_server_of_another_cluster(
         assert await actor.refused() == "CLUSTER_MISMATCH"
 
 
-@pytest.mark.extended
 async def test_a_leader_does_not_add_a_server_that_has_joined_another_cluster() -> None:
     """MEMBERS-15: The server had no cluster id at its hello, so HELLO-4 did not refuse it."""
     async with (

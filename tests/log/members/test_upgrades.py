@@ -43,8 +43,6 @@ from tests.cluster.harness import (
 from tests.log.harness import raft_of
 from tests.log.inside import raft_host_of
 
-pytestmark = pytest.mark.extended
-
 
 @dataclass(frozen=True)
 class Pay1:
@@ -176,6 +174,7 @@ async def test_a_new_field_is_left_out_for_old_members_while_it_has_its_default(
         assert ledgers[0].seen == [[Pay2(1), {Kind2.CARD: (Pay2(2),)}]] * 3
 
 
+@pytest.mark.extended
 async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path) -> None:
     """REQUEST-6: The absent member will return.
 
@@ -199,6 +198,7 @@ async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path)
             await append_on(third, Refund(1))
 
 
+@pytest.mark.extended
 async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_shapes(tmp_path: Path) -> None:
     """COMMIT-5, COMMIT-6: This happens when one member is rolled back, for example.
 
@@ -226,6 +226,7 @@ class Sum(ReplicatedActor[int]):
         ctx.reply(self.total)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tells_callback", [False, True])
 async def test_members_without_a_store_get_plain_values_and_no_batch(
     tells_callback: bool, monkeypatch: pytest.MonkeyPatch
@@ -258,6 +259,7 @@ PAY1: Mapping[str, type] = {"shop.Pay": Pay1}
 PAY2: Mapping[str, type] = {"shop.Pay": Pay2}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "before", "meanwhile", "after"),

@@ -160,7 +160,6 @@ async def test_a_node_that_ends_sends_its_messages_first() -> None:
         assert await (await member.lookup("keeper")).ask(Kept()) == list(range(50))
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("failing_actors")
 async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
     """[ACTOR-45]."""
