@@ -43,7 +43,7 @@ NOT_YET_VIRTUAL = {
 }
 """Temporary: the tests that have not moved to virtual time yet, and the event loop that they use."""
 
-# Containers often forbid byte code. Each worker and each node would then compile every module again.
+# Containers often disable bytecode caching, which would make every worker and node recompile all modules.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
@@ -62,10 +62,11 @@ settings.load_profile("casty")
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Takes all that was collected out of the garbage collector's sight.
+    """Hide the objects created during collection from the garbage collector.
 
-    It stays until the end, and each full collection would go through it again: that took a fifth of the
-    time of the tests that make many objects.
+    They live until the end of the run, yet every full collection would scan them again. That took a fifth of
+    the
+    run time of tests that allocate many objects.
     """
     gc.disable()
     try:
@@ -77,29 +78,33 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture(autouse=True)
 def lost_log_lines() -> Generator[list[str]]:
-    """Casty's log calls never raise. So this fails a test in which one has failed, as for a wrong format."""
+    """Fail the test if one of Casty's log calls failed, for example because of a wrong format string.
+
+    Casty's log calls never raise, so such a bug would otherwise go unnoticed. A test that breaks logging on
+    purpose must clear the yielded list of lost lines.
+    """
     lost: list[str] = []
     report = logs.report_loss
 
-    def note(text: object, arguments: tuple[object, ...], error: BaseException) -> None:
+    def record_loss(text: object, arguments: tuple[object, ...], error: BaseException) -> None:
         lost.append(f"{text}: {line_of(error)}")
         report(text, arguments, error)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(logs, "report_loss", note)
+        patch.setattr(logs, "report_loss", record_loss)
         yield lost
     assert lost == []
 
 
 @pytest.fixture
 def failing_actors() -> Generator[None]:
-    """For tests that make actors fail in the background on purpose, and check the consequences themselves."""
+    """Allow actors to fail in the background, for a test that causes such failures and checks their effects."""
     with expect_failure(BaseException, required=False):
         yield
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """A test with the mark `event_loops` runs on the loop of asyncio and on that of uvloop."""
+    """Run each test marked `event_loops` twice: on asyncio's event loop and on uvloop."""
     if metafunc.definition.get_closest_marker("event_loops") is not None:
         uvloop = pytest.param("uvloop", marks=pytest.mark.needs("uvloop"))
         metafunc.fixturenames.append("event_loop")

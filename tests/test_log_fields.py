@@ -32,13 +32,15 @@ class Refusing(ReplicatedActor[str]):
 
 
 def fields(caplog: pytest.LogCaptureFixture, text: str = "") -> set[tuple[Any, ...]]:
-    """Node, actor and peer of Casty's records with that text."""
+    """Return the (node, actor, peer) fields of Casty's log records whose message contains `text`."""
     records = [each for each in caplog.records if each.name.startswith("casty.") and text in each.getMessage()]
     return {tuple(vars(record)[name] for name in ("node", "actor", "peer")) for record in records}
 
 
 def test_every_logger_adds_the_fields() -> None:
-    """Use `logger_of`. The simulator only listens, and `casty node` sets a level."""
+    """Library modules get their loggers from `logger_of`. The two exceptions only add a handler or
+    set a level.
+    """
     users = {path.name for path in (ROOT / "casty").rglob("*.py") if "getLogger(" in path.read_text()}
     assert users == {"logs.py", "computers.py", "process.py"}
 
@@ -47,7 +49,7 @@ def test_every_logger_adds_the_fields() -> None:
 async def test_each_record_names_the_node_that_wrote_it(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The simulator knows which computer runs."""
+    """Each record's `node` field matches the simulated host that was running when the record was logged."""
     writers: set[tuple[str, str]] = set()
 
     def note(record: logging.LogRecord) -> bool:
@@ -75,7 +77,7 @@ async def test_each_record_names_the_node_that_wrote_it(
 
 @pytest.mark.event_loops
 async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
-    """With real sockets and threads."""
+    """Two nodes started by one task each log under their own name, even from real sockets and threads."""
     caplog.set_level(logging.DEBUG, "casty")
     async with (
         harness.node(size=1, node_id="a", persistence_dir=tmp_path) as a,
@@ -109,8 +111,9 @@ async def test_the_format_of_the_page_fits_all_records(capsys: pytest.CaptureFix
 
 @pytest.fixture
 def root() -> Iterator[logging.Handler]:
-    """A handler of the root logger. The test may also replace the record factory."""
-    handler, factory = logging.Handler(), logging.getLogRecordFactory()
+    """Add a handler to the root logger and yield it. Afterwards, also restore the log record factory."""
+    handler = logging.Handler()
+    factory = logging.getLogRecordFactory()
     vars(handler)["emit"] = lambda record: handler.format(record)
     logging.getLogger().addHandler(handler)
     yield handler
@@ -119,7 +122,7 @@ def root() -> Iterator[logging.Handler]:
 
 
 async def fail_twice(cluster: Cluster) -> None:
-    """Lets a cluster form, and a replicated and an ordinary actor fail. Both askers must get their errors."""
+    """Start a cluster, make a replicated and an ordinary actor fail, and check that both callers get errors."""
     system = await cluster.start(3, lambda system: system.replicate("shop", Refusing))
     with pytest.raises(ActorFailedError, match="KeyError"):
         await system.ref("shop/1", Refusing).ask("buy")

@@ -40,7 +40,8 @@ from tests.support import DOCS
 
 class Traces:
     def __init__(self) -> None:
-        self._exporter, self.provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+        self._exporter = InMemorySpanExporter()
+        self.provider = TracerProvider(shutdown_on_exit=False)
         self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
         self.spans = Spans(self.provider)
         self.span = self.provider.get_tracer("test").start_as_current_span
@@ -53,7 +54,7 @@ class Traces:
         return span
 
     def paths(self) -> list[str]:
-        """For each span without children, the names from the root of its trace to it."""
+        """Return one string for each leaf span: the span names from the root of its trace, joined by " > "."""
         spans = {(s.context.trace_id, s.context.span_id): s for s in self._exporter.get_finished_spans()}
         parents = {key: (key[0], span.parent.span_id) for key, span in spans.items() if span.parent}
 
@@ -72,7 +73,7 @@ def traces(caplog: pytest.LogCaptureFixture) -> Iterator[Traces]:
 @dataclass(frozen=True)
 class Pay(Request[None]):
     other: str = ""
-    """This account is asked, and gets a sent message. That enqueues a job."""
+    """The address of another account, which is first queried and then sent a `Pay` that enqueues a job."""
 
 
 @dataclass(frozen=True)
@@ -132,7 +133,9 @@ async def work(system: DistributedActorSystem) -> None:
 
 
 def payment(start: str) -> list[str]:
-    """The paths of a `Pay` for another account: the nested ask, the attempt, and `Done`."""
+    """Return the span paths expected for a `Pay` to another account: the nested ask, the job, and
+    its `Done`.
+    """
     process = "process account/{key}"
     first = f"{start} account/{{key}} > {process}"
     enqueue = f"{first} > {process} > enqueue Receipt"
@@ -204,7 +207,7 @@ async def test_each_attempt_continues_the_trace_under_the_next_leader(cluster: C
 
 @pytest.mark.extended
 async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, traces: Traces) -> None:
-    """The jobs hold contexts, which a member without `Spans` stores like any other."""
+    """A member without `Spans` stores the trace contexts of jobs too, so all replicas stay identical."""
     await cluster.start(3, setup, interceptor=traces.spans)
     async with cluster.connect(interceptor=traces.spans) as client:
         account = client.ref("account/1", Account)
@@ -224,7 +227,9 @@ async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, t
 
 
 def test_a_call_may_be_destroyed_in_another_context(traces: Traces) -> None:
-    """So the garbage collector ends a task whose event loop is closed."""
+    """A traced call can be closed from another context, as when a task of a closed loop is garbage
+    collected.
+    """
 
     async def call() -> None:
         with traces.spans("ask", Mock(address="mail", node_id=None), "hello"):
@@ -252,7 +257,8 @@ async def test_spans_follow_the_conventions_for_messaging(traces: Traces) -> Non
         with pytest.raises(ActorFailedError):
             await (await system.spawn(Mail, name="mail/7")).ask("fail")
     assert traces.paths() == ["ask mail/{key} > process mail/{key}", "send > process"]
-    asked, processed = traces.named("ask mail/{key}"), traces.named("process mail/{key}")
+    asked = traces.named("ask mail/{key}")
+    processed = traces.named("process mail/{key}")
     assert (asked.kind, processed.kind) == (trace.SpanKind.PRODUCER, trace.SpanKind.CONSUMER)
     assert asked.status.status_code is processed.status.status_code is trace.StatusCode.ERROR
     assert [event.name for event in processed.events] == ["exception"]

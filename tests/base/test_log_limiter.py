@@ -21,12 +21,13 @@ from tests.network.inside import address_book_of, routes_of
 from tests.support.peers import Listener, peer_of
 from tests.support.servers import StreamServer
 
-# Which lines.
+# The limiter on its own.
 
 
 def test_a_state_is_logged_once_and_again_after_some_minutes() -> None:
-    """With the number of lines that were left out."""
-    log_limiter, key = LogLimiter(), ("dial", "a:1")
+    """A repeated line is suppressed for some minutes, and then logged with the number of suppressed repeats."""
+    log_limiter = LogLimiter()
+    key = ("dial", "a:1")
     assert log_limiter.allow(key, "refused", 0.0) == ""
     assert [log_limiter.allow(key, "refused", now) for now in (1.0, 2.0, REPEAT_SECONDS - 1)] == [None] * 3
     assert log_limiter.allow(key, "refused", REPEAT_SECONDS) == " (and 3 more times in the last 5 min)"
@@ -34,7 +35,7 @@ def test_a_state_is_logged_once_and_again_after_some_minutes() -> None:
 
 
 def test_new_and_recurring_conditions_are_logged() -> None:
-    """So are those of other subjects."""
+    """A line is logged if its text changes, if it has another key, or if its key was reset."""
     log_limiter = LogLimiter()
     assert log_limiter.allow(("dial", "a:1"), "refused", 0.0) == ""
     assert log_limiter.allow(("dial", "a:1"), "silence", 1.0) == ""
@@ -45,24 +46,24 @@ def test_new_and_recurring_conditions_are_logged() -> None:
 
 
 def test_alternating_states_are_logged_a_few_times() -> None:
-    """Otherwise the log would say that a node was lost, and never that it is back."""
+    """A small burst is allowed. Otherwise the log could say that a node was lost, but never that it is back."""
     log_limiter = LogLimiter()
     said = [log_limiter.allow(("open", "n1"), "", float(now), burst=3) for now in range(5)]
     assert said == ["", "", "", None, None]
 
 
 def test_a_peer_that_invents_subjects_fills_neither_the_log_nor_the_memory() -> None:
-    """One line says that others are left out."""
+    """Beyond `KEYS_MAX` keys of one kind, a single line says that further messages are suppressed."""
     log_limiter = LogLimiter()
     said = [log_limiter.allow(("said", number), "", 1.0) for number in range(KEYS_MAX + 100)]
     assert said[:KEYS_MAX] == [""] * KEYS_MAX
     assert "too many distinct messages" in str(said[KEYS_MAX])
     assert said[KEYS_MAX + 1 :] == [None] * 99
-    assert log_limiter.allow(("lost", "n2"), "", 1.0) == "", "it hides no line of another kind"
+    assert log_limiter.allow(("lost", "n2"), "", 1.0) == "", "other kinds of lines are not suppressed"
     assert log_limiter.allow(("said", "later"), "", REPEAT_SECONDS + 2) == ""
 
 
-# What a peer, a retry or a timer repeats.
+# Lines that a peer, a retry or a timer would repeat on a running node.
 
 
 def lines(caplog: pytest.LogCaptureFixture, *words: str) -> list[str]:
@@ -75,7 +76,7 @@ async def failures(system: DistributedActorSystem, count: int) -> None:
 
 
 async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    """For any number of attempts; and again if it was up in between."""
+    """An unreachable seed is logged once however often it is dialed, and again only after it has been up."""
     caplog.set_level(logging.INFO)
     async with Listener() as listener:
         await listener.deafen()
@@ -91,7 +92,7 @@ async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixtu
 
 
 async def test_a_refusal_is_logged_once_on_both_sides(caplog: pytest.LogCaptureFixture) -> None:
-    """SIZE_MISMATCH: the nodes continue to dial each other, because one may be restarted with another size."""
+    """Nodes keep redialing after a SIZE_MISMATCH, since one may be reconfigured, but each logs it only once."""
     async with node(node_id="one") as one, node(one, node_id="two", size=5) as two:
         await failures(two, 4)
         assert len(lines(caplog, "refuses this node", "SIZE_MISMATCH")) == 1
@@ -99,7 +100,7 @@ async def test_a_refusal_is_logged_once_on_both_sides(caplog: pytest.LogCaptureF
 
 
 async def test_a_seed_that_ends_every_connection_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    """It may use TLS, or be another program."""
+    """A seed that closes connections without a handshake, as a TLS server might, is logged only once."""
 
     async def close(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
@@ -147,13 +148,13 @@ async def test_mistakes_are_logged_once_although_the_peer_connects_again(
         ["closing the connection with 127.0.0.1: ", "HELLO_EXPECTED"],
     ):
         assert len(lines(caplog, *words)) == 1, words
-    assert len(lines(caplog, "accepted node peer")) == 3, "what comes and goes is told of"
+    assert len(lines(caplog, "accepted node peer")) == 3, "each reconnect is logged"
 
 
 async def test_a_peer_that_reconnects_for_ever_does_not_fill_the_log(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A few times within some minutes, and not for ever."""
+    """Only the first few connects and disconnects of a flapping peer are logged."""
     caplog.set_level(logging.INFO)
     monkeypatch.setattr(mesh_module, "FLAPS_MAX", 2)
     async with client(node_id="a") as a:
@@ -166,7 +167,7 @@ async def test_a_peer_that_reconnects_for_ever_does_not_fill_the_log(
 
 
 async def test_actors_with_the_same_name_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    """For any number of lookups."""
+    """A name that exists on several nodes is logged once, however often it is looked up."""
     async with client(node_id="a") as a, client(a, node_id="b") as b, client(a, node_id="c") as c:
         for each in (a, b):
             await each.spawn(Echo, name="echo")
@@ -179,7 +180,7 @@ async def test_actors_with_the_same_name_are_logged_once(caplog: pytest.LogCaptu
 async def test_a_node_outside_the_cluster_is_logged_once_by_each_node(
     caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
-    """ERROR-4, FORM-7: it continues to ask for votes."""
+    """ERROR-4, FORM-7: Repeated Raft requests from a node that is not a member do not flood the log."""
     raft: dict[str, Any] = {"lane": "raft", "member": True, "expected_size": 1}
     async with cluster(1) as (only,), peer_of(only, **raft) as peer:
         request = {"term": 9, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "leader_commit": 0}

@@ -12,9 +12,10 @@ from casty.remote.lookup import Found, Search
 
 
 def test_a_number_is_never_used_twice() -> None:
-    """MSG-5: a late or second answer matches no request."""
+    """MSG-5: Request ids are never reused, so a late or duplicate response matches no request."""
     calls: PendingRequests[str] = PendingRequests()
-    here, there = object(), object()
+    here = object()
+    there = object()
     numbers = [calls.open(here, f"w{n}") for n in range(5)]
     assert len(set(numbers)) == len(calls) == 5
     assert calls.close(there, numbers[0]) is None
@@ -27,7 +28,8 @@ def test_a_number_is_never_used_twice() -> None:
 def test_requests_end_with_their_connection() -> None:
     """MSG-9."""
     calls: PendingRequests[str] = PendingRequests()
-    here, there = object(), object()
+    here = object()
+    there = object()
     for connection, waiter in ((here, "a"), (there, "b"), (here, "c")):
         calls.open(connection, waiter)
     assert calls.lost(here) == ["a", "c"]
@@ -37,7 +39,7 @@ def test_requests_end_with_their_connection() -> None:
 
 
 async def test_a_search_ends_when_all_have_answered_or_a_moment_after_the_first_find() -> None:
-    """Rule 30: all callers find the same one of several actors."""
+    """A search waits briefly for further answers and picks the smallest node id, so all callers agree."""
     one, two, three = (cast("Any", object()) for _ in range(3))
     done: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
     search = Search("x", done)
@@ -65,7 +67,7 @@ async def test_a_search_ends_when_all_have_answered_or_a_moment_after_the_first_
 
 
 def test_a_request_is_overdue_at_its_deadline_and_no_earlier() -> None:
-    """MSG-4: the earliest comes first; an answered one is not returned."""
+    """MSG-4: Requests expire in the order of their deadlines, and an answered request never expires."""
     calls: PendingRequests[str] = PendingRequests()
     here = object()
     assert calls.next_deadline() is None
@@ -82,7 +84,7 @@ def test_a_request_is_overdue_at_its_deadline_and_no_earlier() -> None:
 
 
 def test_deadlines_of_answered_requests_are_removed() -> None:
-    """Architecture §8: an answer costs no timer, and only open requests use memory."""
+    """The deadlines of answered requests are swept away, so only in-flight requests use memory."""
     calls: PendingRequests[int] = PendingRequests()
     here = object()
     slow = [calls.open(here, 0, 10.0) for _ in range(10)]

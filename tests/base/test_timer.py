@@ -23,7 +23,7 @@ class Handle:
 
 
 class Clock:
-    """The part of an event loop that a timer uses."""
+    """A fake event loop with only the methods that `Timer` uses."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -38,7 +38,7 @@ class Clock:
         return handle
 
     def advance_to(self, now: float) -> None:
-        """Advances the clock. As in asyncio, a handle may fire slightly too early."""
+        """Advance the clock and fire the due handles. As in asyncio, a handle may fire slightly too early."""
         self.now = now
         due = [timer for timer in self.timers if timer[0].when() <= now + 1e-9]
         self.timers = [timer for timer in self.timers if timer not in due]
@@ -58,7 +58,7 @@ def made() -> tuple[Clock, asyncio.AbstractEventLoop, Timer, list[float]]:
 
 
 def test_a_timer_fires_once_at_the_time_that_was_set_last() -> None:
-    """ELECT-2: a later time needs no new handle; an earlier one takes effect; it never fires too early."""
+    """ELECT-2: Postponing a timer reuses its handle, advancing it takes effect, and it never fires early."""
     clock, loop, alarm, rang = made()
     alarm.set(loop, 2.0)
     alarm.set(loop, 6.0)
@@ -79,7 +79,7 @@ def test_a_timer_fires_once_at_the_time_that_was_set_last() -> None:
 
 
 def test_a_timer_can_be_cancelled() -> None:
-    """None means never; `cancel` also removes the loop's handle."""
+    """Setting the time to None disarms a timer, and `cancel` also cancels its event loop handle."""
     clock, loop, alarm, rang = made()
     alarm.set(loop, 1.0)
     alarm.set(loop, None)
@@ -93,7 +93,7 @@ def test_a_timer_can_be_cancelled() -> None:
 
 
 def test_a_timer_says_when_it_fires() -> None:
-    """MSG-4: so that a later deadline need not set it."""
+    """MSG-4: `when` exposes the deadline, so that a caller with a later one can leave the timer alone."""
     clock, loop, alarm, _ = made()
     assert alarm.when == inf
     alarm.set(loop, 2.0)
@@ -106,7 +106,7 @@ def test_a_timer_says_when_it_fires() -> None:
 
 
 def test_a_timer_may_be_set_in_its_own_callback() -> None:
-    """The core sets it after each step."""
+    """A timer can be set again from its own callback, as happens after each step of the Raft core."""
     clock = Clock()
     loop = cast("asyncio.AbstractEventLoop", clock)
     rang: list[float] = []

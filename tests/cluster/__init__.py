@@ -1,1 +1,1 @@
-"""Tests of the cluster layer: nodes with each other, and with scripted peers that break the rules."""
+"""Tests of whole nodes: their public API, their life cycle and how they work together."""

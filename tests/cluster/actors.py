@@ -11,7 +11,7 @@ from casty import Actor, ActorRef, ActorSystem, Context
 
 
 async def spawned[A: Actor[Any]](system: ActorSystem, actor: A, name: str) -> A:
-    """The actor, once it lives in the system: a test looks into what it has at hand."""
+    """Spawn an existing actor instance under `name` and return it, so that the test can inspect its state."""
     await system.spawn(lambda: actor, name=name)
     return actor
 
@@ -45,7 +45,7 @@ class Total:
 
 
 class Counter(Actor[Add | Total]):
-    """A sum, as in the examples."""
+    """An actor that sums the amounts of `Add` messages, and replies to `Total` with the sum."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -59,14 +59,14 @@ class Counter(Actor[Add | Total]):
 
 
 class Echo(Actor[Any]):
-    """Replies with the message."""
+    """An actor that replies with the message it received."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         ctx.reply(msg)
 
 
 class Keeper(Actor[Any]):
-    """Keeps what it is sent, in order, and replies with nothing."""
+    """An actor that records its messages in `kept`, in order, and replies with None."""
 
     def __init__(self) -> None:
         self.kept: list[Any] = []
@@ -78,7 +78,7 @@ class Keeper(Actor[Any]):
         ctx.reply(None)
 
     async def until(self, count: int, seconds: float = 20.0) -> list[Any]:
-        """What was kept, once it is that many."""
+        """Wait until at least `count` messages have arrived, and return all of them."""
         async with asyncio.timeout(seconds):
             while len(self.kept) < count:
                 self.has_more.clear()
@@ -87,7 +87,7 @@ class Keeper(Actor[Any]):
 
 
 class Mute(Actor[Any]):
-    """Never replies; keeps the contexts, so that a test can."""
+    """An actor that never replies. It saves each message's context in `asked`, so that the test can reply."""
 
     def __init__(self) -> None:
         self.asked: list[Context[Any]] = []
@@ -99,7 +99,7 @@ class Mute(Actor[Any]):
 
 
 class Clumsy(Actor[Any]):
-    """Raises what it is told to, and lives on."""
+    """An actor that raises a RuntimeError for every message, and keeps running."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         raise RuntimeError(msg)
@@ -109,14 +109,14 @@ class Clumsy(Actor[Any]):
 
 
 class Quitter(Actor[Any]):
-    """Stops when it is sent anything."""
+    """An actor that stops on its first message, without replying."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         ctx.stop()
 
 
 class Odd(Actor[Any]):
-    """Replies with what cannot cross the wire."""
+    """An actor that replies to "object" with an unserializable value, and to a number with that many bytes."""
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         ctx.reply(object() if msg == "object" else bytes(msg))
@@ -128,7 +128,9 @@ class Introduce:
 
 
 class Host(Actor[Introduce | str]):
-    """Sends to refs it is given, and replies with refs to new actors."""
+    """An actor that exchanges refs: it greets the ref in `Introduce`, or replies with a child's ref
+    or its own.
+    """
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
         match msg:

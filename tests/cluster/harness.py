@@ -1,4 +1,8 @@
-"""Starts clusters in one process, with ephemeral ports and short timeouts."""
+"""Starts clusters whose nodes share the test's event loop, with ephemeral ports and short timeouts.
+
+The helpers work both in virtual time and with real sockets. To kill or partition nodes, use
+`casty.testing.Cluster` instead.
+"""
 
 from __future__ import annotations
 
@@ -23,19 +27,19 @@ from tests import support
 from tests.network.inside import identity_of, node_of, routes_of
 
 CLUSTER = f"test {os.getpid()}"
-"""Another one for each process, because a node may dial a port that a node of another test has by now."""
+"""The cluster name. It differs between test processes, because a node may dial a port that another reused."""
 
 BOUND = 20.0
-"""Seconds within which whatever is waited for has happened, even on a machine with much else to do."""
+"""Seconds after which a test stops waiting and fails. It is long enough for a `real_time` test under load."""
 
 REAL_ELECTION_SECONDS = 2.0
-"""The election timeout of nodes that do not run on `SteadyLoop`. A busy machine delays no answer so long."""
+"""The election timeout on uvloop, which uses the real clock. A busy machine delays no response this long."""
 
 
 def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any) -> DistributedActorSystem:
-    """A node that has not been started, with seeds given as addresses or as nodes.
+    """Create a node without starting it. Each seed is an address or another node.
 
-    It keeps nothing behind a snapshot: logs are short here.
+    The node keeps no log entries behind a snapshot, so that even the short logs of tests are compacted.
     """
     addresses = [str(seed.listen if isinstance(seed, DistributedActorSystem) else seed) for seed in seeds]
     heartbeat, election = (0.01, 0.02) if size == 1 else (0.05, 0.5)  # a single node needs no answers
@@ -49,7 +53,9 @@ def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any)
 
 
 def set_core_options(system: DistributedActorSystem, **changes: Any) -> None:
-    """Changes options of the core that users cannot set. Call it before the start."""
+    """Override options of the Raft core that the public API does not expose. Call this before the
+    node starts.
+    """
     options = node_of(system).options
     vars(options)["raft"] = replace(options.raft, **changes)
 
@@ -76,7 +82,7 @@ def free_port() -> int:
 
 
 def client(*seeds: object, **options: Any) -> DistributedActorSystem:
-    """A node that has no part in Raft."""
+    """Create a non-member node, which takes no part in Raft, without starting it."""
     return node(*seeds, member=False, **options)
 
 
@@ -84,7 +90,13 @@ def client(*seeds: object, **options: Any) -> DistributedActorSystem:
 async def cluster(
     count: int = 3, *, each: Callable[[int], dict[str, Any]] | None = None, **options: Any
 ) -> AsyncIterator[list[DistributedActorSystem]]:
-    """A cluster that has formed; all nodes have the first for a seed. `each` gives more options."""
+    """Start the members n1, n2 and so on, and yield them once they are ready and connected to each other.
+
+    Args:
+        count: The number of members. The first one is the seed of all others.
+        each: Called with a member's zero-based index. Returns additional options for that member.
+        **options: Options for all members.
+    """
     async with contextlib.AsyncExitStack() as stack:
         nodes: list[DistributedActorSystem] = []
         for number in range(count):
@@ -100,7 +112,7 @@ async def cluster(
 
 @contextlib.asynccontextmanager
 async def pair(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
-    """Two nodes without Raft that have reached each other."""
+    """Start two non-member nodes, "a" and "b", and yield them once they are connected to each other."""
     async with (
         client(node_id="a", **options) as a,
         client(a, node_id="b", **options) as b,
@@ -110,17 +122,17 @@ async def pair(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Di
 
 
 def dialled(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
-    """The connection that one node dialled to the other."""
+    """Return the connection that the node `here` opened to the node named `there`."""
     return routes_of(here).dialed[NodeId(there), lane]
 
 
 def accepted(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
-    """The connection that one node accepted of the other."""
+    """Return the connection that the node `here` accepted from the node named `there`."""
     return routes_of(here).accepted[NodeId(there), lane]
 
 
 async def until(condition: Callable[[], object], what: str = "") -> None:
-    """Runs the loop until the condition holds."""
+    """Poll `condition` until it is true. After `BOUND` seconds, fail with `what` as the description."""
     try:
         async with asyncio.timeout(BOUND):
             while not condition():
@@ -130,13 +142,13 @@ async def until(condition: Callable[[], object], what: str = "") -> None:
 
 
 async def within[T](awaitable: Awaitable[T], seconds: float = BOUND) -> T:
-    """The result, within a bound that nothing healthy comes near."""
+    """Await `awaitable` and return its result. Raise TimeoutError if that takes longer than `seconds`."""
     async with asyncio.timeout(seconds):
         return await awaitable
 
 
 async def meshed(*nodes: DistributedActorSystem) -> None:
-    """Waits until each node has dialled all others."""
+    """Wait until each node has an open connection to every other node."""
 
     def reached(here: DistributedActorSystem) -> set[str]:
         return {
@@ -153,7 +165,7 @@ async def meshed(*nodes: DistributedActorSystem) -> None:
 
 
 async def leader_of(nodes: Iterable[DistributedActorSystem]) -> DistributedActorSystem:
-    """The node that leads, once all of them agree on it."""
+    """Wait until all the nodes agree on a leader among them, and return it."""
     nodes = list(nodes)
 
     def agreed() -> list[DistributedActorSystem]:
@@ -167,17 +179,17 @@ async def leader_of(nodes: Iterable[DistributedActorSystem]) -> DistributedActor
 def others(
     nodes: Iterable[DistributedActorSystem], leader: DistributedActorSystem
 ) -> list[DistributedActorSystem]:
-    """All nodes but this one."""
+    """Return all the nodes except `leader`."""
     return [each for each in nodes if each is not leader]
 
 
 def durable(directory: Path) -> Callable[[int], dict[str, Any]]:
-    """For `cluster(each=...)`: each node has its disk there, the same one whenever it comes back."""
+    """Return an `each` argument for `cluster` that gives every member its own subdirectory of `directory`."""
     return lambda number: {"persistence_dir": directory / f"n{number + 1}"}
 
 
 async def append(nodes: Iterable[DistributedActorSystem], command: object) -> DistributedActorSystem:
-    """Commits the command on the current leader, and returns that node."""
+    """Commit a command on the current leader, retrying if leadership changes, and return that leader."""
     while True:
         leader = await leader_of(nodes)
         if await leader.append_command(command, timeout=BOUND):
@@ -185,7 +197,7 @@ async def append(nodes: Iterable[DistributedActorSystem], command: object) -> Di
 
 
 class Recorder:
-    """A state machine that is the list of its commands."""
+    """A state machine that appends each command applied on the given nodes to `commands`."""
 
     def __init__(self, *nodes: LogReplicationMixin) -> None:
         self.commands: list[Any] = []
@@ -197,7 +209,7 @@ class Recorder:
 
 
 class Cart:
-    """A state machine with snapshots, as the seed describes them."""
+    """A key-value state machine with snapshot callbacks. `restored` counts the snapshots that it has loaded."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.state: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""Membership changes and leadership transfer through the public API, on real nodes."""
+"""Membership changes and leadership transfer through the public API."""
 
 from __future__ import annotations
 
@@ -35,18 +35,20 @@ def voters(system: Any) -> list[str]:
 
 
 def has_vote(system: Any) -> bool:
-    """Whether this very server votes, and not another one with its node id."""
+    """Return whether this node is a voter, as opposed to an earlier server that had the same node id."""
     store_id = identity_of(system).store_id
     return any(member.role == "voter" and member.storage_id == store_id for member in system.members)
 
 
 def is_settled(system: Any) -> bool:
-    """Whether it votes, and no change is under way."""
+    """Return whether this node is a voter and no membership change is in progress."""
     return has_vote(system) and all(member.role == "voter" for member in system.members)
 
 
 async def test_a_cluster_grows_and_shrinks_by_calls_on_any_node() -> None:
-    """MEMBERS-8, MEMBERS-9: the new nodes have everything before they vote. A node without Raft may ask."""
+    """MEMBERS-8, MEMBERS-9: New nodes catch up before they vote. Even a non-member node can request
+    a change.
+    """
     async with (
         cluster() as nodes,
         node(nodes[0], node_id="n4") as n4,
@@ -56,7 +58,7 @@ async def test_a_cluster_grows_and_shrinks_by_calls_on_any_node() -> None:
         machines = [Recorder(each) for each in (n4, n5)]
         await append(nodes, 1)
         await within(n4.change_members(["n4", "n5"]))
-        await until(lambda: voters(n4) == ["n1", "n2", "n3", "n4", "n5"])  # the majority need not include it
+        await until(lambda: voters(n4) == ["n1", "n2", "n3", "n4", "n5"])  # n4 may learn of it late
         await within(client.change_members(remove=["n1", "n2"]))
         await until(lambda: voters(n5) == ["n3", "n4", "n5"])
         await append([nodes[2], n4, n5], 2)
@@ -64,19 +66,19 @@ async def test_a_cluster_grows_and_shrinks_by_calls_on_any_node() -> None:
 
 
 async def test_a_new_voter_is_incoming_while_the_change_is_joint() -> None:
-    """MEMBERS-3, MEMBERS-9: otherwise a change that only adds would look complete too early."""
+    """MEMBERS-3, MEMBERS-9: Without the role "incoming", adding a voter would look complete too early."""
     async with cluster(1, heartbeat_interval=0.05, election_timeout=0.5) as (n1,), node(n1, node_id="n2"):
         change = asyncio.ensure_future(n1.change_members(["n2"]))
         roles: dict[str, None] = {}
         while not change.done():
-            await asyncio.sleep(0)  # each step needs an answer of n2, and so several loop iterations
+            await asyncio.sleep(0)  # each step waits for n2, so it spans several loop iterations
             roles |= {member.role: None for member in n1.members if member.node_id == "n2"}
         await change
         assert [*roles] == ["newcomer", "incoming", "voter"]
 
 
 async def test_a_leader_waits_for_a_new_node_to_connect() -> None:
-    """The leader asks itself again, because the new node knows no leader."""
+    """A request to add a node that has not started yet is retried until that node connects."""
     async with cluster(1, heartbeat_interval=0.05, election_timeout=0.5) as (n1,):
         change = asyncio.ensure_future(n1.change_members(["n2"]))
         async with node(n1, node_id="n2"):
@@ -85,7 +87,7 @@ async def test_a_leader_waits_for_a_new_node_to_connect() -> None:
 
 
 async def test_the_leader_can_remove_itself() -> None:
-    """MEMBERS-10: another voter leads, and the removed node goes on without the log."""
+    """MEMBERS-10: Another voter becomes the leader, and the cluster keeps committing commands."""
     async with cluster() as nodes:
         leader = await append(nodes, 1)
         name = identity_of(leader).node_id
@@ -98,7 +100,7 @@ async def test_the_leader_can_remove_itself() -> None:
 
 
 async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> None:
-    """MEMBERS-6, MEMBERS-8: it is a copy at once, and votes after the change."""
+    """MEMBERS-6, MEMBERS-8: The node receives the log at once, but votes only after a membership change."""
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await append(nodes, 1)
         lost = others(nodes, leader)[0]
@@ -117,7 +119,7 @@ async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> Non
 
 
 async def test_a_learner_has_the_log_and_no_vote_until_it_is_promoted() -> None:
-    """MEMBERS-1, MEMBERS-3: with a vote for the learner, n1 could not commit alone."""
+    """MEMBERS-1, MEMBERS-3: The only voter can commit while the learner is down, so the learner has no vote."""
     async with cluster(1, heartbeat_interval=0.05, election_timeout=0.5) as (n1,):
         async with node(n1, node_id="n2") as n2:
             machine = Recorder(n2)
@@ -140,7 +142,7 @@ async def test_a_learner_has_the_log_and_no_vote_until_it_is_promoted() -> None:
 
 
 async def test_members_without_disks_are_replaced_by_themselves() -> None:
-    """MEMBERS-12, [ACTOR-38]: each restart is another server. When it is ready, the next one may restart."""
+    """MEMBERS-12, [ACTOR-38]: A restarted in-memory member is a new server, and is a voter once it is ready."""
     async with AsyncExitStack() as started, cluster() as nodes:
         await append(nodes, 1)
         for index in (0, 1):
@@ -157,7 +159,7 @@ async def test_members_without_disks_are_replaced_by_themselves() -> None:
 async def test_a_call_on_the_leader_ends_with_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader cannot commit the change, because its disk has stopped."""
+    """A membership change times out with an unknown outcome if the leader's disk hangs."""
     write = FileStorage.write
     released = thread_event()
 
@@ -174,7 +176,7 @@ async def test_a_call_on_the_leader_ends_with_its_timeout(
 
 
 async def test_impossible_request_is_refused_with_a_reason() -> None:
-    """Nothing has changed then."""
+    """An invalid membership change or leadership transfer raises an error and leaves the voters unchanged."""
     async with cluster() as nodes:
         await append(nodes, 1)
         with pytest.raises(ChangeRefusedError, match="nx is not connected to"):
@@ -194,7 +196,9 @@ async def test_impossible_request_is_refused_with_a_reason() -> None:
 
 @pytest.mark.extended
 def test_a_connected_client_does_not_make_a_refusal_uncertain() -> None:
-    """Only members are asked, and no attempt begins just before the deadline."""
+    """A refusal stays definite because only members are asked, and no attempt starts just before
+    the deadline.
+    """
 
     async def main() -> None:
         nodes = Cluster()
@@ -207,7 +211,7 @@ def test_a_connected_client_does_not_make_a_refusal_uncertain() -> None:
 
 
 async def test_leadership_is_transferred_on_request_and_at_shutdown() -> None:
-    """TRANSFER-1, TRANSFER-3: no election timeout passes. Here it would take a minute."""
+    """TRANSFER-1, TRANSFER-3"""
     async with cluster() as nodes:
         leader = await append(nodes, 1)
         target = others(nodes, leader)[0]

@@ -47,7 +47,7 @@ tenant: ContextVar[Any] = ContextVar("tenant")
 
 @dataclass(frozen=True)
 class Settings:
-    """A class of the application that no declaration mentions."""
+    """An application class that no message type or registration mentions."""
 
     def __post_init__(self) -> None:
         constructed.append(self)
@@ -110,7 +110,7 @@ type Message = Store | Start | Report | Command | str | Done[Any] | Failed[Any]
 
 
 class Shelf(ReplicatedActor[Message]):
-    """Records what it receives, including its context, and the outcome and progress of its jobs."""
+    """A replicated actor that records its messages, their context, and the outcome and progress of its jobs."""
 
     def __init__(self) -> None:
         self.seen: list[Any] = []
@@ -197,7 +197,7 @@ async def retry_with_another_message(peers: Peers) -> None:
 
 
 async def hide_in_an_optional_field(peers: Peers) -> None:
-    """The class lacks the field, but an idempotency record would store its bytes."""
+    """Put the forged value in a field that the class lacks, whose bytes an idempotency record would store."""
     hidden = pack(record_of_packed(SETTINGS, {}))
     message = record_of_packed(f"{__name__}:Store", {"value": pack(1), "later?": hidden})
     raw = RawClient(peers.client)
@@ -206,7 +206,9 @@ async def hide_in_an_optional_field(peers: Peers) -> None:
 
 
 async def hide_behind_an_unknown_class(peers: Peers) -> None:
-    """The decoder never sees the unknown class, because a duplicate key replaces it."""
+    """Put the forged value after an unknown class that the decoder skips, because a duplicate key
+    replaces it.
+    """
     store = f"{__name__}:Store"
     unknown = pack("value?") + pack(record_of_packed("newer:Class", {}))
     replacement = pack("value?") + pack(pack(1))
@@ -219,7 +221,7 @@ async def hide_behind_an_unknown_class(peers: Peers) -> None:
 
 
 async def use_another_module_name(peers: Peers) -> None:
-    """A class that seems to have moved is found by its qualified name (VALUE-11)."""
+    """Send the forged value under another module's name, so that it looks like a relocated class (VALUE-11)."""
     message = record_of_packed("elsewhere:Settings", {})
     response = await RawClient(peers.client).request("query", "shelf/1", message, None)
     assert b"not accepted from clients" in response.data

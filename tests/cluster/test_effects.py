@@ -1,4 +1,4 @@
-"""`error.effect` agrees with what the actor has done (ACTOR-75): full nodes in virtual time."""
+"""An error's `effect` agrees with what the actor actually did (ACTOR-75)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support import seeds
 
 
 class Worker(Actor[int]):
-    """Notes each message as soon as it begins. Its number says how it ends."""
+    """An actor that records each number as it starts on it. Multiples of 7 raise, and of 5 get a bad reply."""
 
     mailbox = Mailbox(3, when_full="refuse")
 
@@ -67,7 +67,10 @@ async def disturb(cluster: Cluster, random: Random) -> None:
 @seeds(2)
 @pytest.mark.usefixtures("failing_actors")
 def test_no_error_claims_more_than_is_known(seed: int) -> None:
-    """For an ordinary actor, and for a replicated one through a node, a client and a member's proxy."""
+    """Under random faults, each error's `effect` matches how often the actor handled the message.
+
+    The asks go to an ordinary actor, and to a replicated actor through a node, a client and a member's proxy.
+    """
     random = Random(seed)
     begun: list[int] = []
     errors: dict[int, CastyError] = {}
@@ -118,7 +121,7 @@ async def test_a_queued_message_of_a_stopped_actor_has_no_effect(virtual_time: N
 
 
 async def test_an_ask_that_is_on_its_way_at_the_shutdown_may_have_an_effect(cluster: Cluster) -> None:
-    """One for a node that is not connected has none."""
+    """An in-flight ask fails with the effect "maybe", whereas an ask to an unconnected node is never sent."""
     begun: list[int] = []
     system = await cluster.start(1, lambda node: node.spawn(Worker, name="worker", begun=begun))
     with pytest.raises(NotSentError):

@@ -1,4 +1,4 @@
-"""`system.events()`: what changes in the cluster."""
+"""`system.events()` reports changes of peers, members, leader and readiness."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support import until_it_waits
 
 
 def test_the_events_lead_from_one_view_to_the_next() -> None:
-    """Losses first, so that a reader never counts too many."""
+    """Lost nodes are reported before new ones, so that a subscriber never counts too many nodes."""
     two = MembersChanged(("a", "b"), ("c",))
     before = View(frozenset("ab"), frozenset("a"), "a", is_ready=True)
     now = View(frozenset("bc"), frozenset("b"), None, two)
@@ -28,7 +28,7 @@ def test_the_events_lead_from_one_view_to_the_next() -> None:
 
 
 async def test_a_node_reports_its_view_and_then_each_change() -> None:
-    """Also a node that is not a member. The iterator ends with its node."""
+    """Members and non-member nodes both report events, and the iterator finishes when its node shuts down."""
     async with cluster() as nodes, client(nodes[0], node_id="c") as outside:
         leader = await leader_of(nodes)
         follower = others(nodes, leader)[0]
@@ -81,7 +81,9 @@ async def test_node_announces_its_departure_before_its_actors_stop() -> None:
 
 
 async def test_a_node_tells_whether_it_is_ready() -> None:
-    """[ACTOR-38]: once it has applied what was committed before it knew its leader; never without a leader."""
+    """[ACTOR-38]: A node is ready once it has applied the commands committed earlier, and only with
+    a leader.
+    """
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         follower, other = others(nodes, leader)

@@ -21,7 +21,7 @@ class Total(ReplicatedActor[int]):
 
 @pytest.mark.parametrize("size", [3, pytest.param(5, marks=pytest.mark.extended)])
 async def test_client_gets_a_reply_soon_after_the_leader_crashes(cluster: Cluster, size: int) -> None:
-    """ELECT-1, PREVOTE-2: long before the election timeout of one second."""
+    """ELECT-1, PREVOTE-2: Failover takes much less than the election timeout of one second."""
     await cluster.start(size, lambda system: system.replicate("total", Total))
     async with cluster.connect() as client:
         total = client.ref("total", Total)
@@ -33,7 +33,7 @@ async def test_client_gets_a_reply_soon_after_the_leader_crashes(cluster: Cluste
 
 @pytest.mark.extended
 async def test_resetting_all_connections_keeps_a_healthy_leader(cluster: Cluster) -> None:
-    """ELECT-1, PREVOTE-2: the redial succeeds, whether it is immediate or, the second time, after a backoff."""
+    """ELECT-1, PREVOTE-2: Followers reconnect without an election, both immediately and after a backoff."""
     await cluster.start(3)
     await asyncio.sleep(6)  # the backoff from the cluster's start expires
     leader = await cluster.leader()

@@ -25,12 +25,15 @@ class Sleeper(Actor[float]):
 
 
 def blocks(caplog: pytest.LogCaptureFixture, words: str = " s by ") -> list[str]:
-    """The lines that name an actor or a callback. A busy machine causes others at any time."""
+    """Return the warnings about a blocked event loop that contain `words`.
+
+    The default selects those that name an actor or a callback, because a busy machine can cause others.
+    """
     return [line for line in caplog.messages if "event loop" in line and words in line]
 
 
 async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptureFixture) -> None:
-    """It may be the machine, too, so the line does not blame the code alone."""
+    """If no actor was running, the warning names both possible causes: other code, or an overloaded machine."""
     watchdog = LoopWatchdog(asyncio.get_running_loop(), 0.01, "n1", lag := Histogram(), TimeLimit(0))
     watchdog.start()
     try:
@@ -44,7 +47,9 @@ async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptur
 
 @pytest.mark.extended
 async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCaptureFixture) -> None:
-    """A blocked leader loses its leadership, and only this line says why."""
+    """The warning names the blocking actor or callback once. It is the only clue to why a leader
+    stepped down.
+    """
     variable = ContextVar[str]("variable")  # the code that sets it is not to blame
     async with cluster(1, heartbeat_interval=0.1, election_timeout=0.3, context=[variable]) as (alone,):
         sleeper = await alone.spawn(Sleeper, name="sleeper")

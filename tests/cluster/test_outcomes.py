@@ -42,10 +42,10 @@ RAFT: dict[str, Call] = {
     "wait_ready": lambda system: system.wait_ready(),
     "create_snapshot": lambda system: system.create_snapshot(),
 }
-"""Calls that need a node that runs."""
+"""The calls that require a running node."""
 
 SETTERS: dict[str, Call] = {"set_apply_callback": _set_apply, "set_snapshot_callbacks": _set_snapshot}
-"""Calls that may come before the start."""
+"""The calls that are also allowed before the node starts."""
 
 ACTORS: dict[str, Call] = {
     "spawn": lambda system: system.spawn(Echo),
@@ -63,14 +63,14 @@ ACTORS: dict[str, Call] = {
 
 @pytest.mark.parametrize("call", RAFT)
 async def test_before_the_start_raft_calls_raise(call: str) -> None:
-    """[ACTOR-35]: an error, not False for ever."""
+    """[ACTOR-35]: The calls raise instead of returning False, which a caller might retry forever."""
     system = node(size=1, node_id="n1")
     with pytest.raises(RuntimeError, match=rf"{call}\(\) needs a started node"):
         await RAFT[call](system)
 
 
 async def test_before_the_start_actors_can_be_spawned_asked_and_found_and_callbacks_set() -> None:
-    """[ACTOR-35]: other nodes are not asked."""
+    """[ACTOR-35]: Local actors work before the node starts, but other nodes cannot be reached."""
     system = node(size=1, node_id="n1")
     for setter in SETTERS.values():
         await setter(system)
@@ -91,7 +91,7 @@ async def test_before_the_start_actors_can_be_spawned_asked_and_found_and_callba
 
 @pytest.mark.parametrize("call", RAFT)
 async def test_calls_during_the_start_wait_or_return_false(call: str, tmp_path: Path) -> None:
-    """[ACTOR-35]: the node is still reading its disk."""
+    """[ACTOR-35]: Calls do not raise while the node is still reading its data directory."""
     system = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
     system.set_apply_callback(print)
     system.set_snapshot_callbacks(lambda: b"", print)
@@ -103,7 +103,7 @@ async def test_calls_during_the_start_wait_or_return_false(call: str, tmp_path: 
     with pytest.raises(ActorNotFoundError):
         await system.lookup("nobody", timeout=0.01)
     await system.shutdown()
-    with contextlib.suppress(SystemStoppedError):  # it may not have come to the end of its start
+    with contextlib.suppress(SystemStoppedError):  # startup may not have finished
         await within(serving)
 
 
@@ -113,7 +113,7 @@ async def test_calls_during_the_start_wait_or_return_false(call: str, tmp_path: 
 @pytest.mark.parametrize("was_started", [True, False])
 @pytest.mark.parametrize("call", [*RAFT, *SETTERS])
 async def test_every_raft_call_raises_after_shutdown(call: str, was_started: bool) -> None:
-    """[ACTOR-35]: also on a node that never ran."""
+    """[ACTOR-35]: The calls raise SystemStoppedError even if the node was never started."""
     system = node(size=1, node_id="n1")
     if was_started:
         async with system:
@@ -151,7 +151,7 @@ async def test_actors_are_gone_after_shutdown() -> None:
 
 
 async def test_raft_works_until_all_actors_have_stopped() -> None:
-    """[ACTOR-26]: an actor may append its last commands."""
+    """[ACTOR-26]: An actor can still append a command from `on_stop` during shutdown."""
     outcomes: list[object] = []
 
     class Last(Echo):
@@ -183,7 +183,7 @@ async def test_after_a_disk_error_every_call_raises_it(call: str) -> None:
 
 
 def in_a_thread(call: Callable[[], object]) -> BaseException | None:
-    """What the call raises in another thread."""
+    """Run `call` in another thread, and return the exception that it raised, or None."""
     raised: list[BaseException] = []
 
     def run() -> None:
@@ -195,7 +195,7 @@ def in_a_thread(call: Callable[[], object]) -> BaseException | None:
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
     thread.join(BOUND)
-    assert not thread.is_alive(), "it hangs"
+    assert not thread.is_alive(), "the call hangs"
     return raised[0] if raised else None
 
 
@@ -206,7 +206,7 @@ async def _awaited(call: Call, system: DistributedActorSystem) -> None:
 @pytest.mark.parametrize("call", [*RAFT, *SETTERS, *ACTORS])
 @pytest.mark.real_time
 async def test_calls_from_another_loop_raise(call: str) -> None:
-    """[ACTOR-34]: RuntimeError at once; the node continues."""
+    """[ACTOR-34]: The call raises RuntimeError immediately, and the node keeps working."""
     async with node(size=1, node_id="n1") as system:
         await system.wait_ready(BOUND)
         here = await system.spawn(Echo, name="here")
@@ -226,7 +226,9 @@ async def test_calls_from_another_loop_raise(call: str) -> None:
 
 @pytest.mark.real_time
 async def test_a_setter_in_a_thread_without_a_loop_is_refused() -> None:
-    """[ACTOR-34]: it would wake a task of another thread."""
+    """[ACTOR-34]: Setting a callback from another thread is refused, because it wakes one of the
+    node's tasks.
+    """
     async with node(size=1, node_id="n1") as system:
         for setter in (
             lambda: system.set_apply_callback(print),
@@ -239,7 +241,7 @@ async def test_a_setter_in_a_thread_without_a_loop_is_refused() -> None:
 
 @pytest.mark.real_time
 async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
-    """[ACTOR-34]: the node can still be started in its own loop."""
+    """[ACTOR-34]: After the error, the node can still be started in its own event loop."""
     system = node(size=1, node_id="n1")
     await system.spawn(Echo, name="here")
     error = in_a_thread(lambda: asyncio.run(system.serve()))
@@ -251,7 +253,9 @@ async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
 
 @pytest.mark.real_time
 async def test_a_local_system_belongs_to_its_loop_too() -> None:
-    """[ACTOR-34]: asks, lookups, stops and the shutdown; and sends to an actor that is idle."""
+    """[ACTOR-34]: A local system also refuses calls from another event loop, including sends to an
+    idle actor.
+    """
     async with ActorSystem() as system:
         here = await system.spawn(Echo, name="here")
         calls: list[Callable[[], Coroutine[Any, Any, object]]] = [
@@ -272,7 +276,9 @@ async def test_a_local_system_belongs_to_its_loop_too() -> None:
 
 
 async def test_loops_of_retries_let_other_tasks_run(tmp_path: Path) -> None:
-    """[ACTOR-4]: otherwise the state that they wait for could never change."""
+    """[ACTOR-4]: A failing call yields to the event loop. Otherwise a retry loop would keep the node from
+    starting.
+    """
     system = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
 
     failed = set[Call]()
@@ -300,7 +306,7 @@ async def test_loops_of_retries_let_other_tasks_run(tmp_path: Path) -> None:
 
 
 async def test_loops_of_failing_asks_let_other_tasks_run() -> None:
-    """[ACTOR-4]: to a node that is not connected, and to an actor that has stopped."""
+    """[ACTOR-4]: An ask yields to the event loop even if its node is not connected or its actor has stopped."""
     async with pair() as (a, b):
         here = await a.spawn(Echo, name="here")
         await a.stop(here)
@@ -336,7 +342,7 @@ async def test_loops_of_refused_waits_let_other_tasks_run() -> None:
 
 
 class Two:
-    """Two callbacks of each kind, which are other objects each time they are looked up."""
+    """A holder of callbacks. Each attribute access creates a new bound method that equals the previous one."""
 
     def apply(self, command: object) -> None: ...
     def other(self, command: object) -> None: ...
@@ -348,7 +354,7 @@ class Two:
 
 @pytest.mark.parametrize("when", ["before the start", "after it"])
 async def test_a_second_callback_is_refused_and_the_first_stays(when: str) -> None:
-    """[ACTOR-36]: setting the same one again has no effect."""
+    """[ACTOR-36]: A different callback is refused, but setting the same one again is allowed."""
     two = Two()
     system = node(size=1, node_id="n1")
     async with contextlib.AsyncExitStack() as stack:
@@ -370,7 +376,7 @@ async def test_a_second_callback_is_refused_and_the_first_stays(when: str) -> No
 
 @pytest.mark.parametrize("wrong", [None, 1, "apply", b""])
 async def test_objects_that_cannot_be_called_are_refused(wrong: Any) -> None:
-    """[ACTOR-36]: None does not remove a callback either."""
+    """[ACTOR-36]: None is refused too, so it cannot be used to remove a callback."""
     system = node(size=1)
     with pytest.raises(TypeError, match="must be a function or another callable"):
         system.set_apply_callback(wrong)
@@ -387,7 +393,7 @@ async def test_objects_that_cannot_be_called_are_refused(wrong: Any) -> None:
 
 
 async def test_a_node_without_raft_may_set_callbacks() -> None:
-    """[ACTOR-36]: they are never called, and other Raft calls raise."""
+    """[ACTOR-36]: A non-member node accepts callbacks, but calls that require a member raise."""
     async with cluster(1) as (alone,), client(alone, node_id="c", size=1) as outside:
         outside.set_apply_callback(print)
         outside.set_snapshot_callbacks(bytes, print)

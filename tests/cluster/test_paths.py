@@ -23,7 +23,7 @@ from tests.support import ROOT
 
 
 class Given:
-    """A path of another library."""
+    """A path-like object that is neither a string nor a `pathlib` path."""
 
     def __fspath__(self) -> str:
         return "store"
@@ -36,8 +36,9 @@ FORMS = ("store", "./store", Path("store"), PurePosixPath("store"), Given())
 async def test_node_keeps_its_data_directory_after_chdir(
     given: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LAUNCH-6: what is made later, a snapshot or a segment, is made where the log is. So is the next start."""
-    here, elsewhere = tmp_path / "here", tmp_path / "elsewhere"
+    """LAUNCH-6: Files created after a `chdir` go to the original directory, where a restart finds them."""
+    here = tmp_path / "here"
+    elsewhere = tmp_path / "elsewhere"
     here.mkdir()
     elsewhere.mkdir()
     applied: list[Any] = []
@@ -90,7 +91,7 @@ def test_a_store_that_is_opened_by_itself_keeps_its_directory(
 
 
 def test_certificates_are_found_from_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are read when the node starts, and again when it dials."""
+    """Relative certificate paths survive a `chdir`, which matters because the files are read again later."""
     issued = authority(tmp_path).issue("n1")
     monkeypatch.chdir(tmp_path)
     cert, key, ca = (os.path.relpath(path) for path in (issued.cert, issued.key, issued.ca))
@@ -103,7 +104,7 @@ def test_certificates_are_found_from_elsewhere(tmp_path: Path, monkeypatch: pyte
 
 
 def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No shell has expanded what a file of settings says, or what stands behind a sign of equality."""
+    """Casty expands `~` itself, because no shell does so in a settings file or in `--option=~/path`."""
     monkeypatch.setenv("HOME", str(tmp_path))
     assert absolute("~/store") == tmp_path / "store"
     assert absolute("~") == tmp_path
@@ -129,7 +130,7 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
     ],
 )
 def test_an_invalid_path_is_refused_at_once(given: Any, error: type[Exception], words: str) -> None:
-    """Not when the node starts, and not by the use of the working directory."""
+    """The constructor rejects an invalid path, instead of failing at startup or using the working directory."""
     with pytest.raises(error, match=words):
         DistributedActorSystem("127.0.0.1", 0, persistence_dir=given)
 
@@ -154,7 +155,7 @@ os.execv(sys.argv[1], sys.argv[1:])
     ],
 )
 def test_a_working_directory_that_is_gone_is_named(program: tuple[str, ...], words: str) -> None:
-    """In one line, by each program that is given a path from there."""
+    """If the working directory was deleted, each command says so in one line and exits with status 64."""
     command = [sys.executable, "-c", GONE, sys.executable, "-m", *program]
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     ended = subprocess.run(command, capture_output=True, text=True, timeout=200, env=environment, check=False)

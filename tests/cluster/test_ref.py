@@ -24,7 +24,9 @@ class Till(ReplicatedActor[int]):
 
 @pytest.mark.parametrize("kind", ["node", "client"])
 async def test_the_class_lets_replies_hold_the_types_of_its_package(cluster: Cluster, kind: str) -> None:
-    """VALUE-2: without it, the caller trusts no package."""
+    """VALUE-2: Passing the actor class to `ref` makes the caller trust its package. By default it
+    trusts none.
+    """
     node = await cluster.start(1, lambda member: member.replicate("till", Till))
     async with cluster.connect() as client:
         caller: Any = node if kind == "node" else client

@@ -19,7 +19,8 @@ from tests.cluster.harness import BOUND, client, free_port, node, until
 from tests.replicated import scripts
 from tests.replicated.scripts import NOTES, Scripted
 
-A, B = ClusterId(b"a" * 16), ClusterId(b"b" * 16)
+A = ClusterId(b"a" * 16)
+B = ClusterId(b"b" * 16)
 SEED = Address("seed", 1)
 
 
@@ -52,8 +53,11 @@ async def recover(directory: Path) -> None:
 async def test_sessions_and_tokens_of_a_new_cluster_are_new(
     tmp_path: Path, has_snapshot: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-50], RESTORE-1, RESTORE-2, CLIENT-2: also if one old state begins two clusters in turn."""
-    port, old = free_port(), tmp_path / "old"
+    """[ACTOR-50], RESTORE-1, RESTORE-2, CLIENT-2: Fencing tokens increase even if one backup is
+    restored twice.
+    """
+    port = free_port()
+    old = tmp_path / "old"
     async with member(port, old) as n1:
         await note(n1, "first")
         assert not has_snapshot or await n1.create_snapshot()
@@ -79,7 +83,7 @@ async def test_sessions_and_tokens_of_a_new_cluster_are_new(
 async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """CLIENT-1: it waits for its own one."""
+    """CLIENT-1: The client sends nothing to the other cluster, and resumes when its own cluster returns."""
     port = free_port()
     async with client(f"127.0.0.1:{port}") as worker:
         async with member(port, tmp_path / "own"):
@@ -95,8 +99,9 @@ async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
 
 
 async def test_a_cluster_that_dials_a_new_client_does_not_get_it(caplog: pytest.LogCaptureFixture) -> None:
-    """CLIENT-1: it remembers the address of an earlier client."""
-    own_port, port = free_port(), free_port()
+    """CLIENT-1: A cluster that remembers an earlier client's address cannot capture a new client there."""
+    own_port = free_port()
+    port = free_port()
     async with member(0, None) as other:
         async with client(other, port=port) as earlier:
             await note(earlier, "test")
@@ -108,7 +113,9 @@ async def test_a_cluster_that_dials_a_new_client_does_not_get_it(caplog: pytest.
 
 
 async def test_a_client_follows_a_cluster_without_disks_with_a_new_session() -> None:
-    """CLIENT-2: its old session is unknown there."""
+    """CLIENT-2: A restarted in-memory cluster does not know the client's session, so the client opens a new
+    one.
+    """
     port = free_port()
     async with client(f"127.0.0.1:{port}") as worker:
         async with member(port, None):
@@ -139,7 +146,7 @@ def hello(cluster_id: ClusterId, **fields: Any) -> Hello:
 def test_a_client_follows_only_a_successor_at_its_seeds(
     first: Hello, second: Hello, seed: Address | None, has_leader: bool, follows: bool
 ) -> None:
-    """CLIENT-2: and it never goes back."""
+    """CLIENT-2: A client switches only to a successor cluster at a seed address, and never switches back."""
     binding = ClusterBinding()
     assert binding.meet(first, SEED, is_dialed=True, has_leader=False)
     assert binding.meet(second, seed, is_dialed=True, has_leader=has_leader) == follows

@@ -12,13 +12,13 @@ from casty.testing import Cluster
 
 LANES = 3
 PAUSE_SECONDS = 0.05
-"""Between two commands of a lane."""
+"""The delay between two commands of one client task."""
 
 ELECTION_SECONDS = 0.4
 
 
 class Store(Actor[int]):
-    """Appends a command, and answers whether that is done."""
+    """An actor that appends its message to the log, and replies whether the command was committed."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self._system = system
@@ -28,11 +28,11 @@ class Store(Actor[int]):
 
 
 class Clients:
-    """Each lane appends commands for ever. It sends one again only if it was certainly not appended."""
+    """Tasks that append commands forever, retrying a command only if it was definitely not appended."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.acknowledged: list[tuple[float, int]] = []
-        """When, and which command."""
+        """The time and the value of each acknowledged command."""
         self._system = system
         self.lanes = [asyncio.create_task(self._append(lane)) for lane in range(LANES)]
 
@@ -53,11 +53,11 @@ class Clients:
 @pytest.mark.slow
 @pytest.mark.parametrize("directory", ["/data", None], ids=["with disks", "in memory"])
 async def test_a_rolling_restart_costs_a_client_only_repeats(cluster: Cluster, directory: str | None) -> None:
-    """TRANSFER-3, MEMBERS-12: each node leads when it is shut down, and no command has an unknown outcome."""
+    """TRANSFER-3, MEMBERS-12: Restarting leaders causes only brief retries, and no unknown outcomes."""
     applied: dict[str, list[int]] = {}
 
     async def prepare(system: DistributedActorSystem) -> None:
-        """Notes what each node has applied since its start."""
+        """Spawn the node's `Store`, and record the commands that the node applies."""
         system.set_apply_callback(applied.setdefault(str(system.node_id), []).append)
         await system.spawn(Store, name="store", system=system)
 

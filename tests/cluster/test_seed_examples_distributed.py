@@ -41,7 +41,7 @@ class MyService(Actor[ProcessRequest | GetStatus]):
 
 
 def test_creating_a_cluster() -> None:
-    """Creating a Cluster: by the factory method, or directly."""
+    """The factory method and the constructor in "Creating a Cluster" create the same kind of system."""
     # Using the factory method
     system = ActorSystem.distributed(
         host="192.168.1.10",
@@ -62,7 +62,7 @@ def test_creating_a_cluster() -> None:
 
 @pytest.mark.real_time
 async def test_starting_the_server() -> None:
-    """Starting the Server: the context manager."""
+    """In "Starting the Server", the node accepts connections inside its `async with` block."""
     # shutdown() and cleanup are called automatically
 
     async with DistributedActorSystem("0.0.0.0", 0, expected_cluster_size=3) as system:
@@ -76,7 +76,7 @@ async def test_starting_the_server() -> None:
 
 
 async def test_serve_blocks_until_shutdown() -> None:
-    """Starting the Server: spawn first, then serve()."""
+    """In "Starting the Server", actors can be spawned before `serve()`, which returns only after shutdown."""
     system = DistributedActorSystem("0.0.0.0", 0, expected_cluster_size=3)
     await system.spawn(MyService, name="my-service")
 
@@ -95,7 +95,7 @@ async def test_serve_blocks_until_shutdown() -> None:
 
 
 async def test_remote_actor_discovery() -> None:
-    """Remote Actor Discovery: this code can run on any node in the cluster."""
+    """In "Remote Actor Discovery", a node finds an actor of another node by name and uses it."""
     async with DistributedActorSystem("127.0.0.1", 0) as one:  # noqa: SIM117 (reads in the order it happens)
         async with DistributedActorSystem("127.0.0.1", 0, [str(one.listen)]) as system:
             await one.spawn(MyService, name="my-service")
@@ -112,7 +112,9 @@ async def test_remote_actor_discovery() -> None:
 
 
 async def test_the_replicated_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Leader Election, Log Replication, State Machine Application, State Persistence, Snapshots."""
+    """The examples of leader election, replication, persistence and snapshots work together across
+    a restart.
+    """
     state: dict[str, Any] = {}
 
     async def apply_command(command: dict[str, Any]) -> None:
@@ -191,7 +193,7 @@ class Keeper(Actor[Any]):
 
 
 async def test_message_serialization() -> None:
-    """Message Serialization: dataclasses and primitive types, with registration or without."""
+    """In "Message Serialization", a dataclass crosses the network whether or not it is registered."""
     async with DistributedActorSystem("127.0.0.1", 0) as one:  # noqa: SIM117 (reads in the order it happens)
         async with DistributedActorSystem("127.0.0.1", 0, [str(one.listen)]) as system:
             await one.spawn(Keeper, name="keeper")

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.event_loops
 
 
 class Asker(Actor[Any]):
-    """When it stops, it asks an actor elsewhere."""
+    """An actor that asks a remote actor for each message, and once more from `on_stop`."""
 
     def __init__(self, ref: Any, heard: list[Any]) -> None:
         self.ref = ref
@@ -48,7 +48,7 @@ class Asker(Actor[Any]):
 
 
 async def test_actors_can_use_the_network_until_they_have_stopped() -> None:
-    """Rule 24: actors first, then open asks, then Raft, then the connections."""
+    """Shutdown stops the actors before it closes the connections, so `on_stop` can still ask a remote actor."""
     async with pair() as (a, b):
         await a.spawn(Counter, name="counter")
         heard: list[Any] = []
@@ -62,7 +62,7 @@ async def test_actors_can_use_the_network_until_they_have_stopped() -> None:
 
 @pytest.mark.extended
 async def test_shutdown_ends_inflight_asks_lookups_and_commands() -> None:
-    """Rule 24: each exception says whether the call may have had an effect."""
+    """Each in-flight call fails with an exception that says whether the call may have taken effect."""
     async with cluster(2) as nodes:
         leader = await leader_of(nodes)
         other = others(nodes, leader)[0]
@@ -94,7 +94,7 @@ async def test_shutdown_ends_inflight_asks_lookups_and_commands() -> None:
 
 
 async def test_peers_notice_a_shutdown_immediately() -> None:
-    """MSG-9: the connections are closed."""
+    """MSG-9: Shutdown closes the connections, so peers do not have to wait for a timeout."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
         asking = asyncio.create_task(b.ref("mute", node="a").ask(1, timeout=None))
@@ -108,7 +108,9 @@ async def test_peers_notice_a_shutdown_immediately() -> None:
 
 
 async def test_an_actor_may_shut_its_system_down() -> None:
-    """Rule 24: the call returns at once, and serve() after the end."""
+    """When an actor calls `shutdown`, the call returns at once, and `serve` returns when shutdown
+    is complete.
+    """
 
     class Ender(Actor[Any]):
         async def receive(self, msg: Any, ctx: Context[Any]) -> None:
@@ -127,7 +129,7 @@ async def test_an_actor_may_shut_its_system_down() -> None:
 
 
 async def test_several_shutdown_calls_share_one_shutdown() -> None:
-    """Rule 24."""
+    """Concurrent and repeated calls to `shutdown` all succeed, and the node cannot be started afterwards."""
     system = node(size=1)
     serving = asyncio.create_task(system.serve())
     await until(lambda: system.is_leader)
@@ -144,7 +146,7 @@ async def test_several_shutdown_calls_share_one_shutdown() -> None:
 
 @pytest.mark.parametrize("steps", range(6))
 async def test_shutdown_during_the_start_ends_it(steps: int, tmp_path: Path) -> None:
-    """Rule 24: at any step of the start."""
+    """A shutdown at any step of startup leaves no task running and unlocks the data directory."""
     system = node(size=1, persistence_dir=tmp_path / "d")
     serving = asyncio.create_task(system.serve())
     for _ in range(steps):
@@ -160,7 +162,7 @@ async def test_shutdown_during_the_start_ends_it(steps: int, tmp_path: Path) -> 
 
 
 async def test_the_same_order_when_the_body_raises_or_serve_is_cancelled() -> None:
-    """Rule 24."""
+    """Actors are stopped gracefully even if the `async with` block raises or `serve` is cancelled."""
     stopped: list[str] = []
 
     class Last(Echo):
@@ -184,7 +186,7 @@ async def test_the_same_order_when_the_body_raises_or_serve_is_cancelled() -> No
 
 
 async def test_a_second_cancellation_does_not_interrupt_the_shutdown() -> None:
-    """Rule 24: otherwise sockets, and a thread that locks the directory, would stay."""
+    """An interrupted shutdown would leak sockets, and the thread that holds the data directory's lock."""
 
     async def block() -> None:
         async with client(node_id="a"):
@@ -204,7 +206,7 @@ async def test_a_second_cancellation_does_not_interrupt_the_shutdown() -> None:
 async def test_a_peer_that_does_not_read_delays_the_shutdown_only_briefly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Rule 24, phase 6: sending queued frames has a time limit."""
+    """Shutdown spends only a limited time on sending queued frames."""
     monkeypatch.setattr(connection_module, "LINGER_SECONDS", 0.05)
     async with clogged() as clog:
         await within(clog.node.shutdown())
@@ -212,7 +214,7 @@ async def test_a_peer_that_does_not_read_delays_the_shutdown_only_briefly(
 
 
 async def test_messages_sent_before_shutdown_arrive() -> None:
-    """Rule 24, phase 6: queued frames are sent before connections are closed."""
+    """Shutdown sends the queued frames before it closes the connections."""
     async with client(node_id="a") as a:
         mute = await spawned(a, Mute(), "mute")
         async with client(a, node_id="b") as b:
@@ -223,7 +225,7 @@ async def test_messages_sent_before_shutdown_arrive() -> None:
 
 
 async def test_no_node_is_dialed_after_shutdown() -> None:
-    """Rule 24: connections that this node closes are not made again."""
+    """A node does not redial the connections that its own shutdown closed."""
     async with Listener() as listener:
         a = client(listener.address, node_id="a")
         async with a:
@@ -240,7 +242,7 @@ def _unfinished() -> list[asyncio.Task[Any]]:
 
 
 async def _life(directory: Path) -> None:
-    """Everything a cluster can be doing, and its end."""
+    """Start a durable cluster, exercise its log, actors and connections, and shut it down."""
 
     async def each(system: DistributedActorSystem) -> None:
         await system.spawn(Echo, name=f"echo-{system.node_id}")
@@ -258,7 +260,7 @@ async def _life(directory: Path) -> None:
 
 @pytest.mark.extended
 async def test_a_shutdown_leaves_nothing_open(tmp_path: Path) -> None:
-    """No task, no thread of the store, no socket, and no warning of asyncio's debug mode."""
+    """Shutdown leaves no task, storage thread or socket behind, and asyncio's debug mode reports nothing."""
     loop = asyncio.get_running_loop()
     loop.set_debug(True)
     loop.slow_callback_duration = 10.0
@@ -278,11 +280,12 @@ async def test_a_shutdown_leaves_nothing_open(tmp_path: Path) -> None:
 
 
 async def test_a_cancelled_start_unlocks_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """PERSIST-5: it was cancelled while the disk was read."""
+    """PERSIST-5: If startup is cancelled while the log is being read, the lock is released after the read."""
     closed = threading.Event()
     reading = threading.Event()
     go_on = threading.Event()
-    load, close = FileStorage.load, FileStorage.close
+    load = FileStorage.load
+    close = FileStorage.close
 
     def slow(store: FileStorage, log_bytes_max: int) -> Any:
         reading.set()

@@ -1,4 +1,4 @@
-"""Singletons of nodes in one process (guarantees.md)."""
+"""A singleton actor runs on one node at a time, and moves when that node fails (guarantees.md)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ type Message = str
 
 
 class Scheduler(Actor[Message]):
-    """Answers with its node and its token, and ends as it is told."""
+    """An actor that replies with its node id and fencing token. It stops on "stop" and raises on "fail"."""
 
     def __init__(self, lease: Lease) -> None:
         self.lease = lease
@@ -45,7 +45,9 @@ class Scheduler(Actor[Message]):
 
 
 async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
-    """[ACTOR-53], [ACTOR-54]: also a node without the log, by `lookup`."""
+    """[ACTOR-53], [ACTOR-54]: All members reach the same instance, and a non-member node finds it
+    by `lookup`.
+    """
     async with cluster() as nodes, client(*nodes, node_id="outside") as outside:
         await meshed(outside, *nodes)
         refs = [await each.singleton("scheduler", Scheduler) for each in nodes]
@@ -56,13 +58,15 @@ async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
         found = await outside.lookup("scheduler", Scheduler)
         assert found.node_id == where
         assert await found.ask("who") in answers
-        assert len(set(refs)) == 3, "each follows the actor by the table of its own node"
+        assert len(set(refs)) == 3, "each ref locates the actor through its own node"
         values = node_of(nodes[0]).wire.values
         assert node_of(outside).wire.values.decode(values.encode(refs[0])) == found
 
 
 async def test_the_next_node_runs_it_at_once_after_a_shutdown() -> None:
-    """[ACTOR-53], [ACTOR-54]: an ask waits meanwhile."""
+    """[ACTOR-53], [ACTOR-54]: The singleton moves without waiting for its lease to expire, and asks wait for
+    it.
+    """
     async with cluster() as nodes:
         refs = [await each.singleton("scheduler", Scheduler, duration=600) for each in nodes]
         where, token = await refs[0].ask("who")
@@ -79,14 +83,16 @@ async def ask_until_it_moves(ref: Any, where: str) -> Any:
             try:
                 answer = await ref.ask("who", timeout=BOUND)
             except ActorStoppedError:
-                continue  # the old one stops while it is asked
+                continue  # the old instance stopped during the ask
             if answer[0] != where:
                 return answer
 
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_supervision_strategy_applies_before_failover() -> None:
-    """[ACTOR-53]: a restart keeps the lease. An actor that has ended runs on the next node."""
+    """[ACTOR-53]: A restarted singleton keeps its lease. One that has stopped for good moves to
+    another node.
+    """
     async with cluster() as nodes:
         options: dict[str, Any] = {"duration": 600, "supervision": Restart(times=1)}
         refs = [await each.singleton("scheduler", Scheduler, **options) for each in nodes]
@@ -94,7 +100,7 @@ async def test_supervision_strategy_applies_before_failover() -> None:
         await refs[0].send("fail")
         assert await refs[0].ask("who") == first
         ended = asyncio.create_task(refs[0].terminated())
-        await asyncio.sleep(0)  # the watch leaves before the message
+        await asyncio.sleep(0)  # register the watch before sending the message
         await refs[0].send("fail")
         event = await within(ended)
         assert (event.ref, event.reason) == (refs[0], "failed")
@@ -121,8 +127,11 @@ async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.L
 
 @pytest.mark.extended
 async def test_messages_sent_while_no_singleton_runs(virtual_time: None) -> None:
-    """[ACTOR-54]: the ask waits for its timeout, and what was sent is a dead letter. Its node was lost."""
-    nodes, letters = Cluster(), list[DeadLetter]()
+    """[ACTOR-54]: While no node runs the singleton, an ask waits until its timeout and a send is
+    dead-lettered.
+    """
+    nodes = Cluster()
+    letters = list[DeadLetter]()
     await nodes.start(3, on_dead_letter=letters.append)
     await nodes.run_on("n2", lambda system: system.singleton("scheduler", Scheduler, duration=60))
     await asyncio.sleep(1)
@@ -142,7 +151,7 @@ async def test_messages_sent_while_no_singleton_runs(virtual_time: None) -> None
 
 
 async def test_an_ask_ends_with_its_node() -> None:
-    """[ACTOR-54]: also without a timeout."""
+    """[ACTOR-54]: An ask without a timeout fails when the caller's node shuts down or its disk fails."""
     async with node(size=1) as alone:
         ref = await alone.singleton("scheduler", Scheduler)
         await ref.ask("who")
@@ -176,7 +185,7 @@ async def test_invalid_calls() -> None:
 
 
 class Stubborn(Actor[str]):
-    """Neither its `receive` nor its `on_stop` ends by itself. It may also resist its cancellation."""
+    """An actor whose `receive` and `on_stop` block until released. With `resists`, it ignores cancellation."""
 
     stop_timeout = None
 
@@ -210,8 +219,9 @@ class Stubborn(Actor[str]):
 async def test_the_actor_is_stopped_before_the_lease_ends(
     resists: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-53]: cancelled if necessary. If that does not stop it, the lease is not given back."""
-    seen, leases = list[object](), list[Lease]()
+    """[ACTOR-53]: A busy singleton is cancelled. If it ignores that, its node does not release the lease."""
+    seen = list[object]()
+    leases = list[Lease]()
 
     def make(lease: Lease) -> Stubborn:
         leases.append(lease)
@@ -239,7 +249,7 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
 @pytest.mark.parametrize("phase", ["start", "failed start", "restart", "work"])
 @pytest.mark.usefixtures("failing_actors")
 async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtual_time: None) -> None:
-    """[ACTOR-53]: whatever the actor does when the lease is lost."""
+    """[ACTOR-53]: A singleton's descendants stop before its lease expires, whatever the singleton is doing."""
     held: list[bool] = []
 
     class Flusher(Probe[str]):
@@ -247,7 +257,8 @@ async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtu
 
         def __init__(self, lease: Lease, depth: int = depth) -> None:
             super().__init__()
-            self.lease, self.depth = lease, depth
+            self.lease = lease
+            self.depth = depth
 
         async def on_start(self) -> None:
             if self.depth:
@@ -284,14 +295,15 @@ async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtu
 
 @pytest.mark.extended
 async def test_a_singleton_can_be_declared_before_the_start(virtual_time: None) -> None:
-    """[ACTOR-53]: so the `setup` of a test can do it, also for a node that is restarted."""
+    """[ACTOR-53]: A `setup` function can declare a singleton, and does so again when its node restarts."""
 
     async def setup(system: DistributedActorSystem) -> None:
         ref = await system.singleton("scheduler", Scheduler)
         with pytest.raises(RuntimeError, match="needs a started node"):
             await ref.ask("who")
 
-    nodes, tokens = Cluster(), list[int]()
+    nodes = Cluster()
+    tokens = list[int]()
     system = await nodes.start(3, setup)
     for _ in range(4):
         await asyncio.sleep(1)

@@ -95,7 +95,7 @@ async def test_slow_values_are_refused(cluster: Cluster, attack: Callable[[Peers
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_slow_values_that_are_already_stored_stay_readable(cluster: Cluster) -> None:
-    """CLIENT-6: a member stores what an earlier release accepted from clients, in a state and under a key."""
+    """CLIENT-6: Slow values that an earlier release accepted still load from states and idempotency records."""
     peers = await Peers.start(cluster)
     await cluster.run_on(
         "n1", lambda member: member.ref("shelf/1", Shelf).ask(Store(SLOW), idempotency_key="key")

@@ -1,4 +1,4 @@
-"""An application with both kinds of state, a callback and a replicated actor, and helpers for its members."""
+"""A test application that keeps state both in an apply callback and in a replicated actor."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Lines(Query[list[Any]]):
 
 
 class Notes(ReplicatedActor[Any]):
-    """Keeps its messages."""
+    """A replicated actor that records its messages, and returns them for the query `Lines`."""
 
     def __init__(self) -> None:
         self.lines: list[Any] = []
@@ -38,12 +38,12 @@ def with_notes(system: DistributedActorSystem) -> None:
 
 
 class Values:
-    """The state of an apply callback: its values. While `is_held`, it applies none."""
+    """A state machine that records the commands of a node's apply callback. Set `is_held` to block it."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.seen: list[Any] = []
         self.indexes: list[int] = []
-        """Of the values that it has applied itself."""
+        """The log indexes of the applied commands, excluding those restored from a snapshot."""
         self.is_held = False
         system.set_apply_callback(self.apply)
         system.set_snapshot_callbacks(self.create, self.restore)
@@ -62,7 +62,7 @@ class Values:
 
 
 class Members(dict[str, Values]):
-    """A `setup` that gives each node `Notes`, and new `Values`."""
+    """A `setup` for `Cluster.start` that installs `Notes` and a new `Values` on each node, keyed by node id."""
 
     def __init__(self, kind: type[Values] = Values) -> None:
         self.kind = kind
@@ -75,7 +75,7 @@ class Members(dict[str, Values]):
 
 
 async def commit(cluster: Cluster, command: object, timeout: float = 5.0) -> None:
-    """Appends a value on the leader, and tries again while that node does not take it."""
+    """Append a command on the current leader, retrying for up to a minute while the node refuses it."""
 
     async def append(system: DistributedActorSystem) -> bool:
         return await system.append_command(command, timeout=timeout)
@@ -86,7 +86,7 @@ async def commit(cluster: Cluster, command: object, timeout: float = 5.0) -> Non
 
 
 def raft_of(system: DistributedActorSystem) -> Raft:
-    """The consensus core of a member that has started."""
+    """Return the Raft core of a running member."""
     raft = raft_host_of(system).raft
     assert raft is not None
     return raft

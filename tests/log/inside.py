@@ -13,7 +13,7 @@ def raft_host_of(system: DistributedActorSystem) -> RaftHost:
 
 
 def core_of(system: DistributedActorSystem) -> Raft:
-    """The Raft core of a running member."""
+    """Return the Raft core of a running member."""
     raft = raft_host_of(system).raft
     assert raft is not None
     return raft

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.event_loops
 
 
 async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
-    """MSG-3, MSG-8, MSG-12, the table of ask errors: only a missing answer waits for the timeout."""
+    """MSG-3, MSG-8, MSG-12: Each kind of failure raises its own exception without waiting for a timeout."""
     async with pair() as (a, b):
         for kind in (Clumsy, Quitter, Odd, Echo, Counter):
             await a.spawn(kind, name=kind.__name__)
@@ -64,8 +64,10 @@ async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
 
 
 async def test_the_text_of_an_exception_may_contain_anything(caplog: pytest.LogCaptureFixture) -> None:
-    """MSG-3: half a surrogate pair reaches the asker, escaped."""
-    caplog.set_level(logging.CRITICAL, "casty")  # the runner cannot pass on such a line
+    """MSG-3: An exception text with a lone surrogate reaches the caller escaped, and a long one is
+    truncated.
+    """
+    caplog.set_level(logging.CRITICAL, "casty")  # pytest-xdist cannot transmit a lone surrogate
 
     class Rude(Clumsy):
         async def receive(self, msg: Any, ctx: Any) -> None:
@@ -104,7 +106,7 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
 
 
 async def test_a_cancelled_ask_leaves_no_inflight_request() -> None:
-    """Rule 8: the message may still be handled."""
+    """Cancelling an ask frees its in-flight request, although the actor may still handle the message."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
         asking = asyncio.create_task(b.ref("mute", node="a").ask(1))
@@ -118,7 +120,7 @@ async def test_a_cancelled_ask_leaves_no_inflight_request() -> None:
 
 
 async def test_asks_fail_with_their_connection_and_are_not_repeated() -> None:
-    """MSG-9: the outcome is unknown, and the text says so."""
+    """MSG-9: When a connection is lost, its asks fail with an error that says that their outcome is unknown."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
         asking = [asyncio.create_task(b.ref("mute", node="a").ask(n, timeout=None)) for n in range(3)]
@@ -137,7 +139,9 @@ async def test_asks_fail_with_their_connection_and_are_not_repeated() -> None:
 
 
 async def test_answers_without_a_request_are_ignored() -> None:
-    """MSG-5: unknown, second and foreign ids; unasked lookups and pongs (PEER-8)."""
+    """MSG-5, PEER-8: A response is ignored if its id is unknown, already answered, or from another
+    connection.
+    """
     async with dialling() as (a, peer, _):
         asking = asyncio.create_task(a.ref("x", node="peer").ask(1))
         request = await peer.next()
@@ -157,7 +161,9 @@ async def test_answers_without_a_request_are_ignored() -> None:
 
 
 async def test_an_expired_ask_is_not_handled() -> None:
-    """MSG-4: its asker no longer waits."""
+    """MSG-4: An ask whose timeout expires in the mailbox is dropped, because its caller is no
+    longer waiting.
+    """
     async with client(node_id="a") as a, peer_of(a) as peer:
         started = asyncio.Event()
         free = asyncio.Event()

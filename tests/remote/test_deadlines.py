@@ -18,7 +18,7 @@ from tests.support.peers import peer_of
 
 
 async def test_each_ask_ends_at_its_own_deadline() -> None:
-    """MSG-3: one timer serves many asks."""
+    """MSG-3: Asks time out in the order of their deadlines, although they share one timer."""
     async with pair() as (a, b):
         await a.spawn(Mute, name="mute")
         await a.spawn(Echo, name="echo")
@@ -43,7 +43,7 @@ async def test_each_ask_ends_at_its_own_deadline() -> None:
 
 
 async def test_asks_that_arrive_together_are_answered_in_order() -> None:
-    """MSG-2, MSG-3: by each actor, also if one read has asks for several."""
+    """MSG-2, MSG-3: Each actor answers its asks in order, even if one read contains asks for several actors."""
     async with client(node_id="a") as a:
         await a.spawn(Echo, name="one")
         await a.spawn(Echo, name="two")

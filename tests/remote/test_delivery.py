@@ -36,7 +36,7 @@ async def test_messages_of_one_sender_arrive_in_order_sends_and_asks_alike() -> 
 async def test_a_repeated_mistake_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rule 41: a peer cannot fill the log with invented types either."""
+    """Each distinct error of a peer is logged once, up to a limit, so invented types cannot flood the log."""
     monkeypatch.setattr(connection_module, "COMPLAINTS_MAX", 4)
     letters: list[DeadLetter] = []
     async with client(node_id="a", trusted_modules=(), on_dead_letter=letters.append) as a:

@@ -29,8 +29,8 @@ from tests.support.raising import EXCEPTIONS, WAYS, OutcomeError, Raising
 async def test_the_remote_asker_gets_every_exception_of_an_actor(
     way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """MSG-3, [ACTOR-8], [ACTOR-21]: for the message being handled, and for those behind it."""
-    caplog.set_level(logging.CRITICAL, "casty")  # the runner cannot pass on half a surrogate pair
+    """MSG-3, [ACTOR-8], [ACTOR-21]: Whatever an actor raises, both the current ask and the queued one fail."""
+    caplog.set_level(logging.CRITICAL, "casty")  # pytest-xdist cannot transmit a lone surrogate
     async with pair() as (a, b):
         for name, error in EXCEPTIONS.items():
             await a.spawn(Raising, name=name, error=error(), way=way)
@@ -44,7 +44,9 @@ async def test_the_remote_asker_gets_every_exception_of_an_actor(
 
 @pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])
 def test_askers_get_an_answer_when_an_actor_ends_the_program(fatal: type[BaseException]) -> None:
-    """MSG-3, [ACTOR-21]: the exception leaves the loop after the ask was answered."""
+    """MSG-3, [ACTOR-21]: The ask is answered even though the actor's exception propagates out of the event
+    loop.
+    """
     asking: list[asyncio.Task[Any]] = []
     loop = asyncio.new_event_loop()
     end = asyncio.Event()
@@ -67,7 +69,7 @@ def test_askers_get_an_answer_when_an_actor_ends_the_program(fatal: type[BaseExc
 
 @dataclass
 class Sly:
-    """Taken apart, it raises."""
+    """A dataclass that raises when the serializer reads its field."""
 
     error: BaseException
 
@@ -83,7 +85,7 @@ class Replying(Actor[str]):
 
 
 async def test_a_reply_that_cannot_be_sent_names_its_actor(caplog: pytest.LogCaptureFixture) -> None:
-    """MSG-8: the asker and the log get the actor's name; the actor continues."""
+    """MSG-8: Both the caller's error and the log name the actor, which keeps running."""
     async with pair() as (a, b):
         await a.spawn(Replying, name="r")
         ref = b.ref("r", node="a")
@@ -101,7 +103,9 @@ async def test_a_reply_that_cannot_be_sent_names_its_actor(caplog: pytest.LogCap
 
 
 async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
-    """[ACTOR-10]: this is all that the node can know about it."""
+    """[ACTOR-10]: The timeout error says whether the ask was sent, which is all that the caller's node can
+    know.
+    """
     async with pair() as (a, b):
         await spawned(a, Mute(), "mute")
         text = r"in 0\.02 s: sent; node a was last heard from 0\.\d s ago$"
@@ -109,7 +113,8 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
             await b.ref("mute", node="a").ask(1, timeout=0.02)
     async with dialling() as (a, peer, _):
         peer.stop_reading()
-        connection, ref = dialled(a, "peer"), a.ref("x", node="peer")
+        connection = dialled(a, "peer")
+        ref = a.ref("x", node="peer")
         while connection.out.backlog == 0:
             await asyncio.wait([asyncio.create_task(ref.send(bytes(1 << 16)))], timeout=0.001)
         with pytest.raises(AskTimeoutError, match="peer"):

@@ -19,7 +19,7 @@ from tests.support import logged, until_it_waits
 
 
 class Member(Actor[str]):
-    """Joins the group `members` and replies with its node."""
+    """An actor that joins the group "members", and replies with its node id."""
 
     async def on_start(self) -> None:
         self.context.system.group("members", Member).join(self.context.self_ref)
@@ -35,7 +35,7 @@ def names(system: DistributedActorSystem) -> list[str]:
 
 
 async def test_every_node_sees_the_members_of_all() -> None:
-    """GROUP-1: also those that joined before the nodes met, or before the group was used there."""
+    """GROUP-1: A node also sees actors that joined before it connected, or before it first used the group."""
     async with client(node_id="a") as a:
         await a.spawn(Member, name="m")
         b = client(a, node_id="b")
@@ -54,7 +54,7 @@ async def test_every_node_sees_the_members_of_all() -> None:
 
 
 async def test_the_members_of_a_lost_node_leave_and_come_back() -> None:
-    """GROUP-1: their ask ends with the connection."""
+    """GROUP-1: A node's actors leave the group when its connection is lost, and rejoin when it reconnects."""
     async with pair() as (a, b):
         await b.spawn(Member, name="m")
         await within(a.group("members").wait())
@@ -65,7 +65,9 @@ async def test_the_members_of_a_lost_node_leave_and_come_back() -> None:
 
 
 async def test_a_node_that_shuts_down_has_no_members() -> None:
-    """GROUP-1: while its actors still finish their work, others are asked instead."""
+    """GROUP-1: A node's actors leave the group as soon as shutdown begins, while they are still
+    finishing work.
+    """
     async with pair() as (a, b):
         busy = asyncio.Event()
 
@@ -87,7 +89,7 @@ async def test_a_node_that_shuts_down_has_no_members() -> None:
 
 
 async def test_a_shutdown_is_not_a_problem_with_a_group(caplog: pytest.LogCaptureFixture) -> None:
-    """GROUP-1: neither node warns of it."""
+    """GROUP-1: Neither node logs a warning when a node with group members shuts down."""
     async with pair() as (a, b):
         await b.spawn(Member)
         await within(a.group("members").wait())
@@ -97,7 +99,7 @@ async def test_a_shutdown_is_not_a_problem_with_a_group(caplog: pytest.LogCaptur
 
 
 async def test_no_ask_fails_when_a_node_shuts_down() -> None:
-    """[ACTOR-55]: its members get all that was sent before others knew, and answer it."""
+    """[ACTOR-55]: Group members answer every ask that was sent before the callers learned of the shutdown."""
     async with client(node_id="a") as a, client(a, node_id="b") as b, client(a, node_id="c") as c:
         for each in (b, c):
             await each.spawn(Member)
@@ -118,7 +120,7 @@ async def test_no_ask_fails_when_a_node_shuts_down() -> None:
 
 
 async def test_a_node_without_groups_has_no_members(caplog: pytest.LogCaptureFixture) -> None:
-    """GROUP-1: it may be of another implementation, or make a mistake."""
+    """GROUP-1: A peer that does not implement groups, or sends invalid responses, contributes no members."""
 
     class Wrong(Actor[dict[str, Any]]):
         answer: ClassVar[Any] = None
@@ -143,7 +145,9 @@ async def test_a_node_without_groups_has_no_members(caplog: pytest.LogCaptureFix
 
 
 async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    """GROUP-1: so that nodes that come and go, or one that asks too much, do not fill the memory."""
+    """GROUP-1: Pending group requests are limited, and those of lost nodes are freed, so memory
+    stays bounded.
+    """
     monkeypatch.setattr("casty.remote.service.OPEN_MAX", 100)
     async with client(node_id="a") as a:
         service = node_of(a).registry.find(ACTOR)
@@ -178,7 +182,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
 
 
 async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
-    """A node of Casty 0.2 may ask for a spawn."""
+    """The `$actors` service rejects an operation that it does not support, and lists those that it does."""
     async with pair() as (a, _):
         with pytest.raises(ActorFailedError, match=r"\$actors accepts only 'watch' and 'group'"):
             await a.ref(ACTOR, node="b").ask({"op": "spawn"})
@@ -193,7 +197,9 @@ async def test_an_actor_of_another_node_is_added_there() -> None:
 
 
 async def test_groups_without_members_are_freed_on_both_nodes(virtual_time: None) -> None:
-    """[ACTOR-55], GROUP-1: their tasks and their asks end, and a later use finds the members again."""
+    """[ACTOR-55], GROUP-1: An unused group's tasks and requests are freed, and using it again finds its
+    members.
+    """
     async with pair() as (a, b):
         tasks = len(asyncio.all_tasks())
         for number in range(50):
@@ -213,7 +219,7 @@ async def test_groups_without_members_are_freed_on_both_nodes(virtual_time: None
 
 @pytest.mark.parametrize("reason", ["the object", "a member", "uses"])
 async def test_a_group_that_is_needed_is_kept(reason: str, virtual_time: None) -> None:
-    """[ACTOR-55]: so it knows a new member without a wait."""
+    """[ACTOR-55]: A group that is referenced, has a member or is in use keeps tracking new members."""
     async with pair() as (a, b):
         kept = [a.group("members")][: reason == "the object"]
         before = [await b.spawn(Member)] if reason == "a member" else []

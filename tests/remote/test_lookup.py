@@ -29,7 +29,7 @@ async def test_lookup_prefers_this_node_then_the_smallest_node_id() -> None:
 
 
 async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
-    """Rule 31."""
+    """The error lists the nodes that were asked, and the failed lookup leaves no request in flight."""
     async with pair() as (a, b):
         await a.spawn(Counter)
         for name in ("x", "@1"):
@@ -44,7 +44,9 @@ async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
 
 
 async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> None:
-    """A wrong seed is a common mistake, and the log has it only at level INFO."""
+    """The error names the unreachable seed, because that common mistake is otherwise logged only at
+    INFO level.
+    """
     seed = f"127.0.0.1:{free_port()}"
     async with client(seed, node_id="a") as a:
         await until(lambda: mesh_of(a).refusals.problems() != [])
@@ -54,7 +56,7 @@ async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> 
 
 
 async def test_lookup_checks_the_class_here_and_elsewhere() -> None:
-    """Rule 31."""
+    """A lookup raises TypeError if the actor, local or remote, is not of the requested class."""
     async with pair() as (a, b):
         await a.spawn(Counter, name="x")
         for system in (a, b):
@@ -66,7 +68,7 @@ async def test_lookup_checks_the_class_here_and_elsewhere() -> None:
 
 
 async def test_lookup_asks_nodes_that_connect_while_it_waits() -> None:
-    """Rule 31: users need no loop of their own."""
+    """A pending lookup also asks nodes that connect later, so callers need no retry loop."""
     async with client(node_id="b") as b:
         looking = asyncio.create_task(b.lookup("x", timeout=20))
         await until(lambda: messaging_of(b).lookups.open)
@@ -76,7 +78,9 @@ async def test_lookup_asks_nodes_that_connect_while_it_waits() -> None:
 
 
 async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
-    """Rule 31: on this node or another; the order of starts does not matter."""
+    """A pending lookup finds an actor that is spawned later on any node, so the startup order does
+    not matter.
+    """
     async with pair() as (a, b):
         for home in (a, b):
             name = f"of-{home.node_id}"
@@ -91,8 +95,9 @@ async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
 async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Rule 31: a node that never answers costs GRACE seconds, not the whole timeout. A shorter timeout finds
-    the actor, too."""
+    """Once the actor is found, a silent node delays the result by `GRACE` seconds, or until a
+    shorter timeout.
+    """
     async with Listener() as listener, client(listener.address, node_id="b") as b:
         peer = await listener.greeted("slow")
         async with client(b, node_id="a") as a:
@@ -108,7 +113,7 @@ async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
 
 
 async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
-    """Rule 31."""
+    """A lookup stops waiting for a node that disconnects, and still finds the actor on another node."""
     async with Listener() as listener, client(listener.address, node_id="b") as b:
         peer = await listener.greeted("slow")
         await until(lambda: ("slow", "actor") in routes_of(b).dialed)
@@ -124,7 +129,7 @@ async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
 
 
 async def test_a_node_has_no_default_id_before_its_start() -> None:
-    """Refs to its actors can still be printed and compared."""
+    """Refs can be printed and compared before their node has started and derived its id from its address."""
     system = client()
     ref = await system.spawn(Counter, name="x")
     assert system.node_id is None

@@ -1,4 +1,4 @@
-"""Refs to actors on other nodes, also after they were sent around."""
+"""Refs to actors on other nodes, including refs that were passed in messages."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from tests.support.peers import Listener, peer_of
 
 
 async def test_a_remote_ref_is_used_like_a_local_one() -> None:
-    """VALUE-1, MSG-3; the seed: a RemoteRef behaves exactly like a local ActorRef."""
+    """VALUE-1, MSG-3: A remote ref sends, asks, prints and compares exactly like a local ref to the
+    same actor.
+    """
     async with pair() as (a, b):
         local = await a.spawn(Counter, name="counter")
         remote = await b.lookup("counter", Counter)
@@ -38,7 +40,7 @@ async def test_a_remote_ref_is_used_like_a_local_one() -> None:
 
 
 async def test_refs_to_the_receiving_node_become_local() -> None:
-    """VALUE-5: in messages and in replies."""
+    """VALUE-5: A ref that returns to its actor's node, in a message or a reply, becomes the local ref again."""
     async with pair() as (a, b):
         await a.spawn(Host, name="host")
         keeper = Keeper()
@@ -65,7 +67,9 @@ async def test_a_third_node_reaches_the_ref_on_its_own_connection() -> None:
 
 
 async def test_a_ref_survives_the_restart_of_its_node_and_of_its_actor() -> None:
-    """[ACTOR-33]: a ref holds a node id and a name, not a connection."""
+    """[ACTOR-33]: A ref holds a node id and a name rather than a connection, so it stays valid
+    after restarts.
+    """
     async with client(node_id="b") as b:
         port = 0
         ref = b.ref("counter", node="a")
@@ -85,7 +89,7 @@ async def test_a_ref_survives_the_restart_of_its_node_and_of_its_actor() -> None
 
 
 class Answering(Actor[ActorRef[Any]]):
-    """Answers through the ref it is sent, and replies with what that replies."""
+    """An actor that sends a message and an ask to the ref it receives, and replies with the ask's result."""
 
     async def receive(self, msg: ActorRef[Any], ctx: Context[ActorRef[Any]]) -> None:
         await msg.send("a message")
@@ -93,7 +97,7 @@ class Answering(Actor[ActorRef[Any]]):
 
 
 async def test_a_node_that_has_just_connected_is_answered_through_its_ref() -> None:
-    """Rule 33: it is not dialled back yet."""
+    """An actor can message a caller whose node has only just connected and has not been dialed back yet."""
     async with client(node_id="a") as a:
         await a.spawn(Answering, name="answering")
         async with client(a, node_id="b") as b:
@@ -107,11 +111,11 @@ async def test_a_node_that_has_just_connected_is_answered_through_its_ref() -> N
 async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Rule 51: then messages become dead letters, and asks fail."""
+    """If dialing a connected peer hangs, sends to it soon become dead letters and asks fail."""
     letters: list[DeadLetter] = []
     async with client(node_id="a", on_dead_letter=letters.append) as a:
         refusing = f"127.0.0.1:{free_port()}"
-        async with peer_of(a, address=refusing) as peer:  # what is for it goes where it came from (PEER-13)
+        async with peer_of(a, address=refusing) as peer:  # the incoming connection is used (PEER-13)
             await within(a.ref("x", node="peer").send("refused"))
             assert (await peer.next()).payload == "refused"
         # Give up before the dial does. A failed dial would fall back to the incoming connection.
@@ -125,7 +129,7 @@ async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialed(
 
 
 async def test_a_ref_to_an_actor_without_a_name_reaches_no_other_after_a_restart() -> None:
-    """[ACTOR-31] Numbers are not used again, so no other actor gets its messages."""
+    """[ACTOR-31] The address of an unnamed actor is never reused, so no other actor receives its messages."""
     async with client(node_id="b") as b:
         async with client(b, node_id="a") as a:
             port = a.listen.port
@@ -141,7 +145,7 @@ async def test_a_ref_to_an_actor_without_a_name_reaches_no_other_after_a_restart
 
 
 async def test_a_ref_to_this_node_finds_an_actor_spawned_later() -> None:
-    """VALUE-5: it needs no connection."""
+    """VALUE-5: A ref to the local node needs no connection, and resolves its name on each use."""
     letters: list[DeadLetter] = []
     async with client(node_id="a", on_dead_letter=letters.append) as a:
         ref = a.ref("late", node="a")
@@ -155,17 +159,17 @@ async def test_a_ref_to_this_node_finds_an_actor_spawned_later() -> None:
 
 
 async def test_a_ref_of_a_system_without_a_cluster_cannot_be_sent() -> None:
-    """VALUE-1: other nodes could not use it."""
+    """VALUE-1: A ref from a local `ActorSystem` cannot be serialized, because other nodes could not use it."""
     async with pair() as (a, b), ActorSystem() as alone:
         await a.spawn(Echo, name="echo")
         ref = await b.lookup("echo")
-        await ref.ask(ref)  # the codec has met refs before
+        await ref.ask(ref)  # the codec has now cached how to encode refs
         with pytest.raises(SerializationError, match="system without a cluster"):
             await ref.ask([await alone.spawn(Echo)])
 
 
 def test_refs_to_one_name_on_very_many_nodes_can_be_in_one_set() -> None:
-    """ACTOR-33, VALUE-1: their hashes differ, so no receiver takes them for an attack."""
+    """ACTOR-33, VALUE-1: The refs have different hashes, so the decoder does not suspect a collision attack."""
     here = client(node_id="here")
     refs = {here.ref("counter", node=f"n{number}") for number in range(200)}
     assert len(set(map(hash, refs))) == 200

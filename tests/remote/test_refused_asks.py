@@ -26,7 +26,7 @@ def nested(levels: int) -> object:
     "message", [msgpack.packb(nested(256)), b"\x91" * 5000 + b"\xc0", b"\xdd\xff\xff\xff\xff"]
 )
 async def test_an_ask_nested_too_deep_gets_an_error_and_an_answer(message: bytes) -> None:
-    """MSG-3, PAYLOAD-6: ERROR for the operator, ASK_RES for the asker; the connection stays open."""
+    """MSG-3, PAYLOAD-6: The node sends both an ERROR and an ASK_RES, and keeps the connection open."""
     async with client(node_id="a") as a:
         await a.spawn(Echo, name="echo")
         async with peer_of(a) as speaker:
@@ -52,7 +52,9 @@ async def test_an_ask_nested_too_deep_gets_an_error_and_an_answer(message: bytes
     ],
 )
 def test_the_id_is_read_without_decoding_the_payload(payload: bytes, number: int | None) -> None:
-    """MSG-3, PAYLOAD-6: without recursion, and without memory for announced sizes."""
+    """MSG-3, PAYLOAD-6: Reading an ask's id neither recurses nor allocates the sizes that the
+    payload claims.
+    """
     assert new_node().messages.ask_id(Frame(p.ASK_REQ, "echo", payload)) == number
 
 
@@ -62,7 +64,7 @@ def test_only_an_ask_has_an_id_to_answer() -> None:
 
 
 async def test_an_ask_nested_too_deep_is_not_sent() -> None:
-    """PAYLOAD-6: the asker gets the error at once."""
+    """PAYLOAD-6: The caller gets a SerializationError immediately."""
     async with client(node_id="a") as a:
         await a.spawn(Echo, name="echo")
         async with client(a, node_id="b") as b:

@@ -23,7 +23,7 @@ request_id: ContextVar[Any] = ContextVar("request_id")
 
 
 class Teller(Actor[str]):
-    """Replies with the variable, and with that of the last message that was only sent."""
+    """An actor that replies with two values of `request_id`: that of the last "send", and the current one."""
 
     def __init__(self) -> None:
         self.sent: Any = None
@@ -36,7 +36,7 @@ class Teller(Actor[str]):
 
 
 async def told(teller: ActorRef[str], *values: Any) -> tuple[Any, Any]:
-    """Sends with the first value and asks with the second one, from contexts with nothing else."""
+    """Send with `request_id` set to the first value, ask with the second, and return what the actor saw."""
     contexts = [Variables() for _ in range(2)]
     for context, value in zip(contexts, values, strict=False):
         context.run(request_id.set, value)
@@ -46,7 +46,7 @@ async def told(teller: ActorRef[str], *values: Any) -> tuple[Any, Any]:
 
 
 async def test_context_variables_propagate_to_other_nodes() -> None:
-    """MSG-13, [ACTOR-48] Also values of other types, and each with its own message."""
+    """MSG-13, [ACTOR-48] Each message carries its own values, which can be of any serializable type."""
     async with pair(context=[request_id]) as (a, b):
         await a.spawn(Teller, name="teller")
         a.register_type(Point)
@@ -67,14 +67,14 @@ async def test_a_node_that_does_not_use_the_variables_gets_the_messages() -> Non
 
 
 async def test_unserializable_context_values_are_omitted_and_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """MSG-13 The messages arrive all the same."""
+    """MSG-13 A message is still delivered if its context is unserializable, too large or malformed."""
     other: ContextVar[object] = ContextVar("other")
     async with pair(context=[request_id, other]) as (a, b):
         await a.spawn(Teller, name="teller")
         teller = await b.lookup("teller")
         mixed = Variables()
         mixed.run(request_id.set, "r1")
-        mixed.run(other.set, object())  # does not keep the other variable back
+        mixed.run(other.set, object())  # request_id is still propagated
         assert await asyncio.create_task(teller.ask("ask"), context=mixed) == (None, "r1")
         assert await told(teller, "x" * 9000, "x" * 9000) == ("unset", "unset")
         dialled(b, "a").send(node_of(b).wire.encode(SenderContext(b"\xc1")))
@@ -86,8 +86,7 @@ async def test_unserializable_context_values_are_omitted_and_logged(caplog: pyte
 
 
 class Tracer:
-    """As little of OpenTelemetry as shows how it is connected: spans with parents, and headers for the next
-    node."""
+    """A minimal tracing interceptor that records each span with its parent, and propagates the current span."""
 
     def __init__(self, node: str, ids: Iterator[int], spans: list[tuple[str, str | None, str]]) -> None:
         self.node = node
@@ -96,10 +95,10 @@ class Tracer:
 
     @contextmanager
     def __call__(self, operation: str, actor: ActorRef[Any], message: Any) -> Generator[None]:
-        headers = trace.get()  # extract: those of the sender, or of this span's surroundings
+        headers = trace.get()  # extract the headers of the sender or of the enclosing span
         span = f"{self.node}-{next(self.ids)}"
         self.spans.append((span, headers.get("parent"), f"{operation} {actor.name}"))
-        token = trace.set({"parent": span})  # inject: what is sent in this span has it as its parent
+        token = trace.set({"parent": span})  # inject this span as the parent of outgoing messages
         try:
             yield
         finally:
@@ -118,8 +117,9 @@ class Relay(Actor[str]):
 
 
 async def test_one_function_connects_the_spans_of_all_nodes() -> None:
-    """[ACTOR-49] Each span has the one before as its parent, from the first ask to the last actor."""
-    ids, spans = count(1), list[tuple[str, str | None, str]]()
+    """[ACTOR-49] Each span is the child of the previous one, from the first ask to the last actor."""
+    ids = count(1)
+    spans = list[tuple[str, str | None, str]]()
     options = {"context": [trace]}
     async with (
         client(node_id="a", interceptor=Tracer("a", ids, spans), **options) as a,

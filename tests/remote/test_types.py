@@ -52,7 +52,7 @@ from tests.support.peers import peer_of
     ids=repr,
 )
 async def test_every_kind_of_value_comes_back_as_it_was_sent(value: object) -> None:
-    """VALUE-1; as command-line users see it: what works in one process works across nodes."""
+    """VALUE-1: A value keeps its type and contents on a round trip to another node."""
     async with pair() as (a, b):
         await a.spawn(Echo, name="echo")
         for kind in (Point, Nested, Color):
@@ -64,7 +64,7 @@ async def test_every_kind_of_value_comes_back_as_it_was_sent(value: object) -> N
 
 
 async def test_accepted_message_types_need_no_registration() -> None:
-    """VALUE-2: types of a spawned actor's messages, at any depth, are admitted."""
+    """VALUE-2: Spawning an actor makes its node accept the actor's message types."""
     async with pair(trusted_modules=()) as (a, b):
         await a.spawn(Counter, name="counter")
         ref = await b.lookup("counter")
@@ -118,14 +118,14 @@ class Taker[T](Actor[tuple[T, ...]]):
     ids=lambda value: value.__name__ if isinstance(value, type) else "",
 )
 async def test_types_nested_in_accepted_messages_need_no_registration(kind: Any, message: Any) -> None:
-    """VALUE-2: the arguments of generics are part of a message type, too."""
+    """VALUE-2: A node also accepts the type arguments of its actors' generic message types."""
     async with pair(trusted_modules=()) as (a, b):
         await a.spawn(kind, name="taker")
         assert await (await b.lookup("taker")).ask(message) == 1
 
 
 async def test_a_type_that_is_not_admitted_is_refused_by_name_and_nothing_is_imported() -> None:
-    """VALUE-2: the ask learns of it at once, the text says how to register the type."""
+    """VALUE-2: An ask with an unregistered type fails at once, with an error that says how to register it."""
     async with pair(trusted_modules=()) as (a, b):
         await a.spawn(Echo, name="echo")
         ref = await b.lookup("echo")
@@ -139,7 +139,7 @@ async def test_a_type_that_is_not_admitted_is_refused_by_name_and_nothing_is_imp
 
 
 async def test_a_name_in_a_message_never_imports_a_module() -> None:
-    """VALUE-2: not even of a package that is trusted."""
+    """VALUE-2: A type name from the network never triggers an import, even from a trusted package."""
     async with client(node_id="a", trusted_modules=("tests", "xml")) as a:
         await a.spawn(Echo, name="echo")
         sys.modules.pop("xml.dom.pulldom", None)
@@ -151,11 +151,12 @@ async def test_a_name_in_a_message_never_imports_a_module() -> None:
 
 
 async def test_a_type_can_be_called_otherwise_on_the_wire() -> None:
-    """VALUE-2: two versions of a module agree on a name."""
+    """VALUE-2: Two nodes can register different classes under the same wire name."""
     async with pair() as (a, b):
         elsewhere = ModuleType("elsewhere")
         moved: type = dataclass(frozen=True)(type("Moved", (), {"__annotations__": {"x": int}}))
-        moved.__module__, moved.__qualname__ = "elsewhere", "Moved"
+        moved.__module__ = "elsewhere"
+        moved.__qualname__ = "Moved"
         setattr(elsewhere, "Moved", moved)  # noqa: B010
         a.register_type(Point, "shape.Point")
         b.register_type(moved, "shape.Point")
@@ -166,14 +167,14 @@ async def test_a_type_can_be_called_otherwise_on_the_wire() -> None:
 
 
 class Undecided(Actor[str]):
-    """Replies with a value that no node could read."""
+    """An actor that replies to "bad" with a dict that no node could decode, because it has two NaN keys."""
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
         ctx.reply({math.nan: 1, float("nan"): 2} if msg == "bad" else msg)
 
 
 async def test_undecodable_value_fails_at_the_sender() -> None:
-    """VALUE-8, MSG-8: send and ask raise, a reply fails its ask; nothing is lost without a word."""
+    """VALUE-8, MSG-8: An undecodable message raises in the sender, and an undecodable reply fails its ask."""
     letters: list[Any] = []
     async with pair(on_dead_letter=letters.append) as (a, b):
         await a.spawn(Undecided, name="undecided")

@@ -23,13 +23,13 @@ from casty.base import platform
 from tests.support.steady_loop import SteadyLoop, SteadyPlatform
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-"""The checkout."""
+"""The root directory of the repository."""
 DOCS: Final = ROOT / "casty" / "docs"
 
 
 def _uvloop() -> asyncio.AbstractEventLoop:
-    made: asyncio.AbstractEventLoop = import_module("uvloop").new_event_loop()
-    return made
+    loop: asyncio.AbstractEventLoop = import_module("uvloop").new_event_loop()
+    return loop
 
 
 REAL_LOOPS: Final = {"asyncio": asyncio.new_event_loop, "uvloop": _uvloop, "steady": SteadyLoop}
@@ -100,14 +100,19 @@ def _run_in_real_time[T](main: Coroutine[Any, Any, T], timeout: float) -> T:
 def for_each[T](
     name: str, values: Iterable[T], *, ids: Callable[[T], object] = str
 ) -> Callable[[Callable[..., Any]], Callable[..., None]]:
-    """Like `parametrize`, but one test for all values: for hundreds of checks that each take less than a test.
+    """Like `pytest.mark.parametrize`, but check all values in a single test, which shares its fixtures.
 
-    Every value is checked, also after a failure. The report names each value that failed, with its error.
-    Fixtures are made once for all.
+    Use this for hundreds of checks that each take less time than pytest's overhead per test. A failure does not
+    stop the remaining checks, and the report names every value that failed.
+
+    Args:
+        name: The parameter of the test function that receives each value.
+        values: The values to check. There must be at least one.
+        ids: Returns the label of a value in the report.
     """
     cases = list(values)
     if not cases:
-        raise ValueError(f"{name}: expected at least one value, for a test over nothing cannot fail")
+        raise ValueError(f"{name}: expected at least one value, because a test without values cannot fail")
 
     def decorate(check: Callable[..., Any]) -> Callable[..., None]:
         @functools.wraps(check)
@@ -135,31 +140,31 @@ def for_each[T](
 
 @functools.cache
 def syntax_tree(path: Path) -> ast.Module:
-    """A module of ours, parsed once for all tests that look at the code."""
+    """Parse a Python file, caching the result for all tests that inspect source code."""
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
 SEEDS_FACTOR = int(os.environ.get("CASTY_TEST_SEEDS", "1"))
-"""How many times as many seeds to try as usual."""
+"""The factor by which randomized tests multiply their usual number of seeds."""
 
 
 def seeds(usual: int, name: str = "seed") -> pytest.MarkDecorator:
-    """Runs a randomized test with this number of seeds, from 0 on. `CASTY_TEST_SEEDS=8` multiplies it by 8.
+    """Parametrize a randomized test with the seeds 0 to `usual` - 1.
 
-    `pytest -m seeds` selects all these tests. CI runs them once with more seeds.
+    `CASTY_TEST_SEEDS=8` runs eight times as many seeds, and `pytest -m seeds` selects all such tests.
     """
     numbers = range(usual * SEEDS_FACTOR)
     return pytest.mark.parametrize(name, [pytest.param(number, marks=pytest.mark.seeds) for number in numbers])
 
 
 async def settle() -> None:
-    """Lets everything happen that needs no clock."""
+    """Yield to the event loop ten times, so that tasks that are not waiting for a timer or I/O can finish."""
     for _ in range(10):
         await asyncio.sleep(0)
 
 
 async def until_it_waits[T](coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """A task for the coroutine, which has come as far as it can."""
+    """Start a coroutine as a task, let it run until it blocks, and return the task. Fail if it has finished."""
     task = asyncio.create_task(coroutine)
     for _ in range(3):
         await asyncio.sleep(0)
@@ -190,7 +195,7 @@ def logged(caplog: pytest.LogCaptureFixture, by: str = "casty", level: int = log
 
 
 class UnspeakableError(Exception):
-    """One whose text fails, as of a class that asks for what was never set."""
+    """An exception whose `str()` and `repr()` raise, as if they read an attribute that was never set."""
 
     def __str__(self) -> str:
         raise AttributeError

@@ -1,4 +1,4 @@
-"""Actors for tests: they handle messages, raise, wait or reply as the test says."""
+"""Local actors that record, raise, wait or reply as a test instructs them to."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from casty.system import ActorSystem
 
 @dataclass(frozen=True)
 class Pause:
-    """Keeps an actor busy until `go` is set; `begun` is set when it is."""
+    """A message that keeps an actor busy. The actor sets `begun`, and then waits until the test sets `go`."""
 
     begun: asyncio.Event
     go: asyncio.Event
@@ -23,7 +23,7 @@ class Pause:
 
 
 async def make_busy(ref: ActorRef[Any]) -> Pause:
-    """What the actor is busy with from now on."""
+    """Send an actor a `Pause` and wait until it is handling it. Set `go` on the result to release the actor."""
     pause = Pause.new()
     await ref.send(pause)
     await pause.begun.wait()
@@ -31,7 +31,7 @@ async def make_busy(ref: ActorRef[Any]) -> Pause:
 
 
 class Recorder(Actor[Any]):
-    """Writes down what it handles, replies to "list" with it, and calls what can be called."""
+    """An actor that records its messages, and returns them when asked "list". It calls a callable message."""
 
     def __init__(self) -> None:
         self.seen: list[Any] = []
@@ -50,18 +50,23 @@ class Recorder(Actor[Any]):
 
 
 class Node(ActorSystem):
-    """A system with a node id, but without a network."""
+    """An actor system that has a node id but no network."""
 
     @property
     def node_id(self) -> str:
         return "node-1"
 
 
-# ---------------------------------------------------------------------------------------------- a noted life
+# ----------------------------------------------------------------------------------------------- life cycle
 
 
 class Noted(Actor[Any]):
-    """Notes its life in a list. It raises exceptions, awaits what can be awaited, calls what can be called."""
+    """An actor that appends a line to `notes` when it starts, handles a message or stops.
+
+    If the message is an exception, the actor raises it. It waits for an event or a future, calls a callable
+    with
+    its context and replies with the result, and echoes anything else.
+    """
 
     def __init__(self, notes: list[str], label: str = "") -> None:
         self.notes = notes
@@ -93,7 +98,7 @@ class Noted(Actor[Any]):
 
 
 class Sturdy(Noted):
-    """Outlives its failures."""
+    """A `Noted` actor that records its failures and keeps running."""
 
     def on_error(self, exc: Exception) -> bool:
         self.note(f"on_error {exc!r}")
@@ -101,7 +106,7 @@ class Sturdy(Noted):
 
 
 class Gated(Noted):
-    """Waits for `gate` in on_start."""
+    """A `Noted` actor whose `on_start` blocks until `gate` is set."""
 
     def __init__(self, notes: list[str], gate: asyncio.Event) -> None:
         super().__init__(notes)
@@ -114,7 +119,7 @@ class Gated(Noted):
 
 
 def spawn_child(notes: list[str], name: str = "child", kind: type[Noted] = Noted) -> Any:
-    """A message that makes a Noted spawn a child and reply with its ref."""
+    """Return a message that makes a `Noted` actor spawn a child and reply with the child's ref."""
 
     async def spawn(ctx: Context[Any]) -> ActorRef[Any]:
         return await ctx.spawn(kind, name=name, notes=notes, label=name)
@@ -127,26 +132,26 @@ def spawn_child(notes: list[str], name: str = "child", kind: type[Noted] = Noted
 
 @dataclass(frozen=True)
 class Say(Request[str]):
-    """Replies with the text."""
+    """A request that `Server` answers with `text`."""
 
     text: str
 
 
 @dataclass(frozen=True)
 class Keep:
-    """Keeps the context, to reply through it later."""
+    """A message whose context `Server` saves, so that the test can reply through it later."""
 
 
 @dataclass(frozen=True)
 class Fail:
-    """Raises, after a reply if there is one."""
+    """A message that makes `Server` raise `exc`, after sending `reply` if one is given."""
 
     exc: BaseException
     reply: str | None = None
 
 
 class Server(Actor[Say | Pause | Keep | Fail]):
-    """Does what each of the messages above says; outlives its failures."""
+    """An actor that handles `Say`, `Pause`, `Keep` and `Fail`, and keeps running after a failure."""
 
     def __init__(self) -> None:
         self.kept: list[Context[Any]] = []

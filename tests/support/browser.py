@@ -1,4 +1,4 @@
-"""A page in headless Chromium, for tests with the mark `needs("chromium")`."""
+"""Opens web pages in headless Chromium, for tests marked `needs("chromium")`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ BOUND_MILLIS = 60_000
 
 @asynccontextmanager
 async def page_at(url: str) -> AsyncIterator[Page]:
-    """Opens the page. Fails at the end if a script has raised, or if the page has asked another server."""
+    """Open `url` and yield the page. On exit, fail if a script raised or the page requested a URL
+    outside it.
+    """
     expect.set_options(timeout=BOUND_MILLIS)
     errors: list[Exception] = []
     asked: list[str] = []

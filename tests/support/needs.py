@@ -1,8 +1,8 @@
 """Detect the system dependencies that some tests need, and explain how to install them.
 
-`@pytest.mark.needs("tshark")` skips a test where tshark is missing. `python -m tests.support.needs` says what
-is missing on this machine and fails if anything is; with `--debian` it prints the Debian packages that bring
-it, and nothing else.
+`@pytest.mark.needs("tshark")` skips a test where tshark is missing. `python -m tests.support.needs` lists what
+is missing on this machine, and fails if anything is. With `--debian`, it prints only the names of the Debian
+packages to install.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ from typing import Final, NamedTuple
 from conformance.harness.node import prerequisites as means
 
 NODE_JS_MIN: Final = 20
-"""The first version of Node.js that has all that the node in JavaScript uses."""
+"""The oldest major version of Node.js that can run the JavaScript node."""
 BROWSERS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
-"""The names of Chromium, the first of which is run."""
+"""The names under which Chromium may be installed, in order of preference."""
 
 
 class Need(NamedTuple):
-    """Something that is not part of the project and its Python packages."""
+    """A program or system feature that some tests require."""
 
     lacking: Callable[[], str]
-    """Why it cannot be used here; empty if it can."""
+    """Returns the reason why the dependency is unavailable, or an empty string if it is available."""
     get: str
-    """How a user gets it."""
+    """Installation instructions for the user."""
     debian: tuple[str, ...] = ()
-    """The Debian packages that bring it."""
+    """The Debian packages that provide the dependency."""
 
 
 def browser() -> str:
-    """The command that runs Chromium; empty if there is none."""
+    """Return the path of the Chromium executable, or an empty string if it is not installed."""
     return next(filter(None, map(shutil.which, BROWSERS)), "")
 
 
 @cache
 def lacking(name: str) -> str:
-    """Why this need of `NEEDS` is not met here; empty if it is."""
+    """Return why the dependency `NEEDS[name]` is unavailable, or an empty string if it is available."""
     return NEEDS[name].lacking()
 
 
 def advice(reason: str) -> str:
-    """How to get what a test was skipped for; empty if that was no need of `NEEDS`."""
+    """Return the installation instructions for a skip reason, or an empty string if no dependency caused it."""
     return next((need.get for name, need in NEEDS.items() if reason == lacking(name)), "")
 
 
@@ -63,7 +63,7 @@ def _package(name: str) -> str:
 
 
 def _tool(name: str) -> str:
-    """As the conformance suite judges it."""
+    """Return why the conformance suite considers a tool unavailable, or an empty string if it is available."""
     return means.missing(frozenset({name}))
 
 
@@ -152,7 +152,7 @@ def _packages(names: Iterable[str]) -> list[str]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Says what is missing here; the exit status is 1 if anything is."""
+    """Print the dependencies that are missing on this machine, and return the exit status."""
     missing = [name for name in NEEDS if lacking(name)]
     if arguments == ["--debian"]:
         print(" ".join(_packages(missing)))

@@ -22,14 +22,14 @@ from tests.support.servers import StreamServer
 
 
 def frame(kind: int, name: str = "", payload: object = None) -> bytes:
-    """A frame with any payload."""
+    """Encode a frame with an arbitrary MessagePack payload, without validating it."""
     packed: bytes = msgpack.packb(payload)
     return encode_frame(kind, name, packed)
 
 
 @dataclass(frozen=True)
 class Said:
-    """A frame that came, its payload unpacked."""
+    """A frame received from the node under test, with its payload decoded."""
 
     type: int
     name: str
@@ -37,7 +37,7 @@ class Said:
 
 
 class Peer:
-    """One TCP connection, from either side."""
+    """The test's end of a TCP connection with a node, whichever side opened it."""
 
     def __init__(
         self,
@@ -56,15 +56,17 @@ class Peer:
         self._decoder = FrameDecoder()
 
     def send(self, *data: bytes) -> None:
-        """Sends bytes as they are."""
+        """Write raw bytes to the connection."""
         self.writer.write(b"".join(data))
 
     def say(self, kind: int, name: str = "", payload: object = None) -> None:
-        """Sends one frame."""
+        """Encode and send one frame."""
         self.send(frame(kind, name, payload))
 
     def hello(self, *, name: Any = None, without: Any = "", **changes: object) -> bytes:
-        """A hello that would be accepted, but for the changes."""
+        """Return a valid handshake frame, with the fields in `changes` replaced and the field `without`
+        removed.
+        """
         fields: dict[str, object] = {
             "version": p.PROTOCOL_VERSION,
             "cluster": self.cluster,
@@ -80,7 +82,7 @@ class Peer:
         return frame(p.PEER_LIST, self.node_id if name is None else name, fields)
 
     async def greet(self, **changes: object) -> Said:
-        """Says hello, and returns the answer, having read the list of peers that follows."""
+        """Perform the handshake, including the exchange of peer lists, and return the node's hello."""
         self.send(self.hello(**changes))
         answer = await self.next()
         assert answer.type == p.PEER_LIST, answer
@@ -90,7 +92,12 @@ class Peer:
         return answer
 
     async def next(self) -> Said:
-        """The next frame but pings, which are answered. AssertionError if the stream ends, or none comes."""
+        """Return the next frame, answering and skipping pings.
+
+        Raises:
+            AssertionError: The connection was closed.
+            TimeoutError: No frame arrived within `BOUND` seconds.
+        """
         while True:
             said = await self._frame()
             assert said is not None, "the connection ended"
@@ -101,7 +108,7 @@ class Peer:
             return Said(said.type, said.name, unpacked)
 
     async def next_of(self, kind: int) -> Said:
-        """The next frame of that type; others are read over."""
+        """Return the next frame of the given type, skipping all others."""
         while (said := await self.next()).type != kind:
             pass
         return said
@@ -116,24 +123,24 @@ class Peer:
         return found
 
     async def ask(self, actor: str, message: object, number: int = 1, **fields: object) -> dict[str, Any]:
-        """Asks, and returns the answer's payload."""
+        """Send an ask with the request id `number` to an actor, and return the payload of the response."""
         self.say(p.ASK_REQ, actor, {"id": number, "message": message} | fields)
         payload: dict[str, Any] = (await self.answer(number)).payload
         return payload
 
     async def answer(self, number: int) -> Said:
-        """The ASK_RES of that number; other frames in between are read over."""
+        """Return the ASK_RES frame for the request id `number`, skipping all other frames."""
         while (said := await self.next_of(p.ASK_RES)).payload["id"] != number:
             pass
         return said
 
     async def error(self) -> tuple[str, str]:
-        """The next ERROR frame's code and rule; other frames in between are read over."""
+        """Return the error code and rule id of the next ERROR frame, skipping all other frames."""
         said = await self.next_of(p.ERROR)
         return said.payload["code"], said.payload["rule"]
 
     async def refused(self) -> str | None:
-        """Reads to the end of the connection; the code of the ERROR that came last, if any did."""
+        """Read until the connection closes, and return the code of the last ERROR frame, or None."""
         code = None
         async with asyncio.timeout(BOUND):
             with contextlib.suppress(ConnectionError):
@@ -143,7 +150,7 @@ class Peer:
         return code
 
     def stop_reading(self) -> None:
-        """Leaves what comes in the kernel, until that has no more room."""
+        """Stop reading from the socket, so that its buffers fill up and the node experiences backpressure."""
         cast("asyncio.Transport", self.writer.transport).pause_reading()
 
     def read_again(self) -> None:
@@ -163,7 +170,7 @@ async def peer_of(
     boot_id: bytes | None = None,
     **hello: object,
 ) -> AsyncIterator[Peer]:
-    """A peer that has dialled the node, and said hello."""
+    """Connect a scripted peer to `node` and yield it. Unless `greet` is false, complete the handshake first."""
     host, port = node.listen
     reader, writer = await asyncio.open_connection(host, port, ssl=tls)
     peer = Peer(reader, writer, node_id, boot_id)
@@ -177,13 +184,13 @@ async def peer_of(
 
 
 async def gone(peer: Peer) -> None:
-    """Waits until the peer's transport is closed."""
+    """Wait until the peer's transport has closed."""
     with contextlib.suppress(ConnectionError):
         await peer.writer.wait_closed()
 
 
 class Listener:
-    """Where a node can dial a scripted peer. `next` returns its connections in the order of their arrival."""
+    """A server that a node can dial. Each accepted connection becomes a scripted `Peer`, returned by `next`."""
 
     def __init__(self) -> None:
         self._server: StreamServer | None = None
@@ -206,7 +213,7 @@ class Listener:
         self.port = self._server.port
 
     async def deafen(self) -> None:
-        """Accepts no more."""
+        """Refuse new connections until `listen` is called again. Existing connections stay open."""
         assert self._server is not None
         self._server.close()
 
@@ -225,7 +232,7 @@ class Listener:
         return len(self._all)
 
     async def greeted(self, node_id: str = "peer", **hello: object) -> Peer:
-        """The next connection, once both sides have said hello."""
+        """Accept the next connection, complete the handshake as `node_id`, and return the peer."""
         peer = await self.next()
         peer.node_id = node_id
         first = await peer.next()
@@ -245,7 +252,7 @@ class Listener:
 
 @contextlib.asynccontextmanager
 async def dialling(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Peer, Listener]]:
-    """Node "a" with these options, which has dialled "peer" at the listener."""
+    """Start a non-member node "a" that dials a scripted peer. Yield the node, the peer and its listener."""
     async with Listener() as listener, client(listener.address, node_id="a", **options) as a:
         peer = await listener.greeted()
         await until(lambda: ("peer", "actor") in routes_of(a).dialed)
@@ -254,7 +261,7 @@ async def dialling(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem
 
 @dataclass(frozen=True)
 class Clog:
-    """A node in the middle of 15 MiB to a peer that does not read."""
+    """A node that is blocked in sending a 15 MiB message to a peer that does not read."""
 
     node: DistributedActorSystem
     peer: Peer
@@ -264,7 +271,7 @@ class Clog:
 
 @contextlib.asynccontextmanager
 async def clogged() -> AsyncIterator[Clog]:
-    """Node "a", dialled to "peer", with a sender that has to wait."""
+    """Start a node "a", and yield once its connection to the scripted peer "peer" is applying backpressure."""
     async with dialling() as (a, peer, _):
         peer.stop_reading()
         sending = asyncio.create_task(a.ref("x", node="peer").send(bytes(15 << 20)))

@@ -12,11 +12,13 @@ from tests.support.actors import Noted
 
 
 class OutcomeError(BaseException):
-    """As of test frameworks: no Exception."""
+    """An exception that does not derive from `Exception`, like those with which pytest fails or
+    skips a test.
+    """
 
 
 class MuteError(BaseException):
-    """Its text fails, and not with an Exception."""
+    """An exception whose `str()` and `repr()` raise a `BaseException`."""
 
     def __str__(self) -> str:
         raise OutcomeError
@@ -25,7 +27,7 @@ class MuteError(BaseException):
 
 
 class StuckError(Exception):
-    """Can be neither copied nor pickled."""
+    """An exception that can be neither copied nor pickled."""
 
     def __init__(self, one: int, two: int) -> None:
         super().__init__("stuck")
@@ -35,7 +37,7 @@ class StuckError(Exception):
 
 
 class Text(str):
-    """A str whose parts are no strs."""
+    """A string that raises when it is indexed or sliced."""
 
     __slots__ = ()
 
@@ -49,14 +51,14 @@ class OddError(Exception):
 
 
 class FalseError(Exception):
-    """Is false, as an empty collection is; `logging` takes that for no exception."""
+    """An exception that is falsy, like an empty collection. `logging` mistakes it for no exception at all."""
 
     def __len__(self) -> int:
         return 0
 
 
 class UndecidedError(Exception):
-    """Raises when it is asked whether it is true, as an array of numbers does."""
+    """An exception that raises when it is compared or tested for truth, as a NumPy array does."""
 
     def __bool__(self) -> bool:
         raise OutcomeError
@@ -66,7 +68,7 @@ class UndecidedError(Exception):
 
 
 class ClosedError(Exception):
-    """Lets nobody read what every exception has."""
+    """An exception that raises on every attribute access."""
 
     def __getattribute__(self, name: str) -> Any:
         raise OutcomeError
@@ -105,11 +107,11 @@ EXCEPTIONS: dict[str, Callable[[], BaseException]] = {
     "UndecidedError": UndecidedError,
 }
 WAYS = ["at once", "later", "thrown in"]
-"""Before the actor's first await, which is where an ask may run it on the spot; after it; out of it."""
+"""When an actor raises: before its first await (an ask may run that part inline), after it, or from it."""
 
 
 async def do_raise(error: BaseException, way: str) -> None:
-    """Raises in one of the ways."""
+    """Raise `error` at the moment that `way`, one of `WAYS`, selects."""
     if way == "later":
         await asyncio.sleep(0)
     if way == "thrown in":
@@ -118,7 +120,7 @@ async def do_raise(error: BaseException, way: str) -> None:
 
 
 class Throwing:
-    """An awaitable that raises what it was given when it is resumed."""
+    """An awaitable that suspends once, and raises `error` when it is resumed."""
 
     def __init__(self, error: BaseException) -> None:
         self.error = error
@@ -129,7 +131,7 @@ class Throwing:
 
 
 class Raising(Noted):
-    """Raises what it is asked to; `verdict` is what its on_error says."""
+    """An actor that raises `error` on the message "raise". Its `on_error` returns `verdict`."""
 
     def __init__(self, error: BaseException, way: str, *, verdict: bool = False) -> None:
         super().__init__([])

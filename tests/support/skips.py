@@ -25,12 +25,12 @@ _EXPECTED: Final = pytest.StashKey["Mapping[str, str]"]()
 
 
 def expected(file: Path) -> dict[str, str]:
-    """The tests that may be skipped, by id, each with the reason. An id without parameters stands for all."""
+    """Read the tests that are allowed to be skipped, as a mapping from test id to reason."""
     return dict(tomllib.loads(file.read_text(encoding="utf-8"))["skip"])
 
 
 def is_expected(nodeid: str, list_: Iterable[str]) -> bool:
-    """Whether a test, or all with its parameters, is on the list."""
+    """Return whether a test is listed, either by its full id or by its id without parameters."""
     return not {nodeid, nodeid.partition("[")[0]}.isdisjoint(list_)
 
 
@@ -41,7 +41,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Registers the marker, and reads the list where it is asked for."""
+    """Register the `needs` marker, and load the allowed skips if `--no-unexpected-skips` was given."""
     config.addinivalue_line(
         "markers", "needs(*names): skipped where the machine lacks one of tests/support/needs.py"
     )
@@ -59,7 +59,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """With the option, a test that did not run has failed."""
+    """With `--no-unexpected-skips`, turn an unlisted skip or expected failure into a failure."""
     report = yield
     if _EXPECTED in item.config.stash and _did_not_run(report):
         _forbid(report, item.config.stash[_EXPECTED])
@@ -70,7 +70,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """With the option, a module that skips itself has failed: none of its tests ran."""
+    """With `--no-unexpected-skips`, fail an unlisted module that skips itself during collection."""
     report = yield
     if _EXPECTED in collector.config.stash and report.skipped:
         _forbid(report, collector.config.stash[_EXPECTED])
@@ -101,7 +101,7 @@ def _reason(report: pytest.TestReport | pytest.CollectReport) -> str:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Says what did not run, why, and how to get what was missing."""
+    """List the tests that did not run, grouped by reason, with instructions for installing what was missing."""
     by_reason: dict[str, list[str]] = defaultdict(list)
     reports: list[Any] = [*terminalreporter.getreports("skipped"), *terminalreporter.getreports("xfailed")]
     for report in reports:

@@ -11,17 +11,19 @@ DATA: dict[Snapshot, bytes] = {}
 
 
 def with_data(snapshot: Snapshot, data: bytes) -> Snapshot:
-    """The snapshot with the size and the checksum of this data."""
+    """Return a copy of `snapshot` with the size and checksum of `data`, and remember `data` as its payload."""
     made = snapshot._replace(size=len(data), checksum=crc32(data))
     DATA[made] = data
     return made
 
 
 def save(store: Storage, snapshot: Snapshot) -> None:
-    """Saves it in the store."""
+    """Save a snapshot created by `with_data`, and check that the storage computes the same size and
+    checksum.
+    """
     assert store.save_snapshot(snapshot._replace(size=0, checksum=0), [DATA[snapshot]]) == snapshot
 
 
 def data_in(store: Storage, snapshot: Snapshot | None) -> bytes | None:
-    """What the store has as its data."""
+    """Read a snapshot's whole payload from `store`. Return None if `snapshot` is None."""
     return None if snapshot is None else store.read_chunk(snapshot, 0, snapshot.size + 1)

@@ -1,11 +1,11 @@
-"""`SteadyLoop`: an event loop whose clock does not count the time that a busy machine takes from the test.
+"""`SteadyLoop`, the event loop of `real_time` tests. Its clock stops while the process is starved of CPU.
 
-Nodes in one process have real sockets, files and threads, and short timeouts. With the real clock, a leader
-steps down whenever the process gets no CPU for a moment. This clock counts only two things: the CPU time of the
-process, and the time in which all its threads wait. So a test on a busy machine takes longer, but the same
-timeouts expire as on an idle one.
+These tests run nodes with real sockets, files and threads, and with short timeouts. On the real clock, a
+leader would step down whenever the process got no CPU for a moment. This clock counts only the CPU time of
+the process and the time during which all of its threads are idle. On a busy machine a test therefore takes
+longer, but the same timeouts expire as on an idle one.
 
-uvloop and other processes have the real clock. Nodes there need timeouts that load cannot reach.
+uvloop and subprocesses use the real clock, so nodes there need timeouts that are long enough for any load.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from casty.base.platform import Platform
 from casty.testing.sim.loop import SimulatedLoop
 
 WAIT_SECONDS_MAX = 0.02
-"""The loop waits in slices. If the process is stopped during one, the clock gains at most this much."""
+"""The longest single wait for I/O. If the process is suspended during a wait, the clock gains only
+this much.
+"""
 
 
 class SteadyLoop(asyncio.SelectorEventLoop):
-    """The loop of asyncio with another clock."""
+    """An asyncio event loop whose clock counts only the CPU time and the idle time of this process."""
 
     def __init__(self) -> None:
         self.waits = _CountingSelector()
@@ -39,7 +41,7 @@ class SteadyLoop(asyncio.SelectorEventLoop):
 
 
 class SteadyPlatform(Platform):
-    """Gives leases the clock of the loop."""
+    """A platform whose monotonic clock is that of a `SteadyLoop`, so that leases expire by the same clock."""
 
     def __init__(self, loop: SteadyLoop) -> None:
         self._loop = loop
@@ -64,7 +66,7 @@ def block(seconds: float) -> None:
 
 
 class _CountingSelector(selectors.DefaultSelector):
-    """Adds up the time in which the process has nothing to do."""
+    """A selector that adds up, in `seconds`, the time during which the whole process is idle."""
 
     seconds = 0.0
 
@@ -82,7 +84,9 @@ class _CountingSelector(selectors.DefaultSelector):
 
 
 def _another_thread_works() -> bool:
-    """Whether a thread runs, or waits for a CPU or for the disk. Only Linux tells; elsewhere this is False."""
+    """Return whether another thread is running, or waiting for a CPU or the disk. Always False
+    outside Linux.
+    """
     for thread in threading.enumerate():
         if thread is not threading.current_thread():
             with contextlib.suppress(OSError):  # the thread has just ended, or there is no /proc
