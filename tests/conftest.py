@@ -22,27 +22,6 @@ from tests.support import run
 
 pytest_plugins = ["tests.support.skips"]
 
-NOT_YET_VIRTUAL = {
-    # Keep this line between the two groups.
-    "client/test_tls.py": "steady",
-    "project/test_docs.py": "steady",
-    "project/test_services_page.py": "steady",
-    "runtime/test_watch.py": "steady",
-    "cli": "steady",
-    "client": "asyncio",
-    "compatibility": "asyncio",
-    "conformance": "asyncio",
-    "examples": "asyncio",
-    "monitoring": "steady",
-    "network": "steady",
-    "project": "asyncio",
-    "runtime": "asyncio",
-    "testing": "asyncio",
-    "tools": "asyncio",
-    "values": "asyncio",
-}
-"""Temporary: the tests that have not moved to virtual time yet, and the event loop that they use."""
-
 # Containers often disable bytecode caching, which would make every worker and node recompile all modules.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -119,9 +98,6 @@ def _choose_event_loop(test: pytest.Item) -> str:
         return "uvloop"
     if "processes" in markers:
         return "asyncio"  # Other processes follow the real clock, so the test must too.
-    for path, event_loop in NOT_YET_VIRTUAL.items():
-        if test.path.is_relative_to(support.ROOT / "tests" / path):
-            return event_loop
     if "real_time" in markers or "event_loops" in markers:
         return "steady"
     return "virtual"

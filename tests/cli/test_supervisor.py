@@ -56,11 +56,13 @@ def test_an_aborted_command_is_not_reported_as_successful() -> None:
         assert finish(process) == -signal.SIGHUP
 
 
+@pytest.mark.real_time
 async def test_a_missing_program_is_reported() -> None:
     with pytest.raises(OSError, match=r"/no/such/program failed to start: .*No such file"):
         await Child.start(["/no/such/program"], {}, print)
 
 
+@pytest.mark.real_time
 async def test_an_unterminated_last_line_is_shown() -> None:
     lines: list[str] = []
     child = await Child.start(["/bin/sh", "-c", "echo first; printf last >&2; exit 3"], {}, lines.append)

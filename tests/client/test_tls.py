@@ -13,6 +13,8 @@ from tests.client.actors import Add, Counter, setup
 from tests.cluster.harness import CLUSTER, node
 from tests.network.test_tls import authority
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.extended
 async def test_certificates_are_checked_and_each_refusal_is_explained(tmp_path: Path) -> None:

@@ -147,6 +147,7 @@ async def test_progress_counts_what_was_begun_since_and_succeeded() -> None:
     await done.progress(1)
 
 
+@pytest.mark.real_time
 async def test_clients_work_until_the_block_is_left() -> None:
     load = Load(clients=2, pause=(0.0, 0.001))
     async with StubNode("n1", lambda _, said: ok(None)) as stub:

@@ -18,6 +18,8 @@ from conformance.wire.frame import FrameReader
 from conformance.wire.message import Message, decode, encode, message
 from tests.support import run
 
+pytestmark = pytest.mark.real_time
+
 type Answering = Callable[["StubNode", Message], dict[str, Any] | None]
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from conformance.harness.peer.peer import Peer
 from conformance.trace.store import Trace
 from conformance.wire.message import message
 
 
+@pytest.mark.real_time
 async def test_peer_answers_the_compatibility_check_and_leaves_other_requests_to_the_case() -> None:
     """[CHECK-1] A node that gets no answer stays unready, and would give up leadership in the
     middle of a case.

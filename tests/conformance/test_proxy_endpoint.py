@@ -7,7 +7,11 @@ import socket
 import struct
 from typing import cast
 
+import pytest
+
 from conformance.harness.proxy.endpoint import Endpoint
+
+pytestmark = pytest.mark.real_time
 
 
 class Log:

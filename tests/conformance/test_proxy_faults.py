@@ -16,6 +16,8 @@ from conformance.wire.frame import Frame
 from tests.conformance.relayed import BOUND, VOTES, hello, pair, ping, stream, vote
 from tests.support import run, settle
 
+pytestmark = pytest.mark.real_time
+
 
 async def test_a_fault_touches_only_its_source_target_and_kinds() -> None:
     async with pair() as net:

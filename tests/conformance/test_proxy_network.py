@@ -10,6 +10,8 @@ from conformance.wire.frame import Frame
 from tests.conformance.relayed import VOTES, hello, pair, ping, vote
 from tests.support import settle
 
+pytestmark = pytest.mark.real_time
+
 
 async def test_a_partition_lets_nothing_through_either_way_and_heals() -> None:
     async with pair() as net:

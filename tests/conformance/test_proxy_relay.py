@@ -18,6 +18,8 @@ from conformance.wire.frame import Frame
 from tests.conformance.relayed import Server, Socket, dial, hello, pair, ping, stream, vote
 from tests.support import run
 
+pytestmark = pytest.mark.real_time
+
 GARBAGE = b"GET / HTTP/1.1\r\nHost: example\r\n\r\n"
 TLS = bytes.fromhex("16030100f8010000f40303") + bytes(range(200))
 

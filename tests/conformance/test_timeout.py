@@ -13,6 +13,8 @@ from conformance.harness.timeout import input_timeout
 from conformance.trace.store import Trace
 from conformance.wire.message import encode
 
+pytestmark = pytest.mark.real_time
+
 
 async def test_a_hello_that_waits_in_the_kernel_is_in_time() -> None:
     """The hello counts although the timeout is zero and the connection has not been accepted yet."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 
 import aiohttp
+import pytest
 
 from assistant_fakes import ANSWER, RETRY_AFTER_SECONDS, FakeServices
 
 
+@pytest.mark.real_time
 async def test_a_throttled_completion_resumes_after_its_prefix_on_retry() -> None:
     prefix = ANSWER.rpartition(" ")[0]
     request = {"prompt": "Are you busy?", "prefix": prefix}
@@ -21,6 +23,7 @@ async def test_a_throttled_completion_resumes_after_its_prefix_on_retry() -> Non
     assert prefix + "".join(tokens) == ANSWER
 
 
+@pytest.mark.real_time
 async def test_webhooks_are_throttled_per_tenant() -> None:
     services = FakeServices()
     statuses: list[int] = []

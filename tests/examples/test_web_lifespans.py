@@ -70,6 +70,7 @@ async def request_after_each_of_two_starts(file: Path, method: str, path: str, b
     return responses
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("name", sorted(path.name for path in EXAMPLES.glob("*_web.py")))
 async def test_example_starts_twice(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def setup(system: casty.DistributedActorSystem) -> None:
@@ -82,6 +83,7 @@ async def test_example_starts_twice(name: str, tmp_path: Path, monkeypatch: pyte
         await request_after_each_of_two_starts(EXAMPLES / name, *REQUESTS[name])
 
 
+@pytest.mark.real_time
 async def test_embedded_guide_starts_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The application starts twice with an embedded node, and twice more after it has become a client."""
     monkeypatch.chdir(tmp_path)

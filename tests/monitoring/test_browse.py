@@ -61,6 +61,7 @@ def test_pages_cover_exactly_the_actors_of_one_type() -> None:
         assert [address for address, _ in listing.page(3, offset)] == carts[offset : offset + 3]
 
 
+@pytest.mark.real_time
 async def test_browsing_is_off_by_default() -> None:
     async with running_shop() as system:
         status, text = await get(await system.serve_http(0), "/browse?view=actors")
@@ -71,6 +72,7 @@ async def test_browsing_is_off_by_default() -> None:
             await system.serve_http(0, browse=truthy)
 
 
+@pytest.mark.real_time
 async def test_bad_queries_are_client_errors() -> None:
     async with running_shop() as system:
         await shop.enqueue(system, 1, shop.Ship())
@@ -89,6 +91,7 @@ async def test_bad_queries_are_client_errors() -> None:
         assert {query: (await get(port, f"/browse?{query}"))[0] for query in expected} == expected
 
 
+@pytest.mark.real_time
 async def test_large_values_are_truncated_and_invisible_characters_escaped() -> None:
     async with running_shop() as system:
         await tell(system, "event/\u202e", Hold("a" * 20_000), Hold("a" * 10_000))
@@ -101,6 +104,7 @@ async def test_large_values_are_truncated_and_invisible_characters_escaped() -> 
         assert holds["2"][browse.CELL_CHARACTERS_MAX :] == "… (10,021 characters)"
 
 
+@pytest.mark.real_time
 @pytest.mark.extended
 async def test_job_views_show_backlogs_keys_and_progress() -> None:
     async with running_shop() as system:
@@ -118,6 +122,7 @@ async def test_job_views_show_backlogs_keys_and_progress() -> None:
         await wait_for_text(port, f"/browse?{job_query}", "{'rows': 1200}")
 
 
+@pytest.mark.real_time
 async def test_event_list_omits_cli_connections() -> None:
     async with running_shop() as system:
         port = await system.serve_http(0)
@@ -128,6 +133,7 @@ async def test_event_list_omits_cli_connections() -> None:
         assert {event["node_id"] for event in status["events"] if event["event"].startswith("Node")} == {"web"}
 
 
+@pytest.mark.real_time
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 async def test_links_lead_to_actors_and_jobs() -> None:

@@ -52,6 +52,7 @@ async def get(address: Address, path: str, method: str = "GET") -> tuple[int, st
     return int(answer.split()[1]), answer.partition(b"\r\n\r\n")[2].decode()
 
 
+@pytest.mark.real_time
 async def test_the_port_answers_only_for_its_own_names() -> None:
     """Checking the Host header prevents DNS rebinding, while probes and Prometheus can use IP addresses and
     private names.
@@ -125,6 +126,7 @@ async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Pa
         await system.serve_http(0)
 
 
+@pytest.mark.real_time
 async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 4)
     async with node(size=1) as system:
@@ -147,6 +149,7 @@ async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: 
         assert status == 501 and "pip install prometheus-client" in text
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("path", ["/status", "/metrics"])
 async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each sample is made to take 50 ms on the loop's clock, as it would with 200,000 actors."""
@@ -169,6 +172,7 @@ async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytes
     assert min(later - earlier for earlier, later in pairwise(began)) > 0.24
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("fault", ["none", "raises", "hangs", "clashes", "has no number"])
 async def test_the_metrics_of_the_application_never_break_ours(
     fault: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -212,6 +216,7 @@ async def test_the_metrics_of_the_application_never_break_ours(
     assert ("missing application metrics" in caplog.text) == (fault not in ("none", "clashes"))
 
 
+@pytest.mark.real_time
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
@@ -286,6 +291,6 @@ async def test_casty_node_serves_http_and_tells_systemd(
                 assert (await get(port, "/browse?view=actors"))[0] == 403
                 process.signal(signal.SIGTERM)
                 await hear(b"STOPPING=1")
-                assert await process.ended() == 0
+                assert await process.wait() == 0
         finally:
             Path(path).unlink()  # noqa: ASYNC240

@@ -116,6 +116,7 @@ async def test_an_actor_that_hangs_shows_while_it_hangs() -> None:
         assert scrape(collector) == scrape(collector), "an idle actor takes no time"
 
 
+@pytest.mark.real_time
 async def test_another_thread_scrapes_and_never_waits_long(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorSystem() as system:
         registry = CollectorRegistry()
@@ -160,6 +161,7 @@ def test_scrape_during_loop_shutdown_reports_not_ready_and_leaks_nothing(
     assert caplog.records == []
 
 
+@pytest.mark.real_time
 async def test_collection_error_is_raised_in_the_scraping_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "ANSWER_SECONDS", 60)
     monkeypatch.setattr(metrics, "collect_actor_metrics", Mock(side_effect=OSError("cannot sample")))

@@ -62,6 +62,7 @@ async def assert_key_needs_browsing(system: DistributedActorSystem, paths: set[s
     assert await paths_with_key(await system.serve_http(0)) == set()
 
 
+@pytest.mark.real_time
 async def test_rankings_and_mailboxes_show_keys_only_with_browsing_on(tmp_path: Path) -> None:
     async with member(tmp_path, User) as system:
         await system.ref(f"user/{KEY}", User).ask("Ann", timeout=BOUND)
@@ -73,6 +74,7 @@ async def test_rankings_and_mailboxes_show_keys_only_with_browsing_on(tmp_path: 
         release.set()
 
 
+@pytest.mark.real_time
 async def test_unreadable_actors_are_named_only_with_browsing_on(tmp_path: Path) -> None:
     async with member(tmp_path, User) as system:
         await system.ref(f"user/{KEY}", User).ask("Ann", timeout=BOUND)
@@ -83,6 +85,7 @@ async def test_unreadable_actors_are_named_only_with_browsing_on(tmp_path: Path)
         assert "1 of the actors of 'user'" in body
 
 
+@pytest.mark.real_time
 async def test_the_error_that_stopped_a_node_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
     paths: list[set[str]] = []
     with contextlib.suppress(StorageError):  # the block raises the node's failure at its end
@@ -97,6 +100,7 @@ async def test_the_error_that_stopped_a_node_is_shown_only_with_browsing_on(tmp_
     assert paths[1] == set()
 
 
+@pytest.mark.real_time
 async def test_a_snapshot_error_is_shown_only_with_browsing_on(tmp_path: Path) -> None:
     async with member(tmp_path, User) as system:
         await system.wait_ready(BOUND)
@@ -109,6 +113,7 @@ def test_text_in_a_field_of_a_later_version_is_hidden() -> None:
     assert redact_status(status) == {"node": "n1", "new": [{"node": HIDDEN, "count": 1, "error": ""}]}
 
 
+@pytest.mark.real_time
 async def test_no_response_may_be_framed() -> None:
     async with node(size=1, node_id="n1") as system:
         port = await system.serve_http(0)
@@ -118,6 +123,7 @@ async def test_no_response_may_be_framed() -> None:
             assert b"\r\nX-Frame-Options: DENY\r\n" in head
 
 
+@pytest.mark.real_time
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 async def test_the_page_says_why_it_shows_no_rankings(tmp_path: Path) -> None:

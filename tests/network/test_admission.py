@@ -134,6 +134,7 @@ async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(ca
         await peer.greet(**LIGHT)
 
 
+@pytest.mark.real_time
 async def test_client_identity_with_the_most_connections_loses_one(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +158,7 @@ async def test_client_identity_with_the_most_connections_loses_one(
         assert refused(n1) == {"connections": 2}
 
 
+@pytest.mark.real_time
 @pytest.mark.extended
 async def test_in_flight_asks_and_watches_have_quotas(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5, [ACTOR-87] A reply, a timeout or a closed connection releases the quota."""
@@ -204,7 +206,6 @@ async def test_forwarded_messages_have_a_quota(monkeypatch: pytest.MonkeyPatch) 
         assert (await peer.ask("notes", 9))["value"] == "0123489"
 
 
-@pytest.mark.extended
 async def test_observers_do_not_use_the_request_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5: Observers have a separate quota, which is released when their connection closes."""
     monkeypatch.setattr(admission, "POOL_BYTES", 4000)
@@ -221,6 +222,7 @@ async def test_observers_do_not_use_the_request_quota(monkeypatch: pytest.Monkey
         assert refused(n1) == {"observers": 1}
 
 
+@pytest.mark.real_time
 @pytest.mark.extended
 @pytest.mark.parametrize("is_reply", [False, True])
 async def test_client_identity_with_the_largest_buffers_loses_a_connection(
@@ -363,6 +365,7 @@ async def test_members_are_exempt_from_the_decoding_cost_limit() -> None:
         assert (await peer.ask("echo", EXPENSIVE))["value"] == EXPENSIVE
 
 
+@pytest.mark.real_time
 async def test_expensive_frames_on_many_connections_do_not_starve_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -388,6 +391,7 @@ async def test_expensive_frames_on_many_connections_do_not_starve_others(
         assert all(events.index(number) < events.index(number + 1) for number in (0, 2, 4))
 
 
+@pytest.mark.real_time
 async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -416,6 +420,7 @@ async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
         assert events[::2].index(16) < 5
 
 
+@pytest.mark.real_time
 async def test_the_role_is_checked_before_the_payload_is_decoded(ca: Authority) -> None:
     """HELLO-15, [ACTOR-88]"""
     payload = msgpack.packb({"id": 1, "message": {"op": "status", "more": [[]] * 100_000}})
@@ -460,6 +465,7 @@ async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCa
     assert not [line for line in caplog.text.splitlines() if line.startswith("INFO forged")]
 
 
+@pytest.mark.real_time
 @pytest.mark.extended
 async def test_a_client_does_not_answer_for_the_actors_of_members(ca: Authority) -> None:
     """HELLO-15, [ACTOR-88] A client cannot win a lookup with a smaller node id, or take the id of an absent

@@ -10,9 +10,8 @@ from tests.network.inside import address_book_of
 from tests.network.test_dialling import fake_dns
 from tests.support.peers import Listener, peer_of
 
-pytestmark = pytest.mark.event_loops
 
-
+@pytest.mark.event_loops
 async def test_another_name_of_a_connected_node_gets_no_hello(monkeypatch: pytest.MonkeyPatch) -> None:
     """PEER-4: A second hello would make that node close the existing connection."""
     fake_dns(monkeypatch, "alias.test", "127.0.0.1")

@@ -19,9 +19,8 @@ from tests.remote.inside import messaging_of
 from tests.support.peers import Listener, clogged, dialling, peer_of
 from tests.support.steady_loop import block
 
-pytestmark = pytest.mark.event_loops
 
-
+@pytest.mark.event_loops
 async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
     """MSG-6: A loop of sends that never waits must not block other tasks."""
     async with pair() as (a, b):
@@ -58,6 +57,7 @@ async def test_messages_and_asks_wait_in_one_queue() -> None:
         assert [int.from_bytes(message[:2]) for message in kept] == list(range(200))
 
 
+@pytest.mark.event_loops
 async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
     """MSG-10: The backlog stays bounded, and waiting messages become dead letters when the peer disconnects."""
     letters: list[DeadLetter] = []
@@ -84,14 +84,10 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
         assert all("closed before the message was sent" in letter.reason for letter in letters)
 
 
-@pytest.mark.extended
 async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """MSG-10: After `STALL_SECONDS`, messages become dead letters until the peer reads again."""
-    monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.3)
-    monkeypatch.setattr("casty.node.endpoint.TICK_SECONDS", 0.05)
-    monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     letters: list[DeadLetter] = []
     async with dialling(on_dead_letter=letters.append) as (a, peer, _):
@@ -99,10 +95,10 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         ref = a.ref("x", node="peer")
         await within(asyncio.gather(*(ref.send(bytes(15 << 20)) for _ in range(3))))
         assert len(letters) == 2
-        assert letters[0].reason == "node peer reads too slowly: it has read nothing for 0.3 s"
+        assert letters[0].reason == "node peer reads too slowly: it has read nothing for 10 s"
         await within(ref.send("at once"))
         assert len(letters) == 3
-        with pytest.raises(NodeUnreachableError, match=r"has read nothing for 0\.3 s; actor x was not asked"):
+        with pytest.raises(NodeUnreachableError, match=r"has read nothing for 10 s; actor x was not asked"):
             await within(ref.ask(1))
         peer.read_again()
         connection = dialled(a, "peer")
@@ -114,6 +110,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         assert len(letters) == 3
 
 
+@pytest.mark.event_loops
 @pytest.mark.extended
 async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     """MSG-10: A blocked event loop cannot write, so the lack of progress says nothing about the peer."""
@@ -133,6 +130,7 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
         assert letters == []
 
 
+@pytest.mark.event_loops
 async def test_a_node_that_was_blocked_after_its_ping_reads_before_it_judges() -> None:
     """PEER-9: uvloop runs timers before it reads, so the pong may already be waiting in the socket."""
     async with pair() as (a, b):
@@ -213,6 +211,7 @@ async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pyt
         assert [answer[0] for answer in await within(asyncio.gather(*asking))] == list(range(16))
 
 
+@pytest.mark.event_loops
 async def test_a_peer_that_asks_and_never_reads_is_disconnected(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -235,6 +234,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
     assert "is not reading" in caplog.text
 
 
+@pytest.mark.real_time
 @pytest.mark.slow
 async def test_asks_do_not_delay_raft() -> None:
     """MSG-6: A leader stays leader under a heavy load of asks."""

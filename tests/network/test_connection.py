@@ -10,7 +10,7 @@ import pytest
 
 from casty.errors import NodeUnreachableError, ProtocolError
 from casty.network.address_book import Dial
-from casty.network.connection import Connection
+from casty.network.connection import LINGER_SECONDS, Connection
 from casty.network.send_queue import (
     BACKLOG_MAX,
     CONGESTED_AT,
@@ -36,7 +36,7 @@ class Transport(asyncio.Transport):
         self.connection = connection
         self.writes: list[bytes] = []
         self.unsent = 0
-        self.is_reading = True
+        self.reading = True
         self.records_writes = True
         self.ended = ""
         connection.connection_made(self)
@@ -61,10 +61,10 @@ class Transport(asyncio.Transport):
         return self.unsent
 
     def pause_reading(self) -> None:
-        self.is_reading = False
+        self.reading = False
 
     def resume_reading(self) -> None:
-        self.is_reading = True
+        self.reading = True
 
     def is_closing(self) -> bool:
         return bool(self.ended)
@@ -275,15 +275,15 @@ async def test_a_peer_that_does_not_read_its_answers_is_not_read_from() -> None:
     connection.accept_frames_up_to(1 << 20)
     feed(connection, b"".join(encode_frame(1, str(n), b"\xc0") for n in range(3)))
     assert [frame.name for frame in owner.frames] == ["0"]
-    assert not transport.is_reading
+    assert not transport.reading
     transport.drain(HIGH_WATER + 1)
     await asyncio.sleep(0)
-    assert transport.is_reading is False  # the second answer has filled it again
+    assert transport.reading is False  # the second answer has filled it again
     transport.drain(HIGH_WATER + 1)
     await asyncio.sleep(0)
     transport.drain(HIGH_WATER + 1)
     assert [frame.name for frame in owner.frames] == ["0", "1", "2"]
-    assert transport.is_reading
+    assert transport.reading
 
 
 async def test_a_node_always_reads_from_a_connection_that_it_dialed() -> None:
@@ -292,7 +292,7 @@ async def test_a_node_always_reads_from_a_connection_that_it_dialed() -> None:
     connection.send(bytes(2 * HIGH_WATER))
     connection.out.flush()
     assert connection.out.is_paused
-    assert transport.is_reading
+    assert transport.reading
     feed(connection, encode_frame(1, "x", b"\xc0"))
     assert len(owner.frames) == 1
 
@@ -334,14 +334,14 @@ async def test_bytes_that_arrive_while_the_connection_is_held_wait_and_are_bound
     connection, transport, owner = connected()
     connection.hold()
     feed(connection, encode_frame(1, "a", b"\xc0"))
-    reads = [transport.is_reading]
+    reads = [transport.reading]
     feed(connection, encode_frame(1, "b", bytes(4089))[:4096])
-    assert [*reads, transport.is_reading] == [True, False]  # it reads at first, to notice a close
+    assert [*reads, transport.reading] == [True, False]  # it reads at first, to notice a close
     assert owner.frames == []
     connection.accept_frames_up_to(1 << 20)
     connection.release()
     await asyncio.sleep(0)
-    assert transport.is_reading
+    assert transport.reading
     assert owner.frames[0].name == "a"
 
 
@@ -356,9 +356,8 @@ async def test_a_wrong_frame_closes_the_connection_after_the_good_frames_before_
     assert len(owner.frames) == 1
 
 
-async def test_close_sends_queued_frames_and_then_waits_a_short_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_close_sends_queued_frames_and_then_waits_a_short_time() -> None:
     """ERROR-2: A peer that does not read cannot keep a closing connection open."""
-    monkeypatch.setattr("casty.network.connection.LINGER_SECONDS", 0.01)
     connection, transport, _ = connected()
     connection.is_open = True
     connection.send(b"last")
@@ -367,9 +366,8 @@ async def test_close_sends_queued_frames_and_then_waits_a_short_time(monkeypatch
     connection.send(b"too late")
     assert transport.writes == [b"last"]
     assert (transport.ended, connection.is_open) == ("closed", False)
-    async with asyncio.timeout(10):
-        while transport.ended != "aborted":
-            await asyncio.sleep(0.001)
+    await asyncio.sleep(LINGER_SECONDS + 0.001)
+    assert transport.ended == "aborted"
 
 
 async def test_owner_is_notified_of_close_once() -> None:
@@ -410,7 +408,7 @@ async def test_progress_in_sending_is_a_sign_of_life() -> None:
     assert connection.heard_at == -100.0
     transport.drain(10)
     connection.out.check_progress()
-    assert connection.heard_at > 0
+    assert connection.heard_at == asyncio.get_running_loop().time()
 
 
 async def test_a_connection_without_a_socket_has_no_addresses() -> None:

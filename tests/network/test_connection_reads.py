@@ -45,9 +45,9 @@ async def test_many_answers_leave_before_the_read_is_handled() -> None:
 
     owner.on_frame = answer
     feed(connection, encode_frame(1, "a", b"\xc0") * (2 * FLUSH_FRAMES + 1))
-    assert (len(seen), transport.is_reading) == (FRAMES_MAX, False)  # MSG-10: other connections come first
+    assert (len(seen), transport.reading) == (FRAMES_MAX, False)  # MSG-10: other connections come first
     await asyncio.sleep(0)
-    assert transport.is_reading
+    assert transport.reading
     assert seen == [*(0,) * (FLUSH_FRAMES - 1), *(1,) * FLUSH_FRAMES, 2, 2]
     assert [len(data) for data in transport.writes] == [FLUSH_FRAMES, FLUSH_FRAMES, 1]
 

@@ -19,8 +19,6 @@ from casty.node.address import Address
 from tests.cluster.harness import client, meshed, until, within
 from tests.network.test_tls import Authority, authority, wait_for_failed_dials
 
-pytestmark = pytest.mark.event_loops
-
 on_linux = pytest.mark.needs("loopback")
 
 
@@ -61,6 +59,7 @@ def black_hole(host: str, port: int) -> Iterator[None]:
         raise AssertionError("the queue never got full")
 
 
+@pytest.mark.event_loops
 @on_linux
 async def test_an_address_that_drops_packets_does_not_delay_the_next(
     monkeypatch: pytest.MonkeyPatch,
@@ -73,6 +72,7 @@ async def test_an_address_that_drops_packets_does_not_delay_the_next(
                 await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
 
 
+@pytest.mark.event_loops
 @on_linux
 async def test_an_address_where_tls_hangs_does_not_delay_the_next(
     monkeypatch: pytest.MonkeyPatch, ca: Authority
@@ -90,6 +90,7 @@ async def test_an_address_where_tls_hangs_does_not_delay_the_next(
                         pass
 
 
+@pytest.mark.event_loops
 @on_linux
 async def test_an_address_without_a_hello_is_tried_last_the_next_time(
     monkeypatch: pytest.MonkeyPatch,
@@ -103,6 +104,7 @@ async def test_an_address_without_a_hello_is_tried_last_the_next_time(
                 await within(meshed(a, b))
 
 
+@pytest.mark.event_loops
 @on_linux
 async def test_an_address_with_a_wrong_certificate_does_not_stop_the_next(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -119,6 +121,7 @@ async def test_an_address_with_a_wrong_certificate_does_not_stop_the_next(
         await within(meshed(a, b))
 
 
+@pytest.mark.event_loops
 @pytest.mark.extended
 async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
     monkeypatch: pytest.MonkeyPatch,
@@ -148,6 +151,7 @@ async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
         answer.set()
 
 
+@pytest.mark.event_loops
 async def test_a_timeout_names_the_step_that_was_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error tells the operator whether DNS or the host was slow."""
     answer = threading.Event()
@@ -159,6 +163,7 @@ async def test_a_timeout_names_the_step_that_was_slow(monkeypatch: pytest.Monkey
         answer.set()
 
 
+@pytest.mark.event_loops
 async def test_a_name_without_an_address_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """An empty DNS answer raises `OSError`, so the dial is retried like any other failure."""
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: [])
@@ -166,6 +171,7 @@ async def test_a_name_without_an_address_is_an_error(monkeypatch: pytest.MonkeyP
         await Dialer().connect(Address("empty.test", 1), 5.0, None)
 
 
+@pytest.mark.event_loops
 async def test_first_bytes_from_the_peer_are_not_lost() -> None:
     """PEER-5: Several attempts may race, so bytes can arrive before the winner's protocol is attached."""
     banner = b"SSH-2.0-server\r\n" * 1000
@@ -290,6 +296,7 @@ async def test_a_cancelled_caller_ends_all_attempts() -> None:
     assert sorted(attempts.ended) == ["a", "b"]
 
 
+@pytest.mark.event_loops
 async def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """PEER-12: A connection established just as the caller is canceled does not leak."""
     made: list[asyncio.Transport] = []

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from casty import DistributedActorSystem
 from casty.base import _protocol as p
 from casty.raft.types import ServerId, StoreId
@@ -102,7 +100,6 @@ async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
             await other.ask("nobody", 1)
 
 
-@pytest.mark.extended
 async def test_the_members_of_the_cluster_are_never_forgotten() -> None:
     """PEER-2: A member stays in the address book however long it is disconnected."""
     async with cluster(2) as (one, two):

@@ -8,8 +8,6 @@ from typing import Any
 import pytest
 
 from casty.base import _protocol as p
-from casty.network import address_book as book_module
-from casty.network import mesh as mesh_module
 from tests.cluster.harness import client, node, until
 from tests.network.inside import node_of, routes_of
 from tests.support.peers import Listener, Peer, frame, peer_of
@@ -56,9 +54,8 @@ async def test_anything_before_the_hello_closes_the_connection(kind: int) -> Non
         assert await peer.refused() == (None if kind == p.ERROR else "HELLO_EXPECTED")
 
 
-async def test_a_seed_that_refuses_is_dialed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_seed_that_refuses_is_dialed_again() -> None:
     """PEER-2: A node retries a seed forever, however the seed refuses it."""
-    monkeypatch.setattr(book_module, "BACKOFF_MIN", 0.005)
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         for refusal in (
             frame(p.ERROR, "", {"code": "X", "rule": "Y", "text": "not\nyou"}),
@@ -75,9 +72,8 @@ async def test_a_seed_that_refuses_is_dialed_again(monkeypatch: pytest.MonkeyPat
         await until(lambda: set(a.peers) == {"late"})
 
 
-async def test_half_a_hello_is_answered_with_hello_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_half_a_hello_is_answered_with_hello_timeout() -> None:
     """HELLO-3: This checks the error code, because the case D-34 checks only that the connection closes."""
-    monkeypatch.setattr(mesh_module, "HELLO_SECONDS", 0.1)
     async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
         peer.send(peer.hello()[:-1])
         assert await peer.refused() == "HELLO_TIMEOUT"

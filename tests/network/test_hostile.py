@@ -21,8 +21,6 @@ from tests.log.inside import core_of
 from tests.network.inside import node_of
 from tests.support.peers import Peer, frame, peer_of
 
-pytestmark = pytest.mark.event_loops
-
 
 @contextlib.asynccontextmanager
 async def healthy_node(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Peer]]:
@@ -38,6 +36,7 @@ async def healthy_node(**options: Any) -> AsyncIterator[tuple[DistributedActorSy
             assert core_of(system).status().term == term
 
 
+@pytest.mark.event_loops
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_bytes_do_no_harm(seed: int) -> None:
     """ERROR-3 (conformance X-01): The peer sends noise and corrupted frames, both before and after

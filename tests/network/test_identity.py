@@ -12,14 +12,11 @@ from tests.network.inside import routes_of
 from tests.support.peers import frame, peer_of
 
 
-async def test_a_new_process_gets_the_node_id_of_a_silent_one(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_new_process_gets_the_node_id_of_a_silent_one() -> None:
     """HELLO-7: A restarted node need not wait for its old connection to time out.
 
     Its early frames are held until the conflict is resolved.
     """
-    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.05)
     async with client(node_id="a") as a, peer_of(a) as silent, peer_of(a, greet=False) as newcomer:
         newcomer.send(newcomer.hello(), frame(p.LOOKUP_REQ, "x", {"id": 3}))
         assert (await newcomer.next()).name == "a"
@@ -30,10 +27,8 @@ async def test_a_new_process_gets_the_node_id_of_a_silent_one(
         assert not routes_of(a).in_id_conflict
 
 
-@pytest.mark.extended
-async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_of_two_new_processes_one_gets_the_node_id() -> None:
     """HELLO-7: The second newcomer is checked against the first, which holds the node id by then."""
-    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a), peer_of(a, greet=False) as one:
         one.send(one.hello())
         await until(lambda: len(routes_of(a).in_id_conflict) == 1)
@@ -52,9 +47,8 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
             answering.cancel()
 
 
-async def test_a_new_process_that_disconnects_replaces_no_incumbent(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_process_that_disconnects_replaces_no_incumbent() -> None:
     """HELLO-7: The incumbent's connection stays open."""
-    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a) as incumbent:
         async with peer_of(a, greet=False) as newcomer:
             newcomer.send(newcomer.hello())

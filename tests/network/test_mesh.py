@@ -18,6 +18,7 @@ from tests.support import logged
 from tests.support.peers import Listener, peer_of
 
 
+@pytest.mark.real_time
 async def test_one_seed_is_enough_for_a_full_mesh() -> None:
     """PEER-1, PEER-2 (conformance D-08)"""
     async with (
@@ -31,6 +32,7 @@ async def test_one_seed_is_enough_for_a_full_mesh() -> None:
         assert set(d.peers) == {"a", "b", "c"}
 
 
+@pytest.mark.real_time
 async def test_slow_dns_lookups_do_not_use_the_threads_of_the_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -78,6 +80,7 @@ def own_address_log_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [line for record in caplog.records if "own address" in (line := record.getMessage())]
 
 
+@pytest.mark.real_time
 async def test_a_node_ignores_its_own_address_among_the_seeds(caplog: pytest.LogCaptureFixture) -> None:
     """PEER-3: This includes an alias, which the node recognizes only by receiving its own hello."""
     caplog.set_level(logging.INFO)
@@ -105,6 +108,7 @@ async def test_a_node_recognises_itself_behind_a_forwarded_port(caplog: pytest.L
     assert own_address_log_lines(caplog) == [f"{forwarder.address} is this node's own address"]
 
 
+@pytest.mark.real_time
 async def test_two_names_for_one_node_give_one_connection() -> None:
     """PEER-7: The newer connection of a lane is kept, and neither name is dialed again."""
     async with client(node_id="a") as a:
@@ -119,6 +123,7 @@ async def test_two_names_for_one_node_give_one_connection() -> None:
             await until(lambda: len(routes_of(a).accepted) == 1)
 
 
+@pytest.mark.real_time
 @pytest.mark.needs("ipv6")
 async def test_ipv6_addresses_go_in_brackets() -> None:
     """PEER-4."""
@@ -128,6 +133,7 @@ async def test_ipv6_addresses_go_in_brackets() -> None:
         assert str(b.peers[identity_of(a).node_id]) == f"[::1]:{a.listen.port}"
 
 
+@pytest.mark.real_time
 async def test_a_wildcard_host_is_dialed_where_its_connection_came_from() -> None:
     """PEER-4: The default node id does not contain 0.0.0.0, which would be the same on every machine."""
     async with client(node_id="a") as a, client(a, host="0.0.0.0") as b, client(a, host="") as c:

@@ -31,6 +31,7 @@ from tests.log.inside import core_of, raft_host_of
 from tests.network.inside import routes_of
 from tests.network.test_dialling import black_hole
 from tests.support.peers import Listener, frame, peer_of
+from tests.support.servers import StreamServer
 
 
 def unused_address() -> str:
@@ -46,7 +47,6 @@ async def one_way() -> AsyncIterator[tuple[DistributedActorSystem, DistributedAc
         yield a, b
 
 
-@pytest.mark.extended
 async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> None:
     """PEER-13: Only the node with the longer log can be elected, and only the other node can dial."""
     async with cluster(2, each=durable(tmp_path)) as (n1, n2):
@@ -97,10 +97,11 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialed_after_al
         keeper = await spawned(b, Keeper(), "keeper")
 
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            there, back = await asyncio.open_connection(*b.listen)
-            await asyncio.gather(pipe(reader, back), pipe(there, writer))
+            with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+                there, back = await asyncio.open_connection(*b.listen)
+                await asyncio.gather(pipe(reader, back), pipe(there, writer))
 
-        async with await asyncio.start_server(forward, "127.0.0.1", port):
+        with StreamServer(forward, port):
             ref = a.ref("keeper", node="b")
             sent = 0
             while ("b", "actor") not in routes_of(a).dialed or sent < 100:
@@ -116,12 +117,12 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialed_after_al
 
 
 async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with contextlib.suppress(ConnectionError):
+    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
         while data := await reader.read(1 << 16):
             writer.write(data)
-    writer.close()
 
 
+@pytest.mark.real_time
 @pytest.mark.extended
 @pytest.mark.needs("loopback")
 async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -> None:
@@ -137,6 +138,7 @@ async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -
                 assert await within(asking) == 5
 
 
+@pytest.mark.real_time
 @pytest.mark.extended
 @pytest.mark.needs("loopback")
 async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
@@ -201,7 +203,6 @@ async def test_the_node_that_dialed_reads_while_its_own_frames_wait() -> None:
             await within(sending)
 
 
-@pytest.mark.extended
 async def test_a_connection_of_lane_all_carries_both_kinds_of_requests() -> None:
     """PEER-13, PEER-7: A minimal implementation dials only one connection for both Raft and actor traffic."""
     hello: dict[str, Any] = {"lane": "all", "member": True, "expected_size": 2, "address": unused_address()}

@@ -12,6 +12,7 @@ from tests.cluster.actors import Echo
 from tests.cluster.harness import client
 
 
+@pytest.mark.real_time
 async def test_a_node_that_cannot_listen_raises_and_leaves_nothing_open() -> None:
     """The node raises the bind error, and stops the actors that were spawned before it started."""
     stopped = asyncio.Event()

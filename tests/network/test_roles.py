@@ -185,6 +185,7 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
         assert node_of(n1).refused == {"role": 2 * len(messages) + len(RAFT) + 1}
 
 
+@pytest.mark.real_time
 async def test_a_client_reports_no_clock_disk_or_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +206,7 @@ def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> Non
     assert Caller.of([own, signer]).expires == signer.expires < own.expires
 
 
+@pytest.mark.real_time
 async def test_client_cannot_bypass_role_checks(ca: Authority) -> None:
     """A client can neither send member-only requests nor ask services that need a higher role."""
     web = ca.issue("web", role="client")
@@ -220,6 +222,7 @@ async def test_client_cannot_bypass_role_checks(ca: Authority) -> None:
             assert (code, b"needs the role member" in text) == ("invalid", True)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("role", "may_work"),
     [("", False), ("client", False), ("worker", True), ("administrator", False), ("member", True)],
@@ -249,6 +252,7 @@ async def test_only_workers_and_members_take_and_report(role: str, may_work: boo
         assert msgpack.unpackb(status.data)[:2] == ([0, 1] if may_work else [1, 0])
 
 
+@pytest.mark.real_time
 async def test_a_client_with_the_role_worker_does_a_job(ca: Authority) -> None:
     async def charge(job: Charge, ctx: JobContext) -> str:
         return "paid"
@@ -265,6 +269,7 @@ async def test_a_client_with_the_role_worker_does_a_job(ca: Authority) -> None:
         assert seen == ["paid"]
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
 async def test_no_role_sends_an_internal_message(role: str, ca: Authority) -> None:
     """REPLICA-1, JOB-5, [ACTOR-79] The message is refused both in a client's own session and when a member
@@ -288,6 +293,7 @@ class Replier(Actor[Any]):
         ctx.reply(await msg[0].ask(msg[1]))
 
 
+@pytest.mark.real_time
 async def test_calls_by_role_and_their_log(ca: Authority, caplog: pytest.LogCaptureFixture) -> None:
     """A node with the client role can call actors but not administer.
 
@@ -335,6 +341,7 @@ async def refusal(n1: DistributedActorSystem, tls: TLS, node_id: str, **hello: A
         return await peer.refused()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("role", ["client", "worker", "administrator"])
 async def test_only_a_member_may_act_as_a_member(
     role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch
@@ -365,6 +372,7 @@ async def test_only_a_member_may_act_as_a_member(
                 assert node_of(n1).refused == {"role": len(hellos)}
 
 
+@pytest.mark.real_time
 @pytest.mark.extended
 async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority) -> None:
     """HELLO-14, HELLO-7: The attempt fails both with that node's boot id and with a new one."""
@@ -377,6 +385,7 @@ async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority)
         assert {each.identify().name for each in routes_of(n1).of(NodeId("web1"))} == {"web"}
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("role", ["client", "member"])
 async def test_only_a_member_can_call_the_data_stale(role: str, ca: Authority) -> None:
     """HELLO-11: A node also dials its clients, and their refusal arrives before any hello, so the certificate
@@ -396,6 +405,7 @@ async def test_only_a_member_can_call_the_data_stale(role: str, ca: Authority) -
         assert mesh.refusals.stale == ("delete it" if role == "member" else None)
 
 
+@pytest.mark.real_time
 async def test_a_member_without_the_role_is_told_how_to_get_it(ca: Authority) -> None:
     async with leader(ca) as n1, node(n1, node_id="n2", tls=ca.issue("n2", role="")) as n2:
         with pytest.raises(casty.HandshakeError, match=r"has no role: .*--member NAME.*OU=casty-member"):
@@ -435,6 +445,7 @@ async def test_connections_close_when_trust_is_withdrawn(
         assert node_of(n1).refused == {"certificate": 2}
 
 
+@pytest.mark.real_time
 async def test_a_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path) -> None:
     ca = authority(tmp_path)
     other = authority(tmp_path / "other", "other")
@@ -446,6 +457,7 @@ async def test_a_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path)
         await until(lambda: not mesh_of(n1).clients.connections)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("own", "signer", "text"),
     [(9, 60, "that expires in less than 9 d"), (30, 5, "whose authority expires in less than 5 d")],

@@ -12,7 +12,7 @@ from tests.cluster.harness import client, meshed, node, until, within
 from tests.network.test_dialling import fake_dns
 from tests.network.test_tls import Authority
 
-pytestmark = [pytest.mark.needs("loopback"), pytest.mark.extended]
+pytestmark = [pytest.mark.needs("loopback"), pytest.mark.extended, pytest.mark.real_time]
 
 
 async def test_a_name_that_led_to_the_node_itself_is_resolved_again(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import visits
 from tests.cluster.harness import cluster
 from tests.project.test_docs import BLOCK, blocks, namespace
@@ -12,6 +14,7 @@ from tests.support import DOCS
 PAGE = (DOCS / "guides" / "clients.md").read_text()
 
 
+@pytest.mark.real_time
 async def test_both_clients_count_visits() -> None:
     assert [name for name, _, _ in BLOCK.findall(PAGE)] == ["connect", "blocking"]
     code = blocks(PAGE)["connect"][0] + blocks(PAGE)["blocking"][0]

@@ -169,6 +169,7 @@ async def aiohttp() -> None:
                     assert (response.status, await response.json()) == (200, total)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("name", TESTS)
 async def test_the_code_does_what_the_page_says(name: str) -> None:
     """Each code block in the guides is executed, and what it defines is exercised."""

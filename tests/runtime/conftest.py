@@ -8,9 +8,8 @@ from casty.system import ActorSystem
 
 
 @pytest.fixture
-def system(request: pytest.FixtureRequest) -> ActorSystem:
+def system() -> ActorSystem:
     """Return an actor system. `tests/conftest.py` enters it before the test and shuts it down afterwards."""
-    assert "virtual_time" not in request.fixturenames, "a test in virtual time enters its system itself"
     return ActorSystem()
 
 

@@ -39,6 +39,7 @@ async def test_a_failure_reaches_an_asker_who_had_to_wait_for_it(system: ActorSy
         await question
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failure_after_the_reply_does_not_change_it(system: ActorSystem) -> None:
     """[ACTOR-8]"""
     _, ref = await spawn_server(system)

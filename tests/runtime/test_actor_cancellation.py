@@ -15,6 +15,7 @@ from tests.support import logged, run, settle, until_it_waits
 from tests.support.actors import Gated, Noted, spawn_child
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_an_actor_cancelled_in_on_error_stops(notes: list[str]) -> None:
     """[ACTOR-29] The actor stops even though `on_error` would have let it continue."""
 
@@ -142,6 +143,7 @@ async def test_a_parent_cancelled_while_its_children_stop_takes_them_along(notes
     assert notes == ["parent starts", "child starts", "child waits", "child stops", "parent stops"]
 
 
+@pytest.mark.real_time
 def test_a_loop_torn_down_during_a_shutdown_leaves_no_on_stop_out(notes: list[str]) -> None:
     """[ACTOR-29] [ACTOR-23] Ctrl-C tears the loop down like this, possibly while parents are waiting for
     their children.

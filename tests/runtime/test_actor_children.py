@@ -93,6 +93,7 @@ class Parent(Noted):
             await self.context.spawn(Noted, name=child.name, notes=self.notes, label="second")
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_parent_hears_of_a_child_that_failed_and_may_spawn_it_again(notes: list[str]) -> None:
     """[ACTOR-25] [ACTOR-33] Existing refs to the child stay valid."""
     async with ActorSystem() as system:
@@ -174,6 +175,7 @@ async def test_a_child_that_could_not_start_has_not_stopped(notes: list[str]) ->
     assert notes == ["starts", "loses child: None", "handles a", "stops"]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failing_on_child_stopped_is_a_failure_of_the_parent(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-25] [ACTOR-20]"""
 

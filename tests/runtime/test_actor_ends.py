@@ -56,6 +56,7 @@ async def keep_busy(ref: ActorRef[Any]) -> asyncio.Event:
     return go
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] The line gives the cause, the message type and what was discarded, and has the actor's
     traceback.
@@ -194,6 +195,7 @@ async def test_an_actor_that_does_not_start_says_so(caplog: pytest.LogCaptureFix
     ]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_failing_on_stop_is_included_in_the_stop_log_line(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] [ACTOR-23] If `on_stop` fails after another failure, both tracebacks are logged."""
 
@@ -240,6 +242,7 @@ async def test_a_stop_that_was_asked_for_is_not_an_error(caplog: pytest.LogCaptu
     ]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_asks_that_were_handled_without_a_reply_count_as_refused(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -288,6 +291,7 @@ async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.L
     ]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_fault_while_the_actor_drains_is_a_fault(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] [ACTOR-22] The failure is logged as the cause, although a stop had been requested."""
     async with ActorSystem() as system:
@@ -308,6 +312,7 @@ async def test_a_fault_while_the_actor_drains_is_a_fault(caplog: pytest.LogCaptu
     ]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_failing_on_child_stopped_is_named(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] [ACTOR-25]"""
 
@@ -326,6 +331,7 @@ async def test_a_failing_on_child_stopped_is_named(caplog: pytest.LogCaptureFixt
     )
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] An exception's repr may be very long, span several lines, or raise."""
 
@@ -348,29 +354,29 @@ async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptur
     )
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_failure_is_logged_even_if_stopping_is_slow(
-    system: ActorSystem, notes: list[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    system: ActorSystem, notes: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-20] A busy child delays the final log line, so an earlier line reports the failure and
     the wait.
     """
-    monkeypatch.setattr(cell, "SLOW_STOP_SECONDS", 0.001)
     parent = await system.spawn(Noted, name="parent", notes=notes)
     child = await parent.ask(spawn_child(notes))
     go = asyncio.Event()
     await child.send(go)
     await parent.send(ValueError("oh"))
-    while not logged(caplog):
-        await asyncio.sleep(0.001)
+    await asyncio.sleep(cell.SLOW_STOP_SECONDS + 1)
     assert logged(caplog) == [
-        "actor parent failed (ValueError('oh') in receive of ValueError) and has not stopped after 0.001 s: "
-        "waiting for its children child"
+        "actor parent failed (ValueError('oh') in receive of ValueError) "
+        f"and has not stopped after {cell.SLOW_STOP_SECONDS:g} s: waiting for its children child"
     ]
     go.set()
     await settle()
     assert stop_lines(caplog)[-1][0] == "ERROR"
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] The node id is needed because the logs of several nodes are often merged."""
     async with Node() as system:
@@ -380,6 +386,7 @@ async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
     assert logged(caplog) == [f"{text}; {NOTHING}"]
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_raising_dead_letter_hook_does_not_disrupt_stopping() -> None:
     """[ACTOR-20] [ACTOR-3] [ACTOR-9] Whatever the hook raises, the asks queued behind the dead letter still
     get their error.

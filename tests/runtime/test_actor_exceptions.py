@@ -99,6 +99,7 @@ async def test_any_exception_in_receive_fails_the_ask(error: BaseException, way:
             await assert_stopped(system, ref)
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_any_exception_in_receive_fails_the_queued_asks(error: BaseException, way: str) -> None:
     """[ACTOR-9] Every ask queued behind the failing message gets `ActorStoppedError`."""
     async with ActorSystem() as system:
@@ -167,6 +168,7 @@ async def test_the_actor_ends_after_any_exception_in_on_error(error: BaseExcepti
         await assert_stopped(system, ref)
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_any_exception_in_on_child_stopped_is_a_failure(error: BaseException, way: str) -> None:
     """[ACTOR-25]"""
     async with ActorSystem() as system:
@@ -234,6 +236,7 @@ async def test_an_actor_that_cancels_its_own_start_does_not_start(system: ActorS
     await system.spawn(Noted, name="a", notes=[])
 
 
+@pytest.mark.usefixtures("failing_actors")
 @pytest.mark.parametrize("hook", ["on_start", "on_stop", "on_error", "on_child_stopped", "receive"])
 async def test_a_cancelled_hook_that_raises_another_exception_blocks_no_caller(hook: str) -> None:
     """[ACTOR-29] The hook catches an external cancellation and raises a different exception instead."""
@@ -353,6 +356,7 @@ def test_a_fatal_exception_in_on_start_fails_the_spawn(fatal: type[BaseException
     assert isinstance(outcome, ActorStartError)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("fatal", FATAL)
 def test_a_fatal_exception_during_shutdown_leaves_no_actor_behind(fatal: type[BaseException]) -> None:
     """[ACTOR-21] [ACTOR-26] The other actors' `on_stop` hooks still run."""

@@ -15,6 +15,7 @@ from tests.support import UnspeakableError, settle
 from tests.support.actors import Noted, Sturdy
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_on_error_can_keep_the_actor_and_its_state(notes: list[str]) -> None:
     """[ACTOR-20] This holds for both sent and asked messages."""
     async with ActorSystem() as system:

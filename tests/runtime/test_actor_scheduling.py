@@ -39,18 +39,20 @@ async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver(system: Act
 async def test_asking_in_a_loop_does_not_starve_the_others() -> None:
     """[ACTOR-4] `ask` yields periodically, even though none of these calls has to wait."""
     iterations = 0
+    counter: asyncio.Handle
 
     def count_iteration() -> None:
-        nonlocal iterations
+        nonlocal iterations, counter
         iterations += 1
-        loop.call_soon(count_iteration)
+        counter = loop.call_soon(count_iteration)
 
     loop = asyncio.get_running_loop()
-    loop.call_soon(count_iteration)
+    counter = loop.call_soon(count_iteration)
     async with ActorSystem() as system:
         recorder = await system.spawn(Recorder)
         for _ in range(2560):
             await recorder.ask("list")
+    counter.cancel()
     assert iterations >= 10
 
 
@@ -79,11 +81,12 @@ async def test_an_actor_always_has_the_context_variables_of_its_spawner(system: 
 
 async def test_an_idle_actor_has_no_task(system: ActorSystem) -> None:
     """[ACTOR-15]"""
+    tasks = asyncio.all_tasks()
     recorders = [await system.spawn(Recorder) for _ in range(100)]
     for recorder in recorders:
         await recorder.send("work")
         await recorder.ask("list")
-    assert asyncio.all_tasks() == {asyncio.current_task()}
+    assert asyncio.all_tasks() <= tasks
 
 
 async def test_asking_an_idle_actor_takes_no_loop_iteration(system: ActorSystem) -> None:

@@ -13,7 +13,7 @@ from casty.testing.sim.loop import SimulatedLoop
 from tests.support import logged, settle
 
 
-async def test_send_after_can_be_cancelled(virtual_time: None) -> None:
+async def test_send_after_can_be_cancelled() -> None:
     """[ACTOR-28]"""
     async with ActorSystem() as system:
         probe = Probe[str]()
@@ -24,7 +24,7 @@ async def test_send_after_can_be_cancelled(virtual_time: None) -> None:
         assert probe.unread == 0
 
 
-async def test_timers_end_with_their_actor(virtual_time: None) -> None:
+async def test_timers_end_with_their_actor() -> None:
     """[ACTOR-28] Timers are canceled when the actor stops, and no timer produces a dead letter."""
     async with ActorSystem() as system:
         probe = Probe[str]()
@@ -53,7 +53,7 @@ async def test_a_timer_that_fires_as_its_actor_stops_is_silent(caplog: pytest.Lo
     assert logged(caplog, by="asyncio", level=logging.ERROR) == []
 
 
-async def test_an_interval_sends_at_a_fixed_rate(virtual_time: None) -> None:
+async def test_an_interval_sends_at_a_fixed_rate() -> None:
     """[ACTOR-28] Ticks that are missed while the event loop is blocked are skipped."""
     async with ActorSystem() as system:
         probe = Probe[str]()
@@ -75,7 +75,7 @@ async def test_an_interval_sends_at_a_fixed_rate(virtual_time: None) -> None:
         assert probe.unread <= 1
 
 
-async def test_idle_actor_is_notified_repeatedly(virtual_time: None) -> None:
+async def test_idle_actor_is_notified_repeatedly() -> None:
     """[ACTOR-28] Each message that the actor handles restarts the idle timer."""
     async with ActorSystem() as system:
         probe = Probe[str]()

@@ -17,7 +17,7 @@ from tests.support import logged, run, until_it_waits
 from tests.support.actors import Fail, Keep, Pause, Say, make_busy, spawn_server
 
 
-async def test_an_ask_waits_five_seconds_by_default(virtual_time: None) -> None:
+async def test_an_ask_waits_five_seconds_by_default() -> None:
     """[ACTOR-10]"""
     async with ActorSystem() as system:
         _, ref = await spawn_server(system)

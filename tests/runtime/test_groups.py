@@ -28,6 +28,7 @@ class Worker(Actor[str]):
             ctx.stop()
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_actors_join_and_leave_and_stopping_leaves_the_group(system: ActorSystem) -> None:
     """[ACTOR-55] An actor that fails also leaves the group, but one that is restarted stays."""
     workers = system.group("workers", Worker)
@@ -103,7 +104,7 @@ async def test_other_keys_are_refused(key: Any) -> None:
             system.group("workers").by_key(key)
 
 
-async def test_all_members_get_a_message(virtual_time: None) -> None:
+async def test_all_members_get_a_message() -> None:
     """[ACTOR-55], ACTOR-4: The group is large enough that `send_all` has to yield to other tasks."""
     async with ActorSystem() as system:
         probes = [Probe[str]() for _ in range(300)]
@@ -166,7 +167,7 @@ async def test_a_group_has_a_limited_size(system: ActorSystem, monkeypatch: pyte
     assert len(listeners.refs) == 2
 
 
-async def test_a_slow_receiver_does_not_delay_the_others(virtual_time: None) -> None:
+async def test_a_slow_receiver_does_not_delay_the_others() -> None:
     """[ACTOR-55] While `send_all` waits for one full mailbox, the other members get the message immediately."""
     async with ActorSystem(mailbox_size=1) as system:
         gate = asyncio.Event()
@@ -204,8 +205,7 @@ async def test_a_member_sends_to_all_without_waiting_for_itself() -> None:
     async with ActorSystem(mailbox_size=1) as system:
         talker = await system.spawn(Talker)
         await talker.send("begin")
-        async with asyncio.timeout(10):
-            await done.wait()
+        await done.wait()
 
 
 async def test_a_group_is_freed_after_its_last_member(system: ActorSystem) -> None:

@@ -16,8 +16,6 @@ from tests.cluster.harness import pair
 from tests.support import logged, seeds
 from tests.support.actors import Noted, Recorder, make_busy
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
-
 caller: ContextVar[int] = ContextVar("caller")
 
 

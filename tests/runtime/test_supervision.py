@@ -107,17 +107,16 @@ async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
     with pytest.raises(ActorStoppedError):
         await server.ask("a")
     assert log.count("start") == log.count("stop") == 3
-    forgiving = await system.spawn(Server, log=[], supervision=Restart(times=1, within=0.0, delay=0.0))
+    forgiving = await system.spawn(Server, log=[], supervision=Restart(times=1, within=10.0, delay=0.0))
     for _ in range(9):
         await make_fail(forgiving)
+        await asyncio.sleep(11)
     assert await forgiving.ask("a") == 1
 
 
 @pytest.mark.parametrize("pause", [0.0, 60.0])
 @pytest.mark.usefixtures("failing_actors")
-async def test_actor_stops_normally_after_restarts(
-    pause: float, virtual_time: None, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_actor_stops_normally_after_restarts(pause: float, caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] [ACTOR-46] The actor either exceeds its restart limit or is stopped during the backoff
     before a restart.
     """
@@ -202,6 +201,7 @@ async def test_siblings_are_restarted_together(system: ActorSystem) -> None:
     assert log.count("start") == 4
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_escalated_failure_fails_the_parent(system: ActorSystem) -> None:
     """[ACTOR-46] The parent's own strategy applies, and restarting the parent creates new children."""
     log: list[str] = []
@@ -290,7 +290,7 @@ class Family(Noted):
 
 @seeds(20)
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_stop_does_not_change_which_messages_are_handled(seed: int, virtual_time: None) -> None:
+async def test_a_stop_does_not_change_which_messages_are_handled(seed: int) -> None:
     """[ACTOR-22] [ACTOR-26] [ACTOR-46] The stop may come at any time, including during a restart or its
     backoff.
     """
@@ -318,9 +318,7 @@ async def test_a_stop_does_not_change_which_messages_are_handled(seed: int, virt
 
 @pytest.mark.parametrize(("strategy", "starts"), [(Escalate(), 4), (Restart(siblings=True), 3)])
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_failure_during_a_stop_reaches_parent_and_siblings(
-    strategy: Supervision, starts: int, virtual_time: None
-) -> None:
+async def test_a_failure_during_a_stop_reaches_parent_and_siblings(strategy: Supervision, starts: int) -> None:
     """[ACTOR-46]"""
     log: list[str] = []
     async with ActorSystem() as system:
@@ -333,9 +331,7 @@ async def test_a_failure_during_a_stop_reaches_parent_and_siblings(
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
-    virtual_time: None, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_restart_cancels_a_child_that_waits_for_its_parent(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-46] The parent's failure is logged before it starts waiting for the child."""
     async with ActorSystem() as system:
         parent = await system.spawn(Noted, [], name="parent", supervision=AT_ONCE)
@@ -351,7 +347,7 @@ async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
 @pytest.mark.parametrize("size", [None, 2])
 @pytest.mark.usefixtures("failing_actors")
 async def test_no_tick_of_the_old_object_reaches_the_new_one(
-    notes: list[str], size: int | None, virtual_time: None, caplog: pytest.LogCaptureFixture
+    notes: list[str], size: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-28] [ACTOR-23] Queued ticks and timers set in `on_stop` are both dropped, and the failure of
     `on_stop` is logged.

@@ -250,6 +250,7 @@ async def _spawn(system: ActorSystem) -> Any:
     return await system.spawn(Echo)
 
 
+@pytest.mark.real_time
 def test_two_systems_share_nothing() -> None:
     """[ACTOR-34] Two systems can run at the same time, each on its own event loop in its own thread."""
     answers: list[str] = []
@@ -269,6 +270,7 @@ def test_two_systems_share_nothing() -> None:
     assert sorted(answers) == ["bye"] * 100 + ["hello"] * 100
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("use", ["send", "ask", "spawn", "stop"])
 async def test_using_actors_from_a_foreign_loop_raises_in_debug_mode(use: str) -> None:
     """[ACTOR-34]"""
@@ -290,6 +292,7 @@ async def test_using_actors_from_a_foreign_loop_raises_in_debug_mode(use: str) -
         assert await echo.ask("a") == "a"
 
 
+@pytest.mark.real_time
 async def test_replying_from_a_foreign_thread_raises_in_debug_mode() -> None:
     """[ACTOR-34] The ask stays pending until a valid reply arrives."""
     asyncio.get_running_loop().set_debug(True)
@@ -304,6 +307,7 @@ async def test_replying_from_a_foreign_thread_raises_in_debug_mode() -> None:
         assert await echo.ask(reply_elsewhere) == "from the loop"
 
 
+@pytest.mark.real_time
 async def test_debug_mode_works_like_any_other() -> None:
     """[ACTOR-34] [ACTOR-4] The extra checks of asyncio's debug mode do not change how messages are
     delivered.

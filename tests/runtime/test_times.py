@@ -111,8 +111,7 @@ TIMEOUTS: dict[str, TimedCall] = {
 @pytest.mark.parametrize("wrong", INVALID_DURATIONS.values(), ids=INVALID_DURATIONS)
 async def test_a_call_with_an_invalid_timeout_does_nothing(wrong: Any) -> None:
     """[ACTOR-37] Nothing is sent, appended or stopped, although the node is ready to do so."""
-    fast: dict[str, Any] = {"heartbeat_interval": 0.01, "election_timeout": 0.02}
-    async with DistributedActorSystem("127.0.0.1", 0, (), 1, node_id="n1", **fast) as system:
+    async with DistributedActorSystem("127.0.0.1", 0, (), 1, node_id="n1") as system:
         here = await system.spawn(Counting, name="here")
         await system.wait_ready(20)
         index = system.commit_index
@@ -125,10 +124,9 @@ async def test_a_call_with_an_invalid_timeout_does_nothing(wrong: Any) -> None:
 
 async def test_timeout_of_none_is_unlimited_everywhere() -> None:
     """[ACTOR-37]."""
-    fast: dict[str, Any] = {"heartbeat_interval": 0.01, "election_timeout": 0.02}
     async with (
         asyncio.timeout(20),
-        DistributedActorSystem("127.0.0.1", 0, (), 1, shutdown_timeout=None, node_id="n1", **fast) as system,
+        DistributedActorSystem("127.0.0.1", 0, (), 1, shutdown_timeout=None, node_id="n1") as system,
     ):
         await system.wait_ready(None)
         here = await system.spawn(Counting, name="here")

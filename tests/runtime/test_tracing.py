@@ -253,7 +253,7 @@ def test_a_wrong_context_or_interceptor_is_refused(
 
 
 @seeds(10)
-async def test_a_message_has_only_the_values_of_its_sender(seed: int, virtual_time: None) -> None:
+async def test_a_message_has_only_the_values_of_its_sender(seed: int) -> None:
     """[ACTOR-48] Values set earlier by `receive`, a hook, the interceptor or a failed instance never leak."""
     rng = Random(seed)
     own: ContextVar[int] = ContextVar("own", default=0)

@@ -37,6 +37,7 @@ class Fragile(Actor[str]):
         ctx.stop()
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_each_termination_is_reported_once(system: ActorSystem) -> None:
     """[ACTOR-47] The event gives the reason, and watching an actor twice does not duplicate it."""
     watcher = Watcher()
@@ -61,6 +62,7 @@ async def test_only_refs_are_watched(system: ActorSystem) -> None:
         await ref.ask(name)
 
 
+@pytest.mark.usefixtures("failing_actors")
 async def test_restart_is_not_a_termination(system: ActorSystem) -> None:
     """[ACTOR-47]."""
     fragile = await system.spawn(Fragile, supervision=Restart())
@@ -99,7 +101,7 @@ async def test_an_actor_that_no_longer_watches_learns_nothing(system: ActorSyste
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: None) -> None:
+async def test_an_actor_on_another_node_is_watched_like_one_here() -> None:
     """WATCH-1: Remote actors report the same reasons as local ones, plus "unreachable" for a lost node."""
     async with pair() as (a, b):
         watcher = Watcher()
@@ -118,7 +120,7 @@ async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: N
         assert (await within(a.ref("x", node="nowhere").terminated())).reason == "unreachable"
 
 
-async def test_a_shutdown_ends_actors_for_sure(virtual_time: None) -> None:
+async def test_a_shutdown_ends_actors_for_sure() -> None:
     """[ACTOR-47], WATCH-1: After a graceful shutdown, remote watchers get the reason "stopped" rather than
     "unreachable".
     """
@@ -135,7 +137,7 @@ async def test_a_shutdown_ends_actors_for_sure(virtual_time: None) -> None:
         assert [(await within(end)).reason for end in ends] == ["stopped", "stopped"]
 
 
-async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
+async def test_a_watcher_learns_that_a_node_is_gone() -> None:
     """WATCH-1: The reason is "unreachable", because the actor may still be running."""
     async with client(node_id="a") as a:
         b = client(a, node_id="b")
@@ -155,7 +157,7 @@ async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
 
 @seeds(10)
 @pytest.mark.parametrize("is_remote", [False, True])
-async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int, virtual_time: None) -> None:
+async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int) -> None:
     """[ACTOR-47], WATCH-1: The watcher is busy throughout, so the events of earlier actors with that name are
     still queued.
     """
@@ -192,7 +194,7 @@ async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int
 
 
 @pytest.mark.parametrize("reason", ["stopped", "unreachable"])
-async def test_repeated_watches_of_a_remote_actor_count_once(reason: str, virtual_time: None) -> None:
+async def test_repeated_watches_of_a_remote_actor_count_once(reason: str) -> None:
     """[ACTOR-47], WATCH-1: Repeated watches do not accumulate tasks."""
     async with pair() as (a, b):
         probe = Probe[str]()
@@ -215,7 +217,7 @@ async def test_repeated_watches_of_a_remote_actor_count_once(reason: str, virtua
             await probe.expect_terminated(there)
 
 
-async def test_a_remote_watch_begins_before_the_next_ask(virtual_time: None) -> None:
+async def test_a_remote_watch_begins_before_the_next_ask() -> None:
     """[ACTOR-47] The order holds even if the watch and the ask arrive in the same batch."""
     async with pair() as (a, b):
         probe = Probe[str]()

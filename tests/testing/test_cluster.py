@@ -186,6 +186,7 @@ def test_a_wrong_option_fails_the_test() -> None:
         run(main)
 
 
+@pytest.mark.real_time
 async def test_a_cluster_needs_virtual_time() -> None:
     with pytest.raises(RuntimeError, match=r"needs virtual time: start it inside casty\.testing\.run\(\)"):
         await Cluster().start()

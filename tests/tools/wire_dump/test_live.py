@@ -20,6 +20,8 @@ from tests.tools.wire_dump.packets import TcpBuilder, frame_events
 from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import answer, heartbeat, hello
 
+pytestmark = pytest.mark.real_time
+
 TOOL = str(ROOT / "tools" / "wire-dump")
 TIMEOUT_SECONDS = 100.0
 """A timeout in seconds that only a hang should reach, even on a busy machine."""
