@@ -111,8 +111,20 @@ async def test_supervision_strategy_applies_before_failover() -> None:
         assert len({first[0], second[0], third[0]}) == 3
 
 
+async def test_the_only_eligible_node_starts_a_terminated_singleton_again() -> None:
+    """[ACTOR-53] A node stays eligible after its singleton terminates, and acquires a new lease."""
+    async with cluster() as nodes:
+        ref = await nodes[0].singleton("scheduler", Scheduler, duration=1)
+        first_node, first_token = await ref.ask("who")
+        await ref.send("stop")
+        await within(ref.terminated())
+        second_node, second_token = await ref.ask("who", timeout=BOUND)
+        assert second_node == first_node
+        assert second_token > first_token
+
+
 async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-53]."""
+    """[ACTOR-53]"""
 
     def fail(lease: Lease) -> Scheduler:
         raise ValueError("no configuration")
@@ -170,7 +182,7 @@ async def test_an_ask_ends_with_its_node() -> None:
 
 
 async def test_invalid_calls() -> None:
-    """[ACTOR-53]."""
+    """[ACTOR-53]"""
     async with node(size=1) as alone, client(alone) as outside:
         await alone.singleton("scheduler", Scheduler)
         with pytest.raises(NameTakenError):
