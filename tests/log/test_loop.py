@@ -120,7 +120,7 @@ async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
 
 
 async def test_end_takes_effect_in_the_middle_of_a_step() -> None:
-    """Rule 24: Events that were already posted are dropped, and the timer is cancelled."""
+    """Events that were already posted are dropped, and the timer is cancelled."""
     core = Core()
     raft_loop, _ = loop_of(core, lambda ready: raft_loop.end())
     core.deadline = 0

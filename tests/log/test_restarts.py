@@ -48,7 +48,7 @@ async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.real_time
 async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path) -> None:
-    """SNAP-9, COMMIT-3; rules 59, 60: Followers take and keep snapshots too."""
+    """SNAP-9, COMMIT-3: Followers take and keep snapshots too."""
     async with cluster(each=durable(tmp_path)) as nodes:
         carts = [Cart(each) for each in nodes]
         leader = await leader_of(nodes)

@@ -22,8 +22,3 @@ def save(store: Storage, snapshot: Snapshot) -> None:
     checksum.
     """
     assert store.save_snapshot(snapshot._replace(size=0, checksum=0), [DATA[snapshot]]) == snapshot
-
-
-def data_in(store: Storage, snapshot: Snapshot | None) -> bytes | None:
-    """Read a snapshot's whole payload from `store`. Return None if `snapshot` is None."""
-    return None if snapshot is None else store.read_chunk(snapshot, 0, snapshot.size + 1)

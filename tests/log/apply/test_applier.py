@@ -43,7 +43,7 @@ async def test_entries_that_wait_too_long_are_evicted_from_memory(monkeypatch: p
 
 
 async def test_an_exception_without_a_readable_text_does_no_harm() -> None:
-    """Rule 57: An exception whose `__str__` fails stops neither the applier nor Raft."""
+    """An exception whose `__str__` fails stops neither the applier nor Raft."""
 
     def apply(command: Any) -> None:
         if command == "a":
@@ -77,7 +77,7 @@ ERRORS = [
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("error", ERRORS, ids=type)
 async def test_every_exception_of_a_callback_is_reported(error: BaseException, is_async: bool) -> None:
-    """Rules 57, 60: Apply and create errors go to their callers, and a restore error stops Raft."""
+    """Apply and create errors go to their callers, and a restore error stops Raft."""
 
     async def later() -> None:
         await asyncio.sleep(0)
@@ -200,7 +200,7 @@ async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_appli
 
 
 async def test_shutdown_fails_all_waiting_callers() -> None:
-    """Rule 24: Snapshot calls fail whether their snapshot has not started or is being saved."""
+    """Snapshot calls fail whether their snapshot has not started or is being saved."""
     async with bench() as b:
         await b.ready_for_snapshots()
         b.may_save.clear()
@@ -215,7 +215,7 @@ async def test_shutdown_fails_all_waiting_callers() -> None:
 
 
 async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> None:
-    """Rule 24: Shutdown cannot wait for the apply callback, which might never return."""
+    """Shutdown cannot wait for the apply callback, which might never return."""
     is_applying = asyncio.Event()
 
     async def apply(command: Any) -> None:
@@ -236,7 +236,7 @@ async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> No
 
 
 async def test_shutdown_during_an_automatic_snapshot_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    """Rule 24: No caller waits for an automatic snapshot, and the next start does not need it."""
+    """No caller waits for an automatic snapshot, and the next start does not need it."""
     async with bench(snapshot_every=1) as b:
         b.may_save.clear()
         await b.ready_for_snapshots()

@@ -152,7 +152,7 @@ async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapsho
 
 
 async def test_a_restore_that_fails_stops_raft(tmp_path: Path) -> None:
-    """ACTOR-36, rule 60: A failed restore leaves no valid state, whichever exception it raised."""
+    """ACTOR-36: A failed restore leaves no valid state, whichever exception it raised."""
 
     class Unable(Lines):
         def restore_chunks(self, chunks: Iterator[bytes]) -> None:

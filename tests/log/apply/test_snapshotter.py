@@ -26,7 +26,7 @@ async def test_a_snapshot_is_restored_without_an_apply_callback() -> None:
 
 
 async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """Rule 60: The log message explains why commands are not being applied."""
+    """The log message explains why commands are not being applied."""
     async with bench() as b:
         b.applier.set_apply_callback(print)
         b.restored(7, b"state")
@@ -35,7 +35,7 @@ async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.Lo
 
 
 async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> None:
-    """SNAP-9, rule 59: A snapshot is taken between two commands, and saved while later ones are applied."""
+    """SNAP-9: A snapshot is taken between two commands, and saved while later ones are applied."""
     async with bench() as b:
         state: list[Any] = []
         await b.ready_for_snapshots(state.append, lambda: repr(state).encode())
@@ -74,7 +74,6 @@ async def cancelled() -> bytes:
 async def test_a_failing_snapshot_callback_does_not_stop_commands(
     create: Any, error: type[Exception], words: str
 ) -> None:
-    """Rule 59"""
     async with bench() as b:
         b.applier.set_apply_callback(lambda command: None)
         with pytest.raises(RuntimeError, match="set_snapshot_callbacks"):
@@ -91,7 +90,7 @@ async def test_a_failing_snapshot_callback_does_not_stop_commands(
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["function", "coroutine function"])
 async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_async: bool) -> None:
-    """Rule 59: The function that `create` returns runs in another thread, on the state as it was at
+    """The function that `create` returns runs in another thread, on the state as it was at
     that call.
     """
     async with bench() as b:

@@ -130,7 +130,8 @@ async def test_a_snapshot_that_cannot_be_saved_does_not_end_raft(
 async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`create_snapshot` returns only once the snapshot is durable, as launch.md requires of `$raft`. Rule 59:
+    """`create_snapshot` returns only once the snapshot is durable, as launch.md requires of `$raft`.
+
     Cancelling another caller does not affect it.
     """
     write = FileStorage.write

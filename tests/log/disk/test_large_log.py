@@ -60,7 +60,7 @@ async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path:
 
 
 @pytest.mark.slow
-async def test_after_a_restart_a_log_larger_tha_memory_is_applied(tmp_path: Path) -> None:
+async def test_after_a_restart_a_log_larger_than_memory_is_applied(tmp_path: Path) -> None:
     """STORE-23, COMMIT-3: Every node applies the whole log in order."""
     async with cluster(each=durable(tmp_path)) as nodes:
         commands = await append(await leader_of(nodes))

@@ -39,7 +39,7 @@ class Stuck:
 async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
     call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Rule 24: The directory stays locked until the disk continues."""
+    """The directory stays locked until the disk continues."""
     stuck = Stuck(monkeypatch, call)
     async with node(size=1, node_id="n", persistence_dir=tmp_path) as system:
         system.set_apply_callback(lambda command: None)
@@ -75,7 +75,6 @@ def _is_free(path: Path) -> bool:
 async def test_a_working_disk_is_closed_without_a_log_line(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Rule 24"""
     async with node(size=1, persistence_dir=tmp_path) as system:
         await system.wait_ready()
     assert _is_free(tmp_path)
