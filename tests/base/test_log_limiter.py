@@ -79,14 +79,14 @@ async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixtu
     """An unreachable seed is logged once however often it is dialed, and again only after it has been up."""
     caplog.set_level(logging.INFO)
     async with Listener() as listener:
-        await listener.deafen()
+        await listener.stop_listening()
         async with client(listener.address, node_id="a") as a:
             await failures(a, 4)
             assert len(lines(caplog, f"{listener.address} cannot be reached: ")) == 1
             await listener.listen()
             peer = await listener.greeted()
             await until(lambda: routes_of(a).dialed)
-            await listener.deafen()
+            await listener.stop_listening()
             peer.close()
             await until(lambda: len(lines(caplog, f"{listener.address} cannot be reached: ")) == 2)
 

@@ -28,7 +28,7 @@ from tests.cluster.actors import Counter, Echo, Mute, Total, spawned
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, pair, until, within
 from tests.network.inside import mesh_of, node_of
 from tests.remote.inside import messaging_of
-from tests.support.peers import Listener, clogged, peer_of
+from tests.support.peers import Listener, congested, peer_of
 
 pytestmark = pytest.mark.event_loops
 
@@ -208,9 +208,9 @@ async def test_a_peer_that_does_not_read_delays_the_shutdown_only_briefly(
 ) -> None:
     """Shutdown spends only a limited time on sending queued frames."""
     monkeypatch.setattr(connection_module, "LINGER_SECONDS", 0.05)
-    async with clogged() as clog:
-        await within(clog.node.shutdown())
-        await within(clog.sending)
+    async with congested() as congestion:
+        await within(congestion.node.shutdown())
+        await within(congestion.sending)
 
 
 async def test_messages_sent_before_shutdown_arrive() -> None:

@@ -16,7 +16,7 @@ from tests.cluster.harness import accepted, client, cluster, dialled, others, pa
 from tests.log.inside import raft_host_of
 from tests.network.inside import mesh_of, node_of, routes_of
 from tests.remote.inside import messaging_of
-from tests.support.peers import Listener, clogged, dialling, peer_of
+from tests.support.peers import Listener, congested, dialling, peer_of
 from tests.support.steady_loop import block
 
 
@@ -73,7 +73,7 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
         asking = asyncio.create_task(ref.ask(1))
         await asyncio.sleep(0)
         assert letters == []
-        await listener.deafen()
+        await listener.stop_listening()
         peer.close()
         await within(asyncio.gather(*sending))
         with pytest.raises(
@@ -100,7 +100,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         assert len(letters) == 3
         with pytest.raises(NodeUnreachableError, match=r"has read nothing for 10 s; actor x was not asked"):
             await within(ref.ask(1))
-        peer.read_again()
+        peer.resume_reading()
         connection = dialled(a, "peer")
         first = asyncio.create_task(peer.next())
         await until(lambda: not connection.out.is_busy)
@@ -143,9 +143,9 @@ async def test_a_node_that_was_blocked_after_its_ping_reads_before_it_judges() -
 
 async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> None:
     """MSG-10: Later senders continue, and a canceled ask leaves no request in flight."""
-    async with clogged() as clog:
-        a = clog.node
-        peer = clog.peer
+    async with congested() as congestion:
+        a = congestion.node
+        peer = congestion.peer
         ref = a.ref("x", node="peer")
         calls = [ref.send("first"), ref.send("second"), ref.ask("third"), ref.send("fourth")]
         tasks = [asyncio.create_task(call) for call in calls]
@@ -153,7 +153,7 @@ async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> N
         tasks[1].cancel()
         tasks[2].cancel()
         await asyncio.wait(tasks[1:3])
-        peer.read_again()
+        peer.resume_reading()
         assert len((await peer.next()).payload) == 15 << 20
         assert [(await peer.next()).payload for _ in range(2)] == ["first", "fourth"]
         await within(asyncio.gather(tasks[0], tasks[3]))
@@ -162,14 +162,14 @@ async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> N
 
 async def test_many_small_messages_wait_and_none_is_lost() -> None:
     """MSG-10."""
-    async with clogged() as clog:
-        ref = clog.node.ref("x", node="peer")
+    async with congested() as congestion:
+        ref = congestion.node.ref("x", node="peer")
         sending = [asyncio.create_task(ref.send(number)) for number in range(5000)]
         await asyncio.sleep(0)
-        assert clog.connection.out.backlog < 16 << 20
-        clog.peer.read_again()
-        assert len((await clog.peer.next()).payload) == 15 << 20
-        assert [(await clog.peer.next()).payload for _ in range(5000)] == list(range(5000))
+        assert congestion.connection.out.backlog < 16 << 20
+        congestion.peer.resume_reading()
+        assert len((await congestion.peer.next()).payload) == 15 << 20
+        assert [(await congestion.peer.next()).payload for _ in range(5000)] == list(range(5000))
         await within(asyncio.gather(*sending))
 
 

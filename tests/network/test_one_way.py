@@ -199,7 +199,7 @@ async def test_the_node_that_dialed_reads_while_its_own_frames_wait() -> None:
             await until(lambda: dialled(a, "peer").out.is_paused)
             peer.say(p.ACTOR_MSG, "keeper", 7)
             assert await keeper.until(1) == [7]
-            peer.read_again()
+            peer.resume_reading()
             await within(sending)
 
 

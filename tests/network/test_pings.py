@@ -7,7 +7,7 @@ import asyncio
 from casty.network.connection import Connection
 from tests.cluster.harness import accepted, client, until, within
 from tests.network.inside import node_of
-from tests.support.peers import clogged, peer_of
+from tests.support.peers import congested, peer_of
 
 
 async def test_a_node_that_was_blocked_pings_before_it_disconnects() -> None:
@@ -30,16 +30,16 @@ def ping_long_ago(connection: Connection) -> None:
 
 async def test_a_peer_that_reads_a_large_frame_slowly_is_alive() -> None:
     """PEER-9: The ping is queued behind the large frame, so progress in sending counts as a sign of life."""
-    async with clogged() as clog:
-        a = clog.node
-        connection = clog.connection
+    async with congested() as congestion:
+        a = congestion.node
+        connection = congestion.connection
         node_of(a).tick()
         before = connection.out.backlog
-        clog.peer.read_again()
-        reading = asyncio.create_task(clog.peer.next())
+        congestion.peer.resume_reading()
+        reading = asyncio.create_task(congestion.peer.next())
         await until(lambda: connection.out.backlog < before)
         ping_long_ago(connection)  # as if sending had stalled briefly
         node_of(a).tick()
         assert (connection.is_open, connection.pinged_at) == (True, None)
         assert len((await within(reading)).payload) == 15 << 20
-        await within(clog.sending)
+        await within(congestion.sending)

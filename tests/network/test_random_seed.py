@@ -99,7 +99,7 @@ async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.Mo
     monkeypatch.setattr(book, "BACKOFF_MIN", 1_000_000)
     monkeypatch.setattr(book, "BACKOFF_MAX", 1_000_000)
     async with Listener() as absent:
-        await absent.deafen()
+        await absent.stop_listening()
         with seeded(7):
             alone = node(absent.address, node_id="n1")
         async with alone:

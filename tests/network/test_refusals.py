@@ -131,7 +131,7 @@ async def test_a_seed_that_this_node_refuses_ends_the_wait_too() -> None:
 async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
     """The `TimeoutError` reports the refusals received so far."""
     async with Listener() as absent, node(node_id="seed", size=5) as wrong:
-        await absent.deafen()
+        await absent.stop_listening()
         async with node(wrong, absent.address, node_id="n") as refused:
             await until(mesh_of(refused).refusals.reasons)
             with pytest.raises(TimeoutError) as raised:
@@ -145,7 +145,7 @@ async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
 async def test_the_seeds_may_contain_the_own_address() -> None:
     """PEER-3: The node's own address is not counted as a seed, even if it advertises a different one."""
     async with Listener() as place, node(node_id="seed", size=5) as wrong:
-        await place.deafen()
+        await place.stop_listening()
         for advertise in (None, "127.0.0.2:9"):
             seeds = [wrong.listen, place.address]
             async with node(*seeds, node_id="n", port=place.port, advertise=advertise) as refused:

@@ -13,7 +13,7 @@ import pytest
 from casty.network.listener import RESERVE_MIN
 from tests.processes.nodes import STABLE, NodeProcess, limit_resource, node
 from tests.support import run
-from tests.support.peers import Peer, gone
+from tests.support.peers import Peer, wait_closed
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(150)]
 
@@ -42,13 +42,13 @@ class IdleConnections:
         except (AssertionError, ConnectionError):
             self.refused += 1
             peer.close()
-            await gone(peer)
+            await wait_closed(peer)
 
     async def close_all(self) -> None:
         for peer in self.open:
             peer.close()
         for peer in self.open:
-            await gone(peer)
+            await wait_closed(peer)
         self.open.clear()
 
 
@@ -69,7 +69,7 @@ async def two_nodes(folder: Path, **first: Any) -> AsyncIterator[tuple[NodeProce
             yield limited, unlimited, peers[0], peers[1]
             for peer in peers:
                 peer.close()
-                await gone(peer)
+                await wait_closed(peer)
 
 
 async def commit_command(*peers: Peer) -> int:
@@ -146,6 +146,6 @@ def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: P
             assert "Traceback" not in limited.log
             for peer in waiting:
                 peer.close()
-                await gone(peer)
+                await wait_closed(peer)
 
     run(main(), timeout=120)

@@ -45,7 +45,7 @@ def test_each_test_that_does_not_run_fails_in_ci(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With the option, any skipped test or module fails the run. Without it, they are only listed."""
-    monkeypatch.setattr(needs, "lacking", lambda name: f"{name} is not installed")
+    monkeypatch.setattr(needs, "why_missing", lambda name: f"{name} is not installed")
     pytester.makepyfile(
         test_ways=LEFT_OUT, test_module="import pytest; pytest.skip('no', allow_module_level=True)"
     )

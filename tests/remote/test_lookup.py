@@ -119,7 +119,7 @@ async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
         await until(lambda: ("slow", "actor") in routes_of(b).dialed)
         looking = asyncio.create_task(b.lookup("x", timeout=20))
         assert (await peer.next()).type == p.LOOKUP_REQ
-        await listener.deafen()
+        await listener.stop_listening()
         peer.close()
         await until(lambda: not b.peers)
         async with client(b, node_id="a") as a:

@@ -15,7 +15,7 @@ from casty.actor import Actor, ActorRef, Context
 from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
 from casty.runtime import cell
 from casty.system import ActorSystem
-from tests.support import UnspeakableError, logged, settle, until_it_waits
+from tests.support import UnprintableError, logged, settle, until_it_waits
 from tests.support.actors import Gated, Node, Noted, spawn_child
 from tests.support.raising import EXCEPTIONS, Raising
 
@@ -340,17 +340,17 @@ async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptur
             return "two\nlines" + "x" * 10_000
 
     async with ActorSystem() as system:
-        for error in (Wordy(), UnspeakableError()):
+        for error in (Wordy(), UnprintableError()):
             ref = await system.spawn(Noted, name="a", notes=[])
             await ref.send(error)
             await settle()
-    (_, wordy), (_, unspeakable) = stop_lines(caplog)
+    (_, wordy), (_, unprintable) = stop_lines(caplog)
     assert "\n" not in wordy
     assert len(wordy) < 400
     assert "two\\nlines" in wordy
     assert (
-        "UnspeakableError, which cannot be converted to a string (AttributeError) in receive of Unspeak"
-        in unspeakable
+        "UnprintableError, which cannot be converted to a string (AttributeError) in receive of Unprint"
+        in unprintable
     )
 
 

@@ -11,7 +11,7 @@ import pytest
 from casty.actor import ActorRef
 from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
 from casty.system import ActorSystem
-from tests.support import UnspeakableError, settle
+from tests.support import UnprintableError, settle
 from tests.support.actors import Noted, Sturdy
 
 
@@ -39,15 +39,15 @@ async def test_an_exception_without_a_text_is_an_ordinary_failure(notes: list[st
 
     class Unwilling(Noted):
         async def on_start(self) -> None:
-            raise UnspeakableError
+            raise UnprintableError
 
     async with ActorSystem() as system:
         ref = await system.spawn(Living, notes=notes)
-        with pytest.raises(ActorFailedError, match="UnspeakableError, which cannot be converted to a string"):
-            await ref.ask(UnspeakableError(), timeout=None)
+        with pytest.raises(ActorFailedError, match="UnprintableError, which cannot be converted to a string"):
+            await ref.ask(UnprintableError(), timeout=None)
         assert await ref.ask("a") == "a"
         with pytest.raises(
-            ActorStartError, match="raised UnspeakableError, which cannot be converted to a string"
+            ActorStartError, match="raised UnprintableError, which cannot be converted to a string"
         ):
             await system.spawn(Unwilling, name="b", notes=notes)
     assert notes == ["starts", "on_error", "handles a", "stops"]

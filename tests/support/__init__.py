@@ -194,7 +194,7 @@ def logged(caplog: pytest.LogCaptureFixture, by: str = "casty", level: int = log
     return [record.getMessage() for record in records if record.levelno >= level]
 
 
-class UnspeakableError(Exception):
+class UnprintableError(Exception):
     """An exception whose `str()` and `repr()` raise, as if they read an attribute that was never set."""
 
     def __str__(self) -> str:

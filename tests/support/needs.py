@@ -30,7 +30,7 @@ BROWSERS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chro
 class Need(NamedTuple):
     """A program or system feature that some tests require."""
 
-    lacking: Callable[[], str]
+    why_missing: Callable[[], str]
     """Returns the reason why the dependency is unavailable, or an empty string if it is available."""
     get: str
     """Installation instructions for the user."""
@@ -44,14 +44,14 @@ def browser() -> str:
 
 
 @cache
-def lacking(name: str) -> str:
+def why_missing(name: str) -> str:
     """Return why the dependency `NEEDS[name]` is unavailable, or an empty string if it is available."""
-    return NEEDS[name].lacking()
+    return NEEDS[name].why_missing()
 
 
 def advice(reason: str) -> str:
     """Return the installation instructions for a skip reason, or an empty string if no dependency caused it."""
-    return next((need.get for name, need in NEEDS.items() if reason == lacking(name)), "")
+    return next((need.get for name, need in NEEDS.items() if reason == why_missing(name)), "")
 
 
 def _program(name: str) -> str:
@@ -153,12 +153,12 @@ def _packages(names: Iterable[str]) -> list[str]:
 
 def main(arguments: Sequence[str]) -> int:
     """Print the dependencies that are missing on this machine, and return the exit status."""
-    missing = [name for name in NEEDS if lacking(name)]
+    missing = [name for name in NEEDS if why_missing(name)]
     if arguments == ["--debian"]:
         print(" ".join(_packages(missing)))
         return 0
     for name in missing:
-        print(f"missing: {lacking(name)}\n    {NEEDS[name].get}", file=sys.stderr)
+        print(f"missing: {why_missing(name)}\n    {NEEDS[name].get}", file=sys.stderr)
     return 1 if missing else 0
 
 

@@ -28,7 +28,7 @@ def frame(kind: int, name: str = "", payload: object = None) -> bytes:
 
 
 @dataclass(frozen=True)
-class Said:
+class ReceivedFrame:
     """A frame received from the node under test, with its payload decoded."""
 
     type: int
@@ -81,7 +81,7 @@ class Peer:
         fields.pop(without, None)
         return frame(p.PEER_LIST, self.node_id if name is None else name, fields)
 
-    async def greet(self, **changes: object) -> Said:
+    async def greet(self, **changes: object) -> ReceivedFrame:
         """Perform the handshake, including the exchange of peer lists, and return the node's hello."""
         self.send(self.hello(**changes))
         answer = await self.next()
@@ -91,7 +91,7 @@ class Peer:
         self.send(frame(p.PEER_LIST, self.node_id, {"peers": []}))
         return answer
 
-    async def next(self) -> Said:
+    async def next(self) -> ReceivedFrame:
         """Return the next frame, answering and skipping pings.
 
         Raises:
@@ -105,9 +105,9 @@ class Peer:
             if said.type == p.PING and not unpacked["pong"]:
                 self.say(p.PING, "", {"id": unpacked["id"], "pong": True})
                 continue
-            return Said(said.type, said.name, unpacked)
+            return ReceivedFrame(said.type, said.name, unpacked)
 
-    async def next_of(self, kind: int) -> Said:
+    async def next_of(self, kind: int) -> ReceivedFrame:
         """Return the next frame of the given type, skipping all others."""
         while (said := await self.next()).type != kind:
             pass
@@ -128,7 +128,7 @@ class Peer:
         payload: dict[str, Any] = (await self.answer(number)).payload
         return payload
 
-    async def answer(self, number: int) -> Said:
+    async def answer(self, number: int) -> ReceivedFrame:
         """Return the ASK_RES frame for the request id `number`, skipping all other frames."""
         while (said := await self.next_of(p.ASK_RES)).payload["id"] != number:
             pass
@@ -153,7 +153,7 @@ class Peer:
         """Stop reading from the socket, so that its buffers fill up and the node experiences backpressure."""
         cast("asyncio.Transport", self.writer.transport).pause_reading()
 
-    def read_again(self) -> None:
+    def resume_reading(self) -> None:
         cast("asyncio.Transport", self.writer.transport).resume_reading()
 
     def close(self) -> None:
@@ -180,10 +180,10 @@ async def peer_of(
         yield peer
     finally:
         peer.close()
-        await gone(peer)
+        await wait_closed(peer)
 
 
-async def gone(peer: Peer) -> None:
+async def wait_closed(peer: Peer) -> None:
     """Wait until the peer's transport has closed."""
     with contextlib.suppress(ConnectionError):
         await peer.writer.wait_closed()
@@ -212,7 +212,7 @@ class Listener:
         self._server = StreamServer(self._accept, self.port)
         self.port = self._server.port
 
-    async def deafen(self) -> None:
+    async def stop_listening(self) -> None:
         """Refuse new connections until `listen` is called again. Existing connections stay open."""
         assert self._server is not None
         self._server.close()
@@ -243,11 +243,11 @@ class Listener:
         return peer
 
     async def __aexit__(self, *_: object) -> None:
-        await self.deafen()
+        await self.stop_listening()
         for peer in self._all:
             peer.close()
         for peer in self._all:
-            await gone(peer)
+            await wait_closed(peer)
 
 
 @contextlib.asynccontextmanager
@@ -260,7 +260,7 @@ async def dialling(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem
 
 
 @dataclass(frozen=True)
-class Clog:
+class Congestion:
     """A node that is blocked in sending a 15 MiB message to a peer that does not read."""
 
     node: DistributedActorSystem
@@ -270,11 +270,11 @@ class Clog:
 
 
 @contextlib.asynccontextmanager
-async def clogged() -> AsyncIterator[Clog]:
+async def congested() -> AsyncIterator[Congestion]:
     """Start a node "a", and yield once its connection to the scripted peer "peer" is applying backpressure."""
     async with dialling() as (a, peer, _):
         peer.stop_reading()
         sending = asyncio.create_task(a.ref("x", node="peer").send(bytes(15 << 20)))
         connection = dialled(a, "peer")
         await until(lambda: connection.out.is_paused)
-        yield Clog(a, peer, connection, sending)
+        yield Congestion(a, peer, connection, sending)

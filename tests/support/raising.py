@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from casty.actor import Context
-from tests.support import UnspeakableError
+from tests.support import UnprintableError
 from tests.support.actors import Noted
 
 
@@ -98,7 +98,7 @@ EXCEPTIONS: dict[str, Callable[[], BaseException]] = {
     "MemoryError": MemoryError,
     "ExceptionGroup": lambda: ExceptionGroup("several", [ValueError(1), KeyError(2)]),
     "BaseExceptionGroup": lambda: BaseExceptionGroup("several", [KeyboardInterrupt(), GeneratorExit()]),
-    "UnspeakableError": UnspeakableError,
+    "UnprintableError": UnprintableError,
     "MuteError": MuteError,
     "StuckError": lambda: StuckError(1, 2),
     "OddError": OddError,

@@ -53,7 +53,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skip a test that needs a tool which is not installed. An unknown tool is an error."""
     for marker in item.iter_markers("needs"):
         for name in marker.args:
-            if reason := needs.lacking(name):
+            if reason := needs.why_missing(name):
                 pytest.skip(reason)
 
 

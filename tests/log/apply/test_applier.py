@@ -14,7 +14,7 @@ from casty.raft.events import Committed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import until, within
 from tests.log.appliers import Bench, batch, bench
-from tests.support import UnspeakableError, run, settle
+from tests.support import UnprintableError, run, settle
 from tests.support.raising import ClosedError, OutcomeError
 from tests.support.steady_loop import block
 
@@ -66,7 +66,7 @@ async def test_an_exception_without_a_readable_text_does_no_harm() -> None:
 ERRORS = [
     ValueError("no"),
     asyncio.CancelledError(),
-    UnspeakableError(),
+    UnprintableError(),
     GeneratorExit(),
     OutcomeError(),
     StopIteration(1),

@@ -20,7 +20,7 @@ from tests.cluster.harness import BOUND, cluster, leader_of, node, until, within
 from tests.log.inside import raft_host_of
 from tests.network.inside import routes_of
 from tests.support import logged
-from tests.support.peers import Listener, Peer, Said, frame, peer_of
+from tests.support.peers import Listener, Peer, ReceivedFrame, frame, peer_of
 
 STALE = {
     "code": "STALE_DATA",
@@ -186,7 +186,7 @@ async def test_a_node_reports_its_revision_when_it_ends(tmp_path: Path) -> None:
             assert lists[-1]["revision"] > hello.payload["revision"]
 
 
-async def rest_of(peer: Peer) -> AsyncIterator[Said]:
+async def rest_of(peer: Peer) -> AsyncIterator[ReceivedFrame]:
     """Yield the frames that a peer receives until its connection closes."""
     while True:
         try:
