@@ -228,3 +228,19 @@ def test_async_generators_are_closed_as_by_asyncio(is_kept: bool) -> None:
     run(main)
     assert events == (["end", "closed"] if is_kept else ["closed", "end"])
     assert sys.get_asyncgen_hooks() == hooks
+
+
+def test_a_callback_that_reschedules_itself_does_not_outlive_the_run() -> None:
+    calls = 0
+
+    def spin() -> None:
+        nonlocal calls
+        calls += 1
+        if calls < 100_000:
+            asyncio.get_running_loop().call_soon(spin)
+
+    async def main() -> None:
+        spin()
+
+    run(main)
+    assert calls < 100_000

@@ -19,6 +19,9 @@ from casty.testing.sim.network import End, Interface, SimulatedSocket
 from casty.testing.sim.threads import SimulatedThread
 from casty.testing.sim.transport import SimulatedTransport
 
+JUMPS_MAX = 256
+"""The maximum number of consecutive loop iterations that bypass the clock's event queue."""
+
 HANDLE_SECONDS = 20e-6
 """Virtual time charged per callback. Without it, a process that never waits would freeze the clock."""
 
@@ -102,7 +105,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             sys.set_asyncgen_hooks(*self._generator_hooks)
             try:
                 self._run_what_is_ready()
-                while self._ready and self.clock.jump(self.free_at):
+                # Return to the clock now and then, or a callback that reschedules itself would hang the run.
+                for _ in range(JUMPS_MAX):
+                    if not (self._ready and self.clock.jump(self.free_at)):
+                        break
                     self._run_what_is_ready()
             finally:
                 sys.set_asyncgen_hooks(*hooks)
