@@ -229,7 +229,7 @@ async def test_dropping_a_dead_letter_twice_leaves_its_timer(
     assert (after["dead"], after["timers"]) == (0, 1)
 
 
-async def test_a_change_without_an_answer_is_not_called_refused(
+async def test_change_with_a_lost_reply_is_reported_as_uncertain(
     system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     change = AdminService._change
@@ -249,7 +249,9 @@ async def test_a_change_without_an_answer_is_not_called_refused(
 
 @pytest.mark.usefixtures("failing_actors")
 async def test_the_status_says_when_the_outbox_needs_attention(system: DistributedActorSystem) -> None:
-    """The exit status stays 0, because the fix may be a deploy that waits for a healthy status."""
+    """`casty status` warns about a troubled outbox but exits with 0, so it does not block the deploy that
+    fixes it.
+    """
 
     async def status() -> str:
         report = await fetch_report(system)

@@ -99,7 +99,7 @@ def test_a_restore_that_cannot_work_writes_nothing(
 
 
 @pytest.mark.parametrize("answer", ["", "n2\n", "yes\n"])
-def test_a_recovery_needs_the_id_of_the_node(
+def test_recover_must_be_confirmed_by_typing_the_node_id(
     answer: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Recovery may lose commands, so a habitual "yes" is not enough to confirm it."""
@@ -123,7 +123,7 @@ def test_a_recovery_needs_the_id_of_the_node(
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-async def test_after_a_recovery_the_callback_sees_the_old_indexes(has_snapshot: bool, tmp_path: Path) -> None:
+async def test_recovery_preserves_log_indexes_and_actor_state(has_snapshot: bool, tmp_path: Path) -> None:
     """[RESTORE-2] Old indexes survive repeated recoveries, the actors keep their state, and new indexes are
     higher.
     """

@@ -282,7 +282,7 @@ def test_a_node_that_hangs_at_import_is_killed_after_dev(shop: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_dev_is_a_background_job_of_a_terminal(shop: Path) -> None:
+def test_dev_works_as_a_background_job_of_an_interactive_shell(shop: Path) -> None:
     login = "import os; os.login_tty(0); os.execvp('sh', ['sh', '-i'])"
     keyboard, tty = os.openpty()
     with marked() as mark, open(keyboard, "w", buffering=1) as keys, open(os.dup(keyboard)) as screen:

@@ -397,7 +397,9 @@ async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> 
         await casty(system, f"casty actors jobs --cancel {job['id']}")
 
 
-async def test_a_longer_backlog_is_not_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cost_of_listing_jobs_does_not_grow_with_the_backlog(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rows, decode = list[bytes](), queue_view._decoded
 
     def count(row: bytes) -> list[Any]:

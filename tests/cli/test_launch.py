@@ -125,7 +125,7 @@ def _started_with(*arguments: str, **environment: str) -> Settings:
 
 
 def test_a_node_takes_snapshots_unless_it_is_told_not_to() -> None:
-    """Without snapshots, the node's log would grow forever."""
+    """A node takes snapshots by default, so that its log does not grow forever."""
     assert _started_with().snapshot_every == 100_000
     assert _started_with(CF_SNAPSHOT_EVERY="0").snapshot_every == 0
 

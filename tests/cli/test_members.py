@@ -28,7 +28,9 @@ from tests.cli.test_report import cluster
         ("n1 n2 n3", "", "a-learner", None),
     ],
 )
-def test_the_warning_says_what_is_left(running: str, away: str, leaving: str, afterwards: str | None) -> None:
+def test_removing_voters_warns_about_the_remaining_fault_tolerance(
+    running: str, away: str, leaving: str, afterwards: str | None
+) -> None:
     report = Report(cluster(*running.split(), members=None, **dict.fromkeys(away.split())))
     expected = afterwards and f"This lowers the fault tolerance. Afterwards the cluster has {afterwards}."
     assert loss_of_tolerance(report, leaving.split()) == expected
@@ -38,7 +40,7 @@ def test_the_warning_says_what_is_left(running: str, away: str, leaving: str, af
     ("line", "typed", "voters"),
     [("remove n3", "", 3), ("demote n3", "no\n", 3), ("remove n3", "yes\n", 2), ("demote n3 --yes", "", 2)],
 )
-async def test_a_vote_is_only_taken_after_a_yes(
+async def test_removing_a_voter_requires_confirmation(
     virtual_time: None, line: str, typed: str, voters: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))

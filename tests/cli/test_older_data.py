@@ -52,7 +52,9 @@ def old(tmp_path: Path) -> Iterator[Path]:
         "backup --verify {}/backup",
     ],
 )
-def test_a_command_refuses_them(command: str, old: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_commands_refuse_data_from_casty_0_2(
+    command: str, old: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main([word.replace("{}", str(old)) for word in command.split()]) == EXIT_CONFIG
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)

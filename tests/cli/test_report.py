@@ -84,7 +84,7 @@ def test_no_command_is_proposed_that_needs_a_leader() -> None:
     assert "casty recover" in text(report)
 
 
-def test_an_election_is_not_a_loss() -> None:
+def test_report_without_a_leader_but_with_all_voters_shows_an_election() -> None:
     members = rows("n1", "n2", "n3")
     report = Report({name: answer(name, members, None) for name in ("n1", "n2", "n3")})
     assert report.exit_status == 2
@@ -92,8 +92,10 @@ def test_an_election_is_not_a_loss() -> None:
 
 
 @pytest.mark.parametrize("replaces", [True, False])
-def test_a_lost_disk_is_not_a_working_voter(replaces: bool) -> None:
-    """The node answers, but its vote belonged to the lost disk. Some clusters replace it (MEMBERS-12)."""
+def test_voter_that_lost_its_disk_does_not_count_as_working(replaces: bool) -> None:
+    """A node that lost its disk still answers, but no longer counts as a voter. Some clusters replace it
+    (MEMBERS-12).
+    """
     nodes = cluster("n1", "n2", "n3", members=rows("n1", "n2", "n3", lost="n2"))
     for status in nodes.values():
         status["replaces"] = replaces
@@ -102,8 +104,10 @@ def test_a_lost_disk_is_not_a_working_voter(replaces: bool) -> None:
     assert ("casty members replace n2 --seeds" in text(report)) is not replaces
 
 
-def test_a_second_process_with_the_id_of_a_member_is_not_taken_for_it() -> None:
-    """The response came from the impostor, while the other nodes are still connected to the real member."""
+def test_report_flags_a_second_process_with_a_members_node_id() -> None:
+    """If a duplicate process answers in a member's place, the report gives both addresses and says which to
+    stop.
+    """
     nodes = cluster("n1", "n2", "n3")
     nodes["n2"] |= {"store": "another", "members": [], "address": "n2:2"}
     report = Report(nodes)
@@ -111,15 +115,17 @@ def test_a_second_process_with_the_id_of_a_member_is_not_taken_for_it() -> None:
     assert "The member is at n2:1. Stop the one at n2:2." in text(report)
 
 
-def test_a_node_that_catches_up_is_not_safe_yet() -> None:
-    """If a lagging node counted as healthy, a rolling restart would stop the next node too early."""
+def test_lagging_node_is_not_reported_as_healthy() -> None:
+    """A node that is catching up is not reported as healthy, so a rolling restart waits before it stops the
+    next one.
+    """
     nodes = cluster("n1", "n2", "n3")
     nodes["n3"] |= {"applied": 2}
     report = Report(nodes, committed=9)
     assert (report.exit_status, report.problems, report.lag("n3")) == (1, {"n3": State.BEHIND}, 7)
 
 
-def test_the_newest_answer_counts() -> None:
+def test_report_uses_the_response_with_the_highest_term() -> None:
     """A partitioned node reports a stale leader and stale members, so the highest term wins."""
     old = answer("n3", rows("n1", "n2", "n3"), "n3", term=2)
     report = Report({**cluster("n1", "n2", "n4"), "n3": old})
@@ -255,7 +261,7 @@ def test_the_table_leaves_out_the_digits_that_all_long_indexes_share() -> None:
     assert "1,798,270,061,000,123" in [*table(Report(nodes), is_coloured=False)][1]
 
 
-def test_a_silent_node_that_only_an_old_configuration_names_is_left_out() -> None:
+def test_report_omits_an_unreachable_node_known_only_from_a_stale_configuration() -> None:
     report = Report({**cluster("n1", "n2"), "n3": answer("n3", rows("n3", "n4"), None, term=2), "n4": None})
     assert [line.split()[0] for line in table(report, is_coloured=False)] == ["NODE", "n1", "n2", "n3"]
     assert "n4" not in text(report)

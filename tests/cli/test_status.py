@@ -139,7 +139,9 @@ async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: Di
     assert (await fetch_report(system)).exit_status == 0
 
 
-async def test_a_deploy_waits_for_all_members(cluster: Cluster, system: DistributedActorSystem) -> None:
+async def test_wait_for_restart_blocks_until_every_member_is_up(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
     with pytest.raises(ChangeRefusedError, match="n4 is not a member; the members are n1, n2, n3"):
         await wait_for_restart(system, "n4", "")
     await cluster.kill("n3")
@@ -149,7 +151,7 @@ async def test_a_deploy_waits_for_all_members(cluster: Cluster, system: Distribu
     assert [report.exit_status for report in await asyncio.gather(*waits)] == [0, 0]
 
 
-async def test_a_callback_that_hangs_does_not_catch_up(
+async def test_member_with_a_hanging_apply_callback_is_reported_as_stuck(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
     with pytest.raises(CommitUncertainError, match="10 s"):

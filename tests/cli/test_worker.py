@@ -151,7 +151,7 @@ async def test_worker_waits_for_the_cluster_and_ends_its_attempt_on_a_signal(
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_neither_a_handler_that_hangs_nor_a_refusal_keeps_it_alive(tmp_path: Path) -> None:
+async def test_worker_exits_on_sigint_despite_a_hung_handler_and_on_cluster_mismatch(tmp_path: Path) -> None:
     async with member(tmp_path) as n1:
         await n1.ready()
         for function in ("hang", "stubborn"):

@@ -252,7 +252,7 @@ async def test_a_parcel_without_an_answer_is_delivered_or_recalled(
     assert (await store.order.ask(Show())).status == end
 
 
-async def test_the_copy_continues_at_its_cursor_or_begins_again(cluster: Cluster) -> None:
+async def test_sqlite_copy_resumes_from_its_cursor_and_restarts_for_a_new_cluster(cluster: Cluster) -> None:
     store = await opened(cluster)
 
     async def copied() -> list[tuple[str, str]]:

@@ -42,7 +42,7 @@ def test_the_demonstration_loses_nothing() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(60)
-def test_an_interrupted_demonstration_says_nothing_more() -> None:
+def test_interrupted_demo_exits_with_130_and_no_error_output() -> None:
     with subprocess.Popen(
         [sys.executable, "-m", "casty", "demo", "--plain"],
         stdin=subprocess.DEVNULL,

@@ -121,8 +121,10 @@ print("done")
 """
 
 
-def test_a_child_closes_only_files_of_the_node() -> None:
-    """[ACTOR-39] A descriptor number that was closed and used again for another file stays open."""
+def test_forked_child_keeps_a_reused_file_descriptor_open() -> None:
+    """[ACTOR-39] A forked child closes the node's files, but not another file that has reused one of their
+    descriptor numbers.
+    """
     result = subprocess.run(
         [sys.executable, "-c", REUSED_DESCRIPTOR], capture_output=True, text=True, check=False
     )
@@ -154,7 +156,7 @@ print(os.waitpid(child, 0)[1])
 
 
 @pytest.mark.needs("proc")
-def test_no_fork_comes_between_opening_and_claiming(tmp_path: Path) -> None:
+def test_forked_child_does_not_inherit_a_file_being_opened(tmp_path: Path) -> None:
     """STORE-16: A child does not inherit a file that another thread was opening at the time of the fork."""
     command = [sys.executable, "-W", "ignore", "-c", FORK_DURING_OPEN, str(tmp_path)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)

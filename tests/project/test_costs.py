@@ -14,8 +14,10 @@ def test_no_operation_costs_more_than_before() -> None:
     assert not wrong, "\n".join([*wrong, f"If this is intended, renew the file: {RENEW}"])
 
 
-def test_a_difference_is_explained() -> None:
-    """Each difference gets its own message, and only function calls have a tolerance."""
+def test_cost_comparison_reports_each_count_outside_its_tolerance() -> None:
+    """Each count that differs from `costs.toml` gets its own message. Only function call counts have a
+    tolerance.
+    """
     expected = {"ask": {"caller": {"calls": 100, "sends": 1}}}
     assert differences({"ask": {"caller": {"calls": 120, "sends": 1}}}, expected) == []
     assert differences({"ask": {"caller": {"calls": 121}}, "tell": {"caller": {"turns": 1}}}, expected) == [

@@ -91,7 +91,10 @@ async def timers(cluster: Cluster) -> None:
 
 @of_block
 async def cron(cluster: Cluster) -> None:
-    """[ACTOR-84] Berlin skips 2:30 on 28 March 2027, and repeats it on 31 October."""
+    """[ACTOR-84] Check that the guide's cron example fires once a day across daylight saving changes.
+
+    Berlin skips 2:30 on 28 March 2027, and repeats it on 31 October.
+    """
     names, berlin = code("cron"), ZoneInfo("Europe/Berlin")
     sent: list[str] = []
     cluster.worker(names["SendReport"], lambda *_: sent.append(f"{cluster.now.astimezone(berlin):%d %H:%M%z}"))
@@ -250,9 +253,9 @@ async def outcome(cluster: Cluster) -> None:
 
 @of_block
 async def undo(cluster: Cluster) -> None:
-    """Check that only payment 1 is kept, and that 2, 3 and 7 are refunded.
+    """Check that the guide's compensation example refunds each charge that was cancelled or never confirmed.
 
-    Payment 2 is cancelled during its first attempt, 3 during its successful one, and 7 runs out of attempts.
+    The payments of 2 and 3 cents are cancelled mid-attempt, and that of 7 cents runs out of attempts.
     """
     names = code("job", "undo", provider=(provider := Provider()))
     names["Charge"].retry_delay = names["Charge"].max_retry_delay = 0.01
@@ -345,7 +348,9 @@ async def changes(cluster: Cluster) -> None:
     receive = names["Event"].receive
 
     async def receive_more(event: Any, msg: Any, ctx: Any) -> None:
-        """Extend the event so that selling 0 seats deletes it, and it fails while 13 seats are free."""
+        """Wrap the event actor's `receive`, so that `Sell(0)` stops the actor and other messages fail at 13
+        free seats.
+        """
         if msg == names["Sell"](0):
             ctx.stop()
         elif event.free == 13:

@@ -151,8 +151,10 @@ async def test_messages_errors_jobs_and_callbacks_work(app: Any, tmp_path: Path)
         assert await app.results.get() == app.Item(7)
 
 
-def test_an_error_that_0_4_stored_unchecked_stays_readable(app: Any) -> None:
-    """Version 0.4 could not resolve one annotation of `Refused`, so it did not flag the mistyped `code`."""
+def test_mistyped_error_attribute_stored_by_0_4_still_decodes(app: Any) -> None:
+    """An error that Casty 0.4 stored with a mistyped attribute still decodes, because 0.4 never checked its
+    type.
+    """
     error = [f"{app.__name__}:Refused", "", [], {"numbers": [], "code": "E1"}]
     stored = record_of_packed("casty:Error", {"value": pack(error)})
     decoded: Any = ValueCodec(TypeRegistry(), CodecMode.STATE).decode(stored)

@@ -111,7 +111,9 @@ SLOW: dict[str, Callable[[], object]] = {
 @pytest.mark.extended
 @pytest.mark.parametrize("mode", [CodecMode.STATE, CodecMode.COMMAND, CodecMode.REPLY])
 @pytest.mark.parametrize("name", SLOW)
-def test_slow_values_are_refused_from_clients_but_stay_readable(name: str, mode: CodecMode) -> None:
+def test_values_that_are_slow_to_decode_are_refused_from_clients_but_stay_readable(
+    name: str, mode: CodecMode
+) -> None:
     """CLIENT-6"""
     values = codec(mode)
     data = values.encode([SLOW[name]()])
@@ -139,9 +141,9 @@ def test_ordinary_keys_are_accepted_from_clients(keys: Iterable[object]) -> None
 
 
 @pytest.mark.extended
-def test_probe_budget_covers_one_whole_value() -> None:
-    """[CLIENT-6] The limit cannot be evaded by splitting the keys between maps, or by separating them with
-    records.
+def test_hash_collision_budget_is_shared_by_all_maps_in_a_value() -> None:
+    """[CLIENT-6] A client cannot evade the limit on hash collisions by spreading its colliding keys over
+    many small maps.
     """
     values = codec()
     part = [dict.fromkeys(index << 46 for index in range(2000)), Box()]
@@ -169,7 +171,7 @@ def test_undecoded_client_bytes_cannot_flood_a_dict() -> None:
         {"prices": {str(number): 0 for number in colliding(300)}},
     ],
 )
-def test_pydantic_performs_no_slow_conversion_for_a_client(fields: dict[str, object]) -> None:
+def test_client_value_that_pydantic_would_convert_slowly_is_refused(fields: dict[str, object]) -> None:
     """CLIENT-6"""
     with pytest.raises(SerializationError, match="too slow to decode"):
         codec(CodecMode.MESSAGE).decode_limited(msgpack.packb(record("Order", fields)))
@@ -181,7 +183,7 @@ def test_large_models_that_match_their_annotations_are_accepted_from_clients() -
     assert values.decode_limited(values.encode(order)) == order
 
 
-def test_long_integers_and_deep_dataclasses_cost_more() -> None:
+def test_long_integers_and_nested_dataclasses_have_a_high_decoding_cost() -> None:
     """CLIENT-6"""
     assert decoding_cost(codec().encode(1 << (8 * 6400 - 2)), 1 << 30) == 8 + 6400 // 256 + 6400**2 // 128
     nested: object = [0] * 10_000

@@ -73,8 +73,10 @@ class Stamped:
 
 
 @pytest.mark.parametrize("offer", [Offer(5, ["a"]), FrozenOffer(5), [{"a": (Offer(7),)}]])
-def test_constructor_that_later_rejects_a_command_stops_no_member(offer: object) -> None:
-    """[COMMIT-6] A command that was applied once must be applied again when the log is replayed."""
+def test_logged_command_decodes_even_if_its_constructor_now_raises(offer: object) -> None:
+    """[COMMIT-6] A command that was valid when it was logged still decodes at replay, although its
+    constructor now rejects it.
+    """
     _, codec = member()
     data = codec.encode(offer)
     Clock.now = 10
@@ -83,9 +85,9 @@ def test_constructor_that_later_rejects_a_command_stops_no_member(offer: object)
         value_codec(TypeRegistry(("tests",))).decode(data)  # Ordinary messages are still validated.
 
 
-def test_defaults_are_filled_in_where_the_constructor_refuses() -> None:
-    """[COMMIT-6] Fields added since the command was written get their constant defaults, which all members
-    share.
+def test_logged_command_gets_defaults_even_if_its_constructor_raises() -> None:
+    """[COMMIT-6] Fields that a logged command lacks get their constant defaults, even if its constructor now
+    rejects it.
     """
     _, codec = member()
     body = msgpack.packb([f"{__name__}:Offer", {"until": 5}])
@@ -94,7 +96,7 @@ def test_defaults_are_filled_in_where_the_constructor_refuses() -> None:
     assert (again.until, again.tags, again.note) == (5, [], "none")
 
 
-def test_fields_are_what_they_were_when_it_was_appended() -> None:
+def test_decoded_command_keeps_its_logged_field_values() -> None:
     """[COMMIT-6] Decoded fields keep their logged values, whatever the constructor would compute now."""
     _, codec = member()
     data = codec.encode(Stamped("a"))
@@ -115,15 +117,21 @@ class Heir(Base):
     b: int = 0
 
 
-def test_a_constructor_that_was_inherited_is_tried() -> None:
-    """[VALUE-8] A constructor that `dataclass` generated for a base class still needs a trial decoding."""
+def test_encoding_fails_if_an_inherited_constructor_rejects_a_field() -> None:
+    """[VALUE-8] The sender refuses a dataclass whose inherited constructor does not accept all of its
+    fields.
+    """
     for codec in (value_codec(), member()[1]):
         with pytest.raises(SerializationError, match="unexpected keyword argument 'b'"):
             codec.encode(Heir(1))
 
 
-def test_a_constructor_written_in_a_string_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[VALUE-8] A constructor defined under `python -c` is not mistaken for one that `dataclass` generated."""
+def test_encoding_fails_if_a_constructor_defined_by_exec_changes_a_field(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """[VALUE-8] A handwritten constructor compiled from a string is not mistaken for one that `dataclass`
+    generated.
+    """
     module = ModuleType("written")
     monkeypatch.setitem(sys.modules, "written", module)
     source = """if True:
@@ -150,7 +158,7 @@ class Priced(enum.Enum):
         return 2
 
 
-def test_a_member_of_an_enum_arrives_as_itself_whatever_its_class_calls_value() -> None:
+def test_enum_that_overrides_value_round_trips() -> None:
     """VALUE-1."""
     codec = value_codec()
     assert [codec.decode(codec.encode(each)) for each in Priced] == [Priced.TEA, Priced.COFFEE]
@@ -186,9 +194,9 @@ class Colour(enum.StrEnum):
 @pytest.mark.parametrize(
     "value", [{Folded("a")}, {(1, Folded("a")): 2}, [{Plain(Folded("a")): 1}], {Alike.A: 1}, Plain({Alike.A})]
 )
-def test_no_class_decides_for_each_member_which_keys_are_equal(value: object) -> None:
-    """[COMMIT-6] With a custom `__eq__` or `__hash__`, two keys could be equal on one member but not on
-    another.
+def test_command_keys_with_custom_equality_are_refused(value: object) -> None:
+    """[COMMIT-6] A command may not have keys with a custom `__eq__` or `__hash__`, because members could
+    compare them differently.
     """
     _, codec = member()
     with pytest.raises(SerializationError, match="has its own __eq__ or __hash__"):
@@ -197,8 +205,10 @@ def test_no_class_decides_for_each_member_which_keys_are_equal(value: object) ->
     assert messages.decode(messages.encode(value)) == value
 
 
-def test_other_classes_may_be_keys_in_commands() -> None:
-    """[COMMIT-6] The equality methods that `dataclass` and `enum` generate depend only on the content."""
+def test_command_keys_with_generated_equality_are_accepted() -> None:
+    """[COMMIT-6] Dataclasses and enums may be keys in a command, because their generated equality depends
+    only on their content.
+    """
     _, codec = member()
     for value in ({Plain(1), Plain((2, Colour.RED))}, {Colour.RED: Folded("a")}, [Folded("a"), Folded("a")]):
         assert codec.decode(codec.encode(value)) == value
@@ -212,7 +222,9 @@ def make_class(monkeypatch: pytest.MonkeyPatch, module: str) -> Any:
 
 
 def test_type_accepted_only_by_a_local_actor_is_not_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[COMMIT-6] Other members may have no such actor, and neither may this node when it replays its log."""
+    """[COMMIT-6] A type that only a local actor accepts is refused as a Raft command, because other members
+    may not know it.
+    """
     put = make_class(monkeypatch, "shop.orders")
     registry, codec = member()
     registry.trust(put)
@@ -224,7 +236,9 @@ def test_type_accepted_only_by_a_local_actor_is_not_a_command(monkeypatch: pytes
 
 
 def test_type_loaded_after_the_callback_was_set_is_not_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[COMMIT-6] After a restart, the type would not be loaded yet when the log is replayed."""
+    """[COMMIT-6] A type loaded after the apply callback was set is refused as a command, because it would be
+    unknown at replay.
+    """
     late = make_class(monkeypatch, "tests.late")
     monkeypatch.delitem(sys.modules, "tests.late")
     registry, codec = member()

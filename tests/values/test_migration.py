@@ -76,7 +76,7 @@ def test_a_stored_value_survives_new_defaults_and_constructors() -> None:
     assert (codec := codec_of(cart=New, color=Color)).decode(codec.encode(new)) == new
 
 
-def test_migrate_drops_no_field_that_it_has_not_read() -> None:
+def test_migrate_may_not_silently_drop_a_non_default_field() -> None:
     """[ACTOR-61] `migrate` may drop a field without reading it only if the field has its default value."""
 
     def migrate(stored: dict[str, Any]) -> dict[str, Any]:
@@ -88,7 +88,7 @@ def test_migrate_drops_no_field_that_it_has_not_read() -> None:
         read_as(new, Old([1], limit=6))
 
 
-def test_a_renamed_field_that_had_its_default_gets_no_other_one() -> None:
+def test_renamed_field_does_not_silently_get_a_different_default() -> None:
     """[ACTOR-61]"""
     old, term = version(("days", int, 30)), ("term", int, 14)
     assert carried(old(), old, version(("term", int, 30))).term == 30
@@ -112,12 +112,12 @@ def test_migrate_receives_decodable_fields_stored_at_their_default() -> None:
     assert not has_migrate(Old)
 
 
-def test_migrate_is_not_called_for_the_same_names() -> None:
+def test_migrate_is_not_called_if_field_names_are_unchanged() -> None:
     new = version("color", "limit", "items", migrate=lambda stored: None)
     assert read_as(new, Old([1]), color=Color).items == [1]
 
 
-def test_a_value_inside_a_mark_follows_the_same_rules() -> None:
+def test_migrate_also_applies_to_a_value_nested_in_a_default_field() -> None:
     color = version("label", migrate=lambda stored: {"label": stored["name"]})
     assert read_as(version("items", "limit", "color"), Old([]), color=color).color.label == "red"
 
@@ -146,7 +146,7 @@ def test_named_zones_are_stored_and_buffers_are_not() -> None:
             codec.encode(buffer)
 
 
-def test_a_new_constructor_changes_no_nested_value() -> None:
+def test_new_constructor_cannot_mutate_nested_stored_values() -> None:
     @dataclass
     class New:
         items: list[list[int]]
@@ -168,9 +168,11 @@ def carried(value: object, old: type, new: type) -> Any:
 
 @pytest.mark.extended
 @given(st.permutations("ABCDE"), st.permutations("ABCD"), st.sets(st.sampled_from("ABCD")))
-def test_members_and_flags_keep_their_names(later: list[str], first: list[str], names: set[str]) -> None:
-    """[VALUE-10] Names are kept in keys and sets too, and when a named combination of flags later gains a
-    member.
+def test_stored_enum_members_and_flags_are_identified_by_name(
+    later: list[str], first: list[str], names: set[str]
+) -> None:
+    """[VALUE-10] Stored enum members are matched by name, including in keys and sets, and when a combination
+    of flags gains a member.
     """
     old, new = enum_of(Enum, first), enum_of(Enum, later)
     assert carried({old[name]: {old[name]} for name in names}, old, new) == {new[n]: {new[n]} for n in names}
@@ -183,8 +185,10 @@ def test_members_and_flags_keep_their_names(later: list[str], first: list[str], 
     assert codec_of(kind=old).encode(before) == pack(NamedMember("kind", tuple(sorted(names))))
 
 
-def test_an_alias_reads_an_old_name_and_missing_does_not() -> None:
-    """[VALUE-10]"""
+def test_renamed_enum_member_is_read_through_an_alias_but_not_through_missing() -> None:
+    """[VALUE-10] A stored member that was renamed decodes if its old name remains as an alias. The
+    `_missing_` hook does not help.
+    """
 
     class Open(Enum):
         OTHER = 0
@@ -219,7 +223,7 @@ class MovedError(ApplicationError):
 
 
 @pytest.mark.parametrize("has_collision", [False, True])
-def test_an_application_error_may_move(has_collision: bool) -> None:
+def test_application_error_decodes_after_its_class_moves_to_another_module(has_collision: bool) -> None:
     """[VALUE-11]"""
     types, groups = TypeRegistry(), [["old:MovedError", f"{__name__}:MovedError"]] * has_collision
     codec = ValueCodec(types, CodecMode.REPLY, relocations=Relocations(types, lambda name: groups))
@@ -236,7 +240,7 @@ def error_version(fields: dict[str, Any], is_dataclass: bool, **more: object) ->
 
 
 @pytest.mark.parametrize("is_dataclass", [False, True])
-def test_the_attributes_of_an_error_are_like_fields(is_dataclass: bool) -> None:
+def test_stored_error_attributes_are_migrated_like_dataclass_fields(is_dataclass: bool) -> None:
     """[ACTOR-61], [VALUE-12]"""
 
     def migrate(stored: dict[str, Any]) -> dict[str, Any]:
@@ -255,7 +259,7 @@ def test_the_attributes_of_an_error_are_like_fields(is_dataclass: bool) -> None:
     assert vars(carried(error, old, old)) == {"other": 250}, "a version can read what it wrote"
 
 
-def test_the_check_needs_the_class_of_an_error_that_its_writer_had() -> None:
+def test_strict_decoding_requires_an_error_class_only_if_the_writer_had_it() -> None:
     """[ACTOR-61], [VALUE-12]"""
     data, codec = codec_of(gone=MovedError).encode(MovedError("no")), codec_of()
     assert codec.encode(codec.decode(data)) == data
@@ -280,7 +284,9 @@ DIFFERENT: list[Callable[[], object]] = [
 
 
 def test_migrate_may_log_a_timestamp() -> None:
-    """[ACTOR-61] Only the result of `migrate` must be deterministic."""
+    """[ACTOR-61] `migrate` may read the clock to write a log line, because only its result must be
+    deterministic.
+    """
     log: list[float] = []
 
     def migrate(stored: dict[str, Any]) -> dict[str, Any]:
@@ -300,7 +306,7 @@ def test_a_new_field_outside_the_constructor_needs_a_constant_default() -> None:
 
 
 @pytest.mark.parametrize("make", DIFFERENT)
-def test_a_new_field_that_differs_each_time_cannot_be_read(make: Callable[[], Any]) -> None:
+def test_stored_value_cannot_gain_a_nondeterministic_field(make: Callable[[], Any]) -> None:
     """[ACTOR-61] A stored value cannot gain a nondeterministic field, although a client's message can.
 
     The field may come from a default, from `__post_init__` or from `migrate`.
@@ -337,7 +343,7 @@ class Dated:
         return {Dated.NAMES["items"]: stored.pop("items"), "year": year, "day": date.min}
 
 
-def test_a_migrate_may_name_a_clock_that_it_does_not_read() -> None:
+def test_migrate_may_use_datetime_types_without_reading_the_clock() -> None:
     assert read_as(Dated, Old([1])) == Dated([1], "1970", date.min)
 
 
@@ -394,13 +400,13 @@ class Bill(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("mode", [CodecMode.MESSAGE, CodecMode.STATE])
-def test_validators_and_hooks_that_change_a_model_in_place_count_once(mode: CodecMode) -> None:
+def test_round_trip_does_not_reapply_mutating_pydantic_validators(mode: CodecMode) -> None:
     bill, codec = Bill.model_validate({"fees": [{"cents": 1}]}), ValueCodec(TypeRegistry(), mode)
     assert codec.decode(codec.encode(bill)) == bill
     assert [fee.cents for fee in bill.fees] == [101, 100]
 
 
-def test_a_reply_has_the_class_of_a_reloaded_module(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decoding_uses_the_new_class_after_a_module_is_reloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "notebook", module := ModuleType("notebook"))
     codec, data = ValueCodec(TypeRegistry(["notebook"])), pack(NamedMember("notebook:State", "PAID"))
     for _ in range(3):

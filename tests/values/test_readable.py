@@ -232,7 +232,7 @@ def test_sender_rejects_values_that_no_receiver_could_decode(case: tuple[Any, st
 
 
 @pytest.mark.parametrize("case", UNREADABLE.values(), ids=UNREADABLE.keys())
-def test_messages_asks_and_replies_with_it_are_refused_alike(case: tuple[Any, str]) -> None:
+def test_undecodable_value_is_refused_in_messages_asks_and_replies(case: tuple[Any, str]) -> None:
     """[VALUE-8] An undecodable value is refused in every type of frame that carries user values."""
     node = new_node()
     with pytest.raises(SerializationError):
@@ -264,7 +264,7 @@ READABLE: list[Any] = [
 
 
 @pytest.mark.parametrize("value", READABLE, ids=range(len(READABLE)))
-def test_the_sender_is_refused_nothing_else(value: Any) -> None:
+def test_unusual_but_decodable_values_round_trip(value: Any) -> None:
     """[VALUE-8] Values that merely resemble undecodable ones are sent normally."""
     codec = value_codec()
     data = codec.encode(value)
@@ -303,8 +303,10 @@ def test_obviously_readable_values_skip_trial_decoding(monkeypatch: pytest.Monke
             codec.encode(value)
 
 
-def test_a_constructor_that_sends_spoils_nothing() -> None:
-    """[VALUE-8] A constructor may use the codec reentrantly during a trial decoding."""
+def test_constructor_may_encode_values_during_trial_decoding() -> None:
+    """[VALUE-8] A constructor that calls the codec while the codec is test-decoding its instance corrupts
+    neither result.
+    """
     registry = TypeRegistry()
     codec = value_codec(registry)
     sent: list[bytes] = []
@@ -500,7 +502,9 @@ def record(name: str, **fields: object) -> bytes:
 
 
 def test_an_unknown_field_in_a_command_is_refused_and_both_shapes_are_named() -> None:
-    """[COMMIT-6] Otherwise, members that know the field would permanently diverge from those that do not."""
+    """[COMMIT-6] A command with a field that this node does not know fails to decode, because ignoring it
+    would make members diverge.
+    """
     shapes = "fields 'a', 'new' in the command, but 'a', 'b', 'c' on this node, which does not know 'new'"
     with pytest.raises(SerializationError, match=shapes):
         command_codec().decode(record("Versioned", a=1, new=2))
@@ -524,16 +528,18 @@ def test_a_missing_field_in_a_command_takes_a_default_that_is_one_constant() -> 
         command_codec().decode(record("Versioned", b=1))
 
 
-def test_messages_may_be_of_another_version() -> None:
-    """[VALUE-3] Unlike commands, messages may have unknown fields and computed defaults."""
+def test_messages_tolerate_unknown_and_missing_fields() -> None:
+    """[VALUE-3] Decoding a message ignores unknown fields and computes defaults for missing ones."""
     codec = value_codec(TypeRegistry(("tests",)))
     assert codec.decode(record("Versioned", a=1, new=2)) == Versioned(1)
     assert codec.decode(record("Stamped", a=1)) == Stamped(1, 1.0)
 
 
 @pytest.mark.parametrize("moment", [dt.datetime(2024, 1, 1, tzinfo=BERLIN), dt.time(1, tzinfo=BERLIN)])
-def test_a_command_holds_no_zone_by_its_name(moment: object) -> None:
-    """[COMMIT-6] A member could lack the named time zone, or compute another time from an older database."""
+def test_command_with_a_named_time_zone_is_refused(moment: object) -> None:
+    """[COMMIT-6] A command may contain a UTC offset but not a named time zone, because members' time zone
+    databases may differ.
+    """
     codec = command_codec()
     with pytest.raises(
         SerializationError,

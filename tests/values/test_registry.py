@@ -44,7 +44,7 @@ def admits(registry: TypeRegistry, cls: type) -> bool:
 # Which types are accepted.
 
 
-def test_nothing_is_admitted_at_first() -> None:
+def test_new_registry_accepts_no_classes() -> None:
     """[VALUE-2] A class is not accepted merely because its module is loaded."""
     registry = TypeRegistry()
     assert not any(admits(registry, cls) for cls in (Add, Order, Color))
@@ -64,7 +64,7 @@ def test_a_type_sent_from_here_vouches_for_its_package() -> None:
     assert admits(registry, Order)
 
 
-def test_trust_can_be_given_to_a_package_by_the_types_it_spawns() -> None:
+def test_trusting_a_class_admits_the_other_types_of_its_package() -> None:
     """[VALUE-2] Spawning an actor class makes the registry trust its package."""
     registry = TypeRegistry()
     registry.trust(Add)
@@ -83,7 +83,7 @@ def test_trusted_modules_are_trusted_and_no_others() -> None:
         assert not admits(registry, Add)
 
 
-def test_a_single_name_is_not_taken_for_its_letters() -> None:
+def test_trusted_modules_may_not_be_a_single_string() -> None:
     """[VALUE-2] A string is rejected rather than treated as a collection of one-letter module names."""
     with pytest.raises(TypeError, match="must be a collection of names, not 'tests'"):
         TypeRegistry("tests")
@@ -157,9 +157,9 @@ def test_a_message_type_names_classes_at_any_depth(hint: object, found: set[type
     assert classes_in([hint]) == found
 
 
-def test_type_variables_and_callables_name_what_they_are_bound_to() -> None:
-    """[VALUE-2] Classes are also found in the bounds and constraints of type variables, and in
-    argument lists.
+def test_classes_are_found_in_type_variables_and_argument_lists() -> None:
+    """[VALUE-2] The search of type hints finds classes in the bounds and constraints of type variables, and
+    in argument lists.
     """
 
     def bound[B: Add](value: B) -> Callable[[Get], B]:
@@ -184,7 +184,9 @@ def test_admission_reaches_the_fields_of_fields() -> None:
 
 
 def test_a_name_given_at_registration_is_the_name_on_the_wire() -> None:
-    """[VALUE-2] An explicit name lets a class move to another module and still be recognized."""
+    """[VALUE-2] A class is sent under the name given at registration, so it can move to another module and
+    still be recognized.
+    """
     registry = TypeRegistry(())
     codec = value_codec(registry)
     registry.register(Add, "shop/add")
@@ -202,8 +204,10 @@ def test_a_later_registration_renames_what_has_been_sent_before() -> None:
     assert codec.decode(codec.encode(Add(2))) == Add(2)
 
 
-def test_a_name_belongs_to_one_class() -> None:
-    """[VALUE-2] If two classes shared a name, a message could be decoded as the wrong one."""
+def test_two_classes_cannot_be_registered_under_one_name() -> None:
+    """[VALUE-2] Registering a second class under a taken name fails, because a message could then decode as
+    the wrong class.
+    """
     registry = TypeRegistry()
     registry.register(Add, "x")
     registry.register(Add, "x")
@@ -216,7 +220,9 @@ def test_a_name_belongs_to_one_class() -> None:
 
 @pytest.mark.parametrize("thing", [int, list, object, Exception, 5, None, len, Add()])
 def test_only_dataclasses_and_enums_can_be_registered(thing: Any) -> None:
-    """[VALUE-2] The decoder never instantiates any other kind of class."""
+    """[VALUE-2] Registering a class that is neither a dataclass nor an enum fails, because the decoder would
+    not instantiate it.
+    """
     with pytest.raises(TypeError, match="only dataclasses and enums can be registered, not"):
         TypeRegistry().register(thing)
 
@@ -398,7 +404,7 @@ def test_a_type_name_cannot_run_a_command(tmp_path: Path) -> None:
         "",
     ],
 )
-def test_a_name_must_be_the_classs_own(name: str) -> None:
+def test_type_name_does_not_resolve_through_imports_or_attributes(name: str) -> None:
     """[VALUE-2] A class cannot be reached through a module's imports or through the attributes of another
     class.
     """
@@ -406,8 +412,10 @@ def test_a_name_must_be_the_classs_own(name: str) -> None:
         value_codec(TypeRegistry(("tests", ""))).decode(named(name))
 
 
-def test_modules_that_load_on_demand_are_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[VALUE-2] Lookups read `__dict__` directly, so they never trigger `__getattr__` or `__getattribute__`."""
+def test_resolving_a_type_name_runs_no_lazy_module_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[VALUE-2] Looking up a type name from the network never triggers a module's `__getattr__` or
+    `__getattribute__`.
+    """
     asked: list[str] = []
 
     class Lazy(types.ModuleType):

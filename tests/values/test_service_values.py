@@ -165,7 +165,7 @@ def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, An
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_all_kinds_of_records_read_each_other(mode: str) -> None:
+def test_record_decodes_when_sender_and_receiver_define_it_with_different_libraries(mode: str) -> None:
     default = Point(0).y if mode == "stored" else 3  # In stored state, another default looks like a rename.
     model = create_model("Model", x=(float, ...), z=(int, default))
     kinds: list[Any] = [Point, model, make_dataclass("Plain", ["x"])]
@@ -209,7 +209,7 @@ class Site(BaseModel):
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_class_with_encode_and_decode_arrives(mode: str) -> None:
+def test_class_registered_with_encode_and_decode_functions_round_trips(mode: str) -> None:
     registry = TypeRegistry()
     registry.register(Site)
     registry.register(HttpUrl, encode=str, decode=HttpUrl)
@@ -238,7 +238,7 @@ WRONG: list[tuple[Callable[[Any], object], Callable[[Any], object], str]] = [
 
 
 @pytest.mark.parametrize(("encode", "decode", "text"), WRONG)
-def test_wrong_functions_fail_at_the_sender(encode: Any, decode: Any, text: str) -> None:
+def test_faulty_encode_or_decode_function_fails_at_the_sender(encode: Any, decode: Any, text: str) -> None:
     registry = TypeRegistry()
     registry.register(PurePath, "path", encode=encode, decode=decode)
     with pytest.raises(SerializationError, match=text):
@@ -291,7 +291,7 @@ class Growing(BaseModel):
     metadata: Annotated[list[int], BeforeValidator(grown)]  # Pydantic's schemas use this name too.
 
 
-def test_a_model_without_own_code_is_neither_tried_nor_copied(
+def test_plain_pydantic_model_is_encoded_without_trial_decoding_or_copying(
     codec: ValueCodec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[object] = []
@@ -329,6 +329,6 @@ class Open(BaseModel, extra="allow"):
         grown((self.model_extra or {})["seen"])
 
 
-def test_a_hook_does_not_change_an_extra_value_again(codec: ValueCodec) -> None:
+def test_round_trip_does_not_rerun_a_model_hook_on_extra_values(codec: ValueCodec) -> None:
     arrived: Any = codec.decode(codec.encode(Open.model_validate({"seen": [1]})))
     assert (arrived.model_extra, vars(arrived)) == ({"seen": [1, 0]}, {})

@@ -152,7 +152,7 @@ def test_error_gives_the_path_to_the_unsendable_value(value: object, text: str) 
     assert not said.endswith(".")
 
 
-def test_a_circle_is_cut_short() -> None:
+def test_error_for_a_cyclic_value_truncates_the_path() -> None:
     """[VALUE-1] [PAYLOAD-6] The error for a cyclic value truncates the path, and suggests that the value
     contains itself.
     """
@@ -195,8 +195,10 @@ def test_a_dataclass_is_three_levels(nodes: int, fits: bool) -> None:
         assert encoding_error(value).endswith("nested deeper than 256 levels; perhaps it contains itself")
 
 
-def test_a_scalar_extension_fits_where_nothing_else_would() -> None:
-    """[PAYLOAD-6] A date still fits inside 127 tuples and a list, which take 255 levels."""
+def test_date_does_not_count_as_a_nesting_level() -> None:
+    """[PAYLOAD-6] A date inside containers that are 255 levels deep round-trips, but one more list exceeds
+    the nesting limit.
+    """
     value: Any = [dt.date(2024, 1, 1)]
     for _ in range(127):
         value = (value,)

@@ -268,8 +268,10 @@ def test_a_field_that_nothing_fills_is_named(fields: dict[Any, Any], text: str) 
         value_codec(registry).decode(data)
 
 
-def test_an_exception_of_the_constructor_is_the_receivers_answer() -> None:
-    """[VALUE-3] [VALUE-4] Whatever a constructor raises, the codec raises only `SerializationError`."""
+def test_constructor_exception_becomes_a_serialization_error() -> None:
+    """[VALUE-3] [VALUE-4] An exception that a constructor raises during decoding is reported as
+    `SerializationError`.
+    """
     sender = value_codec()
     data = sender.encode(Add(1001)).replace((1001).to_bytes(2), (1000).to_bytes(2))
     with pytest.raises(
@@ -295,10 +297,8 @@ def test_without_refs_a_ref_is_like_any_other_object() -> None:
         ValueCodec(TypeRegistry()).encode(Ref("n1", "a"))
 
 
-def test_a_ref_that_leads_nowhere_cannot_be_sent() -> None:
-    """[VALUE-5] A reference from a system without a node is an example of one that no other node
-    could reach.
-    """
+def test_unreachable_actor_ref_cannot_be_sent() -> None:
+    """[VALUE-5] Encoding an actor reference fails if no other node could reach the actor."""
     here = Ref("n1", "a")
     codec = ValueCodec(TypeRegistry(), ref_parts=lambda value: here.parts if value is here else None)
     assert codec.encode([here])
@@ -319,8 +319,8 @@ def test_a_copy_is_what_another_node_would_get() -> None:
         copy_value(Node(object()))
 
 
-def test_a_copy_keeps_what_it_is_told_to() -> None:
-    """[VALUE-5] A reference inside a copied message remains the same object."""
+def test_copy_value_shares_instances_of_the_keep_class() -> None:
+    """[VALUE-5] `copy_value(..., keep=Ref)` leaves each actor reference in the copy as the same object."""
     ref = Ref("n1", "a")
     copy = copy_value([ref, {"again": ref}], keep=Ref)
     assert copy[0] is copy[1]["again"] is ref

@@ -44,7 +44,7 @@ def test_a_stream_means_the_same_however_it_is_cut_in_three() -> None:
             assert decoder.receive_eof() is None
 
 
-def test_a_byte_at_a_time_is_enough() -> None:
+def test_decoder_accepts_one_byte_at_a_time() -> None:
     """[FRAME-2] A stream that arrives one byte at a time produces the same frames."""
     _, frames = decoder_after(*(STREAM[at : at + 1] for at in range(len(STREAM))))
     assert frames == FRAMES
@@ -52,7 +52,9 @@ def test_a_byte_at_a_time_is_enough() -> None:
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
 def test_any_buffer_can_be_received_and_reused(kind: type[bytes | bytearray | memoryview]) -> None:
-    """[FRAME-2] Some transports pass a buffer of their own, and overwrite it after the call."""
+    """[FRAME-2] The decoded frames stay intact when the transport overwrites its receive buffer after the
+    call.
+    """
     buffer = bytearray(ASK)
     decoder = FrameDecoder()
     decoder.receive_data(kind(buffer))

@@ -65,8 +65,10 @@ def test_payload_cannot_allocate_more_than_it_contains(bomb: bytes) -> None:
 
 
 @pytest.mark.parametrize("bomb", BOMBS.values(), ids=BOMBS.keys())
-def test_no_body_of_an_extension_value_does(bomb: bytes) -> None:
-    """[PAYLOAD-6] [VALUE-4] A decoding bomb inside an extension value is refused just as cheaply."""
+def test_decoding_bomb_in_an_extension_value_is_refused_with_bounded_memory(bomb: bytes) -> None:
+    """[PAYLOAD-6] [VALUE-4] A decoding bomb inside a msgpack extension value is refused, using memory
+    proportional to its size.
+    """
     codec = value_codec()
     data = msgpack.packb(msgpack.ExtType(p.EXT_TUPLE, bomb))
 
@@ -125,7 +127,7 @@ def test_bytes_that_look_like_a_timestamp_stay_bytes() -> None:
         assert value_codec().decode(msgpack.packb(value)) == value
 
 
-def test_the_walk_through_the_bytes_counts_levels_as_the_specification_does() -> None:
+def test_nesting_check_counts_levels_as_specified() -> None:
     """[PAYLOAD-6] Arrays, maps and extension values count as one level each, and the content of a bin counts as
     none.
     """

@@ -256,7 +256,9 @@ def unknown(name: str = "shop:Refund") -> Any:
 
 
 def test_an_ask_of_an_unknown_type_can_be_answered() -> None:
-    """[VALUE-2] [MSG-3] The id and timeout are still decoded, along with the reason why the message is not."""
+    """[VALUE-2] [MSG-3] An ask whose message has an unknown type still yields its id and timeout, so the
+    node can reply with an error.
+    """
     request = ask_of(msgpack.packb({"id": 7, "timeout_ms": 9, "message": [1, unknown()]}))
     assert (request.actor, request.id, request.timeout_ms) == ("counter", 7, 9)
     assert isinstance(request.message, Undecodable)
@@ -273,9 +275,9 @@ def test_an_ask_of_an_unknown_type_can_be_answered() -> None:
         msgpack.packb(msgpack.ExtType(p.EXT_TUPLE, b"")),
     ],
 )
-def test_an_ask_of_nonsense_can_be_answered(message: bytes) -> None:
-    """[VALUE-4] [MSG-3] This covers unknown extension codes, timestamps, impossible keys, invalid strings and
-    bad bodies.
+def test_ask_with_a_malformed_message_still_yields_its_id(message: bytes) -> None:
+    """[VALUE-4] [MSG-3] An ask whose message is malformed decodes with its id and an `Undecodable`, so the
+    node can reply with an error.
     """
     request = ask_of(b"\x82\xa2id\x07\xa7message" + message)
     assert request.id == 7
@@ -298,7 +300,9 @@ def test_fields_around_an_undecodable_message_are_still_checked() -> None:
 
 
 def test_a_reply_that_cannot_be_decoded_is_still_a_reply() -> None:
-    """[MSG-3] The caller learns of the failure immediately instead of timing out."""
+    """[MSG-3] A reply with an undecodable value is still delivered, so the caller fails immediately instead
+    of timing out.
+    """
     response = new_node().messages.decode(frame(p.ASK_RES, {"id": 7, "value": unknown()}, ""))
     assert isinstance(response, AskResponse)
     assert response.id == 7

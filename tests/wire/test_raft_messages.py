@@ -180,7 +180,9 @@ def test_unknown_fields_of_an_entry_are_ignored_unless_too_deep() -> None:
         ([4, 6], 4, "term 6 at index 102 is followed by term 5; expected terms that never decrease"),
     ],
 )
-def test_terms_do_not_fall(terms: list[int], prev_term: int, text: str) -> None:
+def test_entry_terms_may_not_decrease_or_exceed_the_request_term(
+    terms: list[int], prev_term: int, text: str
+) -> None:
     """[APPEND-9] The terms of entries never decrease, and never exceed the term of the request."""
     entries = [{**GOOD, "term": term} for term in terms]
     expected = f"APPEND-9: APPEND_ENTRIES_REQ.entries: {text}"

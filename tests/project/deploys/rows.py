@@ -140,7 +140,10 @@ MONEY: Final = (
 
 
 def keyed(key: str, definition: str) -> Version:
-    """Return a version that keys each customer's open orders by the expression `key`."""
+    """Return a version of the shop example whose table of open orders is keyed by the expression `key`.
+
+    `definition` is top-level source code that defines the names which `key` uses.
+    """
     return (
         SHOP.define(definition, before="# ---- Jobs")
         .edit("Table[str, None]", "Table")

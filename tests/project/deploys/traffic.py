@@ -105,13 +105,17 @@ class Traffic:
             yield Caller(client, shop)
 
     async def open(self, caller: Caller) -> None:
-        """Fill the stock and the wallet."""
+        """Add initial stock and credit to the shop's accounts through `caller`, and record the amounts for
+        the audit.
+        """
         for name in ACCOUNTS:
             await caller.ask(name, caller.shop.Add(100_000))
             self._books.supplied[name] = await caller.ask(name, caller.shop.Amount())
 
     async def visit(self, caller: Caller) -> None:
-        """Place one order for each scenario, call the version's `try_out(client)` if it has one, and audit."""
+        """Place one order per scenario through `caller`, run its optional `try_out` hook, and audit the
+        shop's state.
+        """
         await asyncio.gather(*(self._buy(caller, scenario) for scenario in SCENARIOS))
         if hasattr(caller.shop, "try_out"):
             await caller.shop.try_out(caller.client)
