@@ -117,7 +117,7 @@ def test_an_interceptor_cannot_wait_for_its_own_client(seed: str) -> None:
 
 
 @pytest.mark.extended
-def test_each_call_ends_although_the_thread_hangs(seed: str) -> None:
+def test_blocking_calls_time_out_when_the_client_thread_hangs(seed: str) -> None:
     """[ACTOR-68] A call that has not started when it times out never runs."""
     goes_on = threading.Event()
 
@@ -162,7 +162,7 @@ def test_close_ends_the_calls_of_other_threads(client: BlockingClient) -> None:
 
 
 @pytest.mark.extended
-async def test_a_lost_lease_shows_in_is_held_and_at_the_end_of_the_block() -> None:
+async def test_lost_lease_clears_is_held_and_raises_on_block_exit() -> None:
     """[ACTOR-69]"""
     with members(1) as started, casty.connect_blocking([started["n1"].address]) as client:
         block = client.lease("job", duration=1.0)
@@ -177,7 +177,7 @@ async def test_a_lost_lease_shows_in_is_held_and_at_the_end_of_the_block() -> No
 @pytest.mark.parametrize(
     "program", ["fork_before_use", "fork_after_use", "fork_in_a_lease", "fork_without_hooks"]
 )
-def test_a_forked_child_is_another_client(program: str, seed: str) -> None:
+def test_forked_child_acts_as_a_separate_client(program: str, seed: str) -> None:
     """[ACTOR-69]"""
     run_program(program, seed)
 
@@ -196,7 +196,7 @@ def test_exception_at_any_line_leaves_the_client_consistent(seed: str) -> None:
 
 
 @pytest.mark.extended
-def test_the_exit_loses_no_message_and_frees_leases(seed: str, client: BlockingClient) -> None:
+def test_process_exit_flushes_messages_and_releases_leases(seed: str, client: BlockingClient) -> None:
     """[ACTOR-68] This holds even if the process skips its exit handlers."""
     run_program("exit_without_hooks", seed)
     assert client.ref("counter/exit_without_hooks", Counter).ask(Get(), timeout=BOUND) == 20

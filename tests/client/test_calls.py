@@ -42,7 +42,7 @@ async def test_replicated_actors_get_messages_in_order(client: Client, system: D
     assert ref == await system.lookup("counter/a")
 
 
-async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
+async def test_client_lists_keys_and_observes_actors(client: Client, cluster: Cluster) -> None:
     """[ACTOR-63] `observe` continues after a leader change."""
     for key in ("b", "ab", "aa"):
         await client.ref(f"counter/{key}", Counter).ask(Add())
@@ -58,7 +58,9 @@ async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_failed_calls_have_the_errors_of_a_node(client: Client, letters: list[DeadLetter]) -> None:
+async def test_client_calls_raise_the_same_errors_as_node_calls(
+    client: Client, letters: list[DeadLetter]
+) -> None:
     """[ACTOR-63]"""
     ref = client.ref("counter/a", Counter)
     unknown = client.ref("nothing/a", Counter)
@@ -94,7 +96,7 @@ WRONG_OPTIONS: list[dict[str, Any]] = [
 
 
 @for_each("options", WRONG_OPTIONS)
-def test_a_wrong_option_is_named(options: dict[str, Any]) -> None:
+def test_connect_error_names_the_invalid_option(options: dict[str, Any]) -> None:
     for connect in (casty.connect, casty.connect_blocking):
         with pytest.raises((TypeError, ValueError), match=f"{next(iter(options))}|'no port'|a node id must be"):
             connect(**{"seeds": ["a:1"], **options})
@@ -281,10 +283,10 @@ async def test_close_waits_for_a_failover_or_warns(
         assert await client.ref("counter/a", Counter).ask(Get()) == count
 
 
-async def test_a_lease_that_is_granted_during_close_begins_no_block(
+async def test_lease_granted_during_close_does_not_enter_its_block(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-67] If the block began, nothing would be left to cancel it."""
+    """[ACTOR-67]."""
     leader = cluster.systems[await cluster.leader()]
     ref = client.ref("counter/a", Counter)
     runs = calls_of(monkeypatch, Executor, "run")

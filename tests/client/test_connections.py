@@ -175,7 +175,7 @@ async def test_concurrent_calls_share_frames_and_need_no_tasks(
 
 @pytest.mark.parametrize("kind", [Do, Read])
 @pytest.mark.parametrize(("size", "most"), [(1 << 20, 20), (1 << 16, 320)])
-async def test_a_client_that_does_not_read_holds_up_no_other(
+async def test_client_that_stops_reading_does_not_block_other_clients(
     cluster: Cluster,
     client: Client,
     monkeypatch: pytest.MonkeyPatch,

@@ -12,7 +12,7 @@ from casty.testing import Cluster
 from casty.types import Lease
 
 
-async def test_a_lease_ends_with_its_cluster(cluster: Cluster) -> None:
+async def test_lease_is_lost_when_a_diskless_cluster_restarts(cluster: Cluster) -> None:
     """A cluster without disks reuses tokens after a restart.
 
     The old holder must not renew or release the new lease.
@@ -37,7 +37,7 @@ async def test_a_lease_ends_with_its_cluster(cluster: Cluster) -> None:
     await second
 
 
-async def test_a_lookup_that_ends_with_its_node_leaves_no_error_to_the_loop() -> None:
+async def test_shutdown_during_lookup_logs_no_asyncio_error() -> None:
     """Shutdown fails a lookup and cancels the task awaiting it, which must not cause an asyncio
     error report.
     """

@@ -201,12 +201,12 @@ async def test_a_failure_counts_once_and_continues_its_trace(case: str, watched:
 
 
 @pytest.mark.slow
-async def test_full_disks_are_a_cause(watched: Watched) -> None:
+async def test_failure_metric_counts_disk_full_as_a_cause(watched: Watched) -> None:
     await fill(watched.cluster, watched.client)
     assert set(await watched.counts("replicated_failures_total")) == {f"{IT} disk_full"}
 
 
-async def test_a_tracer_that_raises_costs_no_response(
+async def test_tracer_exception_does_not_lose_the_response(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Spans, "failed", None)
@@ -214,7 +214,7 @@ async def test_a_tracer_that_raises_costs_no_response(
         await watched.client.ref("it/1", Scripted).ask(FAIL)
 
 
-async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) -> None:
+async def test_blocked_timer_counts_as_overdue_rather_than_failed(watched: Watched) -> None:
     """[ACTOR-93], REPLICA-12: The metric follows the oldest blocked timer, and changes when that is dropped
     or the actor is fixed.
     """
@@ -236,7 +236,7 @@ async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) ->
     assert (await watched.overdue(), await watched.counts("replicated_failures_total")) == (0, {})
 
 
-async def test_a_held_timer_is_not_overdue(watched: Watched) -> None:
+async def test_paused_timer_is_not_reported_as_overdue(watched: Watched) -> None:
     """REPAIR-2: Pausing has its own alert.
 
     Some timers are overdue before the pause, and others fall due during it.

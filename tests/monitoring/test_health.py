@@ -37,7 +37,7 @@ async def start(cluster: Cluster) -> DistributedActorSystem:
     return test
 
 
-async def test_the_loss_of_other_nodes_changes_nothing_but_a_start_needs_a_leader(cluster: Cluster) -> None:
+async def test_member_stays_ready_without_quorum_but_needs_a_leader_after_restart(cluster: Cluster) -> None:
     test = await start(cluster)
     for name in ("n1", "n2"):
         await cluster.kill(name)
@@ -80,7 +80,7 @@ async def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log(clust
 
 
 @pytest.mark.extended
-async def test_after_a_restart_of_all_a_member_waits_for_the_first_commit(cluster: Cluster) -> None:
+async def test_member_is_not_ready_after_cluster_restart_until_the_first_commit(cluster: Cluster) -> None:
     """A new leader does not know which entries are committed until it commits one of its own."""
 
     async def applied_when_ready(system: DistributedActorSystem) -> float:
@@ -110,7 +110,7 @@ async def test_member_that_cannot_apply_the_log_is_live_but_not_ready(cluster: C
     await cluster.run_on("n2", impair)
 
 
-async def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready(cluster: Cluster) -> None:
+async def test_removed_stopping_or_failed_node_is_not_ready(cluster: Cluster) -> None:
     async def leave(system: DistributedActorSystem) -> None:
         ending = asyncio.create_task(system.shutdown())
         for _ in range(2):

@@ -127,7 +127,9 @@ async def test_http_port_answers_from_before_startup_until_shutdown(tmp_path: Pa
 
 
 @pytest.mark.real_time
-async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bad_requests_and_idle_connections_do_not_block_health_probes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 4)
     async with node(size=1) as system:
         port = await system.serve_http("127.0.0.1:0")
@@ -152,7 +154,7 @@ async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: 
 @pytest.mark.real_time
 @pytest.mark.parametrize("path", ["/status", "/metrics"])
 async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each sample is made to take 50 ms on the loop's clock, as it would with 200,000 actors."""
+    """The node keeps running under a flood of HTTP requests, even if collecting each sample takes 50 ms."""
     loop = asyncio.get_running_loop()
     began: list[float] = []
     real = loop.time
@@ -174,7 +176,7 @@ async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytes
 
 @pytest.mark.real_time
 @pytest.mark.parametrize("fault", ["none", "raises", "hangs", "clashes", "has no number"])
-async def test_the_metrics_of_the_application_never_break_ours(
+async def test_application_metrics_cannot_break_casty_metrics(
     fault: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     registry = CollectorRegistry()
@@ -219,7 +221,7 @@ async def test_the_metrics_of_the_application_never_break_ours(
 @pytest.mark.real_time
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
-async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
+async def test_status_page_shows_live_cluster_state(tmp_path: Path) -> None:
     async with cluster(each=durable(tmp_path)) as systems:
         for each in systems:
             setup(each)

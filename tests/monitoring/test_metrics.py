@@ -171,7 +171,9 @@ async def test_collection_error_is_raised_in_the_scraping_thread(monkeypatch: py
             await asyncio.to_thread(scrape, Collector(system))
 
 
-def test_mistakes_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_collector_explains_wrong_argument_and_missing_prometheus_client(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with pytest.raises(TypeError, match="takes an ActorSystem"):
         Collector(ActorSystem)  # type: ignore[arg-type]
     assert scrape(Collector(DistributedActorSystem("127.0.0.1", 0)))["node_ready"] == 0

@@ -108,7 +108,7 @@ async def test_a_snapshot_error_is_shown_only_with_browsing_on(tmp_path: Path) -
         await assert_key_needs_browsing(system, {"/status", "/cluster"})
 
 
-def test_text_in_a_field_of_a_later_version_is_hidden() -> None:
+def test_redaction_hides_text_in_unknown_status_fields() -> None:
     status = {"node": "n1", "new": [{"node": KEY, "count": 1, "error": ""}]}
     assert redact_status(status) == {"node": "n1", "new": [{"node": HIDDEN, "count": 1, "error": ""}]}
 

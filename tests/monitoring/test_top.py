@@ -26,10 +26,12 @@ def store(rows: int, attribute: int) -> Do:
 
 
 @pytest.mark.parametrize("step_keys", [1, 7, 1000])
-async def test_the_largest_are_found_with_any_steps(
+async def test_actors_top_finds_the_largest_actors_for_any_scan_step_size(
     step_keys: int, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Many keys are prefixes of others, and the rows of one actor take several steps."""
+    """The ranking is correct although many keys are prefixes of others, and one actor's rows span several scan
+    steps.
+    """
     monkeypatch.setattr(actor_stats, "STEP_KEYS", step_keys)
     system = await cluster.start(1, setup)
     random = Random(step_keys)
@@ -42,7 +44,7 @@ async def test_the_largest_are_found_with_any_steps(
     assert all(0 < size - 1000 * sizes[address] < 3000 for address, size in largest)
 
 
-async def test_the_busiest_are_those_of_the_last_minute(
+async def test_actors_top_ranks_busiest_actors_over_the_last_minute(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(actor_stats, "KEPT_PER_TICK", 5)

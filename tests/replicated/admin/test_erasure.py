@@ -139,7 +139,9 @@ async def test_erasure_leaves_no_copy_while_others_write(cluster: Cluster) -> No
 
 
 async def test_a_repetition_of_an_erased_message_does_not_run(cluster: Cluster) -> None:
-    """[ACTOR-92], ERASE-1: Retries are recognized both within a session and by idempotency key."""
+    """[ACTOR-92], ERASE-1: A retry of an erased message does not run again, whether it is recognized by its
+    session or by its idempotency key.
+    """
     system = await cluster.start(3, setup)
     order, gone = system.ref("order/1", Order), system.ref("order/gone", Order)
     async with cluster.connect() as client:
@@ -163,7 +165,9 @@ async def test_a_repetition_of_an_erased_message_does_not_run(cluster: Cluster) 
     assert await order.ask("count") == 3
 
 
-async def test_a_large_store_is_erased_in_windows(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_erasure_completes_when_the_store_is_scanned_in_many_steps(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """[ACTOR-92], ERASE-1."""
     monkeypatch.setattr("casty.replicated.admin.erasure.WINDOW_BYTES", 1)
     system = await cluster.start(1, setup)
@@ -196,8 +200,10 @@ async def test_only_cursors_before_an_erased_deletion_expire(cluster: Cluster) -
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_work_of_a_deleted_actor_is_named_and_an_ended_job_is_erased(cluster: Cluster) -> None:
-    """[ACTOR-92], ERASE-1."""
+async def test_erasure_reports_jobs_and_dead_letters_of_deleted_actors(cluster: Cluster) -> None:
+    """[ACTOR-92], ERASE-1 Erasure fails while such work remains, and succeeds once an operator has
+    dropped it.
+    """
     system = await cluster.start(3, setup)
     order = system.ref("order/1", Order)
     for message in (SECRET, "ship", "delete"):
@@ -219,7 +225,7 @@ async def test_work_of_a_deleted_actor_is_named_and_an_ended_job_is_erased(clust
 
 
 @pytest.mark.slow
-async def test_a_member_that_is_away_is_named_and_erases_later(cluster: Cluster) -> None:
+async def test_erasure_reports_offline_member_which_erases_after_restart(cluster: Cluster) -> None:
     """[ACTOR-92], ERASE-1: An unfinished transfer of an old snapshot to that member does not block
     the leader.
     """
@@ -244,7 +250,7 @@ async def test_a_member_that_is_away_is_named_and_erases_later(cluster: Cluster)
     await until(lambda: not holders(cluster))
 
 
-async def test_a_member_that_cannot_take_a_snapshot_is_named(cluster: Cluster) -> None:
+async def test_erasure_reports_member_that_cannot_take_a_snapshot(cluster: Cluster) -> None:
     """[ACTOR-92]."""
 
     def without_snapshots(system: DistributedActorSystem) -> None:
@@ -260,7 +266,9 @@ async def test_a_member_that_cannot_take_a_snapshot_is_named(cluster: Cluster) -
 
 @pytest.mark.slow
 async def test_a_backup_in_progress_delays_the_erasure(cluster: Cluster) -> None:
-    """[ACTOR-92] The member keeps that snapshot until the backup has ended."""
+    """[ACTOR-92] A member keeps the old snapshot that a backup is reading, and erases it when the backup has
+    ended.
+    """
     system = await cluster.start(1, setup)
     order = system.ref("order/1", Order)
     await order.ask(SECRET * 100_000)
@@ -275,7 +283,9 @@ async def test_a_backup_in_progress_delays_the_erasure(cluster: Cluster) -> None
 @pytest.mark.parametrize(
     "fault_seconds", [None, *(pytest.param(each, marks=pytest.mark.slow) for each in (1, 2.5, 3.5))]
 )
-async def test_the_option_bounds_the_time(cluster: Cluster, fault_seconds: float | None) -> None:
+async def test_erase_every_bounds_how_long_deleted_data_stays_on_disk(
+    cluster: Cluster, fault_seconds: float | None
+) -> None:
     """[ACTOR-92] The bound holds on an idle cluster, and when the leader is killed during an erasure."""
     system = await cluster.start(3, setup, erase_every=60)
     await asyncio.sleep(10)

@@ -21,7 +21,9 @@ def send(data: SortedMap, receiver: str, revision: int, age: int) -> bytes:
 
 
 @pytest.mark.parametrize("is_paused", [False, True], ids=["delivered", "paused"])
-def test_a_stuck_message_is_found_and_remembered(monkeypatch: pytest.MonkeyPatch, is_paused: bool) -> None:
+def test_outbox_age_tracks_oldest_message_until_it_is_paused_or_delivered(
+    monkeypatch: pytest.MonkeyPatch, is_paused: bool
+) -> None:
     monkeypatch.setattr(outbox_age, "SEARCH_BYTES", 1)
     data = SortedMap()
     for number in range(1000):
@@ -38,7 +40,7 @@ def test_a_stuck_message_is_found_and_remembered(monkeypatch: pytest.MonkeyPatch
     assert search.measure(data, NOW) == 1
 
 
-def test_a_long_channel_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outbox_age_finds_old_message_behind_a_long_channel(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox_age, "SEARCH_BYTES", 20_000)
     data = SortedMap()
     for number in range(2000):

@@ -64,11 +64,12 @@ class Copy:
 
 
 @seeds(3)
-async def test_a_reader_that_resumes_misses_no_actor(
+async def test_change_feed_consumer_that_resumes_misses_no_actor(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """[ACTOR-83], CHANGES-1, CHANGES-2: The feed's index is built late, and maintained even by leaders whose
-    version does not enable it.
+    """[ACTOR-83], CHANGES-1, CHANGES-2: A consumer's copy matches the actors even if the feed is enabled late
+    and
+    then disabled by a deploy.
     """
     monkeypatch.setattr(feed, "PAGE_STEPS", 4)
     monkeypatch.setattr(change_index, "BUILD_KEYS", 3)
@@ -119,7 +120,7 @@ async def test_a_reader_waits_for_changes_and_sees_whole_transactions(cluster: C
     assert all(stored(member, b"citem") == {} for member in cluster.systems.values())
 
 
-async def test_a_query_that_fails_for_one_actor_stops_no_reader(cluster: Cluster) -> None:
+async def test_change_feed_continues_when_its_query_fails_for_one_actor(cluster: Cluster) -> None:
     """[ACTOR-83]."""
     system, copy = await cluster.start(3, setup), Copy()
     for key in "abc":

@@ -161,7 +161,7 @@ async def test_a_node_that_ends_sends_its_messages_first() -> None:
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
+async def test_failed_asks_to_replicated_actors_raise_the_ordinary_errors() -> None:
     """[ACTOR-45]."""
     letters: list[DeadLetter] = []
     async with member_and_client(on_dead_letter=letters.append) as (member, outside):
@@ -186,8 +186,8 @@ async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
     assert [letter.message for letter in letters] == [Deposit(1)]
 
 
-async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> None:
-    """REPLICA-13: A node that knows nothing of replicated actors can ask them, too."""
+async def test_replicated_actor_can_be_asked_through_an_ordinary_remote_ref() -> None:
+    """REPLICA-13."""
     async with member_and_client() as (_, outside):
         account = outside.ref("account/1", node="n1")
         await account.send(Deposit(1))
@@ -199,7 +199,7 @@ async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> 
             await outside.ref("other/1", node="n1").ask(1)
 
 
-async def test_names_have_no_slash() -> None:
+async def test_replicated_type_name_cannot_contain_a_slash() -> None:
     """[ACTOR-40]."""
     member = node(size=1)
     with pytest.raises(ValueError, match="no slash"):

@@ -55,7 +55,7 @@ async def end_sessions(cluster: Cluster) -> None:
             await RawClient(other).request(CLOSE, session=key[len(SESSIONS) :])
 
 
-async def test_messages_take_effect_once_and_in_order_whatever_the_leaders_do(
+async def test_messages_take_effect_once_and_in_order_across_leader_changes(
     cluster: Cluster, system: DistributedActorSystem, anywhere: Runner
 ) -> None:
     """[ACTOR-45], [ACTOR-70], SESSION-2: This includes messages that are waiting for a session to open or
@@ -102,9 +102,10 @@ async def test_a_query_follows_the_earlier_messages_of_its_caller(anywhere: Runn
 
 
 @pytest.mark.parametrize("how", ["timeout", "cancellation"])
-async def test_a_query_shows_for_good_whether_an_abandoned_ask_took_effect(anywhere: Runner, how: str) -> None:
-    """[ACTOR-70], [ACTOR-75], SESSION-9: A caller that checks the outcome and then retries must not
-    pay twice.
+async def test_query_settles_whether_an_abandoned_ask_took_effect(anywhere: Runner, how: str) -> None:
+    """[ACTOR-70], [ACTOR-75], SESSION-9: An abandoned ask cannot take effect after a later query has shown that
+    it
+    did not, so a retry is safe.
     """
 
     async def work(caller: Caller) -> None:
@@ -128,7 +129,9 @@ async def test_a_query_shows_for_good_whether_an_abandoned_ask_took_effect(anywh
 
 
 @seeds(6)
-async def test_each_outcome_is_true_under_faults(cluster: Cluster, client: Client, seed: int) -> None:
+async def test_reported_outcomes_match_actual_effects_under_faults(
+    cluster: Cluster, client: Client, seed: int
+) -> None:
     """[ACTOR-70], [ACTOR-75], SESSION-2, SESSION-9: What a query shows about earlier messages is final."""
     random, ref = Random(seed), client.ref("it", Scripted)
     effects: dict[int, str] = {}
@@ -219,7 +222,10 @@ async def test_a_cluster_without_classes_refuses_a_message_at_once(cluster: Clus
 
 
 async def test_request_too_large_for_the_leader_does_not_close_the_connection(cluster: Cluster) -> None:
-    """SESSION-8: Closing it would fail all other calls on each retry. An oversized reply has its own error."""
+    """SESSION-8: A request that is too large fails alone, without disturbing other calls. An oversized reply
+    has
+    its own error.
+    """
     system = await cluster.start(3, setup, max_frame_size=1 << 20)
     async with cluster.connect() as client:
         for ref in (system.ref("it"), client.ref("it")):
@@ -323,7 +329,7 @@ async def test_large_replies_survive_a_failover(cluster: Cluster, system: Distri
         assert sum(map(len, stored(member, REPLIES).values())) < 100
 
 
-async def test_a_reply_that_the_session_has_forgotten_is_uncertain(
+async def test_retry_after_reply_eviction_reports_unknown_outcome(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-75], SESSION-5: The message may have succeeded or failed, and it does not run again."""

@@ -72,7 +72,7 @@ async def test_an_unused_attribute_keeps_its_bytes(world: World, monkeypatch: py
 
 
 @pytest.mark.extended
-async def test_another_type_is_found_although_the_attribute_is_unused(world: World) -> None:
+async def test_changed_attribute_type_is_detected_even_if_the_attribute_is_unused(world: World) -> None:
     """[ACTOR-95]"""
 
     class Later(Scripted):
@@ -117,7 +117,7 @@ async def test_an_unreadable_attribute_fails_only_the_messages_that_use_it(
     assert await world.ask("it", read(lambda self, ctx: self.notes == [Removed(1)]))
 
 
-async def test_the_record_has_a_shape_and_does_not_depend_on_the_order_of_use(world: World) -> None:
+async def test_stored_record_does_not_depend_on_attribute_access_order(world: World) -> None:
     """REPLICA-6"""
 
     def use_backwards(self: Scripted, ctx: Context) -> list[str]:
@@ -144,7 +144,7 @@ async def test_a_dict_assigned_to_a_table_attribute_is_converted(world: World) -
     assert await world.ask("it", read(lambda self, ctx: type(self.rows).__name__)) == "Table"
 
 
-async def test_a_later_base_class_still_answers_unknown_names(world: World) -> None:
+async def test_getattr_of_a_mixin_still_handles_unknown_attributes(world: World) -> None:
     """[ACTOR-43]"""
 
     class Fallback:

@@ -128,8 +128,8 @@ async def test_arbitrary_python_yields_the_same_state_on_all_members(world: Worl
     assert await world.ask("it", time) == pytest.approx(before + 100, abs=1)
 
 
-async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
-    """[ACTOR-40], [ACTOR-59], [ACTOR-60] A table may also be moved to another attribute or replaced."""
+async def test_stop_deletes_state_rows_and_timers_but_delivers_sent_messages(world: World) -> None:
+    """[ACTOR-40], [ACTOR-59], [ACTOR-60]."""
     await world.start()
 
     def swap(self: Scripted, ctx: Context) -> None:

@@ -66,7 +66,7 @@ async def test_a_slow_state_is_reported_once(visitor: Visitor) -> None:
 
 
 @pytest.mark.extended
-async def test_bytes_pauses_and_a_slow_receive_are_not_a_reason_to_warn(visitor: Visitor) -> None:
+async def test_no_slow_state_warning_for_size_pauses_or_slow_receive(visitor: Visitor) -> None:
     """[ACTOR-43]."""
     assert await visitor.visit(100_000, 3 * [0.0009, *9 * [0.05]]) == []
     assert await visitor.visit(2000, 20 * [0], receive=0.01) == []

@@ -295,10 +295,11 @@ def write_libraries(folder: Path, seconds: float) -> None:
 
 
 async def ask_under_contention(caller: Client | DistributedActorSystem, what: str) -> object:
-    """Run an act beside busy threads, retrying if it exceeds the limit.
+    """Ask the `Buggy` actor to perform the action `what`, in up to five attempts.
 
-    Threads count as busy only while they get CPU time, which an overloaded machine can deny them for a moment.
-    If waiting for the GIL counted against the limit, every attempt would fail.
+    Busy threads compete for the GIL during the action. On an overloaded machine they can be denied CPU time,
+    and one attempt may then exceed the time limit. If waiting for the GIL counted against the limit, every
+    attempt would fail.
     """
     buggy = caller.ref("buggy", Buggy)
     for _ in range(4):
@@ -319,10 +320,13 @@ async def check_only_faulty_code_fails(caller: Client | DistributedActorSystem, 
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_casty_node_does_not_count_imports_or_other_threads(
+async def test_time_limit_excludes_imports_and_other_threads_in_casty_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-85], [ACTOR-86] The import and the polling outlast the 3 s after which a stuck node exits."""
+    """[ACTOR-85], [ACTOR-86] Neither a slow import nor waiting for the GIL fails a message or makes the node
+    exit
+    as stuck.
+    """
     write_libraries(tmp_path, 3.4)
     monkeypatch.setenv("SLOW_LIBRARIES", str(tmp_path))
     async with alone(tmp_path) as (_, client):
@@ -330,7 +334,7 @@ async def test_casty_node_does_not_count_imports_or_other_threads(
 
 
 @pytest.mark.slow
-def test_a_node_without_signals_does_not_count_imports_or_other_threads(
+def test_time_limit_excludes_imports_and_other_threads_without_signals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-85] The test mimics macOS, where a thread cannot read another thread's CPU clock."""
@@ -350,8 +354,8 @@ def test_a_node_without_signals_does_not_count_imports_or_other_threads(
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_timers_that_loop_become_dead_letters_and_hold_up_no_other(tmp_path: Path) -> None:
-    """[ACTOR-85] If the looping timers' attempts all ran first, the good timer would wait 40 s."""
+async def test_looping_timers_are_dead_lettered_without_delaying_other_timers(tmp_path: Path) -> None:
+    """[ACTOR-85]."""
     async with alone(tmp_path) as (member, client):
         await client.ref("buggy/one", Buggy).ask(Plan("spin", "send"), timeout=BOUND)
         async with asyncio.timeout(BOUND):
@@ -367,7 +371,7 @@ async def test_timers_that_loop_become_dead_letters_and_hold_up_no_other(tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_a_slow_message_may_end_without_a_limit_or_after_a_pause(tmp_path: Path) -> None:
+async def test_slow_message_succeeds_if_time_limit_is_off_or_process_was_paused(tmp_path: Path) -> None:
     """[ACTOR-85] With a limit, the slow message is logged.
 
     A pause of the process is not blamed on the message.
@@ -445,8 +449,8 @@ async def test_message_that_crashes_or_hangs_every_leader_is_quarantined(
 
 
 @pytest.mark.extended
-def test_waiting_for_the_disk_does_not_count() -> None:
-    """[ACTOR-85] The reads take three times the limit."""
+def test_time_limit_excludes_disk_reads() -> None:
+    """[ACTOR-85] A message succeeds although its disk reads take three times the transaction time limit."""
 
     async def serve() -> None:
         system = DistributedActorSystem("127.0.0.1", 0, expected_cluster_size=1, transaction_timeout=0.2)

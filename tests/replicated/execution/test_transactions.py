@@ -105,7 +105,7 @@ def message_for(steps: list[Step]) -> Do:
 
 
 @seeds(3)
-async def test_transactions_do_what_a_model_does(client: Client, seed: int) -> None:
+async def test_random_transactions_match_a_reference_model(client: Client, seed: int) -> None:
     """[ACTOR-76], REPLICA-16: The random transactions use savepoints, and ask, stop and recreate actors
     repeatedly.
     """
@@ -122,9 +122,9 @@ async def test_transactions_do_what_a_model_does(client: Client, seed: int) -> N
     assert {f"it/{key}": await client.ref(f"it/{key}").ask(rows) async for key in client.keys("it")} == model
 
 
-async def test_an_asked_actor_that_fails_leaves_no_timer_and_no_message(client: Client) -> None:
-    """[ACTOR-76] In addition, an ask overtakes a send, passes a copy, and may occur while the
-    caller iterates.
+async def test_failed_nested_ask_rolls_back_its_timers_and_messages(client: Client) -> None:
+    """[ACTOR-76] The test also checks that a nested ask overtakes a send, returns a copy, and works while the
+    caller iterates over a table.
     """
 
     async def busy(self: Scripted, ctx: Context) -> None:
@@ -149,7 +149,7 @@ async def test_an_asked_actor_that_fails_leaves_no_timer_and_no_message(client: 
     assert [key async for key in client.keys("it")] == ["a", "c"]
 
 
-async def test_the_error_names_the_chain_and_the_depth_is_limited(client: Client) -> None:
+async def test_cyclic_too_deep_and_read_only_nested_asks_fail_with_clear_errors(client: Client) -> None:
     """[ACTOR-76]."""
     back = do(lambda self, ctx: ctx.ref("it/a").ask(ADD))
     with pytest.raises(ActorFailedError, match="it is running: it/a → it/b → it/a; use send"):
@@ -227,14 +227,17 @@ class Refuser(Actor[str]):
 
 
 @pytest.mark.parametrize("attribute", ["unserializable", "huge"])
-async def test_an_error_that_cannot_be_sent_arrives_as_the_base_class(
+async def test_unserializable_application_error_arrives_as_the_base_class(
     cluster: Cluster,
     system: DistributedActorSystem,
     client: Client,
     caplog: pytest.LogCaptureFixture,
     attribute: str,
 ) -> None:
-    """[ACTOR-77], VALUE-9: A refusal must not look like a lost reply."""
+    """[ACTOR-77], VALUE-9: The caller gets a plain `ApplicationError` with the original text, and the member
+    logs
+    why.
+    """
     await cluster.run_on("n1", lambda member: member.spawn(Refuser, name="refuser"))
     refuser = await system.lookup("refuser", timeout=5)
     for ref, message in (
@@ -247,8 +250,11 @@ async def test_an_error_that_cannot_be_sent_arrives_as_the_base_class(
     assert "raised SoldOutError, which cannot be sent" in caplog.text
 
 
-async def test_an_asker_without_the_class_gets_the_base_class(client: Client) -> None:
-    """[ACTOR-77], VALUE-9: The stored response outlives the class. A frozen dataclass cannot be raised."""
+async def test_caller_without_the_error_class_gets_plain_application_error(client: Client) -> None:
+    """[ACTOR-77], VALUE-9: The fallback applies if a stored response outlives its error class, or if the class
+    is
+    a frozen dataclass.
+    """
 
     def refuse(self: Scripted, ctx: Context) -> None:
         kinds.append(type("OldError", (ApplicationError,), {}))
@@ -290,7 +296,7 @@ async def test_only_actors_send_internal_messages(system: DistributedActorSystem
     assert [await client.ref(name).ask(COUNT) for name in ("it/a", "it/b")] == [2, 1]
 
 
-async def test_a_repeated_key_gets_the_first_response(
+async def test_repeated_idempotency_key_returns_the_first_response(
     cluster: Cluster, system: DistributedActorSystem, client: Client
 ) -> None:
     """[ACTOR-78], SESSION-10: The key works from any client, after a failover and after `stop`, for one day."""

@@ -55,7 +55,7 @@ async def lose_the_attempt(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("handler", [sleep_in_task, poll_in_thread])
-async def test_an_interrupted_handler_stops(cluster: Cluster, handler: Any) -> None:
+async def test_cancel_with_interrupt_stops_the_running_job_handler(cluster: Cluster, handler: Any) -> None:
     """[ACTOR-102]."""
     system, board = await start(cluster, "a")
     system.worker(Task, handler)
@@ -66,7 +66,7 @@ async def test_an_interrupted_handler_stops(cluster: Cluster, handler: Any) -> N
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_a_thread_sees_the_timeout(
+async def test_job_handler_in_a_thread_is_told_of_its_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_async: bool
 ) -> None:
     """[ACTOR-80] The attempt counts as timed out, not as stopped by a shutdown."""
@@ -126,7 +126,7 @@ async def test_a_shutdown_uses_up_no_attempt(
     assert await board.ask(Outcomes()) == {"a": 2}
 
 
-async def test_the_first_success_stops_a_lost_attempt(cluster: Cluster) -> None:
+async def test_successful_retry_cancels_the_attempt_on_a_disconnected_worker(cluster: Cluster) -> None:
     """[ACTOR-102]."""
     contexts: list[JobContext] = []
 
@@ -149,7 +149,7 @@ async def test_the_first_success_stops_a_lost_attempt(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("limit", ["max_attempts", "max_crashes"])
-async def test_failed_waits_for_a_lost_attempt_which_can_revive(
+async def test_job_does_not_fail_while_its_disconnected_attempt_may_still_succeed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     """[ACTOR-81], [ACTOR-102]."""
@@ -166,10 +166,10 @@ async def test_failed_waits_for_a_lost_attempt_which_can_revive(
 
 @pytest.mark.parametrize("limit", ["max_attempts", "max_crashes"])
 @pytest.mark.parametrize("ending", ["success", "error", "retry", "silence"])
-async def test_a_job_that_waits_only_for_a_lost_attempt_frees_its_slot_for_good(
+async def test_job_waiting_for_a_lost_attempt_frees_its_concurrency_slot_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, limit: str, ending: str
 ) -> None:
-    """[ACTOR-81], [ACTOR-100], JOB-7: The slot is freed once, however the lost attempt ends."""
+    """[ACTOR-81], [ACTOR-100], JOB-7."""
     monkeypatch.setattr(Task, limit, 1)
     monkeypatch.setattr(Task, "concurrency_per_key", 1)
     may_end = {name: asyncio.Event() for name in ("a1", "a2", "a3")}

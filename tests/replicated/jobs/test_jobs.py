@@ -143,7 +143,7 @@ async def world(cluster: Cluster) -> World:
     return World(cluster, await cluster.start(3, setup))
 
 
-async def test_a_job_is_a_part_of_its_transaction(world: World) -> None:
+async def test_job_is_enqueued_only_if_its_transaction_commits(world: World) -> None:
     """[ACTOR-80], [ACTOR-81], [ACTOR-82], JOB-1, JOB-2, JOB-3: A failed transaction enqueues nothing, and a
     finished job leaves nothing in the store.
     """
@@ -240,7 +240,7 @@ ENDINGS: dict[str, tuple[Callable[[], object], str, str, bool]] = {
 
 
 @pytest.mark.parametrize("how", ENDINGS)
-async def test_failed_says_why_and_whether_an_attempt_may_have_acted(world: World, how: str) -> None:
+async def test_job_failure_reports_its_reason_and_whether_it_may_have_acted(world: World, how: str) -> None:
     """[ACTOR-81], JOB-4, JOB-5."""
     act, kind, text, may_have_acted = ENDINGS[how]
     world.cluster.worker(Once, lambda job, ctx: act())
@@ -268,7 +268,7 @@ async def test_a_cancelled_job_ends_after_its_attempt(world: World) -> None:
     assert (await world.ends())[1:] == [10, ("ApplicationError", "the job was cancelled", True)]
 
 
-async def test_a_success_after_failed_is_a_dead_letter(world: World) -> None:
+async def test_success_reported_after_job_failed_becomes_a_dead_letter(world: World) -> None:
     """[ACTOR-81], JOB-5: The worker is partitioned until after the attempt's deadline."""
 
     async def act(job: Once, ctx: JobContext) -> str:
@@ -330,7 +330,7 @@ async def test_a_shutdown_ends_the_attempts(world: World) -> None:
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> None:
+async def test_unhandled_job_failure_can_be_retried(world: World) -> None:
     """[ACTOR-81], JOB-5: A job outlives its actor, and a new actor of that name gets no result."""
     ids: list[str] = []
 
@@ -358,8 +358,8 @@ async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> 
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_cancelled_job_is_not_a_dead_letter(world: World) -> None:
-    """[ACTOR-81], JOB-3: If it were a dead letter, an operator could retry it."""
+async def test_cancelling_a_failed_job_removes_its_dead_letter(world: World) -> None:
+    """[ACTOR-81], JOB-3: An operator must not be able to retry a job that its actor has cancelled."""
 
     def refuse(job: Mail, ctx: JobContext) -> None:
         raise DeclinedError
@@ -373,7 +373,7 @@ async def test_a_cancelled_job_is_not_a_dead_letter(world: World) -> None:
     assert (await world.operate("outbox"))["dead"] == 0
 
 
-async def test_an_observer_sees_the_end_of_a_job_whose_result_is_not_taken(world: World) -> None:
+async def test_observer_sees_job_finish_even_if_the_actor_ignores_its_result(world: World) -> None:
     """[ACTOR-60]."""
     await world.begin(Mail("ada"))
     async with aclosing(world.system.ref("owner", Owner).observe(Open())) as answers:
@@ -382,7 +382,7 @@ async def test_an_observer_sees_the_end_of_a_job_whose_result_is_not_taken(world
         assert await asyncio.wait_for(anext(answers), 1) == 0
 
 
-async def test_a_result_that_cannot_be_read_holds_up_no_other(world: World) -> None:
+async def test_unreadable_job_result_does_not_block_other_results(world: World) -> None:
     """[ACTOR-81], JOB-5: The result is delivered once the members can read it."""
 
     async def admit(system: DistributedActorSystem) -> None:
@@ -405,8 +405,10 @@ async def test_a_result_that_cannot_be_read_holds_up_no_other(world: World) -> N
     assert await world.ends() == ["later", 410]
 
 
-async def test_no_attempt_begins_late_or_counts_as_not_begun(world: World) -> None:
-    """[ACTOR-81], JOB-6: The first handler blocks its worker's event loop, and cancels its own task."""
+async def test_worker_does_not_start_an_attempt_after_its_deadline(world: World) -> None:
+    """[ACTOR-81], JOB-6: One handler blocks the worker's event loop and cancels its own task. The job behind it
+    runs later, still as attempt 1, and both succeed.
+    """
     began: list[tuple[str, int]] = []
 
     async def act(job: Once, ctx: JobContext) -> str:
@@ -424,7 +426,7 @@ async def test_no_attempt_begins_late_or_counts_as_not_begun(world: World) -> No
     assert (began[1:], await world.ends()) == ([("waits", 1)], ["blocks", "waits"])
 
 
-async def test_threads_of_one_job_leave_slots_for_others(world: World) -> None:
+async def test_hung_job_does_not_occupy_all_worker_threads(world: World) -> None:
     """[ACTOR-80]."""
     never = platform.current().event()
 
@@ -440,7 +442,7 @@ async def test_threads_of_one_job_leave_slots_for_others(world: World) -> None:
     never.set()
 
 
-async def test_results_leave_the_disks_room_for_deleting(world: World) -> None:
+async def test_job_results_leave_enough_disk_space_to_delete_actors(world: World) -> None:
     """REQUEST-9: Once deletions have freed space, the backlog drains."""
     for name in world.cluster.systems:
         world.cluster.resize_disk(name, 3_000_000)
@@ -460,7 +462,7 @@ async def test_results_leave_the_disks_room_for_deleting(world: World) -> None:
     assert (figures["waiting"], figures["running"], figures["paused"]) == (0, 0, 0)
 
 
-async def test_a_backlog_refuses_no_message(world: World) -> None:
+async def test_large_job_backlog_does_not_block_new_messages(world: World) -> None:
     """[ACTOR-80] This holds even if one transaction enqueues many jobs."""
     for _ in range(3):
         await world.begin(*[Mail("ada")] * 4000)
@@ -471,7 +473,10 @@ async def test_a_backlog_refuses_no_message(world: World) -> None:
 
 
 async def test_enqueued_job_stays_within_the_limits_of_every_later_step(cluster: Cluster) -> None:
-    """JOB-3: The test uses the smallest frames, a long name, and the largest jobs and errors."""
+    """JOB-3: A job that `enqueue` accepts can also be run, retried and failed within the smallest frame size,
+    even
+    with a long class name and huge errors.
+    """
 
     def fail(job: Once | Pay, ctx: JobContext) -> int:
         if isinstance(job, Once):
@@ -507,7 +512,7 @@ async def test_jobs_without_a_worker_cause_no_work(world: World, monkeypatch: py
     assert (world.cluster.systems["n1"].commit_index, calls) == (before, [])
 
 
-async def test_only_a_queue_sends_results(world: World) -> None:
+async def test_job_results_cannot_be_forged_by_a_caller(world: World) -> None:
     """[ACTOR-79]."""
     [name] = await world.begin(Pay(1))
     with pytest.raises(NotPermittedError, match="only replicated actors may send Done"):
@@ -529,7 +534,7 @@ async def test_a_handler_has_the_context_variables_of_its_request(cluster: Clust
     assert await world.ends() == ["t1"]
 
 
-async def test_a_class_may_get_its_name_after_its_worker(cluster: Cluster) -> None:
+async def test_job_class_can_be_registered_after_its_worker_starts(cluster: Cluster) -> None:
     """JOB-1: The queue is named after the class's wire name."""
 
     def setup_with_a_name(system: DistributedActorSystem) -> None:

@@ -33,8 +33,10 @@ from tests.replicated.jobs.tasks import (
 
 
 @pytest.mark.parametrize("concurrency", [1, 10])
-async def test_keys_take_turns(cluster: Cluster, concurrency: int) -> None:
-    """[ACTOR-100] Keys take turns even within one take. Cancelled jobs and empty keys leave nothing behind."""
+async def test_job_keys_are_served_round_robin(cluster: Cluster, concurrency: int) -> None:
+    """[ACTOR-100] The rotation holds even within one fetch by a worker. Cancelled jobs and empty keys leave
+    nothing in the store.
+    """
     started: list[str] = []
 
     async def run(job: Task, ctx: JobContext) -> None:
@@ -148,7 +150,7 @@ async def test_workers_share_the_rate_limit(cluster: Cluster, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("rate", [3, 10, 15, 50])
-async def test_no_second_has_much_more_than_the_rate(
+async def test_job_starts_stay_near_the_rate_limit_in_every_second(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, rate: int
 ) -> None:
     """[ACTOR-101] There is no burst at the start or after an idle period, and the queue still nearly reaches

@@ -113,9 +113,9 @@ async def test_an_uncaught_progress_error_fails_the_job_at_once(
     assert failure.step == Step(1)
 
 
-async def test_the_same_error_from_another_call_is_retried(cluster: Cluster) -> None:
-    """[ACTOR-80], [ACTOR-103] The job is retried even if the handler had caught an error from
-    `report_progress`.
+async def test_size_error_not_raised_by_report_progress_is_retried(cluster: Cluster) -> None:
+    """[ACTOR-80], [ACTOR-103] A handler's own `MessageTooLargeError` causes a retry, even after it caught an
+    identical one from `report_progress`.
     """
 
     async def run(job: Task, ctx: JobContext) -> int:
@@ -157,7 +157,7 @@ async def test_a_change_feed_cannot_read_progress(cluster: Cluster) -> None:
     assert "cannot read a job's progress" in str(change.error)
 
 
-def test_a_context_made_by_hand_remembers_its_progress() -> None:
+def test_manually_constructed_job_context_remembers_its_progress() -> None:
     ctx = JobContext("id", 1, "board")
     ctx.report_progress([1])
     assert ctx.last_progress(list[int]) == [1]

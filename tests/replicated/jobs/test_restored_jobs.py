@@ -100,7 +100,7 @@ async def ids_by_cause() -> dict[str, str]:
 
 
 @pytest.mark.extended
-async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time: None) -> None:
+async def test_replayed_cause_gives_its_job_the_same_id_after_a_restore(virtual_time: None) -> None:
     """[ACTOR-82], JOB-2: Stable ids keep a provider from charging twice.
 
     Only a message without a key counts as a new cause.
@@ -144,7 +144,7 @@ async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pyte
     assert sorted(causes) == ["job", "open", "sent message", "timer"]
 
 
-async def test_a_job_of_a_backup_may_have_acted(virtual_time: None) -> None:
+async def test_job_cancelled_after_a_restore_reports_may_have_acted(virtual_time: None) -> None:
     """[ACTOR-81], JOB-5: The restore loses the record of any attempts made after the backup."""
     async with running() as system:
         await system.ref("booking", Booking).ask("pay")

@@ -69,7 +69,9 @@ async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster
 
 
 @pytest.mark.extended
-async def test_the_lowest_limit_counts(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_lowest_max_store_size_among_members_applies(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     """[ACTOR-91], REQUEST-10: A member's limit applies even while it is down, until it is removed.
 
     A warning comes first.
@@ -113,7 +115,7 @@ async def test_a_backlog_that_fills_the_store_drains(cluster: Cluster) -> None:
     await ref.ask(put(LIMIT // 2))
 
 
-def test_a_map_knows_its_size() -> None:
+def test_sorted_map_tracks_its_size() -> None:
     random, data = Random(0), SortedMap()
     data.extend([number.to_bytes(2) for number in range(3000)], [b"first"] * 3000)
     for step in range(3000):
@@ -150,7 +152,7 @@ def test_a_snapshot_copies_large_values_one_by_one() -> None:
         ("4:memory:/a", {"memory/a/memory.limit_in_bytes": "9223372036854771712"}, None),
     ],
 )
-def test_the_memory_is_that_of_the_container_or_else_of_the_machine(
+def test_memory_size_is_the_cgroup_limit_or_else_physical_memory(
     tmp_path: Path, groups: str | None, files: dict[str, str], expected: int | None
 ) -> None:
     contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}

@@ -75,10 +75,12 @@ async def test_a_query_needs_a_majority(cluster: Cluster, system: DistributedAct
 
 
 @pytest.mark.parametrize("work", ["clients", "timers", "outbox"])
-async def test_only_renewals_go_beyond_the_limit_of_inflight_batches(
+async def test_only_lease_renewals_exceed_the_limit_of_inflight_batches(
     cluster: Cluster, client: Client, raw: RawClient, monkeypatch: pytest.MonkeyPatch, work: str
 ) -> None:
-    """[ACTOR-71], REPLICA-15, LEASE-4: A renewal does not wait behind its own client's messages either."""
+    """[ACTOR-71], REPLICA-15, LEASE-4: A lease renewal is proposed at once, even while other work and its own
+    client's messages wait.
+    """
     monkeypatch.setattr(scheduler, "SLICE_STEPS", 1)
     ref, token = client.ref("it", Scripted), await raw.take("x", 60_000)
 
@@ -172,8 +174,10 @@ async def test_a_stored_message_that_almost_fills_an_entry_can_become_a_dead_let
     assert [100 < len(letter["error"]) < 2000 for letter in outbox["letters"]] == [True, True]
 
 
-async def test_a_batch_that_the_core_refuses_loses_and_repeats_nothing(cluster: Cluster) -> None:
-    """REPLICA-8, COMMIT-4: A later, smaller batch is still appended, and the store skips it."""
+async def test_batch_refused_by_raft_loses_and_repeats_no_message(cluster: Cluster) -> None:
+    """REPLICA-8, COMMIT-4: Raft refuses a large batch as overloaded but accepts a later, smaller one. Every
+    message still runs once and in order.
+    """
 
     def limit(system: DistributedActorSystem) -> None:
         setup(system)
@@ -216,7 +220,9 @@ async def test_a_step_that_fails_halfway_changes_nothing(
 async def test_many_messages_do_not_block_the_event_loop(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-4], [ACTOR-71] A leader that ran all messages in one loop iteration could lose its leadership."""
+    """[ACTOR-4], [ACTOR-71] The leader runs a burst of 800 messages in bounded slices, and yields to the event
+    loop between them.
+    """
     monkeypatch.setattr(scheduler, "SLICE_STEPS", 64)
     await cluster.start(1, setup)
     runs = calls_of(monkeypatch, Executor, "run")

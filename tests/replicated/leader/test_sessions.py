@@ -50,7 +50,7 @@ class Model:
 
 @pytest.mark.extended
 @seeds(6)
-async def test_the_leader_decides_as_the_model_does(cluster: Cluster, seed: int) -> None:
+async def test_session_handling_matches_a_reference_model(cluster: Cluster, seed: int) -> None:
     """SESSION-1, SESSION-2, SESSION-3, SESSION-5: The requests include duplicates, gaps and acknowledgments,
     and the members restart in between.
     """
@@ -110,7 +110,9 @@ class Table:
 
 
 @seeds(10)
-def test_a_session_keeps_the_open_replies_within_its_limits(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_keeps_unacknowledged_replies_within_its_limits(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """SESSION-5: Replies are evicted a batch at a time, so the newest and oldest batches may exceed a limit."""
     monkeypatch.setattr(sessions, "REPLIES_MAX", 20)
     monkeypatch.setattr(sessions, "REPLY_BYTES_MAX", 3000)
@@ -139,7 +141,7 @@ def test_a_session_keeps_the_open_replies_within_its_limits(seed: int, monkeypat
 
 
 @seeds(10)
-def test_the_owner_with_the_most_sessions_loses_its_least_recently_used(
+def test_session_limit_evicts_least_recently_used_session_of_the_largest_owner(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-73], SESSION-1, SESSION-4: A new leader evicts sessions in the same order."""
@@ -186,7 +188,10 @@ async def test_a_session_ends_after_an_idle_hour(cluster: Cluster) -> None:
 async def test_a_client_that_closes_leaves_no_session_and_no_reply(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-67], SESSION-1: Otherwise short scripts with large replies would fill the disks."""
+    """[ACTOR-67], SESSION-1: Closing a client deletes its session and stored replies, so short scripts cannot
+    fill
+    the disks.
+    """
     for _ in range(3):
         async with cluster.connect() as script:
             await script.ref("it", Scripted).ask(echo(bytes(50_000)))

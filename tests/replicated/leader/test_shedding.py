@@ -67,7 +67,9 @@ async def test_calls_behind_a_full_window_are_shed_locally(
     assert await client.ref("it").ask(COUNT) == outcomes.count(None)
 
 
-async def test_queries_that_waited_for_messages_keep_their_reserve(client: Client, work: Script) -> None:
+async def test_queries_queued_behind_messages_are_shed_before_their_timeout(
+    client: Client, work: Script
+) -> None:
     loop = asyncio.get_running_loop()
     started = loop.time()
     bursts = await asyncio.gather(burst(client, do(work), 1), burst(client, read(work), 1))
@@ -100,7 +102,7 @@ async def test_a_shed_send_is_logged_as_lost(
 async def test_waiting_for_a_new_leader_is_not_overload(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The reserve is enlarged so that the election outlasts the first budget of 0.3 s."""
+    """Calls that wait through an election succeed instead of being shed with `OverloadedError`."""
     monkeypatch.setattr("casty.replicated.protocol.shedding.RESERVE_SHARE", 0.99)
     monkeypatch.setattr("casty.replicated.protocol.shedding.RESERVE_SECONDS_MAX", 30)
     monkeypatch.setattr(session, "SENT_MAX", 2)

@@ -168,7 +168,7 @@ async def test_due_timers_run_before_a_message(cluster: Cluster) -> None:
 
 
 async def test_a_timer_is_not_early_if_the_clock_goes_back_while_a_message_waits(cluster: Cluster) -> None:
-    """[ACTOR-58] The timer was due by the clock reading at which the message arrived."""
+    """[ACTOR-58] A wall clock that jumps past a timer's deadline and back again does not fire the timer."""
     await cluster.start(1, setup)
     host = host_of(cluster, "n1")
 
@@ -205,7 +205,7 @@ class WithoutNumbers(ReplicatedActor[str]):
     receive: Any = Journal.receive
 
 
-async def test_a_timer_that_cannot_run_holds_up_nothing(cluster: Cluster) -> None:
+async def test_unreadable_timer_does_not_block_other_work(cluster: Cluster) -> None:
     """[ACTOR-61], [ACTOR-71], REPLICA-14: The timer fires once a version can read its message again."""
     versions: list[type[ReplicatedActor[Any]]] = [Journal]
     system = await cluster.start(1, lambda system: system.replicate("it", versions[-1]))
@@ -264,7 +264,9 @@ class Failing(ReplicatedActor[str | bytes]):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("messages", [["repeat"], ["once", "grow"]], ids=" ".join)
-async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messages: list[str]) -> None:
+async def test_timer_waits_if_its_dead_letter_would_exceed_the_entry_size(
+    world: World, messages: list[str]
+) -> None:
     """REPLICA-14: No follower could accept an oversized entry, so nothing would ever commit again."""
     await world.start(lambda system: system.replicate("it", Failing), max_frame_size=65_536)
     for message in messages:
@@ -280,7 +282,7 @@ async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messa
 
 
 @pytest.mark.extended
-async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
+async def test_float_rounding_never_fires_a_timer_before_start_plus_delay(world: World) -> None:
     """[ACTOR-58]."""
 
     def measure(due: float) -> Do:
@@ -299,7 +301,9 @@ async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("method", ["send_after", "send_every", "send_when_idle"])
-async def test_a_timer_is_not_early_by_a_difference_of_floats(cluster: Cluster, method: str) -> None:
+async def test_float_rounding_never_makes_elapsed_time_less_than_the_timer_delay(
+    cluster: Cluster, method: str
+) -> None:
     """[ACTOR-58], REPLICA-14: This includes an idle timer that a message has restarted."""
     waits: list[tuple[float, float]] = []
 

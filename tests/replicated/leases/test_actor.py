@@ -90,8 +90,8 @@ class Millis(IntEnum):
     SECOND = 1000
 
 
-async def test_no_type_of_the_user_gets_into_a_lease(cluster: Cluster, raw: RawClient) -> None:
-    """LEASE-1: Every member reads the duration when it applies the lease."""
+async def test_lease_duration_of_a_user_defined_type_is_refused(cluster: Cluster, raw: RawClient) -> None:
+    """LEASE-1: Every member must be able to decode the duration, even without the application's types."""
     for member in cluster.systems.values():
         member.register_type(Millis)
     response = await raw.message(await raw.open(), 1, "$lease/a", ["take", 0, "n1", ID, ID, Millis.SECOND])

@@ -70,7 +70,7 @@ async def test_a_lease_has_one_holder_and_the_next_follows_at_once(
 
 
 @pytest.mark.extended
-async def test_to_wait_for_a_lease_costs_no_entry_in_the_log(cluster: Cluster, client: Client) -> None:
+async def test_waiting_for_a_lease_appends_no_log_entries(cluster: Cluster, client: Client) -> None:
     """[ACTOR-50] A waiter observes the lease, even after losing a race for it. Its error names the holder."""
     takers = [asyncio.create_task(held(client, 1000, duration=600)) for _ in range(3)]
     await asyncio.sleep(1)
@@ -125,7 +125,7 @@ async def test_another_node_takes_over_the_lease_of_a_stalled_holder(
     assert now() - began == pytest.approx(10, abs=0.1)
 
 
-async def test_a_failed_disk_ends_the_block() -> None:
+async def test_disk_failure_cancels_the_block_that_holds_a_lease() -> None:
     """[ACTOR-51] The system's `async with` block raises the disk error."""
 
     async def use() -> None:
@@ -138,8 +138,8 @@ async def test_a_failed_disk_ends_the_block() -> None:
 
 
 @pytest.mark.extended
-async def test_errors_of_the_block_pass_unchanged(client: Client) -> None:
-    """[ACTOR-51] Even a `TimeoutError` from the block propagates unchanged."""
+async def test_exceptions_propagate_unchanged_from_a_lease_block(client: Client) -> None:
+    """[ACTOR-51]."""
     for error in (ValueError("mine"), TimeoutError("mine")):
         with pytest.raises(type(error), match="mine"):
             async with client.lease(NAME, timeout=1):
@@ -183,7 +183,7 @@ def delay_next(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, word: bytes, s
     monkeypatch.setattr(Executor, "run", run_and_cut)
 
 
-async def test_the_holder_counts_from_before_it_asked(
+async def test_lease_deadline_counts_from_when_the_request_was_sent(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """LEASE-3: The holder's deadline does not depend on how late the responses arrive."""
@@ -323,7 +323,7 @@ async def test_a_removed_member_loses_its_leases_and_a_learner_holds_one(cluster
     assert await waiting > 0
 
 
-async def test_invalid_calls() -> None:
+async def test_lease_rejects_invalid_arguments_and_an_unstarted_node() -> None:
     """[ACTOR-37], [ACTOR-50]."""
     alone = node(size=1)
     for name, options in (("$mine", {}), ("", {}), ("a", {"duration": 0.05}), ("a", {"timeout": -1})):
@@ -339,6 +339,5 @@ def test_the_clock_counts_while_the_computer_is_suspended(monkeypatch: pytest.Mo
     assert Platform().uptime() == getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-def test_a_lease_shows_its_name_and_token() -> None:
-    """The representation is meant for log messages."""
+def test_lease_repr_shows_its_name_and_token() -> None:
     assert repr(Lease("a", 7, LeaseDeadlines(1, 0), float)) == "<Lease 'a', token 7>"

@@ -147,8 +147,8 @@ def test_two_nodes_never_hold_one_lease(seed: int) -> None:
     assert world.expiries >= 1
 
 
-def test_the_times_of_a_lease() -> None:
-    """LEASE-3: A lease's deadlines count from the last successful renewal."""
+def test_lease_deadlines_count_from_the_last_renewal() -> None:
+    """LEASE-3."""
     deadlines = LeaseDeadlines(8.0, 100.0)
     assert (deadlines.renews_at, deadlines.stops_at, deadlines.ends_at, free_at(8.0, 100.0)) == (
         102.0,

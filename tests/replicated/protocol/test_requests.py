@@ -74,7 +74,7 @@ def test_each_field_of_a_request_has_one_type(kind: str) -> None:
 
 
 @for_each("kind", ITEMS)
-def test_a_frame_has_a_kind_a_session_and_a_limit(kind: str) -> None:
+def test_request_frame_needs_valid_kind_session_and_item_count(kind: str) -> None:
     """SESSION-8."""
     frame = frame_of(kind, ITEMS[kind])
     for place, value in [(0, "other"), (1, b"x"), (1, b"" if frame[1] else SESSION), (2, -1), (2, 1 << 63)]:
@@ -100,7 +100,7 @@ def test_damaged_bytes_raise_only_a_protocol_error(kind: str, start: int, size: 
 @for_each(
     "answers", [None, {}, [1], [[1, "ok"]], [[1, b"ok", b""]], [[1, "ok", b""]] * (ITEMS_MAX + 1)], ids=type
 )
-def test_responses_of_another_form_are_refused(answers: object) -> None:
+def test_malformed_responses_are_refused(answers: object) -> None:
     """SESSION-8: A response with an unknown status is refused too."""
     with pytest.raises(ProtocolError, match=r"RESPONSES\.responses"):
         decode_answers(pack(answers))
@@ -194,7 +194,7 @@ async def test_waiting_requests_are_limited_per_client(cluster: Cluster, raw: Ra
     assert await raw.message(session, taken + 1, "it", ADD, after=taken) == (OK, pack(taken + 1))
 
 
-async def test_the_reads_of_a_connection_that_has_ended_get_no_refusals(
+async def test_queued_reads_of_a_closed_connection_are_dropped_silently(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A closed connection may have 250,000 queued reads, and refusing them all would block the loop."""

@@ -68,7 +68,7 @@ class Bench(SliceObserver):
 
 @seeds(5)
 @pytest.mark.parametrize("step_seconds", [0, 0.0001, 0.004])
-def test_kinds_get_equal_shares_and_so_do_their_sources(seed: int, step_seconds: float) -> None:
+def test_scheduler_shares_turns_equally_among_work_kinds_and_sources(seed: int, step_seconds: float) -> None:
     """[ACTOR-71], REPLICA-15: Until the first source runs out of work, no source is more than two
     turns ahead.
     """
@@ -150,8 +150,10 @@ def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:
     assert bench.run()[2:] == [(Kind.CLIENTS, 0), (Kind.CLIENTS, 1)]
 
 
-async def test_a_step_that_raises_stops_no_other(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    """An exception in a step is a bug in Casty, and the log says so."""
+async def test_scheduler_continues_after_a_step_raises(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The exception is logged as a bug in Casty, and the other steps still run."""
     scheduler = Scheduler(client_parts(client))
     scheduler.add(Kind.TIMERS, lambda: 1 // 0 > 0)
     assert await scheduler.run(Kind.TIMERS, lambda: 7) == 7
@@ -209,7 +211,7 @@ async def test_a_client_with_slow_messages_leaves_half_of_the_time(cluster: Clus
         assert await other.ref("it/fast").ask(COUNT) > 200
 
 
-def test_slice_ends_for_every_observer_despite_a_damaged_block() -> None:
+def test_all_slice_observers_are_notified_even_if_one_raises_storage_error() -> None:
     ended: list[SliceObserver] = []
 
     class Reader(SliceObserver):

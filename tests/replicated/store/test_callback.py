@@ -106,10 +106,9 @@ async def test_a_lease_outlasts_a_leader_whose_callback_is_behind(cluster: Clust
     await asyncio.gather(holding, restarting)
 
 
-async def test_a_snapshot_has_the_store_and_the_callback_after_one_entry(cluster: Cluster) -> None:
-    """[ACTOR-43], [ACTOR-74], REQUEST-5: Both parts reflect the same index, although the store was ahead.
-
-    A restart keeps the log positions.
+async def test_snapshot_captures_store_and_callback_state_at_the_same_index(cluster: Cluster) -> None:
+    """[ACTOR-43], [ACTOR-74], REQUEST-5: The two agree although the store was ahead of the apply callback. A
+    restart keeps the log positions.
     """
     system = await cluster.start(1, seen := Commands(), kept_entries=0)
     for count in (1, 2, 3):
@@ -160,8 +159,11 @@ async def test_the_callback_may_ask_a_replicated_actor_but_cannot_wait_for_itsel
 
 
 @pytest.mark.extended
-async def test_an_estimate_of_slow_commands_refuses_no_later_work(cluster: Cluster) -> None:
-    """COMMIT-4, [ACTOR-74] Messages to actors ignore the estimate, and an idle leader forgets it."""
+async def test_slow_apply_callback_does_not_cause_later_work_to_be_refused(cluster: Cluster) -> None:
+    """COMMIT-4, [ACTOR-74] After slow commands, the leader still accepts messages to actors, and accepts a
+    burst
+    of commands once it has been idle.
+    """
     await cluster.start(3, Commands())
 
     async def work(leader: DistributedActorSystem) -> None:

@@ -112,7 +112,9 @@ async def test_failing_snapshots_make_the_store_full(
 
 @pytest.mark.extended
 async def test_a_full_store_does_not_wait_for_the_apply_callback(cluster: Cluster) -> None:
-    """[ACTOR-74] The apply callback is what blocks the snapshot."""
+    """[ACTOR-74] A full store refuses writes without waiting for the apply callback that is blocking its
+    snapshot.
+    """
     is_blocked = True
 
     async def apply(*arguments: object) -> None:
@@ -137,7 +139,9 @@ async def test_a_full_store_does_not_wait_for_the_apply_callback(cluster: Cluste
 
 
 @pytest.mark.extended
-async def test_the_changes_to_replay_are_bounded(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_paged_store_bounds_the_changes_kept_in_memory(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pager, "REPLAY_BYTES_MAX", 2 * SIZE)
     system = await cluster.start(1, setup, max_store_size=LIMIT)
     await write(system, range(30))

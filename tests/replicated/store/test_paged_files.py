@@ -82,8 +82,11 @@ async def test_deleting_frees_a_disk_that_is_too_full_for_a_snapshot(cluster: Cl
     assert await system.ref("order/1").ask("count") == 1
 
 
-async def test_check_backfill_and_migration_outlast_their_snapshot(cluster: Cluster) -> None:
-    """[ACTOR-96], [ACTOR-97] The migration rewrites more than fits in memory."""
+async def test_compatibility_check_backfill_and_migration_work_across_snapshots(cluster: Cluster) -> None:
+    """[ACTOR-96], [ACTOR-97] All three complete on a paged store, although the migration rewrites more than
+    fits
+    in memory.
+    """
     deploy = await Deploy(cluster, Cart).start(size=1, max_store_size=30_000)
     for key in range(300):
         await deploy.ask(f"cart/{key}")

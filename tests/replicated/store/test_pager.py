@@ -91,7 +91,7 @@ async def test_small_store_stays_in_memory(cluster: Cluster) -> None:
     assert not store_of(cluster.systems["n1"]).data.is_paged
 
 
-async def test_moves_lose_no_concurrent_write(cluster: Cluster) -> None:
+async def test_paging_loses_no_concurrent_write(cluster: Cluster) -> None:
     """[ACTOR-104] Rows are added and ranges deleted while snapshots are saved and batches are in flight."""
     system = await cluster.start(3, setup, max_store_size=LIMIT, snapshot_every=5)
     await fill(system)

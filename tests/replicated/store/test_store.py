@@ -57,7 +57,7 @@ def restored(store: Store) -> Store:
 
 
 @seeds(20)
-def test_the_batches_lead_the_store_to_the_pending_state(seed: int) -> None:
+def test_applying_all_batches_reproduces_the_leaders_pending_state(seed: int) -> None:
     """REPLICA-3, REPLICA-5, REPLICA-8: The result is the same however transactions are split into batches, and
     across snapshots.
     """
@@ -119,8 +119,8 @@ def test_a_batch_after_a_lost_one_changes_nothing() -> None:
     assert (content(store), store.time) == ({b"a": b""}, 5)
 
 
-def test_a_snapshot_has_the_state_of_its_call() -> None:
-    """REPLICA-5: The snapshot is written while later batches are applied."""
+def test_snapshot_excludes_batches_applied_after_it_began() -> None:
+    """REPLICA-5."""
     store = Store()
     pending = PendingState(store, revisions(Index(1)))
     pending.set(b"a", b"old")
@@ -148,7 +148,7 @@ WRONG_BATCHES: list[object] = [
 
 
 @for_each("data", [b"", b"\x95", pack([b"", REVISION, 1, [], {}]) + b"\0", *map(pack, WRONG_BATCHES)])
-def test_a_batch_of_another_form_is_unreadable(data: bytes) -> None:
+def test_malformed_batch_is_rejected(data: bytes) -> None:
     """REPLICA-2."""
     with pytest.raises(ValueError, match="the batch is"):
         Store().apply(MARK + data)

@@ -81,7 +81,7 @@ class Member:
 
 
 @pytest.mark.parametrize("vector", having("entries", "valid"), ids=id_of)
-def test_each_log_has_its_snapshot(vector: Vector) -> None:
+def test_each_test_vector_log_produces_its_expected_snapshot(vector: Vector) -> None:
     """REQUEST-1, REQUEST-3, REQUEST-5, RESTORE-2, REPLICA-2, REPLICA-3, REPLICA-5: The member is restored from
     a snapshot after each entry.
     """
@@ -95,7 +95,7 @@ def test_each_log_has_its_snapshot(vector: Vector) -> None:
     assert member.snapshot().hex() == vector["snapshot"]
 
 
-def test_timers_and_stored_messages_have_their_bytes() -> None:
+def test_timer_and_message_records_match_the_test_vectors() -> None:
     """REPLICA-6: The library decodes and re-encodes these records exactly.
 
     Conformance cases check the other kinds.
@@ -114,7 +114,7 @@ def test_timers_and_stored_messages_have_their_bytes() -> None:
     assert len(writes.keys) == 7
 
 
-def test_fingerprints_have_their_bytes() -> None:
+def test_fingerprints_match_the_test_vectors() -> None:
     """JOB-2."""
     rows = BY_ID["IDS-FINGERPRINTS"]["fingerprints"]
     found = [(row["value"], store_ids.fingerprint(bytes.fromhex(row["data"])).hex()) for row in rows]
@@ -157,7 +157,7 @@ async def test_jobs_have_the_ids_of_their_causes(cluster: Cluster) -> None:
     assert sorted(ids) == sorted(row["text"] for row in rows if row["parts"][2:3] == [["job", "Charge"]])
 
 
-def test_each_time_of_a_timer_is_another_cause() -> None:
+def test_repeating_timer_causation_id_matches_the_test_vector() -> None:
     """JOB-2."""
     row = BY_ID["IDS-CHAIN"]["ids"][-1]
     id, time = plain(row["parts"])
@@ -189,7 +189,7 @@ class Outcomes(ReplicatedActor[Outcome]):
                 ctx.reply(self.seen)
 
 
-async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> None:
+async def test_leader_resumes_the_jobs_stored_in_a_test_vector(cluster: Cluster) -> None:
     """JOB-1, JOB-3, JOB-5, VALUE-9: The waiting job completes, and the actor gets both outcomes."""
     batch = Batch.decode(bytes.fromhex(BY_ID["STORE-JOBS"]["entries"][0]["data"]))
     data = batch.writes.keys
@@ -250,14 +250,14 @@ async def test_leader_records_key_samples(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("vector", having("keys", "valid"), ids=id_of)
-def test_table_keys_have_their_bytes(vector: Vector) -> None:
+def test_table_key_encoding_matches_the_test_vectors(vector: Vector) -> None:
     """REPLICA-7."""
     keys = [sort_key(value_codec().decode(bytes.fromhex(row["data"]))).hex() for row in vector["keys"]]
     assert keys == [row["key"] for row in vector["keys"]] == sorted(keys)
 
 
 @pytest.mark.parametrize("vector", [each for each in VALID if "SESSION-8" in each["rules"]], ids=id_of)
-def test_requests_and_responses_keep_their_bytes(vector: Vector) -> None:
+def test_request_and_response_encoding_matches_the_test_vectors(vector: Vector) -> None:
     """SESSION-8."""
     [(field, data)] = plain(vector["frame"]["payload"]).items()
     assert (RequestFrame.decode(data).encode() if field == "requests" else pack(decode_answers(data))) == data

@@ -140,8 +140,11 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
     assert not is_checking(cluster.systems["n1"], 0)
 
 
-async def test_a_leader_keeps_its_place_during_a_short_check(cluster: Cluster) -> None:
-    """REQUEST-11: A health tick may fall between an election and the end of the compatibility check."""
+async def test_leader_steps_down_only_if_it_stays_unready(cluster: Cluster) -> None:
+    """REQUEST-11: A leader that is not ready for 1 s, as during a short compatibility check, keeps leading.
+    After
+    2 s it steps down.
+    """
     await Deploy(cluster, Cart).start()
     await asyncio.sleep(3)
     parts = node_parts(cluster.systems[leader := await cluster.leader()])
@@ -161,10 +164,12 @@ async def test_records_that_no_member_can_read_do_not_block_a_deploy(cluster: Cl
     assert await deploy.exit_status() == 1
 
 
-async def test_more_unreadable_records_than_are_tracked(
+async def test_member_stays_unready_while_untracked_unreadable_records_remain(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96] Repairing the records whose keys the member has kept does not hide the others."""
+    """[ACTOR-96] A member tracks only a limited number of unreadable keys. Deleting those records does not hide
+    the others.
+    """
     monkeypatch.setattr("casty.replicated.upgrades.scanner.UNREADABLE_KEYS_MAX", 1)
     deploy = await Deploy(cluster, Cart).start(carts=3)
     await deploy.roll(Renamed, "n1")
@@ -193,7 +198,9 @@ def stall_complete_passes(patch: pytest.MonkeyPatch) -> None:
 async def test_forced_rollback_continues_and_lists_the_unreadable_records(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seconds: float, is_complete: bool
 ) -> None:
-    """[ACTOR-96] A check that takes `seconds` is awaited briefly, and is reported even if it is unfinished."""
+    """[ACTOR-96] After a forced rollback, the deploy continues within 15 s and reports the unreadable records
+    found so far, even if the check is unfinished.
+    """
     deploy = await Deploy(cluster, Renamed).start(carts=3, accept_unreadable=True)
     await asyncio.sleep(3)
     node, _ = await followers(cluster)
@@ -260,7 +267,7 @@ async def test_deploy_does_not_wait_for_the_complete_pass(
     assert report.problems == {node: "is checking the store"}
 
 
-async def test_filtered_pass_finds_a_rare_class_in_a_row(
+async def test_deploy_check_reads_only_the_row_that_contains_a_changed_class(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-96]"""
@@ -419,9 +426,10 @@ async def test_code_that_hangs_or_crashes_the_process_is_tried_only_twice(
 
 
 def shop(stage: int) -> tuple[Setup, Any]:
-    """Return the setup and classes of one version of a shop, whose carts store each message in every way.
+    """Return the setup function and the message and job factories for version `stage` of a sample shop.
 
-    Stage 1 renames an attribute, a field, an enum member and a class. Stage 2 drops the old names.
+    Stage 0 is the original. Stage 1 renames an attribute, a field, an enum member and a class. Stage 2 drops
+    the old names.
     """
     make_enum: Any = enum.Enum
     colour = make_enum("Colour", [{"RED": 1}, {"CRIMSON": 1, "RED": 1}, {"CRIMSON": 1}][stage])
@@ -506,7 +514,7 @@ async def test_after_a_migration_the_old_names_can_go(cluster: Cluster) -> None:
         assert await client.ref("cart/1").ask(note("1"), idempotency_key="once") == note("1")
 
 
-async def test_a_stored_reply_is_checked(cluster: Cluster) -> None:
+async def test_compatibility_check_finds_unreadable_reply_of_an_idempotency_key(cluster: Cluster) -> None:
     """[ACTOR-96]"""
 
     def version(field: str) -> Setup:

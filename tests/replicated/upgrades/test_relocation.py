@@ -129,7 +129,7 @@ async def test_classes_with_colliding_names_are_never_confused(world: World) -> 
 
 
 async def test_leader_stores_name_collisions_when_its_first_class_is_registered(world: World) -> None:
-    """[VALUE-11] The collisions are therefore stored no later than the leader's first transaction."""
+    """[VALUE-11] Colliding class names are stored no later than the leader's first transaction."""
     await world.start(lambda system: register(system, version("a:Parcel", "b:Parcel")), trusted_modules=[])
     await asyncio.sleep(5)
 
@@ -196,8 +196,11 @@ async def test_a_result_of_another_type_waits(world: World) -> None:
     assert await ask(client) == [b"loose", 1]
 
 
-async def test_the_version_leads_whose_moved_enum_has_the_member(world: World) -> None:
-    """[ACTOR-62], [ACTOR-94] Table keys of the moved enum also keep their rows."""
+async def test_leadership_moves_to_the_version_that_knows_a_new_enum_member(world: World) -> None:
+    """[ACTOR-62], [ACTOR-94] The new version has also moved the enum to another module, and rows keyed by the
+    enum
+    are still found.
+    """
     await start(world, version("a:Stage"))
     client = connect(world, own := version("a:Stage", members="OPEN PAID LOST"))
     assert await ask(client, own["a:Stage"].PAID) == 1

@@ -117,9 +117,9 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
     assert "sent" in state["notes"]
 
 
-async def test_no_except_hides_a_state_that_cannot_be_read(world: World) -> None:
-    """[ACTOR-76], REPLICA-16: Otherwise the calling actor would base a decision on an error that a deploy
-    caused.
+async def test_catching_an_exception_cannot_hide_another_actors_unreadable_state(world: World) -> None:
+    """[ACTOR-76], REPLICA-16: An actor that asks an unreadable actor fails even if it catches the error, so it
+    cannot act on a failure that a deploy caused.
     """
 
     async def careless(self: Scripted, ctx: Context) -> None:
@@ -135,8 +135,10 @@ async def test_no_except_hides_a_state_that_cannot_be_read(world: World) -> None
     assert [key async for key in world.client.keys("other")] == []
 
 
-async def test_a_migration_that_would_repeat_fails(world: World) -> None:
-    """[ACTOR-61] Without the check, each message would get the old value again."""
+async def test_migrate_that_keeps_the_old_attribute_name_fails(world: World) -> None:
+    """[ACTOR-61] A `migrate` that copies an attribute without removing it is rejected, because it would restore
+    the old value on every message.
+    """
     await world.start(program(version(a=1)))
     await world.ask("it", TOUCH)
     await world.deploy(program(version(lambda stored: stored | {"b": stored["a"]}, b=0)))
@@ -204,7 +206,7 @@ def assign(value: object) -> Do:
         ),
     ],
 )
-async def test_a_new_type_is_converted_or_refused(
+async def test_changed_attribute_type_is_converted_or_refused(
     world: World, old: object, change: Do, new: object, expected: object
 ) -> None:
     """[ACTOR-95] A type that `receive` chose, rather than the constructor, is left alone."""
@@ -233,7 +235,7 @@ async def test_a_result_of_migrate_that_cannot_be_saved_is_unreadable(world: Wor
         (namedtuple("Key", "A B"), namedtuple("Key", "A B C", defaults=[0])),
     ],
 )
-async def test_a_table_whose_keys_have_moved_needs_migrate(world: World, old: Any, new: Any) -> None:
+async def test_table_needs_migrate_when_its_key_type_changes(world: World, old: Any, new: Any) -> None:
     """[ACTOR-95], REPLICA-6: `migrate` is needed even after a version without the table, but not if the
     affected rows are gone.
     """
@@ -274,7 +276,9 @@ async def test_a_new_placeholder_date_needs_no_migrate(world: World, placeholder
 
 @pytest.mark.parametrize("initial", [count().__next__, date.today])
 @pytest.mark.parametrize("migrate", [None, lambda stored: stored | {"id": 1}])
-async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate: Any, initial: Any) -> None:
+async def test_nondeterministic_initial_value_of_a_new_attribute_needs_migrate(
+    world: World, migrate: Any, initial: Any
+) -> None:
     """[ACTOR-61] This includes a value that stays the same until midnight."""
     new = type("It", (version(migrate),), {"__init__": lambda self: setattr(self, "id", initial())})
     state = await after_deploy(world, version(), new)
@@ -290,7 +294,9 @@ async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate
         (lambda stored: ((copy := stored.copy()).pop("rows"), copy)[1], False),
     ],
 )
-async def test_migrate_keeps_what_it_has_not_read(world: World, migrate: Any, is_kept: bool) -> None:
+async def test_migrate_preserves_attributes_that_it_does_not_read(
+    world: World, migrate: Any, is_kept: bool
+) -> None:
     """[ACTOR-61]."""
     await world.start(program(new := version(b=1, rows=Table())))
     await world.ask("it", do(lambda self, ctx: self.rows.update(x=1)))
@@ -301,7 +307,7 @@ async def test_migrate_keeps_what_it_has_not_read(world: World, migrate: Any, is
     assert await world.ask("it", STATE) == {"b": 1, "rows": {"x": 1} if is_kept else {}}
 
 
-async def test_a_timer_waits_without_work_for_a_conversion_that_is_too_large(
+async def test_timer_waits_without_retrying_while_state_conversion_is_too_large(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-61], [ACTOR-95] The timer fires after a deploy, or after its actor changes."""
@@ -406,7 +412,7 @@ async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: 
         ({"__init__": version(a=bytearray()).__init__}, "attribute 'a' of It cannot be saved"),
     ],
 )
-def test_a_class_that_cannot_work_is_refused(members: dict[str, object], text: str) -> None:
+def test_replicate_rejects_an_invalid_actor_class(members: dict[str, object], text: str) -> None:
     """[ACTOR-43]."""
     with pytest.raises(TypeError, match=text):
         DistributedActorSystem("127.0.0.1", 0).replicate("it", type("It", (Scripted,), members))
