@@ -22,7 +22,7 @@ from tests.network.inside import node_of
         ("0.0.0.0:80", Address("0.0.0.0", 80)),
     ],
 )
-def test_an_address_is_written_as_it_was_read(text: str, address: Address) -> None:
+def test_address_round_trips_through_parsing_and_formatting(text: str, address: Address) -> None:
     """HELLO-5: An address has the form `host:port`, or `[host]:port` for IPv6."""
     assert parse_address(text) == address
     assert str(address) == text
@@ -79,8 +79,8 @@ def test_the_default_node_id_is_the_address() -> None:
             checked_node_id(wrong)
 
 
-def test_only_loopback_is_safe_without_tls() -> None:
-    """Loopback addresses are recognized, because a node without TLS warns about any other address."""
+def test_is_loopback_accepts_only_loopback_hosts() -> None:
+    """`is_loopback` is true for localhost, 127.x.x.x and ::1, and false for wildcard and remote hosts."""
     assert all(map(is_loopback, ("127.0.0.1", "127.1.2.3", "::1", "localhost")))
     assert not any(map(is_loopback, ("0.0.0.0", "::", "192.168.1.1", "example.org")))
 

@@ -72,8 +72,10 @@ def test_a_node_that_says_hello_is_dialed_at_once() -> None:
     assert Dial(ONE, "actor") in known.due(now + 7)
 
 
-def test_a_node_that_others_follow_is_dialed_at_once() -> None:
-    """PEER-2, PEER-15: Without skipping the backoff, a client would be slow to find a new leader."""
+def test_node_reported_to_be_up_is_dialed_without_backoff() -> None:
+    """PEER-2, PEER-15: When an unreachable node is reported to be up, the next dial skips the backoff, so
+    that a client finds a new leader quickly.
+    """
     known = book(ONE)
     known.record_hello(A, ONE, member=True, now=0.0)
     now = 0.0
@@ -89,7 +91,7 @@ def test_a_node_that_others_follow_is_dialed_at_once() -> None:
     assert known.due(now + 1) == [dial]
 
 
-def test_a_long_connection_resets_the_pause() -> None:
+def test_only_a_long_lived_connection_resets_the_dial_backoff() -> None:
     """PEER-2: A connection that closes quickly counts as a failed dial, so the backoff keeps growing."""
     known = book(ONE)
     dial = known.due(0.0)[0]
@@ -161,8 +163,10 @@ def test_a_member_is_dialed_while_another_process_has_its_node_id() -> None:
     assert (dials, known.due(100.0)) == ([Dial(ONE, "raft")], [])
 
 
-def test_a_member_that_was_connected_for_a_moment_is_dialed_there() -> None:
-    """PEER-18: The last address is remembered even if the connection was brief and preceded membership."""
+def test_briefly_connected_member_is_redialed_at_its_last_address() -> None:
+    """PEER-18: When another process takes a member's node id, the member is dialed at its last address,
+    even if it was connected only briefly and before it became a member.
+    """
     known = book(member=True)
     member = server(A)
     other = server(A, store=2)
@@ -235,7 +239,9 @@ def test_a_node_does_not_dial_itself() -> None:
 
 
 def test_an_address_with_an_open_connection_is_not_dialed_again() -> None:
-    """PEER-2, PEER-4: Otherwise two node ids with one address would replace each other's connection forever."""
+    """PEER-2, PEER-4: An address with an open connection is not dialed for a second node id, because the
+    two connections would keep replacing each other.
+    """
     known = book(ONE)
     dial = known.due(0.0)[0]
     known.learn(B, ONE, 0.0)
@@ -299,8 +305,10 @@ def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> Non
     assert dict(known.known()) == {A: TWO}
 
 
-def test_a_client_that_has_gone_is_forgotten_soon() -> None:
-    """PEER-2: Otherwise nodes would keep dialing each finished CLI command for ten minutes."""
+def test_disconnected_client_is_forgotten_sooner_than_other_nodes() -> None:
+    """PEER-2: The address book drops a disconnected client after `FORGET_CLIENT_AFTER` seconds, so that
+    nodes do not keep dialing finished CLI commands.
+    """
     known = book()
     known.record_hello(A, ONE, member=False, now=0.0)
     known.learn(B, TWO, 0.0)
@@ -310,8 +318,10 @@ def test_a_client_that_has_gone_is_forgotten_soon() -> None:
     assert set(dict(known.known())) == {B}
 
 
-def test_a_node_with_one_open_lane_is_reachable() -> None:
-    """PEER-2: The node is remembered, and its closed lane is dialed again."""
+def test_only_the_closed_one_of_two_connections_to_a_member_is_redialed() -> None:
+    """PEER-2: If the Raft connection to a member closes while the actor connection stays open, the member
+    is remembered and the Raft connection is dialed again.
+    """
     known = book(member=True)
     known.record_hello(A, ONE, member=True, now=0.0)
     actor, raft = known.due(0.0)

@@ -79,7 +79,8 @@ async def request(peer: Peer, kind: str, *items: object) -> list[str]:
 # ---------------------------------------------------------------------------------------------------- quotas
 
 
-def test_a_host_is_an_address_or_an_ipv6_network() -> None:
+def test_hosts_are_identified_by_ipv4_address_or_ipv6_prefix() -> None:
+    """Addresses in one IPv6 /64 network count as one host, as do an IPv4 address and its IPv6-mapped form."""
     hosts = ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2", "2001:db8::1", "2001:db8::2%eth0", "2001:db8:0:1::1"]
     identities = [identity_of_host(host) for host in hosts]
     assert [identities.index(owner) for owner in identities] == [0, 0, 2, 3, 3, 5]
@@ -88,7 +89,9 @@ def test_a_host_is_an_address_or_an_ipv6_network() -> None:
 @pytest.mark.extended
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 1000)), min_size=20))
 def test_pool_is_bounded_but_admits_a_client_with_low_usage(requests: list[tuple[int, int]]) -> None:
-    """CLIENT-5: The bound holds even if a client opens a new connection for each request."""
+    """CLIENT-5: A quota pool stays bounded even if a greedy client opens a new connection for each request,
+    and it still has room for a client that has used nothing.
+    """
     pool = Pool("overloaded", 1000)
     accounts = [pool.open(owner) for owner in "aaabb"]
     modest = pool.open("c")
@@ -105,7 +108,7 @@ def test_pool_is_bounded_but_admits_a_client_with_low_usage(requests: list[tuple
 
 
 @pytest.mark.event_loops
-async def test_idle_sockets_of_one_host_replace_only_each_other(ca: Authority) -> None:
+async def test_idle_sockets_from_one_host_do_not_evict_handshakes_of_other_hosts(ca: Authority) -> None:
     """CLIENT-5, [ACTOR-87] The oldest pending handshake survives, because it comes from another host."""
     async with leader(ca) as n1, AsyncExitStack() as stack:
         reader, writer = await asyncio.open_connection(*n1.listen)
@@ -120,7 +123,7 @@ async def test_idle_sockets_of_one_host_replace_only_each_other(ca: Authority) -
 
 @pytest.mark.event_loops
 @pytest.mark.needs("loopback")
-async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(ca: Authority) -> None:
+async def test_idle_sockets_from_many_hosts_do_not_evict_a_handshake_in_progress(ca: Authority) -> None:
     """CLIENT-5, [ACTOR-87] Each host has one pending connection.
 
     The oldest survives, because its handshake has begun.
@@ -228,9 +231,8 @@ async def test_observers_do_not_use_the_request_quota(monkeypatch: pytest.Monkey
 async def test_client_identity_with_the_largest_buffers_loses_a_connection(
     is_reply: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CLIENT-5, [ACTOR-87] Incomplete frames and unread replies both count.
-
-    Another client keeps its single larger frame.
+    """CLIENT-5, [ACTOR-87] When incomplete frames or unread replies exceed the buffer limit, the client
+    that buffers the most in total loses a connection. A client with a single larger frame stays connected.
     """
     monkeypatch.setattr(admission, "BUFFER_BYTES", 24 << 20)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
@@ -438,7 +440,7 @@ async def test_the_role_is_checked_before_the_payload_is_decoded(ca: Authority) 
 # ----------------------------------------------------------------------------------------------------- names
 
 
-async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_text_cannot_forge_a_log_line(caplog: pytest.LogCaptureFixture) -> None:
     """MSG-11, [ACTOR-88] Names with line breaks are rejected, and other text is escaped, even in a
     traceback.
     """
@@ -467,7 +469,7 @@ async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCa
 
 @pytest.mark.real_time
 @pytest.mark.extended
-async def test_a_client_does_not_answer_for_the_actors_of_members(ca: Authority) -> None:
+async def test_client_cannot_impersonate_the_actors_of_members(ca: Authority) -> None:
     """HELLO-15, [ACTOR-88] A client cannot win a lookup with a smaller node id, or take the id of an absent
     member.
     """

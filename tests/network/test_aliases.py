@@ -12,8 +12,12 @@ from tests.support.peers import Listener, peer_of
 
 
 @pytest.mark.event_loops
-async def test_another_name_of_a_connected_node_gets_no_hello(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PEER-4: A second hello would make that node close the existing connection."""
+async def test_dialing_an_alias_of_a_connected_node_keeps_the_existing_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """PEER-4: A peer advertises a DNS alias of a node that is already connected. The alias is dropped
+    without sending a hello, which would close the existing connection.
+    """
     fake_dns(monkeypatch, "alias.test", "127.0.0.1")
     async with client(node_id="a") as a, client(a, node_id="b") as b:
         await meshed(a, b)
@@ -23,7 +27,7 @@ async def test_another_name_of_a_connected_node_gets_no_hello(monkeypatch: pytes
         assert route.is_open
 
 
-async def test_an_answer_of_another_node_replaces_no_route() -> None:
+async def test_proxy_to_a_connected_node_does_not_replace_its_connection() -> None:
     """PEER-4: A client may advertise a proxy that leads to a connected node.
 
     The existing connection stays open.

@@ -58,7 +58,7 @@ async def test_messages_and_asks_wait_in_one_queue() -> None:
 
 
 @pytest.mark.event_loops
-async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
+async def test_blocked_senders_are_released_when_a_stalled_peer_disconnects() -> None:
     """MSG-10: The backlog stays bounded, and waiting messages become dead letters when the peer disconnects."""
     letters: list[DeadLetter] = []
     async with dialling(on_dead_letter=letters.append) as (a, peer, listener):
@@ -112,7 +112,9 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
 
 @pytest.mark.event_loops
 @pytest.mark.extended
-async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blocked_event_loop_does_not_make_the_peer_count_as_stalled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """MSG-10: A blocked event loop cannot write, so the lack of progress says nothing about the peer."""
     monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.2)
     monkeypatch.setattr(send_queue, "BLOCKED_SECONDS", 0.2)
@@ -131,8 +133,10 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
 
 
 @pytest.mark.event_loops
-async def test_a_node_that_was_blocked_after_its_ping_reads_before_it_judges() -> None:
-    """PEER-9: uvloop runs timers before it reads, so the pong may already be waiting in the socket."""
+async def test_overdue_ping_does_not_close_the_connection_after_a_blocked_event_loop() -> None:
+    """PEER-9: After its event loop was blocked, a node keeps a connection whose ping is overdue, because
+    the pong may be waiting unread in the socket.
+    """
     async with pair() as (a, b):
         connection = dialled(b, str(a.node_id))
         mesh = mesh_of(b)
@@ -197,8 +201,12 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
         await within(asyncio.gather(*waiting))
 
 
-async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """MSG-10: Replies cannot wait for backpressure, so their limit is higher while the peer keeps reading."""
+async def test_burst_of_replies_does_not_disconnect_a_peer_that_keeps_reading(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """MSG-10: A burst of replies may exceed the backlog limit `DISCONNECT_AT`. All of them are delivered as
+    long as the peer keeps reading.
+    """
     monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")

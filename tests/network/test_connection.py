@@ -139,8 +139,10 @@ async def test_frames_of_one_iteration_are_sent_in_one_write() -> None:
     assert transport.writes == [b"01234", b"a", b"b"]
 
 
-async def test_many_bytes_are_written_before_the_end_of_the_iteration() -> None:
-    """MSG-10: Otherwise a sender that never yields would exhaust memory."""
+async def test_large_send_buffer_is_flushed_immediately() -> None:
+    """MSG-10: Once more than `HIGH_WATER` bytes are queued, they are written without waiting for the next
+    loop iteration, so a sender that never yields cannot exhaust memory.
+    """
     connection, transport, _ = connected(OUTBOUND)
     enough = [connection.out.has_queued_enough]
     connection.send(bytes(ITERATION_BYTES_MAX))
@@ -227,7 +229,7 @@ async def test_a_waiting_sender_gets_its_own_error() -> None:
     assert transport.writes[-1] == b"x"
 
 
-async def test_senders_wait_for_stall_seconds() -> None:
+async def test_senders_fail_when_the_peer_stops_reading_for_too_long() -> None:
     """MSG-10: If the peer reads nothing for `STALL_SECONDS`, waiting and later senders get an error."""
     connection, transport, _ = connected()
     clock = [100.0]
@@ -253,10 +255,9 @@ async def test_senders_wait_for_stall_seconds() -> None:
         assert not connection.is_closed
 
 
-async def test_frames_that_have_waited_are_handled_before_the_waiting_senders() -> None:
-    """Received frames go first.
-
-    Otherwise each sender would pause the connection again, and a ping would wait for all of them.
+async def test_buffered_incoming_frames_are_handled_before_blocked_senders_resume() -> None:
+    """When the write buffer drains, received frames are handled before blocked senders refill it, so that a
+    ping does not wait for all the senders.
     """
     connection, transport, owner = connected()
     connection.send(bytes(HIGH_WATER + 1))
@@ -287,7 +288,9 @@ async def test_a_peer_that_does_not_read_its_answers_is_not_read_from() -> None:
 
 
 async def test_a_node_always_reads_from_a_connection_that_it_dialed() -> None:
-    """MSG-10: Otherwise two busy nodes could wait for each other forever."""
+    """MSG-10: An outbound connection keeps reading even when its write buffer is full, so that two busy
+    nodes cannot deadlock.
+    """
     connection, transport, owner = connected(OUTBOUND)
     connection.send(bytes(2 * HIGH_WATER))
     connection.out.flush()
@@ -329,8 +332,10 @@ async def test_the_backlog_has_a_limit_even_if_the_peer_reads() -> None:
     assert transport.ended == "aborted"
 
 
-async def test_bytes_that_arrive_while_the_connection_is_held_wait_and_are_bounded() -> None:
-    """HELLO-7."""
+async def test_held_connection_buffers_a_bounded_amount_until_released() -> None:
+    """HELLO-7 Between `hold` and `release`, a connection delivers no frames, and stops reading once its
+    buffer is full.
+    """
     connection, transport, owner = connected()
     connection.hold()
     feed(connection, encode_frame(1, "a", b"\xc0"))

@@ -34,7 +34,7 @@ async def test_answers_to_frames_of_one_read_are_sent_in_one_write() -> None:
     assert transport.writes == [b"012", b"later"]
 
 
-async def test_many_answers_leave_before_the_read_is_handled() -> None:
+async def test_replies_are_flushed_periodically_while_a_large_read_is_handled() -> None:
     """Replies are flushed every `FLUSH_FRAMES` frames, so the peer need not wait for the last one."""
     connection, transport, owner = connected()
     seen: list[int] = []
@@ -64,7 +64,7 @@ async def test_a_frame_knows_whether_it_arrived_alone() -> None:
     assert alone == [True, False, False, False, False, False, False, True, False]
 
 
-async def test_a_frame_sent_at_once_takes_earlier_frames_along() -> None:
+async def test_immediate_send_flushes_earlier_queued_frames_first() -> None:
     """MSG-2: No frame overtakes another."""
     connection, transport, _ = connected(OUTBOUND)
     connection.send(b"a")
@@ -74,7 +74,7 @@ async def test_a_frame_sent_at_once_takes_earlier_frames_along() -> None:
     assert transport.writes == [b"ab"]
 
 
-async def test_a_batch_has_a_few_frames_only() -> None:
+async def test_number_of_frames_handled_per_batch_is_limited() -> None:
     """MSG-10: Batches are small, so that their replies soon reveal whether the peer is reading."""
     connection, _, owner = connected()
     ends: list[bool] = []

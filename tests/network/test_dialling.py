@@ -263,7 +263,7 @@ async def test_attempts_start_one_after_the_other_and_the_losers_are_cancelled()
     assert attempts.discarded == []
 
 
-async def test_after_a_failure_the_next_begins_at_once() -> None:
+async def test_next_connection_attempt_starts_immediately_after_a_failure() -> None:
     """A failure skips the delay (RFC 8305, section 5). If all fail, the most informative error is raised."""
     attempts = Attempts()
     race = attempts.race("a", "b", "c", delay=60.0)
@@ -274,7 +274,7 @@ async def test_after_a_failure_the_next_begins_at_once() -> None:
         await within(race)
 
 
-async def test_of_two_that_succeed_at_once_one_is_discarded() -> None:
+async def test_one_of_two_simultaneously_successful_connection_attempts_is_discarded() -> None:
     """The second result is passed to the discard callback, which closes the unused connection."""
     attempts = Attempts()
     race = attempts.race("a", "b", delay=0.01)
@@ -317,7 +317,7 @@ async def test_a_connection_that_comes_too_late_is_closed(monkeypatch: pytest.Mo
         await asyncio.sleep(0)
 
 
-async def test_the_winner_is_discarded_when_the_caller_gives_up_before_the_losers_have_ended() -> None:
+async def test_winning_connection_is_discarded_if_the_caller_is_cancelled_during_cleanup() -> None:
     """PEER-5."""
     losing = asyncio.Event()
     go_on = asyncio.Event()

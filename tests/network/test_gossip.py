@@ -69,7 +69,7 @@ async def test_malformed_addresses_in_gossip_are_ignored() -> None:
         assert await peer.ask("nobody", 1)
 
 
-async def test_a_node_that_has_gone_is_not_passed_on() -> None:
+async def test_disconnected_node_is_omitted_from_peer_lists() -> None:
     """PEER-1: A peer list omits both disconnected nodes and nodes known only from other peer lists."""
     async with client(node_id="a") as a, peer_of(a, "here") as here:
         async with peer_of(a, "gone"):

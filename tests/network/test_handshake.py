@@ -41,7 +41,7 @@ def test_members_of_a_forming_cluster_need_the_same_size() -> None:
     assert "same expected_cluster_size" in rejection.text
 
 
-def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None:
+def test_join_only_node_is_refused_until_a_cluster_has_formed() -> None:
     """HELLO-4: On both sides, the error names the node that can only join."""
     for size, mine, words in (
         (JOIN_ONLY, 3, "node them can only join an existing cluster, and node me is not in one yet"),

@@ -72,8 +72,10 @@ async def test_a_seed_that_refuses_is_dialed_again() -> None:
         await until(lambda: set(a.peers) == {"late"})
 
 
-async def test_half_a_hello_is_answered_with_hello_timeout() -> None:
-    """HELLO-3: This checks the error code, because the case D-34 checks only that the connection closes."""
+async def test_incomplete_hello_is_refused_with_hello_timeout() -> None:
+    """HELLO-3: A peer that sends only part of its hello frame is disconnected with the error HELLO_TIMEOUT.
+    Conformance case D-34 checks only the disconnection.
+    """
     async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
         peer.send(peer.hello()[:-1])
         assert await peer.refused() == "HELLO_TIMEOUT"
@@ -97,10 +99,12 @@ async def test_at_most_64_connections_wait_for_a_hello() -> None:
         await until(lambda: not routes_of(a).all())
 
 
-async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive(
+async def test_node_keeps_its_id_if_its_pong_has_the_same_timestamp_as_the_ping(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """HELLO-7: uvloop's clock counts milliseconds, so a ping and its pong can have the same timestamp."""
+    """HELLO-7: When a second process claims a connected node's id, the node is pinged. Its pong proves that
+    it is alive even if a coarse clock has not advanced since the ping.
+    """
     monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.25)
     async with client(node_id="a") as a, peer_of(a) as first, peer_of(a, greet=False) as second:
         clock = node_of(a).loop.time

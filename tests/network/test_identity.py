@@ -12,7 +12,7 @@ from tests.network.inside import routes_of
 from tests.support.peers import frame, peer_of
 
 
-async def test_a_new_process_gets_the_node_id_of_a_silent_one() -> None:
+async def test_new_process_takes_over_the_node_id_of_an_unresponsive_one() -> None:
     """HELLO-7: A restarted node need not wait for its old connection to time out.
 
     Its early frames are held until the conflict is resolved.

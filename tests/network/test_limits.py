@@ -86,7 +86,7 @@ async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() ->
 
 
 @pytest.mark.parametrize("number", [p.NUMBER_MAX, (1 << 64) - 1])
-async def test_numbers_have_their_maximum(number: int) -> None:
+async def test_timeouts_and_request_ids_are_accepted_up_to_their_maximum(number: int) -> None:
     """PAYLOAD-3: A timeout is an unsigned 63-bit integer, and a request id an unsigned 64-bit integer."""
     async with client(node_id="a") as a:
         await a.spawn(Echo, name="echo")

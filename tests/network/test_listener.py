@@ -164,7 +164,7 @@ async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
     ("limit", "most"),
     [(resource.RLIM_INFINITY, float("inf")), (64, 48), (1024, 896), (1 << 20, 917504)],
 )
-def test_connections_leave_an_eighth_of_the_descriptors(
+def test_connection_limit_reserves_an_eighth_of_the_file_descriptors(
     limit: int, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At least 16 file descriptors are always reserved for the log, snapshots and directories."""
@@ -172,7 +172,7 @@ def test_connections_leave_an_eighth_of_the_descriptors(
     assert listener_module.descriptors_for_connections() == most
 
 
-async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_closing_the_listener_cancels_its_accept_retry_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shutdown cancels the retry timer, which would otherwise use the closed socket."""
     monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.01)
 

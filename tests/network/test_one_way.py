@@ -141,8 +141,10 @@ async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -
 @pytest.mark.real_time
 @pytest.mark.extended
 @pytest.mark.needs("loopback")
-async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
-    """PEER-13: The timer of a closed connection does not affect a later connection."""
+async def test_dial_back_timer_restarts_for_each_inbound_connection() -> None:
+    """PEER-13: A node tries to dial a peer back for a limited time before it sends on the peer's own
+    connection. That timer starts again when the peer reconnects.
+    """
     port = free_port()
     async with client(node_id="a") as a:
         with black_hole("127.0.0.1", port):
@@ -158,7 +160,7 @@ async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
                 await until(lambda: routes.reverse)
 
 
-async def test_raft_changes_over_as_soon_as_the_node_can_be_dialed() -> None:
+async def test_raft_switches_to_an_outbound_connection_once_the_peer_can_be_dialed() -> None:
     """PEER-13, LEADER-7: Raft moves to the new connection and restarts replication, while actor traffic stays
     on the old one.
     """

@@ -24,7 +24,7 @@ C = Address("c", 3)
 # What counts as a refusal.
 
 
-def test_the_error_needs_a_refusal_of_every_seed() -> None:
+def test_refusal_error_is_raised_only_when_every_seed_has_refused() -> None:
     """A seed that has not answered yet may accept the node."""
     refusals = Refusals([A, B])
     assert refusals.fatal_error() is None

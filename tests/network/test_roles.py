@@ -117,7 +117,7 @@ def tick(system: DistributedActorSystem) -> None:
     node_of(system).tick()
 
 
-def test_the_table_has_every_frame_and_every_operation() -> None:
+def test_role_table_covers_every_frame_type_and_operation() -> None:
     """Every frame type and operation has an explicit role. One without a role would be for members only."""
     assert FRAMES.keys() == p.TYPE_NAMES.keys()
     for actor, (path, name) in SERVICES.items():
@@ -186,7 +186,7 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
 
 
 @pytest.mark.real_time
-async def test_a_client_reports_no_clock_disk_or_cluster(
+async def test_clock_disk_and_cluster_id_in_a_clients_peer_list_are_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ca = authority(tmp_path)
@@ -199,7 +199,7 @@ async def test_a_client_reports_no_clock_disk_or_cluster(
     assert heard[-1] == Peers(NodeId("web"), (), leaving=True)
 
 
-def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> None:
+def test_caller_has_the_role_of_its_leaf_certificate_and_the_earliest_expiry_of_its_chain() -> None:
     folder = ROOT / "conformance" / "certificates"
     own, signer = (read_pem((folder / f"{name}.pem").read_bytes())[0] for name in ("client", "expired"))
     assert (Caller.of([signer]).role, Caller.of([own, signer]).role) == (MEMBER, CLIENT)
@@ -227,7 +227,9 @@ async def test_client_cannot_bypass_role_checks(ca: Authority) -> None:
     ("role", "may_work"),
     [("", False), ("client", False), ("worker", True), ("administrator", False), ("member", True)],
 )
-async def test_only_workers_and_members_take_and_report(role: str, may_work: bool, ca: Authority) -> None:
+async def test_only_workers_and_members_may_take_jobs_and_report_results(
+    role: str, may_work: bool, ca: Authority
+) -> None:
     """JOB-1, [ACTOR-80] Every role can read the queue's status, and no role can send the queue's internal
     messages.
     """
@@ -387,9 +389,9 @@ async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority)
 
 @pytest.mark.real_time
 @pytest.mark.parametrize("role", ["client", "member"])
-async def test_only_a_member_can_call_the_data_stale(role: str, ca: Authority) -> None:
-    """HELLO-11: A node also dials its clients, and their refusal arrives before any hello, so the certificate
-    decides.
+async def test_stale_data_error_is_believed_only_from_a_member(role: str, ca: Authority) -> None:
+    """HELLO-11: A node treats its data as stale only if the STALE_DATA error comes from a peer whose
+    certificate has the member role.
     """
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -446,7 +448,7 @@ async def test_connections_close_when_trust_is_withdrawn(
 
 
 @pytest.mark.real_time
-async def test_a_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path) -> None:
+async def test_client_disconnects_from_a_member_whose_authority_is_no_longer_trusted(tmp_path: Path) -> None:
     ca = authority(tmp_path)
     other = authority(tmp_path / "other", "other")
     (trusted := tmp_path / "trusted.pem").write_bytes(ca.file.read_bytes())
@@ -462,7 +464,7 @@ async def test_a_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path)
     ("own", "signer", "text"),
     [(9, 60, "that expires in less than 9 d"), (30, 5, "whose authority expires in less than 5 d")],
 )
-async def test_the_expiry_is_in_the_log_and_in_the_status(
+async def test_upcoming_certificate_expiry_is_logged_and_shown_in_the_status(
     own: int, signer: int, text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The warning is logged once, and renewal clears it. Other authorities in the CA file are ignored."""
@@ -491,7 +493,9 @@ async def test_the_expiry_is_in_the_log_and_in_the_status(
     ("lifetime", "left", "warns"),
     [(7, 6.9, False), (7, 2, False), (7, 1.5, True), (365, 15, False), (365, 13, True)],
 )
-def test_the_warning_fits_the_lifetime(lifetime: int, left: float, warns: bool, tmp_path: Path) -> None:
+def test_certificate_expiry_warning_period_depends_on_the_certificate_lifetime(
+    lifetime: int, left: float, warns: bool, tmp_path: Path
+) -> None:
     until = NOW + left * DAY
     tls = authority(tmp_path).issue("n1", since=until - lifetime * DAY, until=until)
     certificates = Certificates(tls, lambda *_: None)

@@ -181,7 +181,7 @@ async def test_plaintext_on_a_tls_port_is_not_read(ca: Authority, monkeypatch: p
             assert not b.peers
 
 
-async def test_a_certificate_can_be_asked_to_name_the_node(ca: Authority) -> None:
+async def test_certificate_can_be_required_to_match_the_node_id(ca: Authority) -> None:
     """HELLO-9 (conformance T-06): The node id may match either the common name or a subject
     alternative name.
     """
@@ -229,7 +229,7 @@ async def test_the_name_of_the_host_can_be_checked(ca: Authority) -> None:
             assert not routes_of(b).dialed
 
 
-async def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
+async def test_unusable_tls_file_is_reported_at_startup(tmp_path: Path) -> None:
     """The node refuses to start, and the error names the unusable file."""
     ca = authority(tmp_path)
     good = ca.issue("a")
@@ -346,7 +346,7 @@ async def test_an_authority_that_is_added_is_trusted_without_a_restart(tmp_path:
         assert await presented_certificate(a, other) == der(mine)
 
 
-def test_certificates_are_read_again_only_where_they_have_changed(tmp_path: Path) -> None:
+def test_certificates_are_reloaded_only_when_their_files_change(tmp_path: Path) -> None:
     """While the files are unchanged, a new connection costs only a check of their modification times."""
     mine = authority(tmp_path).issue("a")
     lines: list[str] = []
@@ -409,7 +409,7 @@ async def presented_certificate(system: DistributedActorSystem, to: TLS) -> byte
         return found
 
 
-def test_a_connection_without_a_certificate_has_no_names() -> None:
+def test_certificate_names_are_the_common_and_dns_names_or_empty_without_a_certificate() -> None:
     """HELLO-9."""
     assert certificate_names(None) == set()
     fields: dict[str, Any] = {

@@ -32,8 +32,10 @@ async def test_an_incompatible_member_is_refused_and_the_cluster_does_not_form()
         assert new.members == ()
 
 
-async def test_a_member_whose_seed_is_incompatible_does_not_wait_for_it() -> None:
-    """PEER-16, HELLO-4: the hello is accepted, so the refusal comes later than others."""
+async def test_wait_ready_fails_if_the_seed_has_an_incompatible_log_format() -> None:
+    """PEER-16, HELLO-4: The seed's hello is accepted, but its peer list reveals an incompatible log format,
+    so `wait_ready` raises `HandshakeError`.
+    """
     async with Listener() as seed, node(seed.address, size=2, node_id="new") as new:
         ready = asyncio.create_task(new.wait_ready(BOUND))
         old = await seed.greeted("old", member=True, expected_size=2)

@@ -75,7 +75,7 @@ async def test_asks_that_were_answered_later_are_not_failed_when_the_actor_stops
     assert len(cell._deferred) <= 32
 
 
-def test_every_error_of_an_ask_says_what_kind_it_is() -> None:
+def test_ask_errors_are_both_casty_errors_and_builtin_exceptions() -> None:
     """[ACTOR-10] A caller can catch either the matching builtin exception or `CastyError`."""
     assert issubclass(AskTimeoutError, TimeoutError)
     assert issubclass(ActorStoppedError, ActorUnavailableError)

@@ -61,9 +61,11 @@ def test_closing_the_loop_under_running_actors_wakes_no_task(caplog: pytest.LogC
     assert {error.splitlines()[0] for error in errors} == {"Task was destroyed but it is pending!"}
 
 
-async def test_the_on_stop_of_a_cancelled_actor_is_like_any_other(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-23] [ACTOR-21] The cancellation is over when `on_stop` begins, so a `CancelledError` raised
-    there is a failure.
+async def test_cancelled_error_from_on_stop_of_a_cancelled_actor_is_logged_as_a_failure(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """[ACTOR-23] [ACTOR-21] An actor is canceled because it did not stop in time. A `CancelledError` that
+    its `on_stop` then raises is logged as a failure of that hook.
     """
 
     class Leaking(Noted):
@@ -130,7 +132,7 @@ async def test_an_actor_cancelled_in_on_stop_is_over_at_once() -> None:
     assert task.cancelled()
 
 
-async def test_a_parent_cancelled_while_its_children_stop_takes_them_along(notes: list[str]) -> None:
+async def test_cancelling_a_stopping_parent_also_stops_its_busy_child(notes: list[str]) -> None:
     """[ACTOR-29] [ACTOR-24] [ACTOR-23] The parent's `on_stop` still runs after those of its children."""
     system = ActorSystem()
     parent = await system.spawn(Noted, name="parent", notes=notes, label="parent")
@@ -144,7 +146,7 @@ async def test_a_parent_cancelled_while_its_children_stop_takes_them_along(notes
 
 
 @pytest.mark.real_time
-def test_a_loop_torn_down_during_a_shutdown_leaves_no_on_stop_out(notes: list[str]) -> None:
+def test_loop_teardown_during_shutdown_still_runs_every_on_stop(notes: list[str]) -> None:
     """[ACTOR-29] [ACTOR-23] Ctrl-C tears the loop down like this, possibly while parents are waiting for
     their children.
     """

@@ -153,8 +153,10 @@ async def test_a_busy_parent_hears_of_each_of_its_children(system: ActorSystem, 
     ]
 
 
-async def test_a_child_that_could_not_start_has_not_stopped(notes: list[str]) -> None:
-    """[ACTOR-16] [ACTOR-25] Otherwise a parent that replaces its stopped children would loop forever."""
+async def test_parent_is_not_notified_of_a_child_that_failed_to_start(notes: list[str]) -> None:
+    """[ACTOR-16] [ACTOR-25] `on_child_stopped` is not called for a child whose `on_start` raised, so a
+    parent that replaces stopped children does not loop forever.
+    """
 
     class Unwilling(Noted):
         async def on_start(self) -> None:

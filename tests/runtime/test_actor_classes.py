@@ -355,7 +355,7 @@ async def test_hook_that_is_not_async_is_reported(caplog: pytest.LogCaptureFixtu
     assert line.count("is not async") == 2
 
 
-async def test_a_type_error_of_the_actor_s_own_is_left_as_it_is(system: ActorSystem) -> None:
+async def test_type_error_raised_by_actor_code_is_reported_unchanged(system: ActorSystem) -> None:
     """[ACTOR-8]"""
 
     class Failing(Actor[Any]):

@@ -57,7 +57,7 @@ async def keep_busy(ref: ActorRef[Any]) -> asyncio.Event:
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failure_in_receive_stops_the_actor_and_logs_one_line(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] The line gives the cause, the message type and what was discarded, and has the actor's
     traceback.
     """
@@ -129,7 +129,7 @@ async def test_outcome_of_on_error_is_logged_in_the_same_line(
 
 
 @pytest.mark.parametrize("name", EXCEPTIONS)
-async def test_a_line_and_its_traceback_can_be_written_whatever_was_raised(
+async def test_failure_is_logged_even_if_the_exception_cannot_be_formatted(
     name: str, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     """[ACTOR-20] `logging` would silently drop the line or the traceback if it could not format the
@@ -172,7 +172,9 @@ async def test_survived_failure_is_not_logged_as_a_stop(caplog: pytest.LogCaptur
     assert stop_lines(caplog) == [("DEBUG", f"actor a stopped; {NOTHING}")]
 
 
-async def test_an_actor_that_does_not_start_says_so(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failure_in_on_start_is_logged_with_the_discarded_messages(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """[ACTOR-20] [ACTOR-16]"""
 
     class Unwilling(Gated):
@@ -267,7 +269,9 @@ async def test_asks_that_were_handled_without_a_reply_count_as_refused(
     ]
 
 
-async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.LogCaptureFixture) -> None:
+async def test_cancellation_of_an_actor_is_logged_as_a_warning(
+    notes: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
     """[ACTOR-20] [ACTOR-29] The actor did nothing wrong, but its work was interrupted, and the line says
     where.
     """
@@ -292,7 +296,9 @@ async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.L
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_fault_while_the_actor_drains_is_a_fault(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failure_while_draining_the_mailbox_is_logged_as_an_error(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """[ACTOR-20] [ACTOR-22] The failure is logged as the cause, although a stop had been requested."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
@@ -313,7 +319,7 @@ async def test_a_fault_while_the_actor_drains_is_a_fault(caplog: pytest.LogCaptu
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_failing_on_child_stopped_is_named(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stop_log_line_names_a_failing_on_child_stopped_hook(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] [ACTOR-25]"""
 
     class Parent(Noted):
@@ -332,7 +338,7 @@ async def test_a_failing_on_child_stopped_is_named(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stop_log_line_stays_a_single_line_for_any_exception(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] An exception's repr may be very long, span several lines, or raise."""
 
     class Wordy(Exception):
@@ -377,7 +383,7 @@ async def test_failure_is_logged_even_if_stopping_is_slow(
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stop_log_line_includes_the_node_id(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] The node id is needed because the logs of several nodes are often merged."""
     async with Node() as system:
         ref = await system.spawn(Noted, name="a", notes=[])

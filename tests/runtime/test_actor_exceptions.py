@@ -60,8 +60,8 @@ class Hooked(Noted):
         await self._reach("on_stop")
 
 
-async def test_an_unreadable_exception_is_an_ordinary_failure(way: str) -> None:
-    """[ACTOR-21] This exception is not in `EXCEPTIONS`, because pytest cannot display it either."""
+async def test_exception_that_cannot_be_formatted_is_an_ordinary_actor_failure(way: str) -> None:
+    """[ACTOR-21]"""
     async with ActorSystem() as system:
         with pytest.raises(ActorStartError, match=r"on_start of actor @\d+ raised .*ClosedError"):
             await system.spawn(Hooked, "on_start", lambda: do_raise(ClosedError(), way))

@@ -16,7 +16,7 @@ from tests.support import logged
 from tests.support.actors import Pause, Recorder, make_busy
 
 
-async def test_a_sender_cancelled_when_its_message_has_room_has_sent_it() -> None:
+async def test_message_is_delivered_if_its_sender_is_cancelled_after_mailbox_space_frees_up() -> None:
     """[ACTOR-5]"""
     async with ActorSystem(mailbox_size=1) as system:
         recorder = await system.spawn(Recorder)
@@ -31,7 +31,7 @@ async def test_a_sender_cancelled_when_its_message_has_room_has_sent_it() -> Non
         assert await recorder.ask("list") == ["sent"]
 
 
-async def test_a_sender_cancelled_while_the_actor_is_faster_has_sent_it() -> None:
+async def test_message_is_delivered_if_the_actor_takes_it_before_the_cancelled_sender_withdraws_it() -> None:
     """[ACTOR-5] The actor wakes first, and handles the message before the canceled sender can withdraw it."""
     async with ActorSystem(mailbox_size=1) as system:
         recorder = await system.spawn(Recorder)
@@ -46,7 +46,7 @@ async def test_a_sender_cancelled_while_the_actor_is_faster_has_sent_it() -> Non
         assert await recorder.ask("list") == ["first", "second"]
 
 
-async def test_a_cancelled_sender_that_was_being_let_in_leaves_its_room_to_the_next() -> None:
+async def test_free_mailbox_slot_passes_from_a_cancelled_sender_to_the_next() -> None:
     """[ACTOR-5] The free slot is offered to a sender that was just canceled, and must pass to the next one."""
     async with ActorSystem(mailbox_size=1) as system:
         recorder = await system.spawn(Recorder)
@@ -84,7 +84,7 @@ async def test_an_actor_never_waits_for_room_in_its_own_mailbox() -> None:
         assert await busy.ask(0) == 12
 
 
-async def test_a_held_back_sender_outlasts_messages_the_actor_sends_itself() -> None:
+async def test_blocked_senders_complete_while_the_actor_sends_messages_to_itself() -> None:
     """[ACTOR-5]"""
     async with ActorSystem(mailbox_size=1) as system:
         busy = await system.spawn(Busy)
@@ -178,7 +178,7 @@ async def test_a_full_mailbox_can_drop_its_oldest_message() -> None:
 
 
 @pytest.mark.parametrize("kind", [Refusing, Forgetful])
-async def test_a_sender_that_never_waits_does_not_stop_a_full_actor(kind: type[Recorder]) -> None:
+async def test_flooding_a_full_mailbox_does_not_starve_the_actor(kind: type[Recorder]) -> None:
     """[ACTOR-5] The actor gets to run between sends, so many of the messages are handled."""
     async with ActorSystem() as system:
         recorder = await system.spawn(kind)

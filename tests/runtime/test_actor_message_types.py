@@ -103,7 +103,7 @@ class Named(Protocol):
         ("Add | Get", (Add, Get)),
     ],
 )
-def test_a_union_is_taken_apart(annotation: Any, expected: tuple[type, ...]) -> None:
+def test_message_annotation_resolves_to_runtime_classes(annotation: Any, expected: tuple[type, ...]) -> None:
     """[ACTOR-6] Unions, aliases, generics, literals and type variables all resolve to runtime classes."""
     assert message_types(Base[annotation]) == expected
 
@@ -166,7 +166,7 @@ def test_the_message_type_is_found_through_all_bases(actor_class: Any, expected:
     assert message_types(actor_class) == expected
 
 
-async def test_a_class_made_with_arguments_is_remembered_with_them(system: ActorSystem) -> None:
+async def test_spawned_generic_actor_keeps_its_type_arguments(system: ActorSystem) -> None:
     """[ACTOR-6] The type arguments are kept even if a factory function creates the actor."""
     refs: list[Any] = [await system.spawn(BoxOf[int]), await system.spawn(lambda: BoxOf[str]())]
     cells = [system._registry.find(ref.address) for ref in refs]

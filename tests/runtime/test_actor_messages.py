@@ -85,7 +85,7 @@ async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None
         assert await keeper.ask([]) == [1]
 
 
-async def test_refs_in_copied_messages_stay_the_refs_they_are() -> None:
+async def test_copying_a_message_preserves_its_local_refs() -> None:
     """VALUE-5: A ref that is decoded in its own system becomes the local ref again."""
     async with CopyingActorSystem() as system:
         echo = await system.spawn(Echo)

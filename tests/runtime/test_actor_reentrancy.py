@@ -48,7 +48,9 @@ async def test_an_actor_may_ask_itself_from_another_task(system: ActorSystem) ->
 
 
 async def test_an_actor_that_asks_itself_while_it_starts_fails_at_once(system: ActorSystem) -> None:
-    """[ACTOR-14] Otherwise `spawn` would wait for a reply that cannot come until `spawn` has finished."""
+    """[ACTOR-14] An actor that asks itself in `on_start` gets `ReentrancyError` instead of deadlocking
+    `spawn`.
+    """
 
     class Hasty(Actor[str]):
         async def on_start(self) -> None:

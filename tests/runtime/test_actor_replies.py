@@ -62,10 +62,9 @@ async def test_a_reply_without_an_ask_does_nothing(system: ActorSystem) -> None:
     assert system.late_reply_count == 0
 
 
-async def test_a_reply_finds_its_own_asker_however_late_it_comes(system: ActorSystem) -> None:
-    """[ACTOR-12] [ACTOR-8] Each message has its own context.
-
-    With a shared one, both replies would go to the last caller.
+async def test_deferred_reply_reaches_the_caller_that_asked(system: ActorSystem) -> None:
+    """[ACTOR-12] [ACTOR-8] Each message has its own context, so two deferred replies each reach their own
+    caller.
     """
     server, ref = await spawn_server(system)
     first = await until_it_waits(ref.ask(Keep()))

@@ -66,7 +66,9 @@ async def test_ctx_stop_works_in_on_start_and_from_elsewhere(notes: list[str]) -
     assert notes == ["first starts", "first stops", "second starts", "second stops"]
 
 
-async def test_stop_cancels_what_takes_too_long(notes: list[str], caplog: pytest.LogCaptureFixture) -> None:
+async def test_stop_cancels_an_actor_that_exceeds_the_timeout(
+    notes: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
     """[ACTOR-22] Queued messages become dead letters, and `on_stop` still runs."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=notes)
@@ -79,7 +81,7 @@ async def test_stop_cancels_what_takes_too_long(notes: list[str], caplog: pytest
     assert "actor a did not stop within 0.001 s and will be cancelled" in logged(caplog)
 
 
-async def test_stopping_twice_is_stopping_once(notes: list[str]) -> None:
+async def test_stopping_an_actor_is_idempotent(notes: list[str]) -> None:
     """[ACTOR-22]"""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, notes=notes)
@@ -134,7 +136,7 @@ async def test_an_on_stop_that_takes_too_long_is_cancelled(
     assert logged(caplog) == [f"actor a stopped: {what} in on_stop; messages discarded: 0, asks refused: 0"]
 
 
-def test_on_stop_may_take_five_seconds() -> None:
+def test_default_stop_timeout_is_five_seconds() -> None:
     """[ACTOR-23]"""
     assert Actor.stop_timeout == 5.0
 

@@ -73,7 +73,7 @@ async def test_members_get_messages_round_robin(system: ActorSystem) -> None:
     assert workers.next() != workers.next()
 
 
-async def test_a_key_moves_only_with_its_member(system: ActorSystem) -> None:
+async def test_routing_key_is_reassigned_only_when_its_group_member_leaves(system: ActorSystem) -> None:
     """[ACTOR-55] Keys are spread evenly, and only those of a departing member are reassigned."""
     workers = system.group("workers")
     with pytest.raises(ActorNotFoundError, match="has no members"):
@@ -97,8 +97,8 @@ async def test_a_key_has_the_same_member_in_every_process(system: ActorSystem) -
 
 
 @for_each("key", [None, 1.5, ("a",)])
-async def test_other_keys_are_refused(key: Any) -> None:
-    """[ACTOR-55] Other types have no encoding that is the same in every process."""
+async def test_routing_keys_of_unsupported_types_are_refused(key: Any) -> None:
+    """[ACTOR-55] A routing key is refused if its type has no encoding that is the same in every process."""
     async with ActorSystem() as system:
         with pytest.raises(TypeError, match="a routing key must be a str, bytes or an int, not"):
             system.group("workers").by_key(key)
@@ -116,7 +116,7 @@ async def test_all_members_get_a_message() -> None:
             await probe.expect("hello")
 
 
-async def test_a_program_waits_for_members() -> None:
+async def test_caller_can_wait_until_a_group_has_enough_members() -> None:
     """[ACTOR-55] The wait ends when there are enough members, on timeout, or at shutdown."""
     async with ActorSystem() as system:
         workers = system.group("workers")

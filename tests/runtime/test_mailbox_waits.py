@@ -35,8 +35,12 @@ class Stepper(Actor[int]):
 
 @seeds(5)
 @pytest.mark.parametrize("when_full", ["wait", "refuse", "drop_oldest"])
-async def test_a_mailbox_behaves_like_a_list(when_full: WhenFull, seed: int) -> None:
-    """[ACTOR-5] A sender waits while its message is behind the first `size`. A canceled call frees its slot."""
+async def test_bounded_mailbox_matches_a_list_model_under_random_operations(
+    when_full: WhenFull, seed: int
+) -> None:
+    """[ACTOR-5] Random sends, asks and cancellations give the same order and the same blocked callers as a
+    plain list with the mailbox's size limit and overflow policy.
+    """
     rng = Random(seed)
     size = rng.randint(1, 4)
 
@@ -162,7 +166,9 @@ WAITS: dict[str, Wait] = {
 
 @pytest.mark.parametrize("delay", [0, 2], ids=["the sender waits first", "the receiver waits first"])
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS.keys())
-async def test_a_sender_does_not_wait_for_an_actor_that_waits_for_it(wait: Wait, delay: float) -> None:
+async def test_full_mailbox_does_not_block_a_child_that_its_parent_is_waiting_for(
+    wait: Wait, delay: float
+) -> None:
     """[ACTOR-5]"""
 
     async def work(ctx: Context[Any]) -> None:
@@ -180,8 +186,12 @@ async def test_a_sender_does_not_wait_for_an_actor_that_waits_for_it(wait: Wait,
 
 
 @pytest.mark.parametrize("delay", [0, 2])
-async def test_a_child_greets_its_parent_at_its_start(delay: float, caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-5] The parent is waiting in `spawn`, so it cannot empty its mailbox."""
+async def test_starting_child_can_overfill_its_parents_mailbox_without_deadlock(
+    delay: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-5] A parent that waits in `spawn` cannot empty its mailbox. The messages from the child's
+    `on_start` are admitted anyway, and the cycle is logged.
+    """
 
     class Parent(Recorder):
         async def on_start(self) -> None:

@@ -148,7 +148,7 @@ async def test_a_start_that_fails_is_tried_again(system: ActorSystem) -> None:
         await system.spawn(Server, log=[], starts=[False], supervision=AT_ONCE)
 
 
-async def test_everything_of_the_old_object_ends_with_it(system: ActorSystem) -> None:
+async def test_restart_discards_the_children_timers_and_asks_of_the_old_instance(system: ActorSystem) -> None:
     """[ACTOR-46] A restart stops the actor's children, cancels its timers and fails its unanswered asks."""
     log: list[str] = []
     server = await system.spawn(Server, log=log, supervision=AT_ONCE)
@@ -268,7 +268,7 @@ async def test_the_failure_of_another_actor_is_not_a_reason_to_stop(system: Acto
 
 
 @pytest.mark.parametrize("wrong", [Restart, "restart", 1])
-async def test_another_strategy_is_an_error(wrong: Any) -> None:
+async def test_invalid_supervision_strategy_or_restart_option_is_rejected(wrong: Any) -> None:
     """[ACTOR-37]."""
     with pytest.raises(TypeError, match=r"must be Restart\(\), Resume\(\), Stop\(\) or Escalate\(\)"):
         ActorSystem(supervision=wrong)
@@ -346,7 +346,7 @@ async def test_a_restart_cancels_a_child_that_waits_for_its_parent(caplog: pytes
 
 @pytest.mark.parametrize("size", [None, 2])
 @pytest.mark.usefixtures("failing_actors")
-async def test_no_tick_of_the_old_object_reaches_the_new_one(
+async def test_timers_of_the_old_instance_do_not_fire_after_a_restart(
     notes: list[str], size: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-28] [ACTOR-23] Queued ticks and timers set in `on_stop` are both dropped, and the failure of

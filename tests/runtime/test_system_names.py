@@ -44,7 +44,7 @@ def spawn(name: str) -> Callable[[Context[Any]], Coroutine[Any, Any, Any]]:
     return spawn
 
 
-async def test_a_name_is_given_once() -> None:
+async def test_actor_name_must_be_unique() -> None:
     """[ACTOR-30]"""
     async with ActorSystem() as system:
         first = await system.spawn(Echo, name="a")
@@ -102,7 +102,7 @@ async def test_an_invalid_name_is_refused(system: ActorSystem, name: str, text: 
         await system.spawn(Echo, name=name)
 
 
-def test_the_limit_is_that_of_the_wire() -> None:
+def test_actor_name_length_limit_equals_the_protocol_limit() -> None:
     """[ACTOR-31] An actor whose name exceeded the protocol's limit could not be reached from another node."""
     assert NAME_BYTES_MAX == _protocol.NAME_BYTES_MAX
 
@@ -130,7 +130,7 @@ async def test_lookup_finds_an_actor_by_name(system: ActorSystem) -> None:
         await system.lookup("a")
 
 
-async def test_lookup_with_a_class_wants_just_that_class(system: ActorSystem) -> None:
+async def test_lookup_with_a_class_requires_the_exact_actor_class(system: ActorSystem) -> None:
     """[ACTOR-32]"""
     await system.spawn(Special, name="a")
     await system.lookup("a", Special)
@@ -140,7 +140,7 @@ async def test_lookup_with_a_class_wants_just_that_class(system: ActorSystem) ->
             await system.lookup("a", wrong)
 
 
-def test_the_class_of_a_script_is_another_one_where_it_is_imported() -> None:
+def test_class_mismatch_with_a_main_module_class_suggests_python_m() -> None:
     """ACTOR-32: The error explains how to run the script so that its classes get importable names."""
     with pytest.raises(TypeError, match="start it with `python -m MODULE`"):
         check_class("a", Special, "__main__:Special")
@@ -162,7 +162,7 @@ async def test_refs_to_one_actor_are_equal() -> None:
         assert (ref.node_id, repr(ref)) == (None, "<ActorRef a>")
 
 
-async def test_a_ref_on_a_node_says_so() -> None:
+async def test_ref_exposes_its_node_id_and_shows_it_in_its_repr() -> None:
     """[ACTOR-33]"""
     async with Node() as system, Node() as twin:
         ref = await system.spawn(Echo, name="a")
@@ -191,7 +191,7 @@ class FakeRemoteRef(ActorRef[Any]):
         raise NotImplementedError
 
 
-async def test_a_ref_of_another_kind_is_equal_too() -> None:
+async def test_local_and_remote_refs_to_the_same_actor_are_equal() -> None:
     """[ACTOR-33] Refs are compared only by node id and address."""
     async with Node() as system:
         ref = await system.spawn(Echo, name="a")
@@ -229,7 +229,7 @@ async def test_a_ref_reaches_the_next_holder_of_its_name(system: ActorSystem) ->
         await system.lookup("a")
 
 
-async def test_a_ref_without_a_name_reaches_one_actor_only(system: ActorSystem) -> None:
+async def test_ref_to_a_stopped_anonymous_actor_does_not_reach_a_new_actor(system: ActorSystem) -> None:
     """[ACTOR-33]"""
     ref = await system.spawn(Echo)
     await system.stop(ref)

@@ -107,7 +107,7 @@ async def test_stopping_actor_is_treated_as_stopped() -> None:
         await stopping
 
 
-async def test_an_asker_that_is_gone_is_spared_the_answer() -> None:
+async def test_caller_that_has_given_up_gets_no_reply() -> None:
     """[ACTOR-13] [ACTOR-11] The message is skipped or, if it has already been handled, its reply is dropped
     and counted.
     """
@@ -127,7 +127,7 @@ async def test_an_asker_that_is_gone_is_spared_the_answer() -> None:
         assert not asker.outcome.done()
 
 
-async def test_an_asker_that_is_gone_is_not_refused_either() -> None:
+async def test_caller_that_has_given_up_gets_no_error() -> None:
     """[ACTOR-13] A caller that has given up does not get a second outcome."""
     async with Node() as system:
         gone = Asker()
@@ -149,7 +149,7 @@ async def test_failures_name_the_node_they_happened_on() -> None:
             await failing.ask(1)
 
 
-def test_distributed_makes_a_system_of_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_distributed_factory_creates_a_distributed_actor_system(monkeypatch: pytest.MonkeyPatch) -> None:
     """`ActorSystem.distributed` passes its arguments and options on to `DistributedActorSystem`."""
 
     def distributed_system(*args: Any, **options: Any) -> Any:

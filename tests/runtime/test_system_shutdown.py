@@ -33,8 +33,10 @@ class Worker(Actor[Any]):
                 self.notes.append(f"{self.label} handles {msg}")
 
 
-async def test_leaving_the_block_drains_and_stops_the_actors_the_youngest_first(notes: list[str]) -> None:
-    """[ACTOR-26] An actor thus outlives the actors that were given its ref when they were spawned."""
+async def test_shutdown_drains_and_stops_actors_in_reverse_spawn_order(notes: list[str]) -> None:
+    """[ACTOR-26] Actors stop in reverse spawn order, so each outlives the actors that were given its ref at
+    spawn.
+    """
     async with ActorSystem() as system:
         older = await system.spawn(Worker, notes=notes, label="older")
         younger = await system.spawn(Worker, notes=notes, label="younger")
@@ -46,7 +48,7 @@ async def test_leaving_the_block_drains_and_stops_the_actors_the_youngest_first(
     assert notes == ["younger stops", "older handles work", "older stops"]
 
 
-def test_an_exception_in_the_block_stops_the_actors_too(notes: list[str]) -> None:
+def test_exception_in_the_system_context_manager_stops_the_actors(notes: list[str]) -> None:
     """[ACTOR-26]"""
 
     async def main() -> None:
@@ -59,7 +61,7 @@ def test_an_exception_in_the_block_stops_the_actors_too(notes: list[str]) -> Non
     assert notes == ["worker stops"]
 
 
-async def test_a_cancelled_block_stops_the_actors_too(notes: list[str]) -> None:
+async def test_cancellation_in_the_system_context_manager_stops_the_actors(notes: list[str]) -> None:
     """[ACTOR-26]"""
 
     async def block() -> None:
@@ -134,7 +136,7 @@ async def test_no_top_level_actor_is_spawned_while_the_system_shuts_down() -> No
     assert [type(error) for error in outcomes] == [SystemStoppedError]
 
 
-async def test_shutting_down_twice_is_shutting_down_once(notes: list[str]) -> None:
+async def test_shutdown_is_idempotent(notes: list[str]) -> None:
     """[ACTOR-26] Both calls return once the shutdown is complete."""
     system = ActorSystem()
     await system.spawn(Worker, notes=notes)
@@ -144,7 +146,7 @@ async def test_shutting_down_twice_is_shutting_down_once(notes: list[str]) -> No
     assert notes == ["worker stops"]
 
 
-def test_a_system_that_was_never_used_shuts_down_too() -> None:
+def test_unused_system_can_be_shut_down() -> None:
     """[ACTOR-26]"""
     run(ActorSystem().shutdown())
 
@@ -234,11 +236,8 @@ def test_the_phases_of_a_shutdown_come_in_order_whatever_fails() -> None:
     assert phases == ["refuse", "announce", "stop", "worker stops", "disconnect"]
 
 
-async def test_a_hundred_thousand_idle_actors_stop_in_no_time(system: ActorSystem) -> None:
-    """[ACTOR-26] [ACTOR-15] Stopping an idle actor needs no task.
-
-    Ten thousand actors are enough to show that.
-    """
+async def test_shutdown_stops_idle_actors_without_a_task_for_each(system: ActorSystem) -> None:
+    """[ACTOR-26] [ACTOR-15]"""
 
     class Idle(Actor[Any]):
         async def receive(self, msg: Any, ctx: Context[Any]) -> None: ...

@@ -94,8 +94,8 @@ async def test_only_the_named_context_variables_propagate() -> None:
         assert await ask_with_context(relay, "x", request_id="r1", tenant="t") == ("spawner", "t")
 
 
-async def test_a_sender_without_a_value_does_not_give_that_of_the_spawner() -> None:
-    """[ACTOR-48] The value from the previous message does not leak either."""
+async def test_unset_context_variable_is_not_inherited_from_the_spawner_or_the_previous_message() -> None:
+    """[ACTOR-48]"""
     async with ActorSystem(context=[request_id]) as system:
         relay = await asyncio.create_task(system.spawn(Relay), context=context_with(request_id="spawn"))
         assert await ask_with_context(relay, "x") == ("unset", "none")
@@ -104,10 +104,10 @@ async def test_a_sender_without_a_value_does_not_give_that_of_the_spawner() -> N
         assert (await relay.ask("notes"))[0] == ("on_start", ("spawn", "none"))
 
 
-async def test_a_failure_and_a_timer_belong_to_the_request_that_caused_them(
+async def test_failures_and_timers_keep_the_context_variables_of_the_causing_message(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """[ACTOR-48] Log lines about a failure can therefore include the request id."""
+    """[ACTOR-48]"""
 
     class Filter(logging.Filter):
         def filter(self, record: logging.LogRecord) -> bool:
@@ -184,7 +184,7 @@ async def test_a_restarted_actor_still_gets_the_variables() -> None:
         assert await ask_with_context(relay, "x") == ("unset", "none")
 
 
-async def test_a_receive_that_is_not_async_is_explained_as_without_tracing() -> None:
+async def test_non_async_receive_is_reported_when_context_propagation_is_enabled() -> None:
     """[ACTOR-18]"""
 
     class Sync(Actor[str]):

@@ -74,7 +74,7 @@ async def test_restart_is_not_a_termination(system: ActorSystem) -> None:
     assert (await within(end)).reason == "stopped"
 
 
-async def test_an_actor_that_no_longer_watches_learns_nothing(system: ActorSystem) -> None:
+async def test_no_termination_event_is_delivered_after_a_watch_has_ended(system: ActorSystem) -> None:
     """[ACTOR-47] No event arrives even if the watched actor has just stopped, or if the watcher itself has
     stopped.
     """
@@ -120,7 +120,7 @@ async def test_an_actor_on_another_node_is_watched_like_one_here() -> None:
         assert (await within(a.ref("x", node="nowhere").terminated())).reason == "unreachable"
 
 
-async def test_a_shutdown_ends_actors_for_sure() -> None:
+async def test_graceful_shutdown_reports_watched_actors_as_stopped() -> None:
     """[ACTOR-47], WATCH-1: After a graceful shutdown, remote watchers get the reason "stopped" rather than
     "unreachable".
     """
@@ -157,9 +157,11 @@ async def test_a_watcher_learns_that_a_node_is_gone() -> None:
 
 @seeds(10)
 @pytest.mark.parametrize("is_remote", [False, True])
-async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int) -> None:
-    """[ACTOR-47], WATCH-1: The watcher is busy throughout, so the events of earlier actors with that name are
-    still queued.
+async def test_successive_actors_with_one_name_each_report_their_termination(
+    is_remote: bool, seed: int
+) -> None:
+    """[ACTOR-47], WATCH-1: Actors with the same name are spawned, watched and made to fail in turn while
+    the watcher is busy. The watcher then gets one event for each watched actor, in order.
     """
 
     class Busy(Noted):

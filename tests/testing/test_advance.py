@@ -66,8 +66,10 @@ def setup(system: DistributedActorSystem) -> None:
 
 
 @pytest.mark.extended
-async def test_days_pass_in_order_and_in_few_virtual_seconds(cluster: Cluster) -> None:
-    """A job fails for two hours, takes a while, and starts a timer. The leader changes halfway."""
+async def test_advancing_the_clock_by_days_runs_timers_and_job_retries_in_order(cluster: Cluster) -> None:
+    """`Cluster.advance` skips three days in under 300 virtual seconds. Hourly timers and a retried job run
+    on schedule, although the leader is killed halfway.
+    """
     diary = (await cluster.start(3, setup)).ref("diary", Diary)
     begin = cluster.now
 
@@ -92,7 +94,7 @@ async def test_days_pass_in_order_and_in_few_virtual_seconds(cluster: Cluster) -
 
 
 @pytest.mark.extended
-async def test_a_timer_follows_the_calendar(cluster: Cluster) -> None:
+async def test_timer_set_for_a_datetime_fires_at_that_time(cluster: Cluster) -> None:
     """[ACTOR-84] A timer never fires early, and one set for a time in the past fires immediately."""
     cluster.worker(Call, lambda job, ctx: "fake")
     diary = (await cluster.start(3, setup)).ref("diary", Diary)

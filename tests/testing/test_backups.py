@@ -125,7 +125,9 @@ def unsavable(stored: dict[str, Any]) -> dict[str, Any]:
         version("left holds me", migrate=renaming("free", "left")),
     ],
 )
-def test_a_version_that_reads_everything_passes(backup: Path, setup: Setup) -> None:
+def test_check_backup_passes_and_returns_counts_for_a_compatible_application(
+    backup: Path, setup: Setup
+) -> None:
     assert check_backup(backup, setup) == {"actors": 6, "jobs": 0} | dict.fromkeys(
         ("timers", "waiting messages", "dead letters", "idempotency keys"), 5
     )
@@ -149,7 +151,7 @@ def test_a_version_that_reads_everything_passes(backup: Path, setup: Setup) -> N
         (version(notes="words"), ["dead letters", "timers", "waiting messages"], "has no field 'text'"),
     ],
 )
-def test_the_summary_counts_what_cannot_be_read(
+def test_check_backup_reports_how_many_records_are_unreadable(
     backup: Path, setup: Setup, failed: list[str], why: str
 ) -> None:
     with pytest.raises(AssertionError, match=why) as raised:
@@ -159,7 +161,7 @@ def test_the_summary_counts_what_cannot_be_read(
     assert counts == [f"5 of 5 {kind} cannot be read" for kind in failed]
 
 
-def test_each_stored_name_must_be_declared_or_retired(backup: Path) -> None:
+def test_check_backup_requires_each_stored_actor_type_to_be_declared_or_retired(backup: Path) -> None:
     async def retire(system: DistributedActorSystem) -> None:
         system.retire("event")
         system.retire("fair")
@@ -219,7 +221,7 @@ def backup_of_jobs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.extended
-def test_jobs_and_idempotency_keys_are_counted(
+def test_backup_checks_count_jobs_and_idempotency_keys(
     backup_of_jobs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     counts = check_backup(backup_of_jobs, shop()[0])
@@ -243,14 +245,16 @@ def test_jobs_and_idempotency_keys_are_counted(
     ],
     ids=["field", "base", "result", "class"],
 )
-def test_a_job_that_cannot_end_is_reported(backup_of_jobs: Path, setup: Setup, why: str) -> None:
+def test_check_backup_reports_jobs_that_the_application_cannot_read(
+    backup_of_jobs: Path, setup: Setup, why: str
+) -> None:
     with pytest.raises(AssertionError, match=why) as raised:
         check_backup(backup_of_jobs, setup)
     assert "'Charge': 3 of 3 jobs cannot be read" in str(raised.value)
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_a_retired_name_leaves_only_its_jobs(cluster: Cluster) -> None:
+async def test_retiring_an_actor_type_deletes_its_records_but_keeps_its_jobs(cluster: Cluster) -> None:
     await start_shop(cluster, [lambda system: system.retire("order")])
     data = store_of(cluster.systems["n1"]).data
     assert {key[:1] for key, _ in data.items(b"", b"\xff") if key[1:].startswith(b"order")} == set(
@@ -263,7 +267,7 @@ async def test_a_retired_name_leaves_only_its_jobs(cluster: Cluster) -> None:
     assert data.count(b"a$jobs/Charge") == 1
 
 
-async def test_an_idempotency_key_lasts_its_time_after_its_name_was_retired(cluster: Cluster) -> None:
+async def test_idempotency_key_reused_after_retirement_gets_its_full_lifetime(cluster: Cluster) -> None:
     """A key that is reused after its actor type was retired does not expire with the earlier use."""
 
     class Tickets(ReplicatedActor[str]):
@@ -303,7 +307,7 @@ class Archive(ReplicatedActor[int]):
 
 
 @pytest.mark.extended
-def test_a_backup_is_checked_without_loading_it(tmp_path: Path) -> None:
+def test_checking_a_backup_does_not_load_the_whole_file_into_memory(tmp_path: Path) -> None:
     """ACTOR-104."""
     file = tmp_path / "backup"
 

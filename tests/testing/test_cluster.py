@@ -51,8 +51,7 @@ async def prepare(system: DistributedActorSystem) -> None:
 
 
 @pytest.mark.extended
-async def test_a_leader_is_killed_and_comes_back(cluster: Cluster) -> None:
-    """The `cluster` fixture is provided by Casty's pytest plugin."""
+async def test_replicated_state_survives_killing_and_restarting_the_leader(cluster: Cluster) -> None:
     system = await cluster.start(3, prepare)
     assert await system.ref("total").ask(1) == 1
     first = await cluster.leader()
@@ -103,7 +102,7 @@ async def test_a_client_follows_the_leader(cluster: Cluster) -> None:
     assert client.leader_id == await cluster.leader()
 
 
-async def test_a_call_on_a_node_has_its_result_or_its_error(cluster: Cluster) -> None:
+async def test_run_on_returns_the_result_or_raises_the_error_of_the_call(cluster: Cluster) -> None:
     await cluster.start(1, prepare)
     assert await cluster.run_on("n1", lambda node: node.create_snapshot()) is True
     with pytest.raises(ValueError, match="there is no node 'n2'; the nodes are n1"):
@@ -142,7 +141,7 @@ async def test_calls_on_a_node_do_not_share_context_variables(cluster: Cluster) 
     assert (first, second) == ((0, 1), 2)
 
 
-async def test_the_node_of_the_test_has_the_options_that_all_must_share(cluster: Cluster) -> None:
+async def test_system_returned_by_start_shares_the_cluster_name_and_context_options(cluster: Cluster) -> None:
     class Reader(Actor[str]):
         async def receive(self, msg: str, ctx: Context[str]) -> None:
             ctx.reply(request.get())
@@ -236,8 +235,10 @@ def test_same_seed_gives_the_same_history() -> None:
     assert first == second != ""
 
 
-async def test_a_kill_ends_the_code_in_an_async_generator_at_once(cluster: Cluster) -> None:
-    """Otherwise the generator would be closed by the garbage collector, at a time that no seed reproduces."""
+async def test_killing_a_node_immediately_unwinds_its_async_generators(cluster: Cluster) -> None:
+    """Killing a node runs the `finally` blocks of its running async generators. Leaving them to the garbage
+    collector would make runs irreproducible.
+    """
     ended: list[str] = []
 
     async def wait() -> None:

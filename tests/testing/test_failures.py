@@ -123,13 +123,13 @@ async def test_a_timeout_in_an_ordinary_actor_is_not_reported(virtual_time: None
 
 
 @pytest.mark.parametrize("error", [ValueError("typo"), KeyError("other")], ids=repr)
-def test_an_expectation_does_not_hide_other_failures(error: Exception) -> None:
+def test_expect_failure_does_not_hide_other_failures(error: Exception) -> None:
     with pytest.raises(AssertionError) as raised, expect_failure(KeyError, match="typo"):
         run(partial(send_local, error))
     assert raised.value.__cause__ is error
 
 
-def test_an_expectation_ends_with_its_block() -> None:
+def test_expect_failure_applies_only_inside_its_block() -> None:
     async def main() -> None:
         with expect_failure(KeyError):
             await send_local(KeyError("first"))

@@ -106,7 +106,7 @@ async def use_all(system: DistributedActorSystem, random: Random) -> None:
 @pytest.mark.slow
 @seeds(4)
 @pytest.mark.usefixtures("failing_actors")
-def test_replicated_actors_and_a_callback_survive(seed: int) -> None:
+def test_correct_application_passes_run_with_faults(seed: int) -> None:
     async def check(system: DistributedActorSystem) -> None:
         assert await system.ref("account/a").ask(Sum()) > 0
 
@@ -114,7 +114,7 @@ def test_replicated_actors_and_a_callback_survive(seed: int) -> None:
 
 
 @pytest.mark.extended
-def test_members_with_different_states_are_found() -> None:
+def test_run_with_faults_detects_diverging_member_states() -> None:
     """The faulty callback uses a counter that all members in this process share, so their states diverge."""
     counter = itertools.count()
 
@@ -178,7 +178,7 @@ BUGS: list[tuple[str, object, Operation, str]] = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("place", "bug", "operation", "guarantee"), BUGS)
 @pytest.mark.usefixtures("failing_actors")
-def test_a_bug_of_the_library_is_found(
+def test_run_with_faults_detects_an_injected_library_bug(
     monkeypatch: pytest.MonkeyPatch, place: str, bug: object, operation: Operation, guarantee: str
 ) -> None:
     monkeypatch.setattr(f"casty.{place}", bug)
@@ -186,7 +186,7 @@ def test_a_bug_of_the_library_is_found(
         run_with_faults(prepare, operation, seeds=range(20), seconds=5)
 
 
-def test_the_failure_of_an_actor_is_not_taken_for_a_fault() -> None:
+def test_run_with_faults_propagates_an_actor_failure() -> None:
     with pytest.raises(ActorFailedError, match="no debts"):
         run_with_faults(prepare, lambda system, random: system.ref("account/a").ask(-1), seeds=[1], seconds=1)
 

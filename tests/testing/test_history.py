@@ -6,7 +6,7 @@ from casty import CommitUncertainError, NotExecutedError
 from casty.testing.history import History
 
 
-def test_a_command_that_overtakes_is_found() -> None:
+def test_history_detects_calls_of_one_client_applied_out_of_order() -> None:
     history = History()
     first, second, other = history.begin("n1", "a"), history.begin("n1", "b"), history.begin("n2", "c")
     history.apply(other, 5, "n1")
@@ -16,7 +16,7 @@ def test_a_command_that_overtakes_is_found() -> None:
     assert history.violation == "the calls of a client keep their order: call 0 (a) is applied after call 1 (b)"
 
 
-def test_an_effect_after_the_refusal_is_found() -> None:
+def test_history_detects_a_refused_call_that_is_applied() -> None:
     history = History()
     uncertain, refused = history.begin("n1", "a"), history.begin("n1", "b")
     history.end(uncertain, CommitUncertainError())
@@ -27,7 +27,7 @@ def test_an_effect_after_the_refusal_is_found() -> None:
     assert str(history.violation).startswith("a refused call has no effect")
 
 
-def test_a_restore_takes_effects_back_but_a_late_answer_stays_true() -> None:
+def test_history_allows_a_late_reply_to_a_call_that_a_restore_rolled_back() -> None:
     history = History()
     saved, lost, new = (history.begin("n1", text) for text in "abc")
     history.apply(saved, 5, "n1")

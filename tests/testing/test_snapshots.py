@@ -24,17 +24,19 @@ FORMATS: dict[str, Callable[[dict[str, int]], bytes]] = {
 
 
 @pytest.mark.parametrize("encode", FORMATS.values(), ids=FORMATS)
-def test_only_the_order_does_not_count(encode: Callable[[dict[str, int]], bytes]) -> None:
+def test_snapshot_comparison_ignores_key_order_but_not_values(
+    encode: Callable[[dict[str, int]], bytes],
+) -> None:
     assert are_equal(encode({"a": 1, "b": 2}), encode({"b": 2, "a": 1}))
     assert not are_equal(encode({"a": 1, "b": 2}), encode({"a": 2, "b": 1}))
 
 
-def test_an_unknown_format_must_have_the_same_bytes_in_some_order() -> None:
+def test_snapshots_of_unknown_format_are_equal_if_their_bytes_are_a_permutation() -> None:
     assert are_equal(b"a=1\nb=2\n", b"b=2\na=1\n")
     assert not are_equal(b"a=1\nb=2\n", b"a=1\nb=3\n")
 
 
-def test_a_state_that_contains_itself_counts_as_equal() -> None:
+def test_snapshot_comparison_treats_self_referential_states_as_equal() -> None:
     one: list[object] = [1, 2]
     one.append(one)
     assert are_equal(pickle.dumps(one), pickle.dumps(one[::-1]))

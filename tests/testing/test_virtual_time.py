@@ -52,7 +52,7 @@ def test_an_hour_takes_no_time() -> None:
     assert time.monotonic() - began < 60
 
 
-def test_a_deadlock_is_reported_at_once_with_what_waits() -> None:
+def test_deadlock_is_reported_with_the_waiting_tasks() -> None:
     async def wait_for_each_other() -> None:
         await asyncio.Event().wait()
 
@@ -122,7 +122,7 @@ def test_another_thread_is_refused() -> None:
     assert errors == ["virtual time does not wait for the thread 'mine': use asyncio.to_thread()"]
 
 
-def test_a_thread_that_waits_for_the_loop_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_thread_that_stalls_virtual_time_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     event = threading.Event()
 
     async def main() -> None:
@@ -182,7 +182,7 @@ async def test_run_needs_no_running_loop() -> None:
         run(lambda: asyncio.sleep(0))
 
 
-async def test_a_probe_watches(virtual_time: None) -> None:
+async def test_probe_asserts_termination_and_absence_of_messages(virtual_time: None) -> None:
     async with ActorSystem() as system:
         probe = Probe[str]()
         ref = await system.spawn(lambda: probe)
