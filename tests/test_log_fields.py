@@ -96,7 +96,9 @@ async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixtu
 
 
 @pytest.mark.usefixtures("failing_actors")
-async def test_the_format_of_the_page_fits_all_records(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_log_format_from_the_tracing_guide_works_for_casty_and_application_records(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     handler = namespace(blocks((DOCS / "operations" / "tracing.md").read_text())["fields"][0])["handler"]
     try:
         logging.getLogger("shop").warning("sold out")
@@ -132,7 +134,9 @@ async def fail_twice(cluster: Cluster) -> None:
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("root")
-async def test_the_fields_of_the_application_stay(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_log_record_fields_set_by_the_application_are_not_overwritten(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     old = logging.getLogRecordFactory()
 
     def factory(*arguments: Any, **keywords: Any) -> logging.LogRecord:

@@ -133,8 +133,10 @@ async def work(system: DistributedActorSystem) -> None:
 
 
 def payment(start: str) -> list[str]:
-    """Return the span paths expected for a `Pay` to another account: the nested ask, the job, and
-    its `Done`.
+    """Return the trace paths expected for one payment, where `start` is the path of the send or ask that
+    began it.
+
+    There is one path each for the nested ask, the `Receipt` job, and the job's `Done` message.
     """
     process = "process account/{key}"
     first = f"{start} account/{{key}} > {process}"
@@ -148,7 +150,9 @@ def payment(start: str) -> list[str]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
-async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces: Traces, caller: str) -> None:
+async def test_one_trace_covers_all_asks_sends_and_jobs_of_a_request(
+    cluster: Cluster, traces: Traces, caller: str
+) -> None:
     """Each step has one span, although three members apply it and one replays it."""
     await cluster.start(3, setup, interceptor=traces.spans)
     leader = await cluster.leader()
@@ -188,7 +192,9 @@ async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces:
 
 
 @pytest.mark.extended
-async def test_each_attempt_continues_the_trace_under_the_next_leader(cluster: Cluster, traces: Traces) -> None:
+async def test_each_job_attempt_continues_the_trace_under_the_next_leader(
+    cluster: Cluster, traces: Traces
+) -> None:
     await cluster.start(3, setup, interceptor=traces.spans)
     async with cluster.connect(interceptor=traces.spans) as client:
         await client.ref("account/1", Account).ask(Pay("account/flaky"))
@@ -206,7 +212,7 @@ async def test_each_attempt_continues_the_trace_under_the_next_leader(cluster: C
 
 
 @pytest.mark.extended
-async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, traces: Traces) -> None:
+async def test_members_with_and_without_tracing_have_identical_state(cluster: Cluster, traces: Traces) -> None:
     """A member without `Spans` stores the trace contexts of jobs too, so all replicas stay identical."""
     await cluster.start(3, setup, interceptor=traces.spans)
     async with cluster.connect(interceptor=traces.spans) as client:
@@ -242,7 +248,9 @@ def test_a_call_may_be_destroyed_in_another_context(traces: Traces) -> None:
 
 
 @pytest.mark.parametrize("sent", [7, {"traceparent": 7, 7: ""}, {"traceparent": "00-wrong", "baggage": [1]}])
-async def test_a_wrong_context_costs_no_message(cluster: Cluster, traces: Traces, sent: object) -> None:
+async def test_message_with_a_malformed_trace_context_is_still_delivered(
+    cluster: Cluster, traces: Traces, sent: object
+) -> None:
     await cluster.start(1, setup, interceptor=traces.spans)
     variable = ContextVar[object]("opentelemetry")
     variable.set(sent)
@@ -293,7 +301,9 @@ async def test_a_timer_does_not_join_the_trace_of_the_spawner(traces: Traces) ->
     assert traces.paths() == ["process clock > own", "start"]
 
 
-async def test_the_page_uses_the_global_provider(traces: Traces, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tracing_guide_example_uses_the_global_tracer_provider(
+    traces: Traces, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: traces.provider)
     page = blocks((DOCS / "operations" / "tracing.md").read_text())
     assert page.keys() == {"spans", "fields"}  # test_log_fields.py runs the other block
@@ -302,7 +312,7 @@ async def test_the_page_uses_the_global_provider(traces: Traces, monkeypatch: py
     assert traces.paths() == ["ask mail > process mail"]
 
 
-def test_without_the_extra_the_error_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_opentelemetry_error_names_the_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "casty.otel")
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ModuleNotFoundError, match="pip install opentelemetry-api"):

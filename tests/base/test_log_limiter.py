@@ -24,7 +24,7 @@ from tests.support.servers import StreamServer
 # The limiter on its own.
 
 
-def test_a_state_is_logged_once_and_again_after_some_minutes() -> None:
+def test_repeated_log_line_is_suppressed_for_some_minutes() -> None:
     """A repeated line is suppressed for some minutes, and then logged with the number of suppressed repeats."""
     log_limiter = LogLimiter()
     key = ("dial", "a:1")
@@ -46,13 +46,15 @@ def test_new_and_recurring_conditions_are_logged() -> None:
 
 
 def test_alternating_states_are_logged_a_few_times() -> None:
-    """A small burst is allowed. Otherwise the log could say that a node was lost, but never that it is back."""
+    """A short burst of lines with one key is logged, so that "node lost" can be followed by "node is
+    back".
+    """
     log_limiter = LogLimiter()
     said = [log_limiter.allow(("open", "n1"), "", float(now), burst=3) for now in range(5)]
     assert said == ["", "", "", None, None]
 
 
-def test_a_peer_that_invents_subjects_fills_neither_the_log_nor_the_memory() -> None:
+def test_log_limiter_bounds_the_number_of_keys() -> None:
     """Beyond `KEYS_MAX` keys of one kind, a single line says that further messages are suppressed."""
     log_limiter = LogLimiter()
     said = [log_limiter.allow(("said", number), "", 1.0) for number in range(KEYS_MAX + 100)]
@@ -115,7 +117,7 @@ async def test_a_seed_that_ends_every_connection_is_logged_once(caplog: pytest.L
 
 
 @pytest.mark.real_time
-async def test_mistakes_are_logged_once_although_the_peer_connects_again(
+async def test_protocol_errors_are_logged_once_even_if_the_peer_reconnects(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """PAYLOAD-2, VALUE-2, MSG-8, ERROR-1, FRAME-6, FRAME-8, HELLO-3."""

@@ -11,7 +11,7 @@ from casty.raft.types import NodeId
 from casty.remote.lookup import Found, Search
 
 
-def test_a_number_is_never_used_twice() -> None:
+def test_request_ids_are_never_reused() -> None:
     """MSG-5: Request ids are never reused, so a late or duplicate response matches no request."""
     calls: PendingRequests[str] = PendingRequests()
     here = object()
@@ -25,7 +25,7 @@ def test_a_number_is_never_used_twice() -> None:
     assert calls.close(here, 999) is None
 
 
-def test_requests_end_with_their_connection() -> None:
+def test_pending_requests_end_when_their_connection_closes() -> None:
     """MSG-9."""
     calls: PendingRequests[str] = PendingRequests()
     here = object()
@@ -38,8 +38,10 @@ def test_requests_end_with_their_connection() -> None:
     assert len(calls) == 0
 
 
-async def test_a_search_ends_when_all_have_answered_or_a_moment_after_the_first_find() -> None:
-    """A search waits briefly for further answers and picks the smallest node id, so all callers agree."""
+async def test_lookup_ends_when_all_nodes_have_answered_or_soon_after_the_first_match() -> None:
+    """A lookup that has found an actor waits briefly for other nodes, and picks the match with the
+    smallest node id.
+    """
     one, two, three = (cast("Any", object()) for _ in range(3))
     done: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
     search = Search("x", done)

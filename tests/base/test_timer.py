@@ -92,7 +92,7 @@ def test_a_timer_can_be_cancelled() -> None:
     assert rang == []
 
 
-def test_a_timer_says_when_it_fires() -> None:
+def test_timer_exposes_its_deadline() -> None:
     """MSG-4: `when` exposes the deadline, so that a caller with a later one can leave the timer alone."""
     clock, loop, alarm, _ = made()
     assert alarm.when == inf

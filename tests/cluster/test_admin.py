@@ -35,7 +35,7 @@ def voters(system: Any) -> list[str]:
 
 
 def has_vote(system: Any) -> bool:
-    """Return whether this node is a voter, as opposed to an earlier server that had the same node id."""
+    """Return whether the cluster's member list has this node, identified by its storage id, as a voter."""
     store_id = identity_of(system).store_id
     return any(member.role == "voter" and member.storage_id == store_id for member in system.members)
 
@@ -45,7 +45,7 @@ def is_settled(system: Any) -> bool:
     return has_vote(system) and all(member.role == "voter" for member in system.members)
 
 
-async def test_a_cluster_grows_and_shrinks_by_calls_on_any_node() -> None:
+async def test_any_node_can_add_and_remove_members() -> None:
     """MEMBERS-8, MEMBERS-9: New nodes catch up before they vote. Even a non-member node can request
     a change.
     """
@@ -65,8 +65,10 @@ async def test_a_cluster_grows_and_shrinks_by_calls_on_any_node() -> None:
         await until(lambda: all(machine.commands == [1, 2] for machine in machines))
 
 
-async def test_a_new_voter_is_incoming_while_the_change_is_joint() -> None:
-    """MEMBERS-3, MEMBERS-9: Without the role "incoming", adding a voter would look complete too early."""
+async def test_new_voter_has_the_role_incoming_during_joint_consensus() -> None:
+    """MEMBERS-3, MEMBERS-9: A node that is being added is listed as "newcomer", then "incoming", and
+    finally "voter".
+    """
     async with cluster(1, heartbeat_interval=0.05, election_timeout=0.5) as (n1,), node(n1, node_id="n2"):
         change = asyncio.ensure_future(n1.change_members(["n2"]))
         roles: dict[str, None] = {}
@@ -141,7 +143,7 @@ async def test_a_learner_has_the_log_and_no_vote_until_it_is_promoted() -> None:
             assert voters(n2) == ["n2"]
 
 
-async def test_members_without_disks_are_replaced_by_themselves() -> None:
+async def test_restarted_in_memory_member_becomes_a_voter_again_automatically() -> None:
     """MEMBERS-12, [ACTOR-38]: A restarted in-memory member is a new server, and is a voter once it is ready."""
     async with AsyncExitStack() as started, cluster() as nodes:
         await append(nodes, 1)
@@ -156,7 +158,7 @@ async def test_members_without_disks_are_replaced_by_themselves() -> None:
         await append(nodes, 2)
 
 
-async def test_a_call_on_the_leader_ends_with_its_timeout(
+async def test_membership_change_times_out_if_the_leaders_disk_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A membership change times out with an unknown outcome if the leader's disk hangs."""
@@ -195,9 +197,9 @@ async def test_impossible_request_is_refused_with_a_reason() -> None:
 
 
 @pytest.mark.extended
-def test_a_connected_client_does_not_make_a_refusal_uncertain() -> None:
-    """A refusal stays definite because only members are asked, and no attempt starts just before
-    the deadline.
+def test_refused_membership_change_is_a_definite_error_on_every_member() -> None:
+    """Adding a node that does not exist raises `ChangeRefusedError`, rather than reporting an unknown
+    outcome.
     """
 
     async def main() -> None:
@@ -222,7 +224,7 @@ async def test_leadership_is_transferred_on_request_and_at_shutdown() -> None:
         await until(lambda: any(each.is_leader for each in rest))
 
 
-async def test_nodes_without_raft_know_the_leader() -> None:
+async def test_non_member_nodes_know_the_current_leader() -> None:
     """PEER-15."""
     async with cluster() as nodes, node(nodes[0], node_id="client", member=False) as client:
         await meshed(*nodes, client)

@@ -158,7 +158,9 @@ def forget_constructed() -> Iterator[None]:
 
 @dataclass
 class Peers:
-    """A cluster, and two peers that send `Forged` under the name of `Settings`."""
+    """A test cluster with two peers that try to make its members construct the undeclared class
+    `Settings`.
+    """
 
     cluster: Cluster
     client: Client
@@ -197,7 +199,9 @@ async def retry_with_another_message(peers: Peers) -> None:
 
 
 async def hide_in_an_optional_field(peers: Peers) -> None:
-    """Put the forged value in a field that the class lacks, whose bytes an idempotency record would store."""
+    """Send an undeclared class in an unknown optional field of a client's message, and assert that it is
+    refused.
+    """
     hidden = pack(record_of_packed(SETTINGS, {}))
     message = record_of_packed(f"{__name__}:Store", {"value": pack(1), "later?": hidden})
     raw = RawClient(peers.client)
@@ -206,9 +210,7 @@ async def hide_in_an_optional_field(peers: Peers) -> None:
 
 
 async def hide_behind_an_unknown_class(peers: Peers) -> None:
-    """Put the forged value after an unknown class that the decoder skips, because a duplicate key
-    replaces it.
-    """
+    """Send a query that hides an undeclared class behind an unknown one, and assert that it is refused."""
     store = f"{__name__}:Store"
     unknown = pack("value?") + pack(record_of_packed("newer:Class", {}))
     replacement = pack("value?") + pack(pack(1))
@@ -221,7 +223,9 @@ async def hide_behind_an_unknown_class(peers: Peers) -> None:
 
 
 async def use_another_module_name(peers: Peers) -> None:
-    """Send the forged value under another module's name, so that it looks like a relocated class (VALUE-11)."""
+    """Send a query with an undeclared class under a false module name, and assert that it is refused
+    (VALUE-11).
+    """
     message = record_of_packed("elsewhere:Settings", {})
     response = await RawClient(peers.client).request("query", "shelf/1", message, None)
     assert b"not accepted from clients" in response.data
@@ -343,8 +347,10 @@ async def test_an_undeclared_class_is_never_constructed(
     assert constructed == []
 
 
-async def test_clients_may_name_subclasses_errors_and_the_result_of_a_job(cluster: Cluster) -> None:
-    """[ACTOR-108] The actor's message type names neither `Annotate`, `Note`, `Bill` nor `Invoice`."""
+async def test_clients_may_send_message_subclasses_and_job_results_and_errors(cluster: Cluster) -> None:
+    """[ACTOR-108] Members accept these classes from a client, although the actor's message type does not
+    list them.
+    """
     peers = await Peers.start(cluster)
     shelf = peers.client.ref("shelf/1", Shelf)
     await shelf.ask(Annotate(Note("fragile")))
@@ -359,7 +365,7 @@ async def test_clients_may_name_subclasses_errors_and_the_result_of_a_job(cluste
     assert seen == [Annotate(Note("fragile")), Invoice(5), "RefusedError: Note(text='no')"]
 
 
-async def test_refused_progress_does_not_hold_up_other_jobs(cluster: Cluster) -> None:
+async def test_refused_progress_report_of_one_job_does_not_block_other_jobs(cluster: Cluster) -> None:
     peers = await Peers.start(cluster)
 
     async def export(job: Export, ctx: JobContext) -> None:
@@ -379,8 +385,10 @@ async def test_trusted_modules_count_as_registration(cluster: Cluster) -> None:
     assert await peers.non_member.ref("echo", node="n1").ask(Forged()) == "Settings"
 
 
-async def test_members_and_stored_data_need_no_declaration(cluster: Cluster) -> None:
-    """[ACTOR-108] A class only has to be imported from one of the application's packages."""
+async def test_classes_from_members_and_stored_data_need_no_declaration(cluster: Cluster) -> None:
+    """[ACTOR-108] Members may send and store any class imported from the application's packages, without
+    registering it.
+    """
     peers = await Peers.start(cluster, 3)
 
     async def send(member: DistributedActorSystem) -> None:
@@ -433,7 +441,9 @@ async def test_a_result_waits_in_its_worker_until_a_member_declares_its_class(cl
 
 @pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
 @pytest.mark.real_time
-async def test_only_a_node_with_a_member_certificate_is_exempt(tmp_path: Path, role: str) -> None:
+async def test_only_members_with_a_member_certificate_may_send_undeclared_classes(
+    tmp_path: Path, role: str
+) -> None:
     """[ACTOR-108] CLIENT-7: A client is restricted whichever certificate it has."""
     certificates = authority(tmp_path)
     tls = certificates.issue("peer", role=role)

@@ -31,7 +31,9 @@ from tests.support import seeds
 
 
 class Worker(Actor[int]):
-    """An actor that records each number as it starts on it. Multiples of 7 raise, and of 5 get a bad reply."""
+    """An actor that records each number it receives, raises for multiples of 7, and replies badly to
+    multiples of 5.
+    """
 
     mailbox = Mailbox(3, when_full="refuse")
 
@@ -66,7 +68,7 @@ async def disturb(cluster: Cluster, random: Random) -> None:
 @pytest.mark.slow
 @seeds(2)
 @pytest.mark.usefixtures("failing_actors")
-def test_no_error_claims_more_than_is_known(seed: int) -> None:
+def test_error_effect_is_truthful_under_random_faults(seed: int) -> None:
     """Under random faults, each error's `effect` matches how often the actor handled the message.
 
     The asks go to an ordinary actor, and to a replicated actor through a node, a client and a member's proxy.
@@ -120,7 +122,7 @@ async def test_a_queued_message_of_a_stopped_actor_has_no_effect(virtual_time: N
     assert (begun, effects) == ([1], ["maybe", "no", "no"])
 
 
-async def test_an_ask_that_is_on_its_way_at_the_shutdown_may_have_an_effect(cluster: Cluster) -> None:
+async def test_ask_in_flight_at_shutdown_may_have_taken_effect(cluster: Cluster) -> None:
     """An in-flight ask fails with the effect "maybe", whereas an ask to an unconnected node is never sent."""
     begun: list[int] = []
     system = await cluster.start(1, lambda node: node.spawn(Worker, name="worker", begun=begun))
@@ -135,7 +137,7 @@ async def test_an_ask_that_is_on_its_way_at_the_shutdown_may_have_an_effect(clus
 
 
 @pytest.mark.extended
-async def test_a_proxy_says_that_no_leader_has_taken_the_message(cluster: Cluster) -> None:
+async def test_proxied_ask_raises_not_sent_error_if_there_is_no_leader(cluster: Cluster) -> None:
     """REPLICA-13."""
     system = await cluster.start(3, with_notes)
     for name in ("n2", "n3"):

@@ -87,7 +87,7 @@ async def test_socket_is_bound_only_if_a_port_is_given(tmp_path: Path, monkeypat
             assert await client.ref("counter/a", Counter).ask(1) == 1
 
 
-async def test_second_node_is_told_the_alternatives(tmp_path: Path) -> None:
+async def test_error_for_a_second_embedded_node_names_the_alternatives(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     async with casty.embedded(tmp_path, setup_counter, port=0) as system:
         for port, error in [(None, casty.UnusableStorageError), (system.listen.port, OSError)]:

@@ -11,7 +11,7 @@ from tests.cluster.harness import client, cluster, leader_of, others, pair, with
 from tests.support import until_it_waits
 
 
-def test_the_events_lead_from_one_view_to_the_next() -> None:
+def test_difference_between_two_cluster_views_yields_ordered_events() -> None:
     """Lost nodes are reported before new ones, so that a subscriber never counts too many nodes."""
     two = MembersChanged(("a", "b"), ("c",))
     before = View(frozenset("ab"), frozenset("a"), "a", is_ready=True)
@@ -80,7 +80,7 @@ async def test_node_announces_its_departure_before_its_actors_stop() -> None:
         await ending
 
 
-async def test_a_node_tells_whether_it_is_ready() -> None:
+async def test_node_reports_its_readiness() -> None:
     """[ACTOR-38]: A node is ready once it has applied the commands committed earlier, and only with
     a leader.
     """

@@ -25,9 +25,10 @@ class Sleeper(Actor[float]):
 
 
 def blocks(caplog: pytest.LogCaptureFixture, words: str = " s by ") -> list[str]:
-    """Return the warnings about a blocked event loop that contain `words`.
+    """Return the captured log warnings about a blocked event loop that contain the text `words`.
 
-    The default selects those that name an actor or a callback, because a busy machine can cause others.
+    The default selects the warnings that name an actor or a callback, because a busy machine can
+    cause others.
     """
     return [line for line in caplog.messages if "event loop" in line and words in line]
 

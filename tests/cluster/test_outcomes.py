@@ -62,8 +62,10 @@ ACTORS: dict[str, Call] = {
 
 
 @pytest.mark.parametrize("call", RAFT)
-async def test_before_the_start_raft_calls_raise(call: str) -> None:
-    """[ACTOR-35]: The calls raise instead of returning False, which a caller might retry forever."""
+async def test_raft_calls_raise_before_the_node_starts(call: str) -> None:
+    """[ACTOR-35]: Raft calls on an unstarted node raise instead of returning False, which a caller might
+    retry forever.
+    """
     system = node(size=1, node_id="n1")
     with pytest.raises(RuntimeError, match=rf"{call}\(\) needs a started node"):
         await RAFT[call](system)
@@ -206,7 +208,9 @@ async def _awaited(call: Call, system: DistributedActorSystem) -> None:
 @pytest.mark.parametrize("call", [*RAFT, *SETTERS, *ACTORS])
 @pytest.mark.real_time
 async def test_calls_from_another_loop_raise(call: str) -> None:
-    """[ACTOR-34]: The call raises RuntimeError immediately, and the node keeps working."""
+    """[ACTOR-34]: A call to a node from another event loop raises RuntimeError immediately, and the node
+    keeps working.
+    """
     async with node(size=1, node_id="n1") as system:
         await system.wait_ready(BOUND)
         here = await system.spawn(Echo, name="here")
@@ -241,7 +245,9 @@ async def test_a_setter_in_a_thread_without_a_loop_is_refused() -> None:
 
 @pytest.mark.real_time
 async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
-    """[ACTOR-34]: After the error, the node can still be started in its own event loop."""
+    """[ACTOR-34]: Starting a node in the wrong event loop fails, and it can still be started in its own
+    loop afterwards.
+    """
     system = node(size=1, node_id="n1")
     await system.spawn(Echo, name="here")
     error = in_a_thread(lambda: asyncio.run(system.serve()))
@@ -252,9 +258,9 @@ async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
 
 
 @pytest.mark.real_time
-async def test_a_local_system_belongs_to_its_loop_too() -> None:
-    """[ACTOR-34]: A local system also refuses calls from another event loop, including sends to an
-    idle actor.
+async def test_local_system_refuses_calls_from_another_event_loop() -> None:
+    """[ACTOR-34]: A local actor system refuses calls from another event loop, including sends to an idle
+    actor.
     """
     async with ActorSystem() as system:
         here = await system.spawn(Echo, name="here")
@@ -276,7 +282,7 @@ async def test_a_local_system_belongs_to_its_loop_too() -> None:
 
 
 async def test_loops_of_retries_let_other_tasks_run(tmp_path: Path) -> None:
-    """[ACTOR-4]: A failing call yields to the event loop. Otherwise a retry loop would keep the node from
+    """[ACTOR-4]: A failing call yields to the event loop, so that a retry loop cannot keep the node from
     starting.
     """
     system = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
@@ -342,7 +348,9 @@ async def test_loops_of_refused_waits_let_other_tasks_run() -> None:
 
 
 class Two:
-    """A holder of callbacks. Each attribute access creates a new bound method that equals the previous one."""
+    """An object whose methods serve as callbacks. Each access creates a new bound method, equal to the
+    last.
+    """
 
     def apply(self, command: object) -> None: ...
     def other(self, command: object) -> None: ...
@@ -375,8 +383,10 @@ async def test_a_second_callback_is_refused_and_the_first_stays(when: str) -> No
 
 
 @pytest.mark.parametrize("wrong", [None, 1, "apply", b""])
-async def test_objects_that_cannot_be_called_are_refused(wrong: Any) -> None:
-    """[ACTOR-36]: None is refused too, so it cannot be used to remove a callback."""
+async def test_non_callable_callbacks_are_refused(wrong: Any) -> None:
+    """[ACTOR-36]: Setting a callback to a non-callable object fails, even for None, so a callback cannot
+    be removed.
+    """
     system = node(size=1)
     with pytest.raises(TypeError, match="must be a function or another callable"):
         system.set_apply_callback(wrong)

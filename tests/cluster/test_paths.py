@@ -78,7 +78,7 @@ async def test_node_keeps_its_data_directory_after_chdir(
     assert applied == [0] * 5 + ["after", "last"]
 
 
-def test_a_store_that_is_opened_by_itself_keeps_its_directory(
+def test_file_storage_keeps_its_relative_directory_after_chdir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """STORE-1."""
@@ -90,7 +90,7 @@ def test_a_store_that_is_opened_by_itself_keeps_its_directory(
     assert (tmp_path / "store" / "0000000001.open").exists()
 
 
-def test_certificates_are_found_from_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_certificate_paths_survive_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Relative certificate paths survive a `chdir`, which matters because the files are read again later."""
     issued = authority(tmp_path).issue("n1")
     monkeypatch.chdir(tmp_path)
@@ -154,7 +154,7 @@ os.execv(sys.argv[1], sys.argv[1:])
         (("conformance", "replay", "x"), ""),
     ],
 )
-def test_a_working_directory_that_is_gone_is_named(program: tuple[str, ...], words: str) -> None:
+def test_commands_report_a_deleted_working_directory(program: tuple[str, ...], words: str) -> None:
     """If the working directory was deleted, each command says so in one line and exits with status 64."""
     command = [sys.executable, "-c", GONE, sys.executable, "-m", *program]
     environment = os.environ | {"PYTHONPATH": str(ROOT)}

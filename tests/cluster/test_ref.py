@@ -23,7 +23,9 @@ class Till(ReplicatedActor[int]):
 
 
 @pytest.mark.parametrize("kind", ["node", "client"])
-async def test_the_class_lets_replies_hold_the_types_of_its_package(cluster: Cluster, kind: str) -> None:
+async def test_ref_with_an_actor_class_accepts_reply_types_from_its_package(
+    cluster: Cluster, kind: str
+) -> None:
     """VALUE-2: Passing the actor class to `ref` makes the caller trust its package. By default it
     trusts none.
     """

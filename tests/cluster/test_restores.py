@@ -50,7 +50,7 @@ async def recover(directory: Path) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("has_snapshot", [False, True])
-async def test_sessions_and_tokens_of_a_new_cluster_are_new(
+async def test_restored_cluster_issues_new_sessions_and_fencing_tokens(
     tmp_path: Path, has_snapshot: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-50], RESTORE-1, RESTORE-2, CLIENT-2: Fencing tokens increase even if one backup is
@@ -80,7 +80,7 @@ async def test_sessions_and_tokens_of_a_new_cluster_are_new(
         assert tokens[0] < tokens[1] < await token(n1)
 
 
-async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
+async def test_client_refuses_a_different_cluster_at_its_seed_address(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """CLIENT-1: The client sends nothing to the other cluster, and resumes when its own cluster returns."""
@@ -98,7 +98,7 @@ async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
             assert await notes(own) == ["first", "second"]
 
 
-async def test_a_cluster_that_dials_a_new_client_does_not_get_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_ignores_a_foreign_cluster_that_dials_it(caplog: pytest.LogCaptureFixture) -> None:
     """CLIENT-1: A cluster that remembers an earlier client's address cannot capture a new client there."""
     own_port = free_port()
     port = free_port()
@@ -112,7 +112,7 @@ async def test_a_cluster_that_dials_a_new_client_does_not_get_it(caplog: pytest.
                 assert (await notes(own), await notes(other)) == (["payment"], ["test"])
 
 
-async def test_a_client_follows_a_cluster_without_disks_with_a_new_session() -> None:
+async def test_client_opens_a_new_session_after_an_in_memory_cluster_restarts() -> None:
     """CLIENT-2: A restarted in-memory cluster does not know the client's session, so the client opens a new
     one.
     """

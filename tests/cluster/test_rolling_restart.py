@@ -52,7 +52,7 @@ class Clients:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("directory", ["/data", None], ids=["with disks", "in memory"])
-async def test_a_rolling_restart_costs_a_client_only_repeats(cluster: Cluster, directory: str | None) -> None:
+async def test_rolling_restart_causes_only_retries_for_clients(cluster: Cluster, directory: str | None) -> None:
     """TRANSFER-3, MEMBERS-12: Restarting leaders causes only brief retries, and no unknown outcomes."""
     applied: dict[str, list[int]] = {}
 

@@ -161,7 +161,7 @@ async def test_shutdown_during_the_start_ends_it(steps: int, tmp_path: Path) -> 
         pass  # the directory is free
 
 
-async def test_the_same_order_when_the_body_raises_or_serve_is_cancelled() -> None:
+async def test_actors_stop_gracefully_when_the_block_raises_or_serve_is_cancelled() -> None:
     """Actors are stopped gracefully even if the `async with` block raises or `serve` is cancelled."""
     stopped: list[str] = []
 
@@ -186,7 +186,9 @@ async def test_the_same_order_when_the_body_raises_or_serve_is_cancelled() -> No
 
 
 async def test_a_second_cancellation_does_not_interrupt_the_shutdown() -> None:
-    """An interrupted shutdown would leak sockets, and the thread that holds the data directory's lock."""
+    """Shutdown completes even if cancelled again, so it leaks neither sockets nor the data directory's
+    lock.
+    """
 
     async def block() -> None:
         async with client(node_id="a"):

@@ -44,7 +44,7 @@ class Scheduler(Actor[Message]):
                 ctx.reply((ctx.system.node_id, self.lease.token))
 
 
-async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
+async def test_singleton_runs_on_one_node_and_is_reachable_from_all() -> None:
     """[ACTOR-53], [ACTOR-54]: All members reach the same instance, and a non-member node finds it
     by `lookup`.
     """
@@ -63,7 +63,7 @@ async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
         assert node_of(outside).wire.values.decode(values.encode(refs[0])) == found
 
 
-async def test_the_next_node_runs_it_at_once_after_a_shutdown() -> None:
+async def test_singleton_moves_to_another_node_immediately_after_shutdown() -> None:
     """[ACTOR-53], [ACTOR-54]: The singleton moves without waiting for its lease to expire, and asks wait for
     it.
     """
@@ -123,7 +123,7 @@ async def test_the_only_eligible_node_starts_a_terminated_singleton_again() -> N
         assert second_token > first_token
 
 
-async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.LogCaptureFixture) -> None:
+async def test_singleton_that_fails_to_start_runs_on_another_node(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-53]"""
 
     def fail(lease: Lease) -> Scheduler:
@@ -162,7 +162,7 @@ async def test_messages_sent_while_no_singleton_runs(virtual_time: None) -> None
     await nodes.run_on("n1", work)
 
 
-async def test_an_ask_ends_with_its_node() -> None:
+async def test_singleton_ask_fails_when_the_callers_node_stops() -> None:
     """[ACTOR-54]: An ask without a timeout fails when the caller's node shuts down or its disk fails."""
     async with node(size=1) as alone:
         ref = await alone.singleton("scheduler", Scheduler)
@@ -181,7 +181,7 @@ async def test_an_ask_ends_with_its_node() -> None:
         await fail()
 
 
-async def test_invalid_calls() -> None:
+async def test_invalid_singleton_calls_are_refused() -> None:
     """[ACTOR-53]"""
     async with node(size=1) as alone, client(alone) as outside:
         await alone.singleton("scheduler", Scheduler)
@@ -260,7 +260,9 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
 @pytest.mark.parametrize("depth", [1, 8])
 @pytest.mark.parametrize("phase", ["start", "failed start", "restart", "work"])
 @pytest.mark.usefixtures("failing_actors")
-async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtual_time: None) -> None:
+async def test_singleton_descendants_stop_before_the_lease_expires(
+    phase: str, depth: int, virtual_time: None
+) -> None:
     """[ACTOR-53]: A singleton's descendants stop before its lease expires, whatever the singleton is doing."""
     held: list[bool] = []
 

@@ -88,7 +88,9 @@ async def report_progress(peers: Peers) -> None:
         report_progress,
     ],
 )
-async def test_slow_values_are_refused(cluster: Cluster, attack: Callable[[Peers], Awaitable[None]]) -> None:
+async def test_values_that_are_slow_to_decode_are_refused(
+    cluster: Cluster, attack: Callable[[Peers], Awaitable[None]]
+) -> None:
     """[ACTOR-88] CLIENT-6"""
     await attack(await Peers.start(cluster))
 

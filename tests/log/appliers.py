@@ -67,7 +67,9 @@ def _ignore(value: object) -> None:
 
 
 class Bench:
-    """An `Applier` for pickled commands with a fake disk, which records its snapshots and fatal errors."""
+    """A test fixture that runs an `Applier` of log entries on a fake disk, and records snapshots and
+    fatal errors.
+    """
 
     def __init__(
         self,

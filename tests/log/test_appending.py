@@ -55,7 +55,7 @@ async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> Non
         assert len({raft_of(each).configuration for each in nodes}) == 1
 
 
-async def test_false_means_certainly_not_appended() -> None:
+async def test_append_command_returns_false_only_if_nothing_was_appended() -> None:
     """COMMIT-4; rules 27b and 55: `append_command` returns False on a follower, on a node without Raft, and
     during startup.
     """
@@ -78,7 +78,9 @@ async def test_false_means_certainly_not_appended() -> None:
 
 
 async def test_a_loop_of_retries_does_not_block_other_tasks() -> None:
-    """If a refused call did not yield to the event loop, the node would never become leader."""
+    """A refused `append_command` yields to the event loop, so a retry loop cannot keep the node from
+    becoming leader.
+    """
     async with node(size=1, node_id="a") as alone:
         await within(_try_again_and_again(alone))
 
@@ -105,7 +107,7 @@ async def test_a_leader_without_a_majority_raises_commit_uncertain() -> None:
 
 
 async def test_a_cancelled_append_leaves_no_inflight_call() -> None:
-    """The command may still be committed."""
+    """Cancelling `append_command` removes its pending call, although the command may still be committed."""
     async with cluster(1) as (alone,):
         appending = asyncio.create_task(alone.append_command("x"))
         await asyncio.sleep(0)
@@ -149,8 +151,10 @@ async def test_a_callback_that_is_set_late_gets_everything_from_the_start() -> N
         assert machine.commands == [*range(200), "last"]
 
 
-async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_names() -> None:
-    """VALUE-2: Every node applies its own decoded copy."""
+async def test_commands_may_be_dataclasses_named_in_the_callbacks_annotation() -> None:
+    """VALUE-2: The annotation is enough for every node to decode and apply the command, without
+    registration.
+    """
     async with cluster(trusted_modules=()) as nodes:
         seen: list[list[Order]] = []
         for each in nodes:
@@ -168,7 +172,9 @@ async def test_commands_may_be_dataclasses_that_only_the_callbacks_annotation_na
 
 
 async def test_a_command_that_a_node_cannot_read_stops_raft_there() -> None:
-    """COMMIT-3: A state that lacks one command must not get the next one."""
+    """COMMIT-3: A node stops Raft at a command that it cannot decode, instead of applying later commands
+    without it.
+    """
     with pytest.raises(StorageError, match=r"entry 2 cannot be decoded.*register_type"):  # noqa: PT012 (the block is what raises)
         async with cluster() as nodes:
             leader = await leader_of(nodes)
@@ -188,7 +194,9 @@ async def test_a_command_that_a_node_cannot_read_stops_raft_there() -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize("form", ["function", "partial", "method"])
 async def test_commands_may_be_dataclasses_of_the_callbacks_own_package(form: str, tmp_path: Path) -> None:
-    """VALUE-2, COMMIT-3: On the followers, and on each node that reads its own log again."""
+    """VALUE-2, COMMIT-3: Such commands need no registration, either on followers or when a node replays
+    its log after a restart.
+    """
 
     class Kept:
         def __init__(self) -> None:
@@ -229,7 +237,7 @@ class Offer:
 
 
 @pytest.mark.extended
-async def test_a_command_that_its_class_refuses_by_now_is_applied_again(
+async def test_committed_command_is_replayed_even_if_its_validation_now_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """COMMIT-6: A class may validate its fields; old commands are still applied after a restart and by late

@@ -38,8 +38,10 @@ def said(
     return f"{what}: {why}"
 
 
-def test_a_cluster_that_is_forming() -> None:
-    """The reason names the connected members, any surplus ones, and the member list that this node accepted."""
+def test_diagnosis_explains_why_the_cluster_has_not_formed() -> None:
+    """The diagnosis names the connected members, any surplus ones, and the member list that this node
+    accepted.
+    """
     assert said(N1) == "the cluster has not formed: 1 of 3 members is connected (n1)"
     assert said(N1, N2, N3, N4) == (
         "the cluster has not formed: 4 members are connected (n1, n2, n3, n4), and it forms with exactly 3: "
@@ -50,8 +52,8 @@ def test_a_cluster_that_is_forming() -> None:
     )
 
 
-def test_a_cluster_that_has_formed_without_this_node() -> None:
-    """The text does not tell the operator to stop members of that cluster."""
+def test_diagnosis_tells_a_node_outside_a_formed_cluster_how_to_be_added() -> None:
+    """The diagnosis suggests `casty members add`, rather than stopping members of that cluster."""
     words = said(N4, *THREE, me=N4, formed=THREE)
     assert words == (
         "this node has not become a member: the cluster has formed, and this node is connected with n1, n2, "
@@ -59,8 +61,7 @@ def test_a_cluster_that_has_formed_without_this_node() -> None:
     )
 
 
-def test_a_member_of_a_cluster_that_has_formed() -> None:
-    """The reason says that there is no leader, and whether a majority is reachable."""
+def test_diagnosis_of_a_leaderless_member_says_whether_a_majority_is_connected() -> None:
     known: dict[str, Any] = {"bound_to": THREE, "configuration": CLUSTER}
     words = "this node found no leader: it is a member of the cluster of n1, n2, n3; "
     alone = f"{words}1 of them is connected (n1)"
@@ -68,8 +69,7 @@ def test_a_member_of_a_cluster_that_has_formed() -> None:
     assert said(N1, N3, **known) == f"{words}2 of them are connected (n1, n3)"
 
 
-def test_a_learner_and_a_removed_server() -> None:
-    """Learners and removed servers have a log, but do not vote."""
+def test_diagnosis_says_that_a_node_is_a_learner_or_not_a_member() -> None:
     other = N4
     for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "not a member")):
         words = said(other, N1, me=other, bound_to=THREE, configuration=configuration)
@@ -79,8 +79,10 @@ def test_a_learner_and_a_removed_server() -> None:
         )
 
 
-def test_a_voter_that_has_lost_its_disk() -> None:
-    """FORM-1: The text names its node id among the voters, so it says why this node is not one of them."""
+def test_diagnosis_says_that_a_former_voter_has_lost_its_data() -> None:
+    """FORM-1: The node's id is still listed among the voters, so the diagnosis explains why the node is
+    not a member.
+    """
     other = server(3, store=9)
     words = said(other, N1, me=other, bound_to=THREE, configuration=CLUSTER)
     assert "it is not a member of the cluster of n1, n2, n3, because it has lost the data of n3; " in words
@@ -109,7 +111,9 @@ def test_a_size_that_differs_from_the_locked_list_is_logged_at_the_start() -> No
 
 
 def test_peer_controlled_text_does_not_defeat_notice_deduplication() -> None:
-    """ERROR-3: Otherwise a peer that claims to lead in term after term would fill the log."""
+    """ERROR-3: TWO_LEADERS refusals in different terms share one deduplication key, so a peer cannot
+    flood the log.
+    """
     n1 = member(1)
     for term in (2, 3):
         n1.receives(N2, append(term, prev=(1, 1)))
@@ -122,7 +126,9 @@ def test_peer_controlled_text_does_not_defeat_notice_deduplication() -> None:
 # What users see.
 
 
-async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCaptureFixture) -> None:
+async def test_node_outside_a_formed_cluster_reports_that_it_waits_to_be_added(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """The node says so once in its log and in the error of `wait_ready`. Its seeds do not refuse it."""
     async with cluster(3) as nodes, node(nodes[0], node_id="n4") as outside:
         await meshed(*nodes, outside)
@@ -152,7 +158,9 @@ async def test_members_may_be_restarted_with_another_size(tmp_path: Path) -> Non
 async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A timeout alone would suggest a broken network."""
+    """If only one of two nodes uses TLS, both report the mismatch, since a bare timeout would suggest a
+    network fault.
+    """
     ca = authority(tmp_path)
     async with node(node_id="plain") as plain, node(plain, node_id="tls", tls=ca.issue("tls")) as secured:
         await until(lambda: mesh_of(secured).refusals.problems())
@@ -181,7 +189,9 @@ async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
 async def test_another_protocol_is_named_by_its_first_bytes(
     greeting: bytes, word: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """HELLO-3: Read as a frame, an HTTP request from a health check or proxy would merely look too large."""
+    """HELLO-3: An HTTP request to the cluster port is reported by its first bytes, rather than as an
+    oversized frame.
+    """
     async with client(node_id="a") as a:
         reader, writer = await asyncio.open_connection(*a.listen)
         writer.write(greeting)
@@ -192,7 +202,7 @@ async def test_another_protocol_is_named_by_its_first_bytes(
 
 
 @pytest.mark.real_time
-async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: Path) -> None:
+async def test_dialing_node_learns_that_its_certificate_is_not_trusted(tmp_path: Path) -> None:
     """With TLS 1.3, the dialing node learns of the rejection only after its own handshake has finished."""
     ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
     mine, other = ours.issue("a"), theirs.issue("b")

@@ -72,7 +72,9 @@ async def test_under_lasting_overload_accepted_commands_succeed(virtual_time: No
 
 
 @pytest.mark.parametrize("before", [[2.0], [2.0, 0.0] * 3, [0.2] * 5 + [0.0] * 30])
-async def test_slow_commands_of_the_past_refuse_no_fast_ones(virtual_time: None, before: list[float]) -> None:
+async def test_past_slow_commands_do_not_cause_fast_ones_to_be_refused(
+    virtual_time: None, before: list[float]
+) -> None:
     """COMMIT-4: One slow command does not count as overload, and fast commands correct the estimate."""
 
     async def load(system: DistributedActorSystem) -> None:
@@ -108,7 +110,9 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
 
 
 async def test_members_take_their_snapshots_at_different_times() -> None:
-    """SNAP-9: Otherwise equal disks would be full at the same moment."""
+    """SNAP-9: Each member randomizes its snapshot interval, so that disks of equal size do not fill up
+    at the same moment.
+    """
     made: list[list[int]] = []
     for seed in range(4):
         async with bench(snapshot_every=40, random=Random(seed)) as b:
@@ -125,7 +129,9 @@ async def test_members_take_their_snapshots_at_different_times() -> None:
 
 
 async def test_snapshot_is_due_at_the_byte_threshold() -> None:
-    """SNAP-9: A few large commands can fill a disk too, but a large state is not rewritten for each of them."""
+    """SNAP-9: The log's size in bytes also triggers a snapshot, but a large state is not rewritten for
+    every large command.
+    """
     async with bench(snapshot_every=1_000_000) as b:
         size = SNAPSHOT_BYTES // 4
         b.set_callbacks(create=lambda: bytes(2 * SNAPSHOT_BYTES))

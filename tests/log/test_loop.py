@@ -12,13 +12,13 @@ from tests.cluster.harness import until
 
 
 class Steps(list[Any]):
-    """A fake `Ready` that lists the events which produced it."""
+    """A fake of the Raft core's output (`Ready`) that lists the events which produced it."""
 
     has_more = False
 
 
 class Core:
-    """A fake core that returns one `Ready` for each step."""
+    """A fake Raft core that returns one batch of output (`Ready`) for each step."""
 
     def __init__(self) -> None:
         self.steps: list[Steps] = []
@@ -91,7 +91,7 @@ async def test_the_effects_of_many_steps_are_spread_over_many_iterations() -> No
 
 
 async def test_the_timer_fires_at_the_cores_deadline() -> None:
-    """ELECT-1: The Raft core needs only this one timer."""
+    """ELECT-1: The loop's single timer fires at the deadline that the Raft core requests."""
     core = Core()
     raft_loop, _ = loop_of(core, ignore)
     core.deadline = millis(asyncio.get_running_loop()) + 5
@@ -103,7 +103,7 @@ async def test_the_timer_fires_at_the_cores_deadline() -> None:
 
 
 async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
-    """A stopped server is safer than an incorrect one. The error is reported once."""
+    """If the Raft core raises, the loop stops for good and reports the error once."""
     core = Core()
     core.deadline = 0
 
@@ -119,7 +119,7 @@ async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
     assert [type(failure) for failure in failures] == [ZeroDivisionError]
 
 
-async def test_end_takes_effect_in_the_middle_of_a_step() -> None:
+async def test_ending_the_raft_loop_takes_effect_in_the_middle_of_a_step() -> None:
     """Events that were already posted are dropped, and the timer is cancelled."""
     core = Core()
     raft_loop, _ = loop_of(core, lambda ready: raft_loop.end())

@@ -84,13 +84,15 @@ LINES: list[tuple[Notice, str]] = [
 
 
 @pytest.mark.parametrize(("notice", "wanted"), LINES, ids=[type(notice).__name__ for notice, _ in LINES])
-def test_a_notice_is_one_clear_line(notice: Notice, wanted: str) -> None:
+def test_each_raft_notice_is_logged_as_one_clear_line(notice: Notice, wanted: str) -> None:
     line = log_line(notice)
     assert f"{logging.getLevelName(line.level)} {line.text}" == wanted
 
 
-def test_a_text_that_a_peer_can_vary_does_not_make_a_log_line_new() -> None:
-    """ERROR-3: Otherwise the peer could fill the log."""
+def test_log_deduplication_ignores_text_that_a_peer_controls() -> None:
+    """ERROR-3: Refusals that differ only in their text share one deduplication key, so a peer cannot
+    flood the log.
+    """
     lines = [log_line(RequestRefused(N2, Refusal("CODE", "RULE-1", text))) for text in ("one", "two")]
     assert lines[0].text != lines[1].text
     assert lines[0].about == lines[1].about

@@ -92,7 +92,7 @@ async def test_a_node_alone_is_ready_when_it_leads_and_has_applied_its_log(tmp_p
 
 
 @pytest.mark.extended
-async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Path) -> None:
+async def test_wait_ready_waits_for_a_slow_apply_callback_until_its_timeout(tmp_path: Path) -> None:
     """COMMIT-3: A node is ready only when it has applied the committed entries."""
     async with cluster(each=durable(tmp_path)) as nodes:
         for each in nodes:
@@ -130,7 +130,7 @@ async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Pa
             assert seen == list(range(30))
 
 
-async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
+async def test_append_entries_sent_before_wait_ready_does_not_make_a_follower_ready() -> None:
     """[ACTOR-38], PEER-6: An AppendEntries sent before the call does not cover what was committed in the
     meantime.
     """
@@ -158,7 +158,9 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
 
 @pytest.mark.extended
 async def test_each_ready_node_has_all_earlier_commands() -> None:
-    """The test repeats many times, to find races between the leader's response and the wait."""
+    """When `wait_ready` returns, the node has applied all earlier commands. The test repeats this to
+    find races.
+    """
     async with cluster(heartbeat_interval=0.02) as nodes:
         machines = [Recorder(each) for each in nodes]
         for number in range(25):
@@ -167,7 +169,7 @@ async def test_each_ready_node_has_all_earlier_commands() -> None:
             assert [machine.commands[-1] for machine in machines] == [number] * 3
 
 
-async def test_the_wait_continues_with_a_new_leader() -> None:
+async def test_wait_ready_continues_with_a_new_leader_if_the_old_one_fails() -> None:
     """[ACTOR-38], ELECT-1: The old leader fails during the wait."""
     async with cluster() as nodes:
         machines = {each.node_id: Recorder(each) for each in nodes}
@@ -194,7 +196,7 @@ async def test_a_leader_without_a_majority_stops_being_ready() -> None:
             await leader.wait_ready(0.01)
 
 
-async def test_a_missing_restore_callback_is_named(tmp_path: Path) -> None:
+async def test_wait_ready_names_a_missing_restore_callback(tmp_path: Path) -> None:
     """SNAP-6: Without a restore callback, nothing after the snapshot can be applied."""
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         Cart(alone)
@@ -215,7 +217,9 @@ async def test_a_missing_restore_callback_is_named(tmp_path: Path) -> None:
 
 
 async def test_a_callback_may_shut_its_node_down() -> None:
-    """[ACTOR-27] The shutdown does not wait for that callback."""
+    """[ACTOR-27] An apply callback can call `shutdown` without deadlock, because shutdown does not wait
+    for that callback.
+    """
     alone = node(size=1, node_id="n1")
 
     async def apply(command: object) -> None:
@@ -228,7 +232,7 @@ async def test_a_callback_may_shut_its_node_down() -> None:
             await within(alone.append_command("x", timeout=None))
 
 
-async def test_without_a_callback_committed_entries_are_enough() -> None:
+async def test_node_without_an_apply_callback_is_ready_once_entries_are_committed() -> None:
     """COMMIT-3."""
     async with cluster() as nodes:
         leader = await append(nodes, "x")
@@ -256,8 +260,7 @@ async def test_a_learner_is_ready_when_it_has_the_log(tmp_path: Path) -> None:
             assert recorder.commands == [1]
 
 
-async def test_an_ended_wait_leaves_nothing_open() -> None:
-    """The wait cleans up after success, timeout and cancellation."""
+async def test_wait_ready_cleans_up_after_success_timeout_and_cancellation() -> None:
     async with cluster() as nodes:
         follower = others(nodes, await leader_of(nodes))[0]
         await asyncio.gather(*(follower.wait_ready(BOUND) for _ in range(20)))
@@ -276,7 +279,7 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
         assert not raft_host_of(follower).applier.in_store._waiting
 
 
-async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
+async def test_wait_ready_waits_for_the_node_to_start(tmp_path: Path) -> None:
     """`wait_ready` raises if the start fails or the node is shut down."""
     starting = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
     serving = asyncio.create_task(starting.serve())
@@ -295,7 +298,7 @@ async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
     await within(serving)
 
 
-async def test_a_failing_state_machine_ends_the_wait() -> None:
+async def test_wait_ready_fails_if_the_state_machine_fails() -> None:
     """PERSIST-4: A node on which Raft has stopped can never become ready."""
     with pytest.raises(StorageError, match="no sense"):  # noqa: PT012 (the block is what raises)
         async with cluster(1) as (alone,):
@@ -320,8 +323,10 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
                 go.set()
 
 
-async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
-    """PEER-8: A routine pong proves nothing about the time since the call."""
+async def test_wait_ready_ignores_the_pong_of_a_keepalive_ping() -> None:
+    """PEER-8: `wait_ready` sends its own ping to the leader, because the pong of an earlier one may
+    predate the call.
+    """
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         follower = others(nodes, leader)[0]

@@ -48,7 +48,7 @@ async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.real_time
 async def test_a_snapshot_replaces_the_log_and_survives_a_restart(tmp_path: Path) -> None:
-    """SNAP-9, COMMIT-3: Followers take and keep snapshots too."""
+    """SNAP-9, COMMIT-3: The leader and the followers each take a snapshot, and keep it across a restart."""
     async with cluster(each=durable(tmp_path)) as nodes:
         carts = [Cart(each) for each in nodes]
         leader = await leader_of(nodes)
@@ -95,7 +95,9 @@ async def test_a_follower_that_lacks_dropped_entries_gets_the_snapshot_in_chunks
 async def test_an_entry_that_no_longer_fits_a_frame_does_not_end_the_leader(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """LEADER-8: `max_frame_size` was lowered. Only followers that lack the entry are affected."""
+    """LEADER-8: If `max_frame_size` is lowered below the size of a stored entry, only followers that
+    lack the entry are affected.
+    """
     async with cluster(each=durable(tmp_path), max_frame_size=1 << 20) as nodes:
         leader = await leader_of(nodes)
         away, third = others(nodes, leader)

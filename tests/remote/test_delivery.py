@@ -19,7 +19,7 @@ from tests.support.actors import Recorder, make_busy
 from tests.support.peers import peer_of
 
 
-async def test_messages_of_one_sender_arrive_in_order_sends_and_asks_alike() -> None:
+async def test_sends_and_asks_from_one_sender_arrive_in_order() -> None:
     """MSG-2."""
     async with pair() as (a, b):
         keeper = await spawned(a, Keeper(), "keeper")
@@ -33,7 +33,7 @@ async def test_messages_of_one_sender_arrive_in_order_sends_and_asks_alike() -> 
         assert keeper.kept == list(range(1000))
 
 
-async def test_a_repeated_mistake_is_logged_once(
+async def test_repeated_peer_error_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each distinct error of a peer is logged once, up to a limit, so invented types cannot flood the log."""
@@ -56,7 +56,7 @@ async def test_a_repeated_mistake_is_logged_once(
     ]
 
 
-async def test_an_ask_of_a_full_mailbox_is_refused_and_a_message_is_a_dead_letter() -> None:
+async def test_full_mailbox_refuses_remote_asks_and_dead_letters_remote_sends() -> None:
     """MSG-3, [ACTOR-5]."""
     letters: list[DeadLetter] = []
     async with (
@@ -84,7 +84,7 @@ async def test_an_ask_of_a_full_mailbox_is_refused_and_a_message_is_a_dead_lette
         await a.stop(ref, timeout=0.01)
 
 
-async def test_a_message_from_another_node_takes_the_place_of_the_oldest() -> None:
+async def test_remote_message_evicts_the_oldest_from_a_full_drop_oldest_mailbox() -> None:
     """[ACTOR-5]"""
     letters: list[DeadLetter] = []
     async with client(node_id="a", on_dead_letter=letters.append) as a, client(a, node_id="b") as b:

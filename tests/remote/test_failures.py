@@ -122,7 +122,7 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
 
 
 async def test_a_lookup_without_other_nodes_says_so() -> None:
-    """The error says that no other node is connected."""
+    """A failed lookup on an isolated node says that no other node is connected."""
     async with client(node_id="a") as a:
         with pytest.raises(ActorNotFoundError) as absent:
             await a.lookup("x", timeout=0.01)

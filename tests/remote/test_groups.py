@@ -34,7 +34,7 @@ def names(system: DistributedActorSystem) -> list[str]:
     return [str(ref) for ref in system.group("members").refs]
 
 
-async def test_every_node_sees_the_members_of_all() -> None:
+async def test_every_node_sees_the_group_members_of_all_nodes() -> None:
     """GROUP-1: A node also sees actors that joined before it connected, or before it first used the group."""
     async with client(node_id="a") as a:
         await a.spawn(Member, name="m")
@@ -64,7 +64,7 @@ async def test_the_members_of_a_lost_node_leave_and_come_back() -> None:
         await until(lambda: names(a) == ["m on node b"])
 
 
-async def test_a_node_that_shuts_down_has_no_members() -> None:
+async def test_actors_leave_their_groups_when_their_node_shuts_down() -> None:
     """GROUP-1: A node's actors leave the group as soon as shutdown begins, while they are still
     finishing work.
     """
@@ -88,7 +88,7 @@ async def test_a_node_that_shuts_down_has_no_members() -> None:
         await ending
 
 
-async def test_a_shutdown_is_not_a_problem_with_a_group(caplog: pytest.LogCaptureFixture) -> None:
+async def test_shutdown_of_a_node_with_group_members_logs_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     """GROUP-1: Neither node logs a warning when a node with group members shuts down."""
     async with pair() as (a, b):
         await b.spawn(Member)
@@ -188,7 +188,7 @@ async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
             await a.ref(ACTOR, node="b").ask({"op": "spawn"})
 
 
-async def test_an_actor_of_another_node_is_added_there() -> None:
+async def test_remote_actor_is_added_to_a_group_on_its_own_node() -> None:
     """[ACTOR-55]."""
     async with pair() as (a, b):
         await b.spawn(Probe[str], name="probe")

@@ -112,7 +112,7 @@ async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
     assert "several nodes" not in caplog.text, "a node that is asked twice counts once"
 
 
-async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
+async def test_lookup_stops_waiting_for_a_node_that_disconnects() -> None:
     """A lookup stops waiting for a node that disconnects, and still finds the actor on another node."""
     async with Listener() as listener, client(listener.address, node_id="b") as b:
         peer = await listener.greeted("slow")

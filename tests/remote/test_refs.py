@@ -56,7 +56,7 @@ async def test_refs_to_the_receiving_node_become_local() -> None:
         assert await host.ask("self") == host
 
 
-async def test_a_third_node_reaches_the_ref_on_its_own_connection() -> None:
+async def test_ref_passed_to_a_third_node_reaches_its_actor() -> None:
     """VALUE-5."""
     async with pair() as (a, b), client(a, node_id="c") as c:
         await meshed(a, b, c)

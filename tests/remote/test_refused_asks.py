@@ -25,7 +25,7 @@ def nested(levels: int) -> object:
 @pytest.mark.parametrize(
     "message", [msgpack.packb(nested(256)), b"\x91" * 5000 + b"\xc0", b"\xdd\xff\xff\xff\xff"]
 )
-async def test_an_ask_nested_too_deep_gets_an_error_and_an_answer(message: bytes) -> None:
+async def test_too_deeply_nested_ask_gets_an_error_frame_and_a_response(message: bytes) -> None:
     """MSG-3, PAYLOAD-6: The node sends both an ERROR and an ASK_RES, and keeps the connection open."""
     async with client(node_id="a") as a:
         await a.spawn(Echo, name="echo")
@@ -58,7 +58,7 @@ def test_the_id_is_read_without_decoding_the_payload(payload: bytes, number: int
     assert new_node().messages.ask_id(Frame(p.ASK_REQ, "echo", payload)) == number
 
 
-def test_only_an_ask_has_an_id_to_answer() -> None:
+def test_ask_id_is_none_for_frames_that_are_not_asks() -> None:
     """MSG-3."""
     assert new_node().messages.ask_id(Frame(p.LOOKUP_REQ, "echo", b"\x81\xa2id\x05")) is None
 

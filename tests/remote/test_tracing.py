@@ -23,7 +23,9 @@ request_id: ContextVar[Any] = ContextVar("request_id")
 
 
 class Teller(Actor[str]):
-    """An actor that replies with two values of `request_id`: that of the last "send", and the current one."""
+    """An actor that replies with the context variable `request_id` as seen by the last "send" and by
+    this message.
+    """
 
     def __init__(self) -> None:
         self.sent: Any = None
@@ -36,7 +38,9 @@ class Teller(Actor[str]):
 
 
 async def told(teller: ActorRef[str], *values: Any) -> tuple[Any, Any]:
-    """Send with `request_id` set to the first value, ask with the second, and return what the actor saw."""
+    """Send to `teller` and then ask it, with `request_id` set to each of `values` in turn. Return the
+    two that it saw.
+    """
     contexts = [Variables() for _ in range(2)]
     for context, value in zip(contexts, values, strict=False):
         context.run(request_id.set, value)
@@ -58,7 +62,7 @@ async def test_context_variables_propagate_to_other_nodes() -> None:
         assert both == [("same", number) for number in range(20)]
 
 
-async def test_a_node_that_does_not_use_the_variables_gets_the_messages() -> None:
+async def test_node_that_propagates_no_context_variables_still_receives_messages() -> None:
     """MSG-13"""
     async with client(node_id="a") as a, client(a, node_id="b", context=[request_id]) as b:
         await meshed(a, b)
@@ -116,7 +120,7 @@ class Relay(Actor[str]):
         ctx.reply(await self.following.ask(msg))
 
 
-async def test_one_function_connects_the_spans_of_all_nodes() -> None:
+async def test_one_interceptor_links_trace_spans_across_nodes() -> None:
     """[ACTOR-49] Each span is the child of the previous one, from the first ask to the last actor."""
     ids = count(1)
     spans = list[tuple[str, str | None, str]]()

@@ -150,7 +150,7 @@ async def test_a_name_in_a_message_never_imports_a_module() -> None:
         assert "xml.dom.pulldom" not in sys.modules
 
 
-async def test_a_type_can_be_called_otherwise_on_the_wire() -> None:
+async def test_type_can_be_registered_under_a_different_wire_name() -> None:
     """VALUE-2: Two nodes can register different classes under the same wire name."""
     async with pair() as (a, b):
         elsewhere = ModuleType("elsewhere")

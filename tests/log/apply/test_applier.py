@@ -19,8 +19,8 @@ from tests.support.raising import ClosedError, OutcomeError
 from tests.support.steady_loop import block
 
 
-async def test_a_store_that_cannot_be_read_stops_raft() -> None:
-    """STORE-24: A later entry must not be applied before an earlier one."""
+async def test_applier_stops_raft_if_the_log_cannot_be_read_from_disk() -> None:
+    """STORE-24: Raft stops instead of applying later entries before the unreadable one."""
     async with bench() as b:
         b.read_error = StorageError("entry 1 cannot be read")
         b.store(1, 3)
@@ -109,7 +109,7 @@ async def test_every_exception_of_a_callback_is_reported(error: BaseException, i
 
 @pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])
 @pytest.mark.parametrize("where", ["apply", "create", "restore", "decode"])
-def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
+def test_callback_that_exits_the_program_leaves_no_caller_waiting(
     fatal: type[BaseException], where: str
 ) -> None:
     """The exception propagates out of the event loop, and the possibly half-changed state gets no more
@@ -159,7 +159,7 @@ async def iterations_until(b: Bench, index: int) -> int:
     return count
 
 
-async def test_many_commands_let_other_tasks_run() -> None:
+async def test_applying_many_commands_yields_to_the_event_loop() -> None:
     """MSG-6."""
     async with bench() as b:
         b.applier.set_apply_callback(lambda command: None)
@@ -167,8 +167,10 @@ async def test_many_commands_let_other_tasks_run() -> None:
         assert await iterations_until(b, COUNT) > 10
 
 
-async def test_many_batches_of_one_command_let_other_tasks_run() -> None:
-    """MSG-6: Such a backlog arises when commands are committed before the callback is set."""
+async def test_applying_many_single_command_batches_yields_to_the_event_loop() -> None:
+    """MSG-6: Other tasks keep running while the commands committed before the callback was set are
+    applied.
+    """
     async with bench() as b:
         for index in range(1, COUNT + 1):
             b.commit(index, "x")
@@ -176,8 +178,10 @@ async def test_many_batches_of_one_command_let_other_tasks_run() -> None:
         assert await iterations_until(b, COUNT) > 10
 
 
-async def test_slow_commands_let_other_tasks_run() -> None:
-    """MSG-6: 64 blocking callbacks in a row would cause an election."""
+async def test_applier_yields_to_the_event_loop_after_each_slow_command() -> None:
+    """MSG-6: Slow apply callbacks do not run back to back, which could block the loop and cause an
+    election.
+    """
     async with bench() as b:
         b.applier.set_apply_callback(lambda command: block(0.02))
         b.commit(1, *range(8))
@@ -200,7 +204,7 @@ async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_appli
 
 
 async def test_shutdown_fails_all_waiting_callers() -> None:
-    """Snapshot calls fail whether their snapshot has not started or is being saved."""
+    """Shutdown fails waiting calls, including those whose snapshot has not started or is being saved."""
     async with bench() as b:
         await b.ready_for_snapshots()
         b.may_save.clear()
@@ -215,7 +219,9 @@ async def test_shutdown_fails_all_waiting_callers() -> None:
 
 
 async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> None:
-    """Shutdown cannot wait for the apply callback, which might never return."""
+    """A pending snapshot call fails at shutdown without waiting for the apply callback, which might
+    never return.
+    """
     is_applying = asyncio.Event()
 
     async def apply(command: Any) -> None:
@@ -236,7 +242,7 @@ async def test_shutdown_fails_a_snapshot_call_while_a_command_is_applied() -> No
 
 
 async def test_shutdown_during_an_automatic_snapshot_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
-    """No caller waits for an automatic snapshot, and the next start does not need it."""
+    """Shutdown abandons an automatic snapshot without an error, because nothing depends on it."""
     async with bench(snapshot_every=1) as b:
         b.may_save.clear()
         await b.ready_for_snapshots()
@@ -246,8 +252,10 @@ async def test_shutdown_during_an_automatic_snapshot_is_not_an_error(caplog: pyt
     assert caplog.text == ""
 
 
-async def test_a_snapshot_is_refused_if_its_request_is_older_than_a_callback_without_snapshots() -> None:
-    """The request was valid when it was made, but the snapshot would now lose the callback's state."""
+async def test_pending_snapshot_fails_if_an_apply_callback_is_set_without_snapshot_callbacks() -> None:
+    """The requested snapshot would omit the state of the new apply callback, so it fails and nothing is
+    saved.
+    """
     async with bench() as b:
         b.commit(1, batch(0, 1), "value")
         snapshot = b.applier.snapshotter.create()
@@ -257,11 +265,11 @@ async def test_a_snapshot_is_refused_if_its_request_is_older_than_a_callback_wit
         assert b.saved == []
 
 
-async def test_batches_do_not_take_the_callback_past_values_that_it_lacks(
+async def test_apply_callback_waits_for_the_snapshot_that_replaced_its_missing_commands(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """SNAP-6, ACTOR-74: If compaction has removed commands that the callback lacks, it waits for the snapshot
-    that replaced them.
+    """SNAP-6, ACTOR-74: If compaction removed commands that the callback has not seen, later store
+    batches do not advance `last_applied`.
     """
     monkeypatch.setattr("casty.log.apply.backlog.MEMORY_BYTES_MAX", -1)
     async with bench() as b:

@@ -199,7 +199,9 @@ async def walk(random: Random, covered: Counter[str]) -> None:
 
 @pytest.mark.extended
 @seeds(8)
-def test_both_states_and_all_snapshots_follow_the_log(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_callback_state_and_snapshots_match_a_model_of_the_log(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """COMMIT-3, STORE-23, SNAP-6, REQUEST-5, ACTOR-74."""
     monkeypatch.setattr(backlog, "MEMORY_BYTES_MAX", 200)
     monkeypatch.setattr(backlog, "PART_ENTRIES", 4)

@@ -111,10 +111,12 @@ async def test_a_snapshot_in_chunks_shows_the_state_between_two_commands(tmp_pat
 
 
 @pytest.mark.parametrize("count", [1, 7])
-def test_the_header_gets_the_size_of_the_store_last(
+def test_snapshot_header_and_checksum_are_correct_after_a_chunked_write(
     count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REQUEST-5: The size is written into the file's header afterward, and the checksum covers it."""
+    """REQUEST-5: The store's size is written into the header after the chunks, and the checksum covers
+    the final header.
+    """
     monkeypatch.setattr(snapshot_format, "CHUNK_BYTES", 5)
     store = Store()
     for number in range(count):
@@ -130,7 +132,7 @@ def test_the_header_gets_the_size_of_the_store_last(
     assert (restored.revision, state) == (store.revision, b"the state of the callback")
 
 
-async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapshot(tmp_path: Path) -> None:
+async def test_error_while_producing_chunks_fails_the_snapshot(tmp_path: Path) -> None:
     """ACTOR-36, STORE-11: A failed snapshot leaves no file behind, and the next one succeeds."""
 
     class Failing(Lines):

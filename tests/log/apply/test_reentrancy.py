@@ -61,8 +61,9 @@ class Middle(Actor[str]):
 
 @contextlib.asynccontextmanager
 async def alone() -> AsyncIterator[tuple[DistributedActorSystem, Caller, dict[str, Any]]]:
-    """Yield a one-member cluster's node, a `Caller`, and a dict of what the callback awaits for
-    each command.
+    """Start a one-member cluster, and yield its node, a `Caller` actor and a dict of hooks.
+
+    The dict maps a command to the function that the apply callback awaits when it applies that command.
     """
     waits: dict[str, Any] = {}
     async with cluster(1) as (node,):
@@ -78,7 +79,7 @@ async def alone() -> AsyncIterator[tuple[DistributedActorSystem, Caller, dict[st
 
 @pytest.mark.parametrize("call", ["append_command", "wait_ready", "create_snapshot"])
 async def test_a_callback_that_would_wait_for_itself_gets_an_error(call: str) -> None:
-    """ACTOR-27: Without the error, no later command would ever be applied."""
+    """ACTOR-27: An apply callback whose call would deadlock on the callback itself gets an error instead."""
     async with alone() as (node, _, waits):
         waits["append_command"] = lambda: node.append_command("from within", timeout=None)
         waits["wait_ready"] = node.wait_ready
@@ -89,7 +90,7 @@ async def test_a_callback_that_would_wait_for_itself_gets_an_error(call: str) ->
         assert await within(node.create_snapshot())
 
 
-async def test_a_task_that_its_callback_waits_for_gets_an_error() -> None:
+async def test_append_from_a_task_awaited_by_the_apply_callback_raises() -> None:
     """ACTOR-36: The task and the callback would wait for each other, so the task's command is not appended."""
     async with alone() as (node, _, waits):
         waits["begin"] = lambda: asyncio.create_task(node.append_command("from within", timeout=None))
@@ -98,8 +99,10 @@ async def test_a_task_that_its_callback_waits_for_gets_an_error() -> None:
         assert raft_of(node).log.last_index == 2
 
 
-async def test_a_task_that_a_callback_leaves_behind_may_append() -> None:
-    """ACTOR-36: The callback has returned, so there is no deadlock."""
+async def test_background_task_started_by_the_apply_callback_may_append() -> None:
+    """ACTOR-36: The callback does not await the task, so the task's `append_command` is no deadlock and
+    succeeds.
+    """
     async with alone() as (node, _, waits):
         later: list[asyncio.Task[bool]] = []
 
@@ -115,8 +118,10 @@ async def test_a_task_that_a_callback_leaves_behind_may_append() -> None:
 
 @pytest.mark.parametrize("call", ["append", "ready", "snapshot", "transfer"])
 @pytest.mark.parametrize("actor", ["caller", "middle"])
-async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, actor: str) -> None:
-    """ACTOR-36: The actor's command is not appended, and the callback and the node keep running."""
+async def test_actor_asked_by_the_apply_callback_gets_a_reentrancy_error(call: str, actor: str) -> None:
+    """ACTOR-36: If the actor makes a Raft call that would wait for the callback, the call fails at once
+    and appends nothing.
+    """
     async with alone() as (node, caller, waits):
         await node.spawn(Middle, name="middle", to=await node.lookup("caller"))
         ref = await node.lookup(actor)
@@ -152,7 +157,7 @@ async def test_a_deadlock_between_a_callback_and_an_actor_is_ended(call: str, er
         assert await node.append_command("after")
 
 
-async def test_others_append_while_a_callback_waits_for_an_actor() -> None:
+async def test_unrelated_callers_can_append_while_a_callback_waits_for_an_actor() -> None:
     """ACTOR-36: Callers that are not part of a deadlock wait normally."""
     async with alone() as (node, caller, waits):
         mute = await spawned(node, Mute(), "mute")

@@ -36,7 +36,9 @@ BAD = b"\x92\x01"
 
 
 async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
-    """VALUE-8: Once committed, such a command would stop Raft on every node at every start."""
+    """VALUE-8: An undecodable command is refused, because once committed it would stop Raft on every
+    node at every start.
+    """
     async with cluster(1) as (alone,):
         machine = Recorder(alone)
         assert await alone.append_command("before")
@@ -49,8 +51,10 @@ async def test_a_command_that_no_member_could_read_is_not_appended() -> None:
         assert machine.commands == ["before", "after"]
 
 
-async def test_types_are_checked_before_a_callback_is_set() -> None:
-    """VALUE-2: A later callback must be able to read the command."""
+async def test_command_types_are_checked_even_before_an_apply_callback_is_set() -> None:
+    """VALUE-2: A command is checked when it is appended, because a callback that is set later must be
+    able to decode it.
+    """
     async with cluster(1) as (alone,):
         with pytest.raises(SerializationError, match=r"type .*Positive may be unknown to other members"):
             await alone.append_command(Positive(1))
@@ -64,7 +68,7 @@ async def propose(leader: DistributedActorSystem, data: bytes) -> None:
 
 
 async def with_bad_entry(directory: Path, size: int = 1) -> str:
-    """Write a log with an unreadable entry between two commands, and return that entry's name."""
+    """Write a log with an undecodable entry between two commands, and return its name for `skip_entries`."""
     async with cluster(size, each=durable(directory)) as nodes:
         await append(nodes, "before")
         leader = await leader_of(nodes)
@@ -90,7 +94,7 @@ async def until_it_ends(
 
 
 @pytest.mark.extended
-async def test_with_the_skip_that_the_error_names_all_members_continue(
+async def test_members_continue_once_the_undecodable_entry_is_in_skip_entries(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """COMMIT-5: Every start fails with the same error until the entry is in `skip_entries`."""
@@ -132,10 +136,10 @@ async def test_a_member_without_the_skip_stops_and_the_others_continue(tmp_path:
 
 
 @pytest.mark.parametrize("part", [1, 2], ids=["term", "checksum"])
-async def test_another_entry_at_that_index_is_not_skipped_and_nothing_is_applied(
-    tmp_path: Path, part: int
-) -> None:
-    """COMMIT-5: A name that does not match means that the operator's decision was about a different log."""
+async def test_skip_entries_with_a_wrong_term_or_checksum_stops_the_node(tmp_path: Path, part: int) -> None:
+    """COMMIT-5: If the entry at that index differs from the one named, the node raises `StorageError`
+    instead of skipping it.
+    """
     name = await with_bad_entry(tmp_path)
     parts = name.split(":")
     parts[part] = {1: "77", 2: "00000000"}[part]
@@ -146,7 +150,7 @@ async def test_another_entry_at_that_index_is_not_skipped_and_nothing_is_applied
 
 
 async def test_a_readable_entry_that_is_named_is_skipped(tmp_path: Path) -> None:
-    """COMMIT-5: The name alone decides, not whether the entry can be read."""
+    """COMMIT-5: An entry listed in `skip_entries` is skipped even if it can be decoded."""
     name = await with_bad_entry(tmp_path)
     before = Index(int(name.partition(":")[0]) - 1)
     async with cluster(1, each=durable(tmp_path), skip_entries=[name]) as (alone,):
@@ -277,6 +281,6 @@ async def test_a_batch_that_cannot_be_read_stops_raft_and_names_the_skip() -> No
 def test_an_invalid_entry_name_is_refused_before_the_start(
     names: Any, error: type[Exception], text: str
 ) -> None:
-    """COMMIT-5: A mistyped name must not be ignored."""
+    """COMMIT-5: A malformed name in `skip_entries` raises an error instead of being ignored."""
     with pytest.raises(error, match=text):
         node(size=1, skip_entries=names)

@@ -58,14 +58,14 @@ def test_a_snapshot_has_the_specified_bytes_for_all_states(
         "c1 0000000000000002 01 61",
     ],
 )
-def test_another_header_of_a_snapshot_is_an_error(text: str) -> None:
+def test_unknown_snapshot_header_is_an_error(text: str) -> None:
     """REQUEST-5."""
     data = bytes.fromhex(text)
     with pytest.raises(ValueError, match="the snapshot header is c1"):
         read_contents(lambda offset, size: data[offset : offset + size], len(data))
 
 
-def test_a_value_keeps_its_first_index_through_each_recovery() -> None:
+def test_command_keeps_its_original_index_across_repeated_recoveries() -> None:
     """RESTORE-2: Recovery leaves batches unchanged, and turns old membership entries into no-ops."""
     value = Entry(Term(1), EntryKind.COMMAND, b"\x01")
     twice = as_recovered(Index(900), as_recovered(Index(7), value))
@@ -77,8 +77,10 @@ def test_a_value_keeps_its_first_index_through_each_recovery() -> None:
     assert as_recovered(Index(7), Entry(Term(1), EntryKind.MEMBERS, b"\x80")) == entry_of(None)
 
 
-def test_a_function_that_cannot_be_called_is_refused_at_once() -> None:
-    """[ACTOR-36] Otherwise every command would fail, and restoring a snapshot would stop Raft."""
+def test_callback_with_a_wrong_signature_is_refused_when_it_is_set() -> None:
+    """[ACTOR-36] Setting an apply or snapshot callback with the wrong parameters raises TypeError
+    immediately.
+    """
 
     def create() -> bytes:
         return b""
@@ -112,7 +114,9 @@ def test_a_function_that_cannot_be_called_is_refused_at_once() -> None:
 def test_a_callback_gets_the_position_if_it_has_a_second_parameter(
     callback: Callable[..., Any], gets_position: bool
 ) -> None:
-    """A second parameter with a default belongs to the application, and does not get the position."""
+    """An apply callback receives the log position in its second parameter, unless that parameter has a
+    default.
+    """
     callbacks = Callbacks()
     callbacks.set_apply(callback)
     assert callbacks.apply is not None

@@ -34,7 +34,7 @@ async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.Lo
         assert b.applier.missing == "a snapshot needs set_snapshot_callbacks()"
 
 
-async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> None:
+async def test_overlapping_snapshot_calls_share_one_consistent_snapshot() -> None:
     """SNAP-9: A snapshot is taken between two commands, and saved while later ones are applied."""
     async with bench() as b:
         state: list[Any] = []
@@ -89,7 +89,7 @@ async def test_a_failing_snapshot_callback_does_not_stop_commands(
 
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["function", "coroutine function"])
-async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_async: bool) -> None:
+async def test_commands_are_applied_while_a_thread_serializes_the_snapshot(is_async: bool) -> None:
     """The function that `create` returns runs in another thread, on the state as it was at
     that call.
     """
@@ -162,8 +162,10 @@ async def test_a_snapshot_callback_that_fails_is_not_called_for_each_command() -
         assert made == [10, 20, 30]
 
 
-async def test_a_snapshot_that_the_leaders_replaced_is_not_repeated() -> None:
-    """SNAP-6: While the leader's snapshot is being installed, no snapshot of the old log can be saved."""
+async def test_automatic_snapshot_is_not_retried_while_the_leaders_snapshot_is_installed() -> None:
+    """SNAP-6: A local snapshot that the leader's snapshot supersedes is dropped, and the next is taken a
+    full interval later.
+    """
     async with bench(snapshot_every=10) as b:
         made: list[int] = []
 

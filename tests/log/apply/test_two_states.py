@@ -23,7 +23,7 @@ async def hold_lease(node: DistributedActorSystem) -> None:
 
 
 @pytest.mark.extended
-async def test_only_the_calls_about_the_callback_wait_for_it(cluster: Cluster) -> None:
+async def test_blocked_apply_callback_delays_only_the_calls_that_depend_on_it(cluster: Cluster) -> None:
     """ACTOR-74: Messages, queries and leases keep working, even on a leader whose callback hangs."""
     members = Members()
     system = await cluster.start(3, members)

@@ -12,7 +12,7 @@ from tests.log.inside import raft_host_of
 
 
 @pytest.mark.extended
-async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
+async def test_only_the_leader_returns_a_read_index() -> None:
     """READ-1, READ-3: Every entry appended before the call is at or below the returned index."""
     async with cluster() as nodes, client(nodes[0]) as outsider:
         machines = [Recorder(each) for each in nodes]
@@ -26,7 +26,9 @@ async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
 
 
 async def test_in_flight_read_ends_when_raft_stops() -> None:
-    """READ-2: Raft stops before the other members can have confirmed the read."""
+    """READ-2: A pending read ends instead of hanging if Raft stops before the other members have
+    confirmed it.
+    """
     async with cluster() as nodes:
         host = raft_host_of(await append(nodes, 1))
         read = asyncio.ensure_future(host.read_index())

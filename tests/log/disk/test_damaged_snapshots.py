@@ -52,8 +52,10 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
         assert node_of(leader).failure.error is None
 
 
-async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
-    """STORE-28: Two snapshots of the same state may differ, for example in the order of their items."""
+async def test_replacement_for_a_damaged_snapshot_may_have_different_bytes(tmp_path: Path) -> None:
+    """STORE-28: The node accepts the replacement and restarts from it, because serializing one state
+    twice can give different bytes.
+    """
     made = count()
 
     class Counted(Cart):

@@ -66,10 +66,12 @@ async def test_a_disk_error_ends_serve(tmp_path: Path, monkeypatch: pytest.Monke
         await within(alone.serve())
 
 
-async def test_a_disk_error_does_not_hide_the_error_of_the_block(
+async def test_disk_error_does_not_mask_an_exception_from_the_async_with_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PERSIST-4: The block's own exception and an outside cancellation are raised."""
+    """PERSIST-4: After a disk error, the block's own exception or an outside cancellation still
+    propagates.
+    """
     disk = Failing(monkeypatch, FileStorage)
     disk.on = True
     with pytest.raises(LookupError):  # noqa: PT012 (the block is what raises)
@@ -108,7 +110,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
 async def test_a_snapshot_that_cannot_be_saved_does_not_end_raft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SNAP-9: Nothing depends on the unsaved snapshot yet, and the next one may succeed."""
+    """SNAP-9: Raft continues if saving a snapshot fails, because nothing depends on that snapshot yet."""
     save, is_full = FileStorage.save_snapshot, True
 
     def saving(store: FileStorage, *snapshot: Any) -> Any:
@@ -127,12 +129,11 @@ async def test_a_snapshot_that_cannot_be_saved_does_not_end_raft(
         assert await alone.create_snapshot()
 
 
-async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
+async def test_create_snapshot_returns_only_when_the_snapshot_is_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`create_snapshot` returns only once the snapshot is durable, as launch.md requires of `$raft`.
-
-    Cancelling another caller does not affect it.
+    """The call waits for the disk write, as launch.md requires of `$raft`, even if a concurrent call is
+    cancelled.
     """
     write = FileStorage.write
     begun = thread_event()

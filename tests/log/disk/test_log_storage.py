@@ -39,7 +39,7 @@ class Stuck:
 async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
     call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The directory stays locked until the disk continues."""
+    """Shutdown stops waiting for a hung disk, and the data directory stays locked until the disk responds."""
     stuck = Stuck(monkeypatch, call)
     async with node(size=1, node_id="n", persistence_dir=tmp_path) as system:
         system.set_apply_callback(lambda command: None)
@@ -91,7 +91,9 @@ async def test_run_in_thread_returns_the_result_or_the_exception() -> None:
 
 @pytest.mark.real_time
 async def test_a_cancelled_call_in_a_thread_is_not_waited_for() -> None:
-    """The thread is a daemon, so an exiting process does not wait for it either."""
+    """Cancelling a call in a thread does not wait for the thread, which is a daemon and so cannot delay
+    exit.
+    """
     begun, go_on, ended = threading.Event(), threading.Event(), threading.Event()
     threads: list[threading.Thread] = []
 

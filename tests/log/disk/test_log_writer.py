@@ -100,7 +100,7 @@ async def test_on_a_fast_disk_a_write_is_durable_when_submit_returns(monkeypatch
     assert durable == [1, 2, 3]
 
 
-async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_event_loop_rarely_blocks_on_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """LEADER-1, APPEND-8: Heartbeats and their responses are still sent while a disk hangs."""
     monkeypatch.setattr("casty.log.disk.writer.PAUSE_SECONDS", 3600)
     disk, durable, failed = Disk(), list[int](), list[StorageError]()
@@ -147,9 +147,11 @@ async def test_a_signal_does_not_extend_the_wait_for_a_hung_disk(monkeypatch: py
         signal.signal(signal.SIGUSR1, previous_handler)
 
 
-def test_a_few_slow_writes_of_a_fast_disk_begin_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """LEADER-1: The credit for blocking on slow writes is capped, so a long idle period does not accumulate
-    more.
+def test_idle_time_does_not_let_the_log_writer_block_on_more_slow_writes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """LEADER-1: Even after an idle hour, the event loop blocks on only about `BACKOFF_CREDITS` slow
+    writes in a row.
     """
     reports = Queue[Callable[[], None]]()
     loop = SimpleNamespace(time=lambda: 0.0, call_soon_threadsafe=reports.put)
@@ -181,7 +183,7 @@ def test_a_writer_may_outlive_its_loop() -> None:
 
 
 def test_a_writer_that_never_started_can_be_joined() -> None:
-    """This lets a node clean up after a start that failed halfway."""
+    """Joining a log writer that was never started succeeds, so a node can clean up after a failed start."""
     loop = asyncio.new_event_loop()
     LogWriter(cast("Any", Disk()), loop, lambda token: None, lambda error: None).join()
     loop.close()

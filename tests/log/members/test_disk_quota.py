@@ -114,8 +114,8 @@ async def fill(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 1, 14])
-async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) -> None:
-    """REQUEST-9, PERSIST-8: No node may stop, which `Cluster` checks."""
+async def test_cluster_survives_full_disks_and_resumes_when_space_is_freed(cluster: Cluster, seed: int) -> None:
+    """REQUEST-9, PERSIST-8: No node stops while the disks are full."""
     random, machines = Random(seed), Machines()
     await cluster.start(3, machines)
     outcomes: dict[int, type | None] = {}
@@ -178,7 +178,7 @@ async def test_a_log_of_several_times_the_disk_is_compacted(cluster: Cluster, sm
     assert small != ("leader",) or await cluster.leader() != leader
 
 
-async def test_a_refusing_cluster_does_everything_else(
+async def test_cluster_with_full_disks_refuses_writes_but_serves_reads_and_leases(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """REQUEST-9."""
@@ -219,7 +219,7 @@ async def test_a_refusing_cluster_does_everything_else(
     assert report(cluster).exit_status == 0
 
 
-async def test_concurrent_asks_are_all_refused_at_once(cluster: Cluster) -> None:
+async def test_concurrent_asks_are_all_refused_when_disks_are_full(cluster: Cluster) -> None:
     """REQUEST-9: A request behind a refused one must not reach the log either."""
     system = await cluster.start(3, setup)
     alarm = await system.lookup("alarm/a", Alarm)
@@ -231,7 +231,7 @@ async def test_concurrent_asks_are_all_refused_at_once(cluster: Cluster) -> None
     assert cluster.systems["n1"].last_applied == applied
 
 
-async def test_a_new_leader_lets_jobs_run_while_it_refuses(cluster: Cluster) -> None:
+async def test_new_leader_runs_pending_jobs_while_full_disks_make_it_refuse_writes(cluster: Cluster) -> None:
     heard: list[str] = []
     system = await cluster.start(3, setup)
     await (await system.lookup("alarm/a", Alarm)).ask("call")
@@ -249,8 +249,10 @@ async def test_a_new_leader_lets_jobs_run_while_it_refuses(cluster: Cluster) -> 
         await commit(cluster, [1])
 
 
-async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) -> None:
-    """REQUEST-9: The snapshot was taken while there was space, and no command has come since."""
+async def test_low_disk_space_frees_log_entries_covered_by_the_last_snapshot(cluster: Cluster) -> None:
+    """REQUEST-9: If space runs low after a snapshot, the entries that it covers are deleted, so new
+    commands can commit.
+    """
     await cluster.start(3, Machines())
     for number in range(20):
         await commit(cluster, [number, bytes(20_000)])
@@ -265,7 +267,7 @@ async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) 
 async def test_disk_that_stops_reporting_free_space_is_not_considered_full(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REQUEST-9: The last measurement must not stay in effect, on this member or on the others."""
+    """REQUEST-9: When free space can no longer be measured, all members disregard the last measurement."""
     await cluster.start(3, setup)
     await fill(cluster)
     monkeypatch.setattr(FileStorage, "space", Mock(side_effect=OSError))

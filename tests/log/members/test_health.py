@@ -59,7 +59,7 @@ async def times(system: DistributedActorSystem, seconds: int) -> list[float]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("error", [YEAR, -YEAR])
-async def test_the_clock_of_the_leader_alone_does_not_move_the_log(
+async def test_jump_of_the_leaders_clock_alone_does_not_change_log_time(
     cluster: Cluster, error: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     """REQUEST-3, PEER-21."""
@@ -72,7 +72,7 @@ async def test_the_clock_of_the_leader_alone_does_not_move_the_log(
 
 
 @pytest.mark.extended
-async def test_a_log_that_is_ahead_of_all_clocks_continues(cluster: Cluster) -> None:
+async def test_log_time_keeps_advancing_after_all_clocks_are_set_back(cluster: Cluster) -> None:
     """REQUEST-3: The log's time keeps advancing, even after a leader change."""
     system = await with_clocks(cluster)
     seen = await times(system, 1)
@@ -157,8 +157,10 @@ async def snapshot_and_restart(cluster: Cluster) -> None:
 
 
 @pytest.mark.extended
-async def test_an_unused_callback_does_not_prevent_a_rollback(cluster: Cluster) -> None:
-    """REQUEST-5: Snapshots contain no state for a callback that has never been used."""
+async def test_apply_callback_that_never_ran_can_be_removed(cluster: Cluster) -> None:
+    """REQUEST-5: Snapshots contain no state for an unused callback, so members can restart from them
+    without it.
+    """
     members = Members()
     notes = (await cluster.start(3, members)).ref("notes", Notes)
     await notes.ask("kept")
@@ -171,7 +173,9 @@ async def test_an_unused_callback_does_not_prevent_a_rollback(cluster: Cluster) 
 async def test_a_member_without_the_callback_serves_its_store_and_transfers_leadership(
     cluster: Cluster,
 ) -> None:
-    """REQUEST-8, ACTOR-74: Only that member has the newest entries, so it must win the election first."""
+    """REQUEST-8, ACTOR-74: A member without the apply callback wins the election because its log is
+    newest, and then hands over leadership.
+    """
     members = Members()
     system = await cluster.start(3, members)
     await cluster.kill("n3")

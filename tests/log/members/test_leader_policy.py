@@ -111,7 +111,7 @@ async def test_leadership_is_not_transferred_again_immediately(cluster: Cluster)
         await asyncio.sleep(1)
 
 
-async def test_a_full_disk_counts_more_than_a_message(cluster: Cluster) -> None:
+async def test_leadership_is_not_transferred_to_a_full_disk_for_the_sake_of_a_message(cluster: Cluster) -> None:
     """[ACTOR-62], REQUEST-11: A member with a full disk would give leadership straight back.
 
     It is also a manual transfer's last choice.

@@ -36,7 +36,7 @@ async def test_wait_ready_waits_for_the_cluster_to_form() -> None:
         await within(waiting)
 
 
-async def test_two_nodes_need_both() -> None:
+async def test_two_node_cluster_needs_both_nodes() -> None:
     """FORM-3, COMMIT-1."""
     async with cluster(2) as nodes:
         leader = await append(nodes, "x")
@@ -69,7 +69,7 @@ async def test_nodes_that_only_join_form_no_cluster_and_hinder_none() -> None:
             assert {member.node_id for member in n2.members} == {"j1", "n1", "n2", "n3"}
 
 
-async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Path) -> None:
+async def test_node_announces_the_size_of_the_member_list_that_it_voted_for(tmp_path: Path) -> None:
     """FORM-5, HELLO-4: A changed size option must not keep a node out of the cluster that it has
     voted to form.
     """
@@ -94,7 +94,7 @@ async def test_an_extra_node_hosts_actors_and_has_no_log(caplog: pytest.LogCaptu
         assert leader.commit_index == 2
 
 
-async def test_a_node_too_many_before_formation_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_surplus_node_before_formation_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     """FORM-4, FORM-11: A cluster of two does not form with three connected nodes."""
     async with node(node_id="a", size=2) as a:  # noqa: SIM117 (reads in the order it happens)
         async with node(a, node_id="b", size=2, election_timeout=5.0) as b:

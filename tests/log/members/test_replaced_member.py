@@ -85,8 +85,10 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
         await within(new.wait_ready())
 
 
-async def test_a_stale_copy_of_the_listed_directory_replaces_no_incumbent(tmp_path: Path) -> None:
-    """HELLO-12, HELLO-11: Otherwise the stale copy and the learner would keep displacing each other."""
+async def test_stale_copy_of_a_members_directory_does_not_displace_a_running_learner(tmp_path: Path) -> None:
+    """HELLO-12, HELLO-11: A node with the learner's id and outdated data is refused with STALE_DATA, and
+    the learner stays connected.
+    """
     async with cluster(each=durable(tmp_path)) as (n1, _, n3):
         store_id, boot_id = identity_of(n3).store_id, os.urandom(16)
         await until(lambda: accepted(n1, "n3", "raft"))

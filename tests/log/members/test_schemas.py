@@ -103,7 +103,7 @@ def test_an_invalid_schema_is_refused(data: bytes) -> None:
         Schema.decode(data)
 
 
-def test_a_member_that_says_nothing_stops_no_value() -> None:
+def test_member_with_an_unknown_schema_blocks_no_command() -> None:
     """REQUEST-6: A member blocks no command if it is unknown, has no state yet, or advertises no schema or no
     types.
     """
@@ -112,7 +112,7 @@ def test_a_member_that_says_nothing_stops_no_value() -> None:
         assert check([Rights.READ, 1]) == [Rights.READ, 1]
 
 
-def test_only_members_count() -> None:
+def test_only_schemas_of_current_members_can_block_a_command() -> None:
     """REQUEST-6: A server that was removed or never added may run any version."""
     made, check = compatibility(n2=Schema(frozenset({""}), {}))
     with pytest.raises(SerializationError, match=r"this rights \(n2: no such type\)"):
@@ -121,8 +121,10 @@ def test_only_members_count() -> None:
     check({Rights.READ: 1})
 
 
-def test_a_member_with_replicated_actors_and_no_callback_stops_values() -> None:
-    """REQUEST-6: The first command would stop the member from applying the log."""
+def test_member_with_replicated_actors_and_no_apply_callback_blocks_commands() -> None:
+    """REQUEST-6: The leader refuses plain commands, because the first one would stop that member from
+    applying the log.
+    """
     classes = {"a": ClassSchema("A", None, frozenset(), migrates=False)}
     _, check = compatibility(
         n2=Schema(frozenset({STORE}), None, classes), n3=Schema(frozenset({STORE, CALLBACK}), None, classes)
@@ -132,7 +134,7 @@ def test_a_member_with_replicated_actors_and_no_callback_stops_values() -> None:
 
 
 @pytest.mark.parametrize("told", [None, Schema(frozenset({CALLBACK}), None)])
-def test_a_member_without_a_store_stops_batches_while_it_is_a_member(told: Schema | None) -> None:
+def test_member_without_a_store_blocks_batches_until_it_is_removed(told: Schema | None) -> None:
     """REQUEST-6: A member blocks batches even while it is down, but one that was never seen blocks nothing."""
     assert compatibility()[0].batch_refusal == ""
     made, _ = compatibility(n2=told, n3=Schema(frozenset({STORE}), None))
@@ -142,8 +144,10 @@ def test_a_member_without_a_store_stops_batches_while_it_is_a_member(told: Schem
     assert made.batch_refusal == ""
 
 
-def test_servers_that_are_gone_are_forgotten() -> None:
-    """A peer could invent any number of servers. Members are remembered while they are down."""
+def test_schemas_of_disconnected_non_members_are_forgotten() -> None:
+    """Only members' schemas are kept while they are down, so a peer cannot exhaust memory by inventing
+    servers.
+    """
     made, check = compatibility(n2=Schema(frozenset({""}), {}), n3=Schema(frozenset({""}), {}))
     made.follow(CLUSTER._replace(voters=(N3,)))
     made.keep([])

@@ -22,12 +22,16 @@ def boot(name: str) -> bytes:
 
 
 def boot_list(*starts: tuple[str, int]) -> tuple[Boot, ...]:
-    """Build a hello's boot list from pairs of boot name and revision, newest first."""
+    """Build the list of recent process starts in a handshake from (boot name, data revision) pairs,
+    newest first.
+    """
     return tuple(Boot(boot(name), revision) for name, revision in starts)
 
 
 def told(revision: int = 100, name: str = "x") -> StaleDataDetector:
-    """Return a detector to which the boot `name` of n2 has reported `revision`."""
+    """Return a `StaleDataDetector` that has seen node n2 report data revision `revision` in its run
+    called `name`.
+    """
     rollbacks = StaleDataDetector()
     rollbacks.record(N2, revision, boot(name))
     return rollbacks
@@ -60,11 +64,11 @@ def told(revision: int = 100, name: str = "x") -> StaleDataDetector:
         (None, (), None),
     ],
 )
-def test_a_boot_list_shows_whether_a_directory_has_the_reported_revision(
+def test_boot_list_reveals_a_stale_data_directory(
     revision: int | None, boots: tuple[Boot, ...], flaw: str | None
 ) -> None:
-    """HELLO-11: The revision at which the known boot ended decides, however far a stale copy has advanced
-    since.
+    """HELLO-11: A directory is stale if a known run ended in it below the revision that run reported,
+    whatever its revision is now.
     """
     name = boots[0].boot_id if boots else boot("y")
     rejection = told().rejection(N2, name, revision, boots)
@@ -79,8 +83,10 @@ def test_the_rejection_names_the_remedy() -> None:
     assert text.endswith("restore its latest directory, or delete this one to rejoin as a new server")
 
 
-def test_a_known_boot_may_report_a_lower_revision() -> None:
-    """HELLO-11: A hello may have been sent before the same boot's latest report."""
+def test_delayed_hello_with_a_lower_revision_from_the_same_process_is_accepted() -> None:
+    """HELLO-11: A lower revision does not prove stale data here, because the hello may predate the
+    process's latest report.
+    """
     assert told().rejection(N2, boot("x"), 3, boot_list(("x", 3))) is None
 
 
@@ -94,7 +100,9 @@ def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None
 
 
 def test_later_boots_of_a_refused_copy_are_refused() -> None:
-    """HELLO-11: With enough starts, a copy can reach any revision."""
+    """HELLO-11: A data directory that was refused as stale stays refused after restarts, however high
+    its revision gets.
+    """
     rollbacks = told()
     boots = boot_list(("y", 52), ("x", 7))
     for at in range(3 * BOOTS_MAX):
@@ -105,8 +113,10 @@ def test_later_boots_of_a_refused_copy_are_refused() -> None:
     assert rollbacks.rejection(N2, right[0].boot_id, 101, right) is None
 
 
-def test_a_full_boot_list_may_lack_the_known_boot() -> None:
-    """HELLO-11: The revisions decide in that case, so a node that has restarted many times is accepted."""
+def test_revisions_decide_if_the_known_boot_has_dropped_off_a_full_boot_list() -> None:
+    """HELLO-11: A node that has restarted too often to list its last known run is accepted if its
+    revision has advanced.
+    """
     boots = tuple(Boot(boot(f"y{at}"), 500 - at) for at in range(BOOTS_MAX))
     assert told().rejection(N2, boots[0].boot_id, 500, boots) is None
     assert told(500).rejection(N2, boots[0].boot_id, 500, boots) is not None
@@ -131,8 +141,10 @@ def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
     assert rollbacks.rejection(N2, boot("v"), None) is None
 
 
-def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
-    """LEADER-10, HELLO-11: The reports of the stale copy do not count."""
+def test_current_data_directory_is_accepted_after_a_stale_copy_was_detected() -> None:
+    """LEADER-10, HELLO-11: Revisions reported by a copy that turned out to have lost data do not count
+    against the real directory.
+    """
     rollbacks = told(100, "y")
     rollbacks.record_loss(LostData(N2, boot("y"), Index(7), Term(3)))
     right = boot_list(("z", 80), ("x", 7))
@@ -141,7 +153,7 @@ def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
     assert rollbacks.rejection(N2, boot("v"), 300, boot_list(("v", 300), ("y", 90), ("x", 7))) is not None
 
 
-def test_only_changes_are_written() -> None:
+def test_peer_revisions_are_persisted_only_when_they_change() -> None:
     """HELLO-11: All known revisions are written once after each change."""
     rollbacks = told()
     known = PeerRevision(N2, 100, boot("x"))

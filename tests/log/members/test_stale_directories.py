@@ -39,13 +39,17 @@ async def said(**options: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("options", [{}, {"member": False}], ids=["in memory", "no member"])
 async def test_the_hello_of_a_client_has_no_revision(options: dict[str, Any], tmp_path: Path) -> None:
-    """HELLO-10: No other node depends on a client's data."""
+    """HELLO-10: A client's handshake omits the data revision, because no other node depends on a
+    client's data.
+    """
     directory = tmp_path if "member" in options else None
     assert not {"revision", "boots"} & (await said(persistence_dir=directory, **options)).keys()
 
 
 async def refused(n1: Any, store_id: bytes, **hello: Any) -> tuple[str, str] | None:
-    """Greet `n1` as a new boot of a member, and return the error's code and text, or None if accepted."""
+    """Handshake with `n1` as member n2, and return the rejection's code and text, or None if it is
+    accepted.
+    """
     async with peer_of(n1, "n2", greet=False) as peer:
         peer.store_id = store_id
         peer.send(peer.hello(member=True, **hello))
@@ -107,9 +111,9 @@ async def test_a_node_with_a_stale_copy_continues_and_logs_it(
             pass
 
 
-async def test_a_node_that_dials_gets_the_refusal_of_its_data(tmp_path: Path) -> None:
-    """HELLO-1, HELLO-11: A known address answers with an ERROR instead of a hello, and one such
-    peer is enough.
+async def test_dialing_node_reports_that_a_seed_refuses_its_stale_data(tmp_path: Path) -> None:
+    """HELLO-1, HELLO-11: If even one seed answers with a stale-data ERROR instead of a hello,
+    `wait_ready` raises `HandshakeError`.
     """
     async with (
         Listener() as one,
@@ -122,8 +126,8 @@ async def test_a_node_that_dials_gets_the_refusal_of_its_data(tmp_path: Path) ->
             await n1.wait_ready(BOUND)
 
 
-async def test_reports_of_unknown_peers_and_clients_are_ignored(tmp_path: Path) -> None:
-    """HELLO-11: Any process that can connect could send such a report."""
+async def test_stale_data_reports_from_unknown_peers_and_clients_are_ignored(tmp_path: Path) -> None:
+    """HELLO-11: These reports are not trusted, because any process that can connect could send one."""
     async with node(persistence_dir=tmp_path) as n1, peer_of(n1, greet=False) as stranger:
         stranger.send(frame(p.ERROR, "", STALE))
         await stranger.refused()
@@ -172,8 +176,10 @@ async def test_a_cluster_restored_from_one_backup_forms_again(tmp_path: Path) ->
     await served(copies)
 
 
-async def test_a_node_reports_its_revision_when_it_ends(tmp_path: Path) -> None:
-    """PEER-11: Directories are often copied or restored just after the cluster was stopped."""
+async def test_node_reports_its_data_revision_at_shutdown(tmp_path: Path) -> None:
+    """PEER-11: Peers learn the final revision, because directories are often copied or restored just
+    after a shutdown.
+    """
     async with node(size=1, persistence_dir=tmp_path) as n1:
         await n1.wait_ready(BOUND)
         async with peer_of(n1, "n2", greet=False) as peer:

@@ -118,7 +118,7 @@ async def append_on(each: DistributedActorSystem, command: object) -> None:
 
 
 async def told(nodes: list[DistributedActorSystem]) -> None:
-    """Wait until every node knows the current schemas of the others."""
+    """Wait until each of `nodes` knows which command types the other members can currently decode."""
     known = [raft_host_of(each).schemas for each in nodes]
     schemas = {each.node_id: own.here for each, own in zip(nodes, known, strict=True)}
     await until(
@@ -176,9 +176,8 @@ async def test_a_new_field_is_left_out_for_old_members_while_it_has_its_default(
 
 @pytest.mark.extended
 async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path) -> None:
-    """REQUEST-6: The absent member will return.
-
-    Once it has returned with the new version, the command is appended.
+    """REQUEST-6: A member that is down still blocks commands that it could not decode, until it returns
+    with the new version.
     """
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
@@ -199,10 +198,11 @@ async def test_absent_member_counts_with_what_it_last_advertised(tmp_path: Path)
 
 
 @pytest.mark.extended
-async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_shapes(tmp_path: Path) -> None:
-    """COMMIT-5, COMMIT-6: This happens when one member is rolled back, for example.
-
-    The other members continue.
+async def test_member_stops_raft_at_a_command_from_a_newer_version_and_reports_both_schemas(
+    tmp_path: Path,
+) -> None:
+    """COMMIT-5, COMMIT-6: A member that cannot decode a command, for example after a rollback, stops
+    while the others continue.
     """
     async with cluster(each=durable(tmp_path)) as nodes:
         for each in nodes:
@@ -228,12 +228,11 @@ class Sum(ReplicatedActor[int]):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("tells_callback", [False, True])
-async def test_members_without_a_store_get_plain_values_and_no_batch(
+async def test_members_without_a_store_accept_commands_but_not_replicated_actors(
     tells_callback: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REQUEST-6: Other implementations may have no store.
-
-    An ask then fails with no effect, and names those members.
+    """REQUEST-6: If members lack a store, as other implementations may, an ask fails with no effect and
+    names those members.
     """
     readable = Schema(frozenset({CALLBACK}), None).encode() if tells_callback else None
     monkeypatch.setattr(MemberSchemas, "readable", readable)
