@@ -64,7 +64,7 @@ def play(id: str, command: tuple[str, ...], out: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("id", part())
-def test_the_projects_node_keeps(id: str, tmp_path: Path) -> None:
+def test_casty_node_passes_the_sampled_conformance_case(id: str, tmp_path: Path) -> None:
     play(id, NODE, tmp_path)
 
 
@@ -89,22 +89,20 @@ CLEAN = ("env", "-i", f"PATH={os.defpath}")
     ids=["file", "placeholders"],
 )
 def test_node_can_be_configured_in_three_ways(command: tuple[str, ...], tmp_path: Path) -> None:
-    """A file and a command line configure the node just like the environment, which other cases use
-    (LAUNCH-1).
-    """
+    """Casty's node accepts its configuration from a file, the command line or the environment (LAUNCH-1)."""
     play("L-10", command, tmp_path)
 
 
 @pytest.mark.extended
 @pytest.mark.needs("strace")
 @pytest.mark.parametrize("id", ["P-06", pytest.param("P-32", marks=pytest.mark.slow)])
-def test_the_disk_of_a_node_on_uvloop_can_be_slow(id: str, tmp_path: Path) -> None:
+def test_slow_disk_fault_works_on_a_node_that_uses_uvloop(id: str, tmp_path: Path) -> None:
     """The node does not use uvloop's io_uring for files, so syncs can be delayed. In P-32, one
     never returns.
     """
     play(id, (*NODE, "--event-loop", "uvloop"), tmp_path)
 
 
-def test_every_file_of_vectors_is_played() -> None:
+def test_every_vector_file_is_used_by_a_case() -> None:
     """Every file of golden vectors must be sent by some conformance case."""
     assert {vector.file for vector in vectors()} == PLAYED

@@ -48,7 +48,7 @@ def test_each_certificate_has_the_properties_its_cases_need(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_strict_reader_believes_the_good_ones(name: str) -> None:
+def test_strict_tls_verification_accepts_only_the_valid_certificates(name: str) -> None:
     """The valid certificates pass host name checks and strict verification, the default since Python 3.13."""
     reasons = {
         "wrong-authority": "unable to get local issuer certificate",

@@ -62,7 +62,7 @@ def test_followers_of_two_terms_or_two_leaders_are_not_added_up() -> None:
 
 
 @pytest.mark.parametrize("fate", ["dropped", "held"])
-def test_answers_that_never_arrived_make_no_leader(fate: Fate) -> None:
+def test_dropped_held_or_failed_acknowledgements_do_not_identify_a_leader(fate: Fate) -> None:
     wires = ObservedTrace()
     wires.follow("n2", "n1", 3, fate=fate)
     wires.follow("n3", "n1", 3, success=False)
@@ -79,7 +79,7 @@ def test_ineligible_nodes_and_earlier_traffic_are_ignored() -> None:
         run(wires.observer.leader())
 
 
-def test_rounds_of_pre_votes_are_told_apart_by_their_seq() -> None:
+def test_pre_vote_rounds_are_distinguished_by_sequence_number() -> None:
     wires = ObservedTrace()
     for seq in (1, 1, 2):
         wires.ask_around("n1", seq)
@@ -111,7 +111,7 @@ def did(op: str, key: str, argument: Any, outcome: str = "ok", value: Any = None
     return Operation(1, op, key, argument, at, at + 0.5 if outcome != "unknown" else None, outcome, value)
 
 
-def test_acknowledged_appends_and_increments_are_kept_once() -> None:
+def test_final_state_must_contain_each_acknowledged_write_exactly_once() -> None:
     history = [
         did("append", "t", "a "),
         did("append", "t", "b ", "unknown"),
@@ -137,7 +137,7 @@ def test_invalid_history_leaves_a_diagram(tmp_path: Path) -> None:
     assert "<svg" in (tmp_path / "timeline.html").read_text()
 
 
-async def test_progress_counts_what_was_begun_since_and_succeeded() -> None:
+async def test_progress_counts_only_new_successful_commands() -> None:
     trace = Trace()
     done = Clients(trace, SOON)
     done.history += [did("put", "r", 1, at=-1.0), did("put", "r", 2, "failed", at=1000.0)]

@@ -21,7 +21,9 @@ from conformance.harness.node.disk import SECTOR, renamed, torn
         (b"", b"x" * (SECTOR + 9), SECTOR, b"x" * SECTOR),
     ],
 )
-def test_a_torn_write_ends_as_the_file_was_before(old: bytes, new: bytes, undone: int, left: bytes) -> None:
+def test_torn_write_leaves_old_contents_in_the_unwritten_part(
+    old: bytes, new: bytes, undone: int, left: bytes
+) -> None:
     assert torn(old, new, undone) == left
 
 

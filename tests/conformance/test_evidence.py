@@ -31,7 +31,7 @@ def outcome_of(run: CaseFunction, out: Path) -> Outcome:
     return run_case(replace(load()["E-01"], run=run), settings_for(casty(), out))
 
 
-def test_a_network_fault_must_affect_a_frame(tmp_path: Path) -> None:
+def test_case_is_inconclusive_if_its_network_fault_affects_no_frame(tmp_path: Path) -> None:
     async def run(env: CaseEnv) -> None:
         cluster = await env.cluster()
         cluster.network.add(Fault(Drop(), kinds=frozenset({TIMEOUT_NOW})))
@@ -43,7 +43,7 @@ def test_a_network_fault_must_affect_a_frame(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("strace")
-def test_a_slow_disk_must_meet_a_sync(tmp_path: Path) -> None:
+def test_slow_disk_case_is_inconclusive_if_no_node_syncs(tmp_path: Path) -> None:
     async def run(env: CaseEnv) -> None:
         node = env.node(env.launch(), command=[*casty(), "--event-loop", "asyncio"])
         await node.start()
@@ -55,7 +55,7 @@ def test_a_slow_disk_must_meet_a_sync(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_killed_later", [False, True])
-def test_a_crash_that_the_case_does_not_notice_fails_it(is_killed_later: bool, tmp_path: Path) -> None:
+def test_unexpected_node_crash_fails_the_case(is_killed_later: bool, tmp_path: Path) -> None:
     async def run(env: CaseEnv) -> None:
         node = (await env.scripted()).node
         node.process.signal(signal.SIGKILL)
@@ -85,7 +85,7 @@ def test_a_node_without_introspection_must_catch_up(
     assert outcome.state is state and ("to acknowledge entry" in outcome.expected) is bool(stopped), outcome
 
 
-def test_votes_after_the_end_of_a_candidacy_are_repeated(tmp_path: Path) -> None:
+def test_vote_check_is_repeated_if_the_candidacy_ends_during_it(tmp_path: Path) -> None:
     terms: list[int] = []
 
     async def run(env: CaseEnv) -> None:

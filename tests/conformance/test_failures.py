@@ -17,7 +17,7 @@ def sent(source: str, target: str, said: Message) -> Sent:
     return Sent(0.0, 1, source, target, encode(said))
 
 
-def test_the_last_messages_leave_out_routine() -> None:
+def test_failure_report_omits_heartbeats_and_pings() -> None:
     """Routine heartbeats, their responses and pings are omitted, because they would hide what the case did."""
     beat = {"term": 2, "prev_log_index": 1, "prev_log_term": 1, "entries": [], "leader_commit": 1}
     response = {"request_term": 2, "match_index": 1}
@@ -35,7 +35,7 @@ def test_the_last_messages_leave_out_routine() -> None:
     assert shown == [refusal, "0.00s n1→n2 APPEND_ENTRIES_REQ term=2 prev=(1,1) heartbeat commit=1 seq=3"]
 
 
-def test_long_texts_begin_shortly_before_their_difference() -> None:
+def test_mismatch_of_long_strings_is_shown_from_near_the_first_difference() -> None:
     failure = ExpectationFailed("a" * 900 + "b" * 50, "a" * 900 + "c" * 50)
     assert failure.got == f"… after 860 equal characters: {'a' * 40}{'c' * 50}"
     assert ExpectationFailed("true", "a" * 900).got == "a" * 900
@@ -48,7 +48,9 @@ def test_long_texts_begin_shortly_before_their_difference() -> None:
         ("TypeError: x is not a function", ["    at vote (raft.mjs:12:9)", "    at run (node.mjs:3:1)"]),
     ],
 )
-def test_a_crash_is_shown_from_its_beginning(tmp_path: Path, begin: str, stack: list[str]) -> None:
+def test_crash_excerpt_starts_at_the_top_of_the_stack_trace(
+    tmp_path: Path, begin: str, stack: list[str]
+) -> None:
     file = tmp_path / "stderr.txt"
     file.write_text("\n".join(["INFO started", begin, *stack, *["\tmore of the stack"] * 50]))
     assert last_words(file, 3) == [begin, *stack, *["\tmore of the stack"] * 50][:6]

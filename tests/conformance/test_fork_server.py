@@ -135,7 +135,7 @@ async def test_a_signal_stops_only_the_node(
         assert facts_of(process)["is forked"]
 
 
-def test_a_node_that_fails_has_its_status_and_its_last_words(
+def test_failed_node_start_reports_exit_status_and_last_output(
     command: list[str], server: ForkServer, tmp_path: Path
 ) -> None:
     with pytest.raises(ExpectationFailed, match="exit status 1; its last output: cannot do this today"):
@@ -165,7 +165,7 @@ async def test_the_end_of_the_server_is_not_a_fault_of_the_node(
 
 
 @pytest.mark.parametrize("status", [0, 1, 9])
-def test_the_status_of_a_fork_that_ends_at_once_is_not_a_process_id(status: int, script: Path) -> None:
+def test_exit_status_of_a_short_lived_fork_is_not_mistaken_for_its_pid(status: int, script: Path) -> None:
     """This test avoids `NodeProcess`, because signaling process group 1 would hit all of the user's
     processes.
     """
@@ -182,7 +182,7 @@ def test_the_status_of_a_fork_that_ends_at_once_is_not_a_process_id(status: int,
 
 @pytest.mark.extended
 @pytest.mark.needs("proc")
-def test_a_fork_that_the_node_leaves_behind_fails_the_case(
+def test_child_process_leaked_by_the_node_fails_the_case(
     command: list[str], server: ForkServer, tmp_path: Path
 ) -> None:
     async def run(env: CaseEnv) -> None:

@@ -73,7 +73,7 @@ def test_an_outcome_round_trips() -> None:
         ([State.PASS], False, Exit.HARNESS_ERROR),  # Two cases were selected, and one never finished.
     ],
 )
-def test_the_worst_that_happened_is_the_status(states: list[State], strict: bool, status: Exit) -> None:
+def test_exit_status_reflects_the_worst_case_outcome(states: list[State], strict: bool, status: Exit) -> None:
     run = Run(outcomes(*states))
     assert run.status(max(2, len(states)), strict=strict) is status
 
@@ -98,7 +98,7 @@ def test_suite_errors_and_interrupts_take_precedence_over_case_results() -> None
     assert run.status(1, strict=False) is Exit.INTERRUPTED
 
 
-def test_the_verdict_names_what_decided() -> None:
+def test_verdict_lists_the_cases_that_decided_it() -> None:
     run = Run(outcomes(State.PASS, State.FAIL, State.XPASS))
     assert verdict("x/1", run, Exit.FAILED) == "x/1 does not conform: FAIL E-02, XPASS E-03"
     better = Run(outcomes(State.PASS, State.XPASS, State.XFAIL))
@@ -143,7 +143,7 @@ def test_a_case_that_does_not_end_fails(tmp_path: Path, monkeypatch: pytest.Monk
     assert (outcome.state, outcome.got) == (State.FAIL, "a timeout")
 
 
-def test_the_baseline_and_the_level_say_what_a_failure_means(tmp_path: Path) -> None:
+def test_case_state_depends_on_expected_failures_and_conformance_level(tmp_path: Path) -> None:
     async def fail(_: CaseEnv) -> None:
         raise ExpectationFailed("yes", "no")
 
@@ -206,7 +206,7 @@ def test_levels_layers_and_nightly_cases_are_left_out() -> None:
         (["nightly"], [], "C-19 .*only run with --nightly"),
     ],
 )
-def test_a_run_of_nothing_is_refused(patterns: list[str], layers: list[str], said: str) -> None:
+def test_selection_that_matches_no_case_is_refused(patterns: list[str], layers: list[str], said: str) -> None:
     with pytest.raises(SelectionError, match=said):
         select(load().values(), patterns, layers=layers)
 
@@ -231,7 +231,7 @@ def test_a_run_of_nothing_is_refused(patterns: list[str], layers: list[str], sai
         ([], "the following arguments are required"),
     ],
 )
-def test_a_senseless_command_line_is_64(
+def test_invalid_command_line_exits_with_status_64(
     arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as stop:
@@ -260,7 +260,7 @@ def test_a_baseline_names_cases_that_exist(
     assert "no such case: E-99" in capsys.readouterr().err
 
 
-def test_a_fault_of_the_suite_is_not_the_node_s(
+def test_internal_error_exits_with_the_harness_error_status(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("conformance.cli.load", lambda: 1 // 0)

@@ -169,13 +169,13 @@ HARD = [*(ran(0, 50, "put", n) for n in range(8)), ran(60, 61, "get", None, -1)]
 """Eight concurrent writes and a read that matches none of them, which forces a search of every order."""
 
 
-def test_without_budget_nothing_is_claimed() -> None:
+def test_check_is_inconclusive_when_its_budget_runs_out() -> None:
     assert check(HARD, seconds=200).result is Result.NOT_LINEARIZABLE
     for verdict in (check(HARD, seconds=200, states=80), check(HARD, seconds=0)):
         assert (verdict.result, verdict.undecided) == (Result.INCONCLUSIVE, ("x",))
 
 
-def test_without_time_to_find_the_first_impossible_answer_none_is_named(
+def test_violation_is_reported_even_if_locating_it_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(shrink, "TRIAL_STATES", 1)
@@ -190,12 +190,12 @@ def test_an_undecided_key_does_not_hide_another_that_fails() -> None:
     assert (verdict.result, verdict.key, verdict.undecided) == (Result.NOT_LINEARIZABLE, "y", ("x",))
 
 
-def test_an_ok_without_a_return_is_the_caller_s_mistake() -> None:
+def test_successful_operation_without_a_return_time_raises_value_error() -> None:
     with pytest.raises(ValueError, match="return time"):
         check([Operation(1, "put", "x", 1, 0.0, None, "ok")], seconds=1)
 
 
-def test_a_history_survives_its_file(tmp_path: Path) -> None:
+def test_history_round_trips_through_a_file(tmp_path: Path) -> None:
     operations = [
         ran(0, 1, "cas", (None, b"\x00\xff"), True),
         ran(0.5, 1.25, "put", math.inf),
@@ -206,7 +206,7 @@ def test_a_history_survives_its_file(tmp_path: Path) -> None:
     assert read_history(tmp_path / "history.jsonl") == operations
 
 
-def test_a_line_that_is_not_a_operation_is_named(tmp_path: Path) -> None:
+def test_invalid_line_in_a_history_file_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     write_history([ran(0, 1, "put", 1)], path)
     path.write_text(path.read_text() + '{"op": "put"}\n')
@@ -345,7 +345,7 @@ def simulated(
 
 
 @pytest.mark.extended
-def test_a_text_that_was_read_tells_in_which_order_it_grew() -> None:
+def test_reads_of_appended_text_keep_the_search_small() -> None:
     """A read reveals the order of appends, which keeps the search small when many have unknown outcomes."""
     chance = random.Random(2)
     parts = [f"{number % 4}.{number} " for number in range(60)]
@@ -364,7 +364,7 @@ def test_a_text_that_was_read_tells_in_which_order_it_grew() -> None:
     assert check(history, seconds=1, states=20_000).result is not Result.LINEARIZABLE
 
 
-def test_a_few_thousand_operations_take_seconds() -> None:
+def test_checking_thousands_of_operations_takes_seconds_of_cpu_time() -> None:
     """The limit is CPU time, which load does not change. An ordinary machine needs a fraction of it."""
     history = simulated(4000, 10, 6, random.Random(1))
     began = time.process_time()

@@ -51,7 +51,7 @@ def no(code: str, *, definite: bool, leader: str | None = None) -> dict[str, Any
     ],
     ids=str,
 )
-def test_only_a_definite_answer_settles_the_outcome(fields: dict[str, Any], outcome: str) -> None:
+def test_only_a_definite_response_marks_an_operation_ok_or_failed(fields: dict[str, Any], outcome: str) -> None:
     assert read_answer(message("ASK_RES", "", id=1, **fields)).outcome == outcome
 
 
@@ -142,7 +142,7 @@ def do(stubs: list[StubNode], act: Callable[[Client], Awaitable[Operation]]) -> 
     return run(main())
 
 
-def test_a_client_says_it_is_one_answers_pings_and_asks_kv() -> None:
+def test_client_identifies_itself_answers_pings_and_asks_the_kv_actor() -> None:
     stub = StubNode("n1", lambda _, said: ok(None))
     operation = do([stub], lambda client: client.run("put", "x", 1))
     assert stub.hello is not None
@@ -174,7 +174,7 @@ def test_timed_out_request_has_unknown_outcome_and_is_not_retried(monkeypatch: p
     assert (len(silent.asked), len(other.asked)) == (1, 0)
 
 
-async def test_a_node_that_cannot_be_reached_has_certainly_done_nothing() -> None:
+async def test_request_to_an_unreachable_node_is_known_to_have_no_effect() -> None:
     """The client tries another node, and reports failed if it can reach none in time."""
     client = Client(1, {"n1": "127.0.0.1:9"}, time.monotonic, random.Random(1), timeout=0.1)
     operation = await client.run("put", "x", 1)
@@ -194,7 +194,7 @@ def hang_up(stub: StubNode, _: Message) -> None:
         (hang_up, "unknown"),
     ],
 )
-def test_a_refusal_for_good_and_an_unknown_outcome_are_not_repeated(answering: Answering, outcome: str) -> None:
+def test_permanent_errors_and_unknown_outcomes_are_not_retried(answering: Answering, outcome: str) -> None:
     stub = StubNode("n1", answering)
     operation = do([stub], lambda client: client.run("incr", "x", 1))
     assert (operation.outcome, len(stub.asked)) == (outcome, 1)
@@ -209,7 +209,7 @@ def drawn(seed: int, count: int = 400) -> list[tuple[str, str, Any]]:
     return [plan.next(1 + number % 3) for number in range(count)]
 
 
-def test_a_plan_repeats_with_its_seed_and_writes_no_value_twice() -> None:
+def test_workload_plan_is_deterministic_and_writes_unique_values() -> None:
     steps = drawn(5)
     assert steps == drawn(5)
     assert steps != drawn(6)
@@ -222,7 +222,7 @@ def test_a_plan_repeats_with_its_seed_and_writes_no_value_twice() -> None:
     assert max(uses) == 50
 
 
-def test_a_cas_expects_what_its_client_saw() -> None:
+def test_generated_cas_expects_the_last_value_its_client_saw() -> None:
     rng = random.Random(1)
     plan = Plan(rng, Keys(rng, 3, operations_per_key=100_000))
     register = next(key for op, key, _ in (plan.next(1) for _ in range(100)) if op == "put")
@@ -237,7 +237,7 @@ def test_too_many_clients_are_refused() -> None:
         Load(clients=CLIENTS_MAX + 1)
 
 
-async def test_a_workload_ends_when_it_has_enough_and_finishes_what_it_began() -> None:
+async def test_workload_stops_at_its_target_and_completes_operations_in_flight() -> None:
     def is_enough(history: list[Operation]) -> bool:
         return len(history) >= 40
 

@@ -27,7 +27,7 @@ MARKS: list[Record] = [
 ]
 
 
-def test_bands_last_from_a_fault_to_its_end_or_to_the_last() -> None:
+def test_fault_bands_extend_until_the_fault_or_the_history_ends() -> None:
     assert bands(MARKS, 9.0) == [
         Band(0.2, 0.9, "n2 down"),
         Band(0.3, 0.3, "n2 start"),
@@ -37,7 +37,7 @@ def test_bands_last_from_a_fault_to_its_end_or_to_the_last() -> None:
     ]
 
 
-def test_the_text_has_a_line_for_everything_and_marks_what_is_impossible() -> None:
+def test_text_timeline_lists_every_event_and_marks_the_impossible_answer() -> None:
     lines = text(STALE, MARKS, check(STALE, seconds=200)).splitlines()
     assert lines[0] == "key x: client 1: get x = '<1>' is impossible; it could have answered '<2>'"
     assert len(lines) == 3 + len(STALE) + 5
@@ -64,7 +64,7 @@ def test_page_is_complete_and_self_contained() -> None:
     assert "prefers-color-scheme: dark" in html
 
 
-def test_a_page_of_nothing_is_a_page() -> None:
+def test_empty_history_renders_a_valid_page() -> None:
     assert "ok" not in Outline(page([])).classes
 
 

@@ -9,13 +9,13 @@ from tests.conformance.traces import breaks, breaks_nothing, five, formed
 
 
 @breaks("W6", "n1", five)
-def test_a_commit_that_a_minority_has(script: Script) -> None:
+def test_committing_an_entry_held_by_a_minority_is_a_violation(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.append("n1", "n2", 1, (2, 1), [], commit=2)
 
 
 @breaks("W6", "n1")
-def test_a_commit_without_an_entry_of_the_term(script: Script) -> None:
+def test_committing_an_earlier_terms_entry_by_counting_replicas_is_a_violation(script: Script) -> None:
     """Entry 2 of term 1 is on all nodes, but a leader of term 3 must first commit its own (Raft, Figure 8)."""
     script.append("n1", "n3", 1, (1, 1), [1], commit=1)
     script.elect("n1", 3, "n2", last=(2, 1))
@@ -24,14 +24,14 @@ def test_a_commit_without_an_entry_of_the_term(script: Script) -> None:
 
 
 @breaks("W6", "n1")
-def test_acknowledgements_of_a_learner(script: Script) -> None:
+def test_counting_a_non_voters_acknowledgement_for_a_commit_is_a_violation(script: Script) -> None:
     script.wipe("n3")
     script.replicate("n1", 1, (0, 0), [1, 1], "n3", commit=1)
     script.append("n1", "n3", 1, (2, 1), [], commit=2)
 
 
 @breaks("W6", "n1", five)
-def test_a_commit_that_only_the_new_voters_have(script: Script) -> None:
+def test_commit_acknowledged_only_by_the_new_voters_is_a_violation(script: Script) -> None:
     """[MEMBERS-3] During a joint configuration, a commit also needs a majority of the old voters."""
     script.change(2, "n1 n5", "n1 n2 n3 n4 n5")
     script.replicate("n1", 1, (1, 1), [1], "n5", commit=1)
@@ -39,8 +39,10 @@ def test_a_commit_that_only_the_new_voters_have(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_leader_that_votes_alone_from_now_on(script: Script) -> None:
-    """The entry that completes the change is committed as soon as the leader has it."""
+def test_leader_that_becomes_the_sole_voter_may_commit_alone(script: Script) -> None:
+    """The entry that completes a change to a single voter is committed as soon as that voter, the
+    leader, has it.
+    """
     script.change(2, "n1", "n1 n2 n3")
     script.change(3, "n1")
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
@@ -48,7 +50,7 @@ def test_a_leader_that_votes_alone_from_now_on(script: Script) -> None:
 
 
 @breaks("W6", "n1")
-def test_an_acknowledgement_that_was_dropped(script: Script) -> None:
+def test_commit_based_on_a_dropped_acknowledgement_is_a_violation(script: Script) -> None:
     asked = script.append("n1", "n2", 1, (1, 1), [1], commit=1)
     script.fate = "dropped"
     script.ack(asked)
@@ -57,21 +59,21 @@ def test_an_acknowledgement_that_was_dropped(script: Script) -> None:
 
 
 @breaks("W6", "n1", lambda: formed(3, "n2", "n3"))
-def test_an_acknowledgement_of_more_than_was_sent(script: Script) -> None:
+def test_commit_based_on_an_acknowledgement_of_unsent_entries_is_a_violation(script: Script) -> None:
     """The leader must ignore an acknowledgement of entries that it never sent (LEADER-6)."""
     script.ack(script.append("n1", "n2", 1, (1, 1), [1], commit=1), match=9)
     script.append("n1", "n2", 1, (2, 1), [1], commit=2)
 
 
 @breaks("W6", "n1")
-def test_a_commit_before_the_answer(script: Script) -> None:
+def test_commit_before_any_acknowledgement_is_a_violation(script: Script) -> None:
     asked = script.append("n1", "n2", 1, (1, 1), [1], commit=2)
     script.ack(asked)
 
 
 @breaks("W6", "n1", lambda: formed(3, "n2", "n3"))
-def test_an_acknowledgement_of_another_term(script: Script) -> None:
-    """n3 answers a request of term 1 as if it were of term 2 (TERM-3)."""
+def test_commit_based_on_an_earlier_terms_acknowledgement_is_a_violation(script: Script) -> None:
+    """The leader of term 2 must not count a response to a request that it sent in term 1 (TERM-3)."""
     old = script.append("n1", "n3", 1, (1, 1), [1], commit=1)
     script.elect("n1", 2, "n2", last=(2, 1))
     script.append("n1", "n2", 2, (2, 1), [2], commit=1)
@@ -81,7 +83,7 @@ def test_an_acknowledgement_of_another_term(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_leader_that_learned_the_commit_as_a_follower(script: Script) -> None:
+def test_leader_may_announce_a_commit_it_learned_as_a_follower(script: Script) -> None:
     """n2 learned as a follower that entry 2 is committed, and may announce that before its no-op is
     acknowledged."""
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
@@ -91,7 +93,7 @@ def test_a_leader_that_learned_the_commit_as_a_follower(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_leader_that_was_deposed_before_it_announced_the_commit(script: Script) -> None:
+def test_reelected_leader_may_announce_a_commit_from_its_earlier_term(script: Script) -> None:
     """n1 had a majority for entry 2 in term 1, was deposed before it announced that, and leads again."""
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.elect("n1", 3, "n3", last=(2, 1))
@@ -99,7 +101,7 @@ def test_a_leader_that_was_deposed_before_it_announced_the_commit(script: Script
 
 
 @breaks_nothing()
-def test_a_leader_that_learned_the_commit_from_a_snapshot(script: Script) -> None:
+def test_leader_may_announce_a_commit_it_learned_from_a_snapshot(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1, 1], "n2", commit=1)
     script.replicate("n1", 1, (3, 1), [1], "n2", commit=3)
     script.ack(script.snapshot("n1", "n3", 1, (3, 1)))
@@ -108,7 +110,7 @@ def test_a_leader_that_learned_the_commit_from_a_snapshot(script: Script) -> Non
 
 
 @breaks_nothing()
-def test_a_snapshot_installed_counts_as_an_acknowledgement(script: Script) -> None:
+def test_installed_snapshot_counts_as_an_acknowledgement(script: Script) -> None:
     script.elect("n1", 2, "n2", last=(2, 1))
     script.append("n1", "n2", 2, (2, 1), [2], commit=1)
     script.ack(script.snapshot("n1", "n3", 2, (3, 2)))
@@ -116,15 +118,17 @@ def test_a_snapshot_installed_counts_as_an_acknowledgement(script: Script) -> No
 
 
 @breaks_nothing(five)
-def test_the_same_acknowledgements_without_the_beginning_of_the_trace(script: Script) -> None:
-    """One acknowledgement came from a peer whose hello was not captured, so no violation can be proved."""
+def test_commit_is_not_reported_if_the_start_of_the_trace_is_missing(script: Script) -> None:
+    """A commit with too few visible acknowledgements proves no violation if the trace lacks the first
+    handshakes.
+    """
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.records = script.records[6:]
     script.append("n1", "n2", 1, (2, 1), [], commit=2)
 
 
 @breaks_nothing()
-def test_twice_answered_first_for_the_durable_part(script: Script) -> None:
+def test_follower_may_acknowledge_a_durable_prefix_and_later_the_whole_request(script: Script) -> None:
     """APPEND-8."""
     asked = script.append("n1", "n2", 1, (1, 1), [1, 1, 1], commit=1)
     script.ack(asked, match=2)
@@ -137,21 +141,21 @@ def test_twice_answered_first_for_the_durable_part(script: Script) -> None:
 
 
 @breaks("W10", "n1")
-def test_a_commit_index_that_falls(script: Script) -> None:
+def test_decreasing_commit_index_on_one_connection_is_a_violation(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.append("n1", "n3", 1, (1, 1), [], commit=2)
     script.append("n1", "n3", 1, (1, 1), [], commit=1)
 
 
 @breaks("W10", "n2")
-def test_a_match_beyond_the_request(script: Script) -> None:
+def test_match_index_beyond_the_request_is_a_violation(script: Script) -> None:
     """[R-08] The follower wrongly answers with its own last index."""
     script.replicate("n1", 1, (1, 1), [1, 1, 1], "n2", commit=1)
     script.ack(script.append("n1", "n2", 1, (2, 1), [], commit=1), match=4)
 
 
 @breaks_nothing()
-def test_commit_indexes_of_two_followers(script: Script) -> None:
+def test_commit_index_may_appear_to_decrease_across_connections(script: Script) -> None:
     """Commit indexes may appear to decrease, because frames on different connections can be recorded late."""
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.append("n1", "n2", 1, (2, 1), [], commit=2)
@@ -159,7 +163,7 @@ def test_commit_indexes_of_two_followers(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_heartbeat_overtakes_entries(script: Script) -> None:
+def test_heartbeat_with_a_newer_commit_index_may_overtake_entries(script: Script) -> None:
     """The heartbeat's `seq` shows that it was created after the request that it overtook."""
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.append("n1", "n3", 1, (1, 1), [], commit=2, seq=200)
@@ -167,7 +171,7 @@ def test_a_heartbeat_overtakes_entries(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_the_next_leader_knows_less(script: Script) -> None:
+def test_new_leader_may_announce_a_lower_commit_index(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
     script.append("n1", "n2", 1, (2, 1), [], commit=2)
     script.elect("n3", 2, "n2", last=(2, 1))
@@ -175,7 +179,7 @@ def test_the_next_leader_knows_less(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_match_that_falls(script: Script) -> None:
+def test_match_index_may_decrease_in_response_to_a_shorter_request(script: Script) -> None:
     """The match index belongs to the request, so an answer to a shorter request has a lower one."""
     script.replicate("n1", 1, (1, 1), [1, 1], "n2", commit=1)
     script.ack(script.append("n1", "n2", 1, (1, 1), [], commit=1))

@@ -34,7 +34,7 @@ def digest(applied: int, letter: str) -> str:
 # -------------------------------------------------------------------------------------------------------- W11
 
 
-def test_two_states_after_one_index_are_a_violation() -> None:
+def test_different_states_at_the_same_applied_index_are_a_violation() -> None:
     script = formed()
     script.mark("n1", "digest", digest(5, "a"))
     script.mark("n2", "digest", digest(4, "b"))
@@ -80,14 +80,14 @@ def test_states_of_two_clusters_are_not_compared() -> None:
     assert script.violated_invariants() == []
 
 
-def test_a_digest_that_the_suite_recorded_wrongly_raises() -> None:
+def test_malformed_digest_record_raises_value_error() -> None:
     script = formed()
     script.mark("n1", "digest", "applied=5")
     with pytest.raises(ValueError, match=r"expected node and applied=… sha256=…, got 'n1' and 'applied=5'"):
         script.violations()
 
 
-def test_two_snapshots_that_end_at_one_index_end_with_one_term() -> None:
+def test_snapshots_with_the_same_last_index_must_have_the_same_last_term() -> None:
     script = formed()
     script.elect("n1", 4, "n2", last=(5, 3))
     script.snapshot("n1", "n3", 4, (3, 2))
@@ -154,7 +154,7 @@ def test_only_single_frame_checks_apply_without_a_hello() -> None:
     assert script.violated_invariants() == ["W12"]
 
 
-def test_a_peer_that_takes_a_node_s_name_is_not_taken_for_it() -> None:
+def test_scripted_peer_is_not_mistaken_for_the_node_whose_id_it_uses() -> None:
     """A scripted peer may use the id of a node under test with another storage id, since its hello
     is tagged.
     """
@@ -204,7 +204,7 @@ def test_memory_use_is_independent_of_trace_length(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.extended
-def test_disks_that_are_made_anew_again_and_again_do_not_fill_the_memory(
+def test_checker_memory_is_bounded_when_disks_are_wiped_repeatedly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The checker evicts old servers, which may hide a violation but never causes a false report."""
@@ -285,7 +285,7 @@ def test_adjacent_runs_of_one_term_are_merged() -> None:
 @pytest.mark.parametrize(
     "run", [(6, 6, 1), (4, 5, 1), (7, 7, 3), (3, 6, 3), (2, 2, 2), (12, 13, 2), (13, 13, 1), (1, 1, 5)]
 )
-def test_a_run_that_does_not_fit_is_not_taken(run: tuple[int, int, int]) -> None:
+def test_conflicting_range_of_log_terms_is_rejected_without_effect(run: tuple[int, int, int]) -> None:
     terms = Terms()
     for low, high, term in ((1, 2, 1), (5, 9, 2), (12, 12, 4)):
         terms.add(Run(low, high, term, 0, 0))

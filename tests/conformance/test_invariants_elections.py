@@ -45,18 +45,18 @@ def test_a_leader_needs_a_quorum_of_its_configuration(
 
 
 @breaks("W1", "n2")
-def test_a_leader_that_asked_for_no_vote(script: Script) -> None:
+def test_leading_without_requesting_votes_is_a_violation(script: Script) -> None:
     script.append("n2", "n3", 2, (1, 1), [2])
 
 
 @breaks("W1", "n1", Script)
-def test_a_formation_with_a_majority_only(script: Script) -> None:
+def test_forming_a_cluster_without_unanimous_votes_is_a_violation(script: Script) -> None:
     script.elect("n1", 1, "n2", formation=True)
     script.append("n1", "n2", 1, (0, 0), [1])
 
 
 @breaks("W1", "n2", five)
-def test_one_voter_counted_twice(script: Script) -> None:
+def test_counting_one_voter_twice_is_a_violation(script: Script) -> None:
     asked = script.ask_vote("n2", "n3", 2, (1, 1))
     script.grant(asked)
     script.grant(asked)
@@ -64,17 +64,15 @@ def test_one_voter_counted_twice(script: Script) -> None:
 
 
 @breaks("W1", "n2")
-def test_the_vote_of_another_disk_was_counted(script: Script) -> None:
-    """[MEMBERS-3] The server with the new disk breaks no rule, but the leader should not have
-    counted its vote.
-    """
+def test_counting_the_vote_of_a_wiped_node_is_a_violation(script: Script) -> None:
+    """[MEMBERS-3] A node with a new disk is no longer a member, so its response cannot help elect a leader."""
     script.wipe("n3")
     script.deny(script.ask_vote("n2", "n3", 2, (1, 1)))
     script.append("n2", "n1", 2, (1, 1), [2])
 
 
 @breaks("W1", "n2")
-def test_a_vote_that_was_dropped_was_counted(script: Script) -> None:
+def test_counting_a_dropped_vote_is_a_violation(script: Script) -> None:
     asked = script.ask_vote("n2", "n3", 2, (1, 1))
     script.fate = "dropped"
     script.grant(asked)
@@ -83,7 +81,7 @@ def test_a_vote_that_was_dropped_was_counted(script: Script) -> None:
 
 
 @breaks("W1", "n2")
-def test_a_response_without_a_request_was_counted(script: Script) -> None:
+def test_counting_an_unsolicited_vote_is_a_violation(script: Script) -> None:
     """[TERM-3] The candidate counts a response whose `seq` matches no request in flight."""
     script.grant(script.ask_vote("n2", "n3", 2, (1, 1)), seq=99)
     script.append("n2", "n3", 2, (1, 1), [2])
@@ -95,9 +93,8 @@ def test_a_sole_voter_needs_no_votes(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_the_grant_and_the_first_request_cross_on_two_connections(script: Script) -> None:
-    """The vote came on another connection. It was recorded before the leader's first request, which is
-    enough."""
+def test_leader_may_send_entries_before_all_vote_responses_arrive(script: Script) -> None:
+    """A candidate may lead once the trace shows a quorum of votes, whichever connections they arrived on."""
     one, other = script.ask_vote("n2", "n1", 2, (1, 1)), script.ask_vote("n2", "n3", 2, (1, 1))
     script.grant(other)
     script.append("n2", "n3", 2, (1, 1), [2])
@@ -106,7 +103,7 @@ def test_the_grant_and_the_first_request_cross_on_two_connections(script: Script
 
 
 @breaks_nothing()
-def test_two_clusters_in_one_trace(script: Script) -> None:
+def test_new_cluster_may_reuse_the_terms_of_a_wiped_one(script: Script) -> None:
     """All disks are lost, and the same node ids form another cluster with the same terms."""
     for node in script.nodes:
         script.wipe(node)
@@ -116,14 +113,14 @@ def test_two_clusters_in_one_trace(script: Script) -> None:
 
 
 @breaks_nothing(lambda: formed(3, "n3"))
-def test_a_second_leader_that_the_suite_plays(script: Script) -> None:
+def test_second_leader_is_not_reported_if_it_is_a_scripted_peer(script: Script) -> None:
     script.elect("n2", 2, "n1", last=(1, 1))
     script.append("n2", "n1", 2, (1, 1), [2])
     script.append("n3", "n1", 2, (1, 1), [2])
 
 
 @breaks_nothing(lambda: formed(3, "n3"))
-def test_two_leaders_by_the_votes_of_a_liar(script: Script) -> None:
+def test_two_leaders_are_not_blamed_if_a_scripted_peer_voted_twice(script: Script) -> None:
     """n3 is scripted and votes twice, so both n1 and n2 were elected as far as they can know."""
     for leader in ("n1", "n2"):
         script.elect(leader, 2, "n3", last=(1, 1))
@@ -143,7 +140,7 @@ def test_two_leaders_by_the_votes_of_a_liar(script: Script) -> None:
         "an old copy of the disk": (formed, 2, (1, 1), ["old copy", "restart"], None),
     },
 )
-def test_two_grants_in_one_term(
+def test_voter_may_grant_only_one_candidate_per_term(
     start: Start, term: int, last: Position, between: list[str], broken: str | None
 ) -> None:
     script = start()
@@ -157,20 +154,20 @@ def test_two_grants_in_one_term(
 
 
 @breaks("W2", "n1")
-def test_a_candidate_that_votes_for_another(script: Script) -> None:
+def test_candidate_voting_for_a_rival_in_the_same_term_is_a_violation(script: Script) -> None:
     script.ask_vote("n1", "n2", 2, (1, 1))
     script.grant(script.ask_vote("n3", "n1", 2, (1, 1)))
 
 
 @breaks("W2", "n1")
-def test_a_voter_that_votes_for_itself_later(script: Script) -> None:
+def test_campaigning_after_voting_for_another_in_the_same_term_is_a_violation(script: Script) -> None:
     script.grant(script.ask_vote("n3", "n1", 2, (1, 1)))
     script.restart("n1")
     script.ask_vote("n1", "n2", 2, (1, 1))
 
 
 @breaks("W2", "n2")
-def test_a_vote_for_a_node_and_for_its_next_disk(script: Script) -> None:
+def test_voting_for_a_node_before_and_after_its_wipe_in_one_term_is_a_violation(script: Script) -> None:
     """A node with a new storage id is a different candidate (FORM-1), and is not a member."""
     script.grant(script.ask_vote("n1", "n2", 2, (1, 1)))
     script.wipe("n1")
@@ -178,21 +175,21 @@ def test_a_vote_for_a_node_and_for_its_next_disk(script: Script) -> None:
 
 
 @breaks("W2", "n3", Script)
-def test_a_vote_for_a_formation_without_the_voter(script: Script) -> None:
+def test_voting_to_form_a_cluster_that_excludes_the_voter_is_a_violation(script: Script) -> None:
     script.wipe("n3")
     script.grant(script.ask_vote("n2", "n3", 1, formation=True))
 
 
 @breaks_nothing()
-def test_vote_by_a_non_member(script: Script) -> None:
+def test_non_member_may_grant_a_vote(script: Script) -> None:
     """[MEMBERS-4] A non-member may grant a vote, as long as the candidate does not count it."""
     script.wipe("n3")
     script.grant(script.ask_vote("n2", "n3", 2, (1, 1)))
 
 
 @breaks_nothing()
-def test_the_same_candidate_asks_again(script: Script) -> None:
-    """The candidate gets its answer twice, on two connections."""
+def test_vote_may_be_granted_to_the_same_candidate_again(script: Script) -> None:
+    """Repeating a vote is not double voting, even on a new connection or after the candidate restarts."""
     asked = script.ask_vote("n1", "n3", 2, (1, 1))
     script.grant(asked)
     script.grant(asked)
@@ -203,7 +200,7 @@ def test_the_same_candidate_asks_again(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_denial_a_pre_vote_and_another_term(script: Script) -> None:
+def test_denials_pre_votes_and_votes_in_later_terms_are_not_double_votes(script: Script) -> None:
     script.grant(script.ask_vote("n1", "n3", 2, (1, 1)))
     script.deny(script.ask_vote("n2", "n3", 2, (1, 1)))
     script.grant(script.ask_vote("n2", "n3", 2, (1, 1), pre=True))
@@ -211,8 +208,10 @@ def test_a_denial_a_pre_vote_and_another_term(script: Script) -> None:
 
 
 @breaks_nothing(Script)
-def test_a_lost_disk_votes_as_another_server(script: Script) -> None:
-    """Before formation, a server that lost its disk is another server, and the list has it as such."""
+def test_wiped_node_may_vote_again_during_cluster_formation(script: Script) -> None:
+    """A node that lost its disk has a new storage id, so its second vote in a term counts as another
+    server's.
+    """
     script.grant(script.ask_vote("n1", "n3", 1, formation=True))
     script.wipe("n3")
     script.members = tuple(node.server for node in script.nodes.values())
@@ -223,33 +222,33 @@ def test_a_lost_disk_votes_as_another_server(script: Script) -> None:
 
 
 @breaks("W3", "n2")
-def test_a_term_forgotten_in_a_restart(script: Script) -> None:
+def test_lower_term_after_a_restart_is_a_violation(script: Script) -> None:
     script.deny(script.ask_vote("n1", "n2", 5, (1, 1)))
     script.restart("n2")
     script.ask_vote("n2", "n3", 3, (1, 1))
 
 
 @breaks("W3", "n2")
-def test_a_term_of_a_refusal_forgotten_in_a_restart(script: Script) -> None:
+def test_forgetting_the_term_of_an_append_rejection_after_a_restart_is_a_violation(script: Script) -> None:
     script.refuse(script.append("n1", "n2", 1, (1, 1), commit=1), term=5)
     script.restart("n2")
     script.ask_vote("n2", "n3", 1, (1, 1), pre=True)
 
 
 @breaks("W3", "n2")
-def test_a_lower_term_in_answer_to_a_later_request(script: Script) -> None:
+def test_lower_term_in_response_to_a_later_request_is_a_violation(script: Script) -> None:
     script.deny(script.ask_vote("n1", "n2", 5, (1, 1)))
     script.deny(script.ask_vote("n3", "n2", 2, (1, 1)), term=4)
 
 
 @breaks("W3", "n2")
-def test_vote_requests_of_falling_terms_on_one_connection(script: Script) -> None:
+def test_decreasing_terms_in_vote_requests_on_one_connection_are_a_violation(script: Script) -> None:
     script.ask_vote("n2", "n3", 5, (1, 1))
     script.ask_vote("n2", "n3", 4, (1, 1))
 
 
 @breaks_nothing()
-def test_two_connections_seen_in_another_order(script: Script) -> None:
+def test_terms_may_appear_to_decrease_across_connections(script: Script) -> None:
     """n2 answered n3 in term 1, and then n1 in term 5, but the answers were recorded in the other order."""
     early = script.ask_vote("n3", "n2", 1, (1, 1), pre=True)
     late = script.ask_vote("n1", "n2", 5, (1, 1))
@@ -258,33 +257,33 @@ def test_two_connections_seen_in_another_order(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_a_request_of_its_own_that_waited(script: Script) -> None:
+def test_delayed_request_may_carry_an_older_term(script: Script) -> None:
     """The pre-vote of term 1 waited in a queue, while an answer in term 5 left on another connection."""
     script.grant(script.ask_vote("n1", "n2", 5, (1, 1)))
     script.ask_vote("n2", "n3", 1, (1, 1), pre=True)
 
 
 @breaks_nothing()
-def test_vote_requests_numbered_the_other_way(script: Script) -> None:
+def test_decreasing_terms_are_allowed_if_sequence_numbers_show_reordering(script: Script) -> None:
     script.ask_vote("n2", "n3", 5, (1, 1), seq=900)
     script.ask_vote("n2", "n3", 4, (1, 1), seq=800)
 
 
 @breaks_nothing()
-def test_a_lost_disk_begins_at_zero(script: Script) -> None:
+def test_wiped_node_may_return_to_a_lower_term(script: Script) -> None:
     script.deny(script.ask_vote("n1", "n2", 5, (1, 1)))
     script.wipe("n2")
     script.refuse(script.append("n1", "n2", 1, (1, 1)), term=1)
 
 
 @breaks_nothing()
-def test_an_answer_repeats_the_lower_term_of_its_request(script: Script) -> None:
+def test_response_may_echo_the_stale_term_of_its_request(script: Script) -> None:
     script.deny(script.ask_vote("n1", "n2", 5, (1, 1)))
     script.refuse(script.append("n1", "n2", 1, (1, 1), commit=1), term=5)
 
 
 @breaks_nothing()
-def test_a_pre_vote_in_a_higher_term_than_any_node_has(script: Script) -> None:
+def test_pre_vote_does_not_raise_the_receivers_term(script: Script) -> None:
     script.deny(script.ask_vote("n1", "n2", 9, (1, 1), pre=True), term=1)
     script.ack(script.append("n1", "n2", 1, (1, 1), commit=1))
 

@@ -20,14 +20,14 @@ def deposed() -> Script:
 
 
 @breaks("W4", "n2")
-def test_two_entries_of_one_index_and_term(script: Script) -> None:
+def test_different_entries_with_the_same_index_and_term_are_a_violation(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
     script.elect("n2", 2, "n3", last=(2, 1))
     script.append("n2", "n3", 2, (1, 1), [1, 2], salt=" forged", commit=1)
 
 
 @breaks("W4", "n4", five)
-def test_one_entry_with_two_histories(script: Script) -> None:
+def test_same_entry_with_different_predecessors_is_a_violation(script: Script) -> None:
     """Entry 4 of term 3 follows an entry of term 1 in one log, and one of term 2 in the other."""
     script.elect("n2", 3, "n3", "n4", last=(3, 2))
     script.append("n2", "n3", 3, (3, 2), [3])
@@ -36,13 +36,13 @@ def test_one_entry_with_two_histories(script: Script) -> None:
 
 
 @breaks_nothing(deposed)
-def test_an_uncommitted_entry_gives_way(script: Script) -> None:
+def test_new_leader_may_overwrite_an_uncommitted_entry(script: Script) -> None:
     script.append("n2", "n3", 2, (1, 1), [2], commit=1)
     script.append("n2", "n1", 2, (1, 1), [2], commit=1)
 
 
 @breaks_nothing(deposed)
-def test_the_first_entry_packed_in_another_order(script: Script) -> None:
+def test_first_entry_may_be_reencoded_with_its_fields_reordered(script: Script) -> None:
     """A leader may encode entry 1 again in another form; only its meaning is compared."""
     voters = [list(server) for server in script.members]
     lists = {"newcomers": [], "learners": [], "outgoing": [], "voters": voters}
@@ -52,8 +52,10 @@ def test_the_first_entry_packed_in_another_order(script: Script) -> None:
 
 
 @breaks_nothing(lambda: formed(3, "n3", leader="n3"))
-def test_the_suite_plays_a_liar(script: Script) -> None:
-    """n1 has its entries of term 1 from n3, which is scripted and sent n2 other ones."""
+def test_nodes_are_not_blamed_for_conflicting_entries_from_a_scripted_leader(script: Script) -> None:
+    """A scripted leader gives n1 and n2 different entries at one index and term, which each later
+    replicates.
+    """
     script.replicate("n3", 1, (1, 1), [1], "n1", commit=1)
     script.ack(script.append("n3", "n2", 1, (1, 1), [1], salt=" lie", commit=1))
     script.elect("n1", 2, "n3", last=(2, 1))
@@ -66,20 +68,20 @@ def test_the_suite_plays_a_liar(script: Script) -> None:
 
 
 @breaks("W5", "n1")
-def test_a_leader_sends_two_entries_for_one_index(script: Script) -> None:
+def test_leader_sending_different_entries_for_one_index_is_a_violation(script: Script) -> None:
     script.append("n1", "n2", 1, (1, 1), [1], commit=1)
     script.append("n1", "n3", 1, (1, 1), [1], commit=1, salt=" changed")
 
 
 @breaks("W5", "n2")
-def test_a_leader_changes_a_term_in_its_log(script: Script) -> None:
+def test_leader_changing_the_term_of_an_entry_is_a_violation(script: Script) -> None:
     script.elect("n2", 3, "n1", "n3", last=(3, 1))
     script.append("n2", "n1", 3, (3, 1), [3], commit=1)
     script.append("n2", "n3", 3, (3, 2), [3], commit=1)
 
 
 @breaks("W5", "n2")
-def test_a_heartbeat_that_names_another_term(script: Script) -> None:
+def test_heartbeat_that_contradicts_the_leaders_log_is_a_violation(script: Script) -> None:
     """Entries 2 to 5 are of term 2, so entry 4 cannot be of term 1, although no frame showed it before."""
     script.elect("n2", 2, "n1", "n3", last=(1, 1))
     script.append("n2", "n1", 2, (1, 1), [2], commit=1)
@@ -88,14 +90,14 @@ def test_a_heartbeat_that_names_another_term(script: Script) -> None:
 
 
 @breaks("W5", "n2")
-def test_a_snapshot_that_names_another_term(script: Script) -> None:
+def test_snapshot_that_contradicts_the_leaders_log_is_a_violation(script: Script) -> None:
     script.elect("n2", 3, "n1", "n3", last=(3, 2))
     script.append("n2", "n1", 3, (3, 2), [3], commit=1)
     script.snapshot("n2", "n3", 3, (3, 1))
 
 
 @breaks_nothing()
-def test_a_leader_sends_the_same_again_in_other_pieces(script: Script) -> None:
+def test_leader_may_resend_entries_in_different_batches(script: Script) -> None:
     script.elect("n2", 3, "n1", "n3", last=(3, 2))
     script.append("n2", "n1", 3, (3, 2), [3, 3], commit=1)
     script.append("n2", "n1", 3, (3, 2), [3], commit=1)
@@ -105,7 +107,7 @@ def test_a_leader_sends_the_same_again_in_other_pieces(script: Script) -> None:
 
 
 @breaks_nothing(deposed)
-def test_the_same_index_in_its_next_term(script: Script) -> None:
+def test_reelected_leader_may_have_a_different_entry_at_an_index(script: Script) -> None:
     """n1 lost entry 2 of term 1 to n2 between its two terms as the leader."""
     script.replicate("n2", 2, (1, 1), [2], "n1", "n3", commit=1)
     script.elect("n1", 3, "n3", last=(2, 2))
@@ -116,8 +118,8 @@ def test_the_same_index_in_its_next_term(script: Script) -> None:
 
 
 @breaks("W7", "n2")
-def test_a_leader_with_another_entry_where_one_was_committed(script: Script) -> None:
-    """n2 forgot entry 2 before it campaigned, but its log is long enough."""
+def test_leader_with_a_different_entry_at_a_committed_index_is_a_violation(script: Script) -> None:
+    """The new leader's log is long enough, but its entry 2 is not the one that an earlier leader committed."""
     script.replicate("n1", 1, (1, 1), [1], "n3", commit=1)
     script.replicate("n1", 1, (2, 1), [], "n3", commit=2)
     script.elect("n2", 3, "n3", last=(3, 2))
@@ -125,8 +127,8 @@ def test_a_leader_with_another_entry_where_one_was_committed(script: Script) -> 
 
 
 @breaks("W7", "n4", five)
-def test_a_leader_whose_log_is_too_short(script: Script) -> None:
-    """n3 voted for this leader, but had acknowledged entry 2 to the leader of term 1."""
+def test_leader_missing_a_committed_entry_is_a_violation(script: Script) -> None:
+    """Entry 2 was committed in term 1, but the log of the leader of term 2 ends at entry 1."""
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
     script.replicate("n1", 1, (2, 1), [], "n2", commit=2)
     script.elect("n4", 2, "n5", "n1", last=(1, 1))
@@ -134,7 +136,7 @@ def test_a_leader_whose_log_is_too_short(script: Script) -> None:
 
 
 @breaks_nothing()
-def test_an_announced_entry_is_there_and_an_unannounced_one_is_not(script: Script) -> None:
+def test_new_leader_may_lack_an_uncommitted_entry(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
     script.replicate("n1", 1, (2, 1), [1], "n2", commit=2)
     script.elect("n3", 2, "n1", last=(2, 1))
@@ -142,7 +144,7 @@ def test_an_announced_entry_is_there_and_an_unannounced_one_is_not(script: Scrip
 
 
 @breaks_nothing()
-def test_a_candidate_that_never_led(script: Script) -> None:
+def test_losing_candidate_may_lack_committed_entries(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1], "n2", commit=1)
     script.replicate("n1", 1, (2, 1), [], "n2", commit=2)
     script.elect("n3", 2, last=(1, 1))
@@ -150,8 +152,10 @@ def test_a_candidate_that_never_led(script: Script) -> None:
     script.append("n2", "n3", 3, (2, 1), [3], commit=2)
 
 
-def test_a_commit_announced_late_counts_against_a_leader_that_spoke_before() -> None:
-    """Terms decide which leader came later, not the order of the trace. The voter is reported too."""
+def test_leader_missing_an_entry_is_reported_even_if_the_commit_is_seen_later() -> None:
+    """Leaders are ordered by term, not by trace position. The leader and the voter that elected it are
+    reported.
+    """
     script = formed(5)
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
     script.elect("n4", 2, "n5", "n2", last=(1, 1))

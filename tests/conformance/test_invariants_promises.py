@@ -51,7 +51,7 @@ def overwritten() -> Script:
         "a later leader overwrote the entries": (overwritten, "n4", "n2", 3, (2, 1), None),
     },
 )
-def test_a_voter_compares_the_log_with_what_it_acknowledged(
+def test_voter_must_deny_a_log_older_than_what_it_acknowledged(
     start: Start, candidate: str, voter: str, term: int, last: Position, broken: str | None
 ) -> None:
     script = start()
@@ -60,30 +60,32 @@ def test_a_voter_compares_the_log_with_what_it_acknowledged(
 
 
 @breaks("W8", "n2", acknowledged)
-def test_a_vote_for_a_log_of_a_lower_term(script: Script) -> None:
+def test_voting_for_a_longer_log_with_a_lower_last_term_is_a_violation(script: Script) -> None:
     script.elect("n1", 2, "n3", last=(3, 1))
     script.replicate("n1", 2, (3, 1), [2], "n2", commit=1)
     script.grant(script.ask_vote("n3", "n2", 3, (9, 1)))
 
 
 @breaks("W8", "n2", lambda: acknowledged(5))
-def test_a_part_that_was_overwritten_and_a_part_that_was_not(script: Script) -> None:
-    """n3's entry 3 replaced the one of n2, but entry 2 is still the one that n2 acknowledged."""
+def test_acknowledged_entries_before_an_overwritten_suffix_still_constrain_votes(script: Script) -> None:
+    """A new leader replaced n2's entry 3 but not its entry 2, so n2 must not vote for a log that lacks
+    entry 2.
+    """
     script.elect("n3", 2, "n4", "n5", last=(2, 1))
     script.append("n3", "n2", 2, (1, 1), [1, 2], commit=1)
     script.grant(script.ask_vote("n4", "n2", 3, (1, 1)))
 
 
 @breaks_nothing(lambda: acknowledged(5))
-def test_a_vote_for_a_shorter_log_of_a_higher_term(script: Script) -> None:
+def test_voter_may_grant_a_shorter_log_with_a_higher_last_term(script: Script) -> None:
     script.elect("n3", 2, "n4", "n5", last=(1, 1))
     script.replicate("n3", 2, (1, 1), [2], "n4", commit=1)
     script.grant(script.ask_vote("n4", "n2", 3, (2, 2)))
 
 
 @breaks_nothing(lambda: acknowledged(5))
-def test_the_overwriting_request_is_still_held_up(script: Script) -> None:
-    """The request may arrive before the vote request, although the trace has no answer to it."""
+def test_unanswered_request_may_have_overwritten_acknowledged_entries(script: Script) -> None:
+    """A vote for a shorter log is allowed if a delayed append may have truncated the voter's log first."""
     script.elect("n3", 2, "n4", "n5", last=(1, 1))
     script.fate = "held"
     script.append("n3", "n2", 2, (1, 1), [2], commit=1)
@@ -92,8 +94,8 @@ def test_the_overwriting_request_is_still_held_up(script: Script) -> None:
 
 
 @breaks_nothing(five)
-def test_a_log_that_shrinks_by_a_later_leader_s_older_entries(script: Script) -> None:
-    """n2 acknowledged (3, term 2). The leader of term 4 has entries of term 1 there, and more of them."""
+def test_later_leader_may_replace_acknowledged_entries_with_older_terms(script: Script) -> None:
+    """After the leader of term 4 overwrites n2's entry of term 2, n2 may vote for a log that ends in term 1."""
     script.elect("n1", 2, "n2", "n3", last=(2, 1))
     script.replicate("n1", 2, (1, 1), [1, 2], "n2", commit=1)
     script.elect("n4", 4, "n5", "n3", last=(6, 1))
@@ -102,9 +104,10 @@ def test_a_log_that_shrinks_by_a_later_leader_s_older_entries(script: Script) ->
 
 
 @breaks_nothing()
-def test_acknowledged_while_the_vote_request_was_on_its_way(script: Script) -> None:
-    """The leader repeats a request of its own candidacy, and the vote may have left before the
-    acknowledgement."""
+def test_vote_is_not_judged_by_entries_acknowledged_after_it_was_requested(script: Script) -> None:
+    """A vote that is recorded after an acknowledgement may have been sent before it, so it is not a
+    violation.
+    """
     asked = script.ask_vote("n1", "n2", 2, (1, 1))
     other = script.ask_vote("n1", "n3", 2, (1, 1))
     script.grant(other)
@@ -113,7 +116,7 @@ def test_acknowledged_while_the_vote_request_was_on_its_way(script: Script) -> N
 
 
 @breaks_nothing(acknowledged)
-def test_a_learner_s_next_disk(script: Script) -> None:
+def test_wiped_node_is_not_bound_by_its_earlier_acknowledgements(script: Script) -> None:
     script.wipe("n2")
     script.wipe("n3")
     script.members = tuple(node.server for node in script.nodes.values())
@@ -121,7 +124,7 @@ def test_a_learner_s_next_disk(script: Script) -> None:
 
 
 @breaks_nothing(lambda: formed(3, "n1", "n3"))
-def test_a_made_up_history_below_a_snapshot(script: Script) -> None:
+def test_node_is_not_blamed_for_accepting_forged_entries_below_its_snapshot(script: Script) -> None:
     """A scripted leader may invent entries below n2's snapshot; n2 accepts them without a comparison
     (APPEND-2)."""
     script.replicate("n1", 1, (1, 1), [1, 1, 1], "n2", commit=4)
@@ -131,7 +134,7 @@ def test_a_made_up_history_below_a_snapshot(script: Script) -> None:
 
 
 @breaks_nothing(acknowledged)
-def test_a_denied_vote_and_a_pre_vote(script: Script) -> None:
+def test_denials_and_pre_votes_are_not_checked_against_acknowledged_entries(script: Script) -> None:
     script.deny(script.ask_vote("n3", "n2", 2, (1, 1)))
     script.grant(script.ask_vote("n3", "n2", 2, (1, 1), pre=True))
 
@@ -149,7 +152,7 @@ def test_a_denied_vote_and_a_pre_vote(script: Script) -> None:
         "a later leader may have removed the entries": (overwritten, "n2", 3, (1, 1), False, None),
     },
 )
-def test_a_candidate_has_what_it_acknowledged_before_a_restart(
+def test_restarted_candidate_must_still_have_the_entries_it_acknowledged(
     start: Start, candidate: str, term: int, last: Position, pre: bool, broken: str | None
 ) -> None:
     script = start()
@@ -159,18 +162,18 @@ def test_a_candidate_has_what_it_acknowledged_before_a_restart(
 
 
 @breaks("W9", "n2", acknowledged)
-def test_a_refusal_that_says_the_log_ends_earlier(script: Script) -> None:
+def test_rejection_that_reveals_a_lost_acknowledged_entry_is_a_violation(script: Script) -> None:
     script.restart("n2")
     script.refuse(script.append("n1", "n2", 1, (3, 1), [], commit=1), hint=(3, None))
 
 
 @breaks("W9", "n2", acknowledged)
-def test_a_refusal_that_names_another_term(script: Script) -> None:
+def test_rejection_with_a_wrong_term_for_an_acknowledged_entry_is_a_violation(script: Script) -> None:
     script.refuse(script.append("n1", "n2", 1, (3, 1), [], commit=1), hint=(1, 0))
 
 
 @breaks_nothing()
-def test_only_the_durable_part_was_acknowledged(script: Script) -> None:
+def test_unacknowledged_entries_may_be_lost_in_a_restart(script: Script) -> None:
     """[APPEND-8] A power cut may lose entries that the follower had received but not yet acknowledged."""
     script.ack(script.append("n1", "n2", 1, (1, 1), [1, 1], commit=1), match=2)
     script.restart("n2")
@@ -178,7 +181,7 @@ def test_only_the_durable_part_was_acknowledged(script: Script) -> None:
 
 
 @breaks_nothing(five)
-def test_a_later_leader_s_snapshot_took_its_place(script: Script) -> None:
+def test_later_leaders_snapshot_may_replace_acknowledged_entries(script: Script) -> None:
     script.elect("n1", 2, "n2", "n3", last=(2, 1))
     script.replicate("n1", 2, (1, 1), [1, 2], "n2", commit=1)
     script.elect("n4", 4, "n5", "n3", last=(6, 1))
@@ -188,14 +191,14 @@ def test_a_later_leader_s_snapshot_took_its_place(script: Script) -> None:
 
 
 @breaks_nothing(acknowledged)
-def test_a_refusal_of_what_it_never_had(script: Script) -> None:
+def test_follower_may_reject_appends_beyond_the_end_of_its_log(script: Script) -> None:
     script.refuse(script.append("n1", "n2", 1, (7, 1), [], commit=1), hint=(4, None))
     script.refuse(script.append("n1", "n2", 1, (9, 1), [], commit=1))
 
 
 @breaks_nothing()
-def test_a_refusal_that_crossed_the_acknowledgement(script: Script) -> None:
-    """The request left before n2 acknowledged; its answer came later, on another connection."""
+def test_rejection_may_predate_an_acknowledgement_on_another_connection(script: Script) -> None:
+    """A rejection that is recorded late proves no data loss if its request preceded the acknowledgement."""
     early = script.append("n1", "n2", 1, (3, 1), [], commit=1)
     script.new_connection("n1", "n2")
     script.replicate("n1", 1, (1, 1), [1, 1], "n2", commit=1)
@@ -203,13 +206,13 @@ def test_a_refusal_that_crossed_the_acknowledgement(script: Script) -> None:
 
 
 @breaks_nothing(acknowledged)
-def test_its_directory_was_cut_by_hand(script: Script) -> None:
+def test_node_is_not_blamed_for_entries_lost_to_deliberate_disk_damage(script: Script) -> None:
     script.mark("n2", "tampered", "the last 20 bytes were cut off")
     script.restart("n2")
     script.ask_vote("n2", "n3", 2, (2, 1))
 
 
-def test_the_text_tells_the_promise_and_what_broke_it() -> None:
+def test_violation_text_cites_the_acknowledgement_and_the_contradicting_frame() -> None:
     script = restarted()
     script.ask_vote("n2", "n3", 2, (2, 1))
     [violation] = script.violations()

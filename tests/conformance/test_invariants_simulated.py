@@ -27,7 +27,7 @@ def run_with_messages(number: int) -> tuple[int, list[Record], list[Record]]:
 
 @pytest.mark.slow
 @seeds(2, "number")
-def test_a_cluster_that_keeps_the_rules_raises_no_alarm(number: int) -> None:
+def test_correct_simulated_cluster_violates_no_invariant(number: int) -> None:
     """No violation is reported even if frames are recorded on arrival, or if the trace starts midway."""
     seed, sent, arrived = run_with_messages(number)
     for name, records in (("sent", sent), ("arrived", arrived)):

@@ -32,7 +32,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(OWN_SECONDS + 20)
-def test_its_own_tests_pass() -> None:
+def test_javascript_node_passes_its_own_unit_tests() -> None:
     done = subprocess.run(
         ["node", "--test", "--test-reporter=tap"],
         cwd=FOLDER,
@@ -58,7 +58,7 @@ def test_node_passes_the_required_cases(run: Callable[[str], str], id: str) -> N
     "id", [pytest.param("P-11", marks=pytest.mark.needs("strace")), "P-14", "P-15", "P-19", "C-28"]
 )
 def test_node_survives_damaged_and_lost_disks(run: Callable[[str], str], id: str) -> None:
-    """CI runs only the scripted layer of the suite against this node. These cases are of other layers."""
+    """The JavaScript node passes the cases for damaged and lost disks, which are outside the scripted layer."""
     assert run(id) == "PASS"
 
 

@@ -95,7 +95,9 @@ def test_a_wrong_grant_breaks_one_rule(
 
 
 @pytest.mark.parametrize(("offset", "wanted", "rule"), [(0, 1, ""), (0, 2, ""), (1, 2, ""), (1, 0, "SNAP-2")])
-def test_a_receiver_may_start_again_only_at_offset_zero(offset: int, wanted: int, rule: str) -> None:
+def test_snapshot_receiver_may_restart_a_transfer_only_at_offset_zero(
+    offset: int, wanted: int, rule: str
+) -> None:
     server, covered = follower(), (FIRST, *log_of(2))
     whole = {"last_included_index": 2, "last_included_term": 2, "size": 3, "checksum": crc32(b"abc")}
 
@@ -167,8 +169,10 @@ def test_a_plan_shrinks_to_the_steps_that_fail(seed: int, places: set[int]) -> N
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
-    """The model finds, shrinks and replays a planted bug: a node without `$raft` that votes for any log."""
+def test_model_finds_shrinks_and_replays_a_planted_bug(tmp_path: Path) -> None:
+    """The random model test detects a node that votes for any log, and shrinks the failure to one that
+    replays.
+    """
     for path in (Path(conformance.__file__).parent / "minimal").glob("*.py"):
         source = path.read_text().replace("is_granted = is_up_to_date and ", "is_granted = ")
         (tmp_path / path.name).write_text(source)
@@ -203,7 +207,9 @@ def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
 def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(
     seed: int, peers: int, batches: int, kinds: str, numbers: Sequence[int], tmp_path: Path
 ) -> None:
-    """The model once blamed the node when a compaction or a higher term hid such an entry from the peers."""
+    """The model accepts a sole voter's commit even if compaction or a higher term hides the entry from
+    its peers.
+    """
     steps = tuple(map(Step, kinds.split(), numbers))
     plan = Plan(
         seed=seed, peers=peers, batches=batches, may_be_alone=True, is_traced=True, sync_ms=40, steps=steps

@@ -40,12 +40,12 @@ def test_file_survives_when_its_parent_directories_are_synced(tmp_path: Path) ->
     assert (tmp_path / "data" / "a").read_bytes() == whole["a"]
 
 
-def test_a_name_may_be_there_without_its_content(tmp_path: Path) -> None:
+def test_power_cut_may_leave_a_renamed_unsynced_file_empty(tmp_path: Path) -> None:
     calls = (*CREATED, OPENED, 'write(5<~/data/a.tmp>, "one", 3) = 3', 'rename("~/data/a.tmp", "~/data/a") = 0')
     assert remains_of(tmp_path, *calls) == [{}, {".": None}, {".": None, "a": b""}]
 
 
-def test_a_removal_may_be_there_without_what_replaces_the_file(tmp_path: Path) -> None:
+def test_power_cut_may_keep_an_unlink_but_lose_the_replacement_file(tmp_path: Path) -> None:
     calls = (
         *(*CREATED, OPENED, 'write(5<~/data/a.tmp>, "one", 3) = 3', "fsync(5<~/data/a.tmp>) = 0"),
         *("fsync(6<~/data>) = 0", 'openat(AT_FDCWD<~>, "data/b", O_CREAT|O_WRONLY, 0600) = 7<~/data/b>'),
@@ -68,7 +68,7 @@ def test_synchronous_writes_need_no_sync(tmp_path: Path) -> None:
     assert remains_of(tmp_path, *calls)[-1] == {".": None, "log": b"\0two"}
 
 
-def test_a_node_whose_writes_are_not_seen_is_not_checked(tmp_path: Path) -> None:
+def test_power_cut_analysis_is_unsupported_if_strace_shows_no_writes(tmp_path: Path) -> None:
     with pytest.raises(Unsupported, match="strace does not show"):
         remains_of(tmp_path, *CREATED, OPENED, "fsync(5<~/data/a.tmp>) = 0")
 
@@ -77,7 +77,7 @@ WRITTEN = 'write(5<~/data/a.tmp>, "one", 3) = 3'
 MAPPED = "mmap(NULL, 4096, PROT_READ|PROT_WRITE, MAP_SHARED, 5<~/data/a.tmp>, 0) = 0x7f00"
 
 
-def test_a_node_that_also_writes_through_its_memory_is_not_checked(tmp_path: Path) -> None:
+def test_power_cut_analysis_is_unsupported_for_mmap_writes(tmp_path: Path) -> None:
     """Writes through `mmap` are unsupported, unless the file is never synced and so none of it must survive."""
     syncs = "fsync(5<~/data/a.tmp>) = 0", "msync(0x7f00, 4096, MS_SYNC) = 0"
     for sync in syncs:

@@ -54,7 +54,7 @@ class Held:
         return self._sock
 
 
-async def test_what_arrived_before_a_write_failed_is_still_read() -> None:
+async def test_data_received_before_a_failed_write_is_still_delivered() -> None:
     log = Log()
     endpoint = Endpoint(log)
     ours, theirs = socket.socketpair()
@@ -84,7 +84,7 @@ async def test_closing_an_already_reset_connection_is_not_an_error() -> None:
     assert log.told[-1] == "lost"
 
 
-async def test_a_connection_that_comes_too_late_is_aborted() -> None:
+async def test_connection_established_after_a_reset_is_aborted() -> None:
     log = Log()
     endpoint = Endpoint(log)
     endpoint.reset()
@@ -96,7 +96,7 @@ async def test_a_connection_that_comes_too_late_is_aborted() -> None:
     assert log.told == ["lost", "lost"]
 
 
-async def test_a_socket_that_never_was_can_be_reset_and_is_wanted_no_more() -> None:
+async def test_endpoint_reset_before_connecting_ignores_later_calls() -> None:
     log = Log()
     endpoint = Endpoint(log)
     endpoint.open()

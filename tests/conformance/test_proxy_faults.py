@@ -53,7 +53,7 @@ async def test_a_held_frame_and_all_behind_it_wait_for_the_release() -> None:
         assert await far.read_to_end() == (stream(vote(1), ping(2), vote(2), ping(3)), "fin")
 
 
-async def test_a_release_goes_on_holding_what_comes_later() -> None:
+async def test_hold_fault_stays_active_after_releasing_its_frames() -> None:
     async with pair() as net:
         near, far = await net.connect()
         held = Fault(Hold(), kinds=VOTES)
@@ -106,7 +106,7 @@ async def test_close_does_not_overtake_a_delayed_frame() -> None:
         assert await far.read_to_end() == (vote(1).encode(), "reset")
 
 
-async def test_a_throttled_frame_takes_its_time() -> None:
+async def test_throttle_delays_a_frame_according_to_its_size() -> None:
     async with pair() as net:
         near, far = await net.connect()
         net.network.add(Fault(Throttle(20_000), kinds=frozenset({1})))
@@ -131,7 +131,7 @@ async def test_a_throttled_direction_stops_the_reading_from_its_sender() -> None
         assert read <= WAITING_BYTES_MAX + (3 << 20)
 
 
-async def test_a_frame_of_which_a_part_has_gone_is_not_touched_any_more() -> None:
+async def test_new_fault_does_not_affect_a_partly_forwarded_frame() -> None:
     async with pair() as net:
         near, far = await net.connect()
         data = vote(1).encode()
@@ -144,7 +144,7 @@ async def test_a_frame_of_which_a_part_has_gone_is_not_touched_any_more() -> Non
         assert [fate[3] for fate in net.fates[1:]] == ["passed", "dropped"]
 
 
-async def test_faults_add_up_in_the_order_of_their_addition() -> None:
+async def test_faults_apply_in_the_order_they_were_added() -> None:
     async with pair() as net:
         near, far = await net.connect()
         for action in (Duplicate(), Delay(0, 0.001)):

@@ -98,7 +98,7 @@ async def test_answers_of_a_cut_listener_arrive_late() -> None:
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-async def test_a_held_hello_dials_when_it_is_released(is_cut: bool) -> None:
+async def test_proxy_connects_to_the_node_only_when_a_held_hello_is_released(is_cut: bool) -> None:
     async with pair() as net:
         held = Fault(Hold(), "n1")
         net.network.add(held)
@@ -113,7 +113,7 @@ async def test_a_held_hello_dials_when_it_is_released(is_cut: bool) -> None:
         await (await net.server.accept()).expect(hello("n1"))
 
 
-async def test_a_hello_that_comes_in_two_parts_is_waited_for_while_a_fault_may_concern_it() -> None:
+async def test_proxy_buffers_a_partial_hello_while_a_fault_might_apply() -> None:
     async with pair() as net:
         net.network.add(Fault(Drop(), "n1", "n2", VOTES))
         near = await net.dial()
@@ -158,7 +158,7 @@ async def test_a_node_that_is_down_ends_a_connection_whose_hello_was_read() -> N
         assert net.ends == [("n2", "reset")]
 
 
-async def test_a_sender_that_dies_leaves_its_held_frames_behind() -> None:
+async def test_held_frames_are_delivered_after_their_sender_resets() -> None:
     async with pair() as net:
         near, far = await net.connect()
         held = Fault(Hold())

@@ -12,7 +12,7 @@ from conformance.harness.proxy.faults import Delay, Drop, Fault, Faults, Throttl
 WAY = Way("n1", "n2", "all")
 
 
-def test_chance_is_seeded_for_each_way_by_itself() -> None:
+def test_random_faults_are_seeded_independently_for_each_direction() -> None:
     def fates(seed: int, ways: list[Way]) -> list[str]:
         faults = Faults(random.Random(seed))
         faults.add(Fault(Drop(), probability=0.5))
@@ -40,7 +40,7 @@ def test_fault_describes_itself() -> None:
     assert str(fault) == "Delay(low=0.1, high=0.2) n1→any VOTE_REQUEST,200 with probability 0.5"
 
 
-def test_senseless_faults_are_refused() -> None:
+def test_invalid_faults_are_refused() -> None:
     for make in (
         lambda: Delay(2, 1),
         lambda: Delay(-1, 1),

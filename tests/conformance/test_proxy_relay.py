@@ -169,7 +169,7 @@ async def test_a_full_close_arrives_as_a_fin_and_what_is_written_after_it_as_a_r
         assert net.ends == [("n1", "fin"), ("n1", "reset")]
 
 
-async def test_a_receiver_that_does_not_read_stops_the_reading_from_the_sender() -> None:
+async def test_slow_receiver_applies_backpressure_to_the_sender() -> None:
     async with pair() as net:
         near, far = await net.connect()
         frame = Frame(1, b"a", b"x" * 65_000)
@@ -217,7 +217,7 @@ async def test_a_restarted_node_is_reached_under_the_old_address() -> None:
         await again.close()
 
 
-async def test_many_connections_at_once_keep_apart() -> None:
+async def test_concurrent_connections_do_not_mix_their_data() -> None:
     async with pair() as net:
         ends = [await net.connect(f"n{number}") for number in range(10, 40)]
         for number, (near, _) in enumerate(ends):
@@ -237,7 +237,7 @@ async def test_closing_the_network_resets_what_is_open() -> None:
         assert [(await end.read_to_end())[1] for end in (near, far, silent)] == ["reset"] * 3
 
 
-async def test_a_relay_alone_needs_no_network_and_keeps_nothing() -> None:
+async def test_standalone_relay_forwards_frames_without_retaining_them() -> None:
     server = Server()
     await server.start()
     trace = Trace(keep=False)

@@ -52,7 +52,7 @@ def found(folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_the_results_are_as_their_schema_says(found: dict[str, Any]) -> None:
+def test_results_file_matches_its_schema(found: dict[str, Any]) -> None:
     assert validation_errors(found, SCHEMA) == []
     assert [each["verdict"] for each in found["safety"]] == ["not tested", "FAIL", *["not tested"] * 3]
     assert found["summary"] == {"PASS": 1, "FAIL": 1, "UNSUPPORTED": 1}
@@ -75,7 +75,7 @@ def test_the_results_are_as_their_schema_says(found: dict[str, Any]) -> None:
         ({"outcomes": [{}]}, "$.outcomes[0] lacks case"),
     ],
 )
-def test_the_schema_finds_what_is_wrong(found: dict[str, Any], changed: dict[str, Any], said: str) -> None:
+def test_schema_rejects_invalid_results(found: dict[str, Any], changed: dict[str, Any], said: str) -> None:
     assert any(each.startswith(said) for each in validation_errors(found | changed, SCHEMA))
 
 
@@ -102,7 +102,9 @@ def test_junit_holds_each_case_and_the_text_of_each_failure(folder: Path) -> Non
         ({"PASS": 9}, 130, "9 of 9, interrupted", "lightgrey"),
     ],
 )
-def test_the_badge(counts: dict[str, int], status: int, message: str, colour: str) -> None:
+def test_badge_message_and_colour_reflect_the_results(
+    counts: dict[str, int], status: int, message: str, colour: str
+) -> None:
     made = badge({"summary": counts, "status": status, "verdict": results_module.VERDICTS[status]})
     assert made == {"schemaVersion": 1, "label": "casty conformance", "message": message, "color": colour}
 
@@ -143,8 +145,12 @@ def test_node_output_is_escaped(folder: Path, found: dict[str, Any]) -> None:
     assert printable("a\x1b[0m\n→ ü\ud800") == "a\\x1b[0m\n→ ü\\ud800"
 
 
-def test_a_page_says_what_was_selected_and_how_to_run_it_again(tmp_path: Path, found: dict[str, Any]) -> None:
-    """A run of three cases must not look like a run of all."""
+def test_report_page_shows_the_case_selection_and_the_rerun_command(
+    tmp_path: Path, found: dict[str, Any]
+) -> None:
+    """The HTML report states which cases were selected, so that a partial run is not mistaken for a
+    full one.
+    """
     assert found["selection"] == ["E-01", "E-06", "R-14"]
     some = found | {"status": 0, "selection": ["E-*", "--layer", "disk"]}
     text = page(some, tmp_path)
@@ -157,7 +163,7 @@ def test_a_page_says_what_was_selected_and_how_to_run_it_again(tmp_path: Path, f
     assert "Does not conform: 1 of 3 cases failed." in page(some | strict, tmp_path)
 
 
-def test_a_failure_is_played_again_by_the_program_that_showed_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_hint_uses_the_command_that_launched_the_suite(monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = Outcome("E-06", State.FAIL, 0.1, "5eed", artifacts="cases/E-06")
     assert "  again  conformance replay cases/E-06" in failure(load()["E-06"], outcome)
     monkeypatch.setenv("CONFORMANCE", "./tools/dev conformance")
@@ -229,7 +235,7 @@ def test_results_of_something_else_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_kept_case_is_played_again_with_its_seed(folder: Path, tmp_path: Path) -> None:
+def test_saved_case_is_replayed_with_its_seed(folder: Path, tmp_path: Path) -> None:
     kept = folder / "cases" / "E-06"
     environment = os.environ | {"CONFORMANCE": f"{sys.executable} -m conformance"}
     done = subprocess.run(
@@ -269,7 +275,7 @@ def test_recorded_input_can_be_replayed_to_another_node(folder: Path, capsys: An
         ("n1", fake_node("exits_at_once"), 1, "exit status 3; its last output: cannot do this today"),
     ],
 )
-def test_a_script_needs_a_node(
+def test_replay_as_script_rejects_an_invalid_node_or_command(
     folder: Path, capsys: Any, node: str, command: list[str], status: int, said: str
 ) -> None:
     with pytest.raises(SystemExit) as stop:
@@ -331,7 +337,7 @@ def test_failures_fit_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(map(len, text.splitlines())) <= 70
 
 
-def test_a_reader_that_goes_away_is_not_an_error() -> None:
+def test_closed_output_pipe_is_not_an_error() -> None:
     class Gone(io.StringIO):
         def write(self, _: str) -> int:
             raise BrokenPipeError
@@ -342,7 +348,7 @@ def test_a_reader_that_goes_away_is_not_an_error() -> None:
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 @pytest.mark.timeout(120)
-def test_a_browser_shows_the_page_without_complaint(folder: Path, tmp_path: Path) -> None:
+def test_report_page_renders_in_a_browser_without_errors(folder: Path, tmp_path: Path) -> None:
     """The script runs, the browser reports no error, and the picture of the failure has a size."""
     probe = (
         "<script>addEventListener('load', () => {"

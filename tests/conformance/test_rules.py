@@ -10,11 +10,13 @@ from conformance.cli import main
 from conformance.suite import traceability
 
 
-def test_every_must_has_a_case_or_an_excuse() -> None:
+def test_every_must_rule_has_a_case_or_is_listed_as_untestable() -> None:
     assert traceability.complaints() == []
 
 
-def test_a_gap_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uncovered_rules_and_stale_untestable_entries_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     excuses = tmp_path / "untestable.toml"
     excuses.write_text('VOTE-2 = "too hard"\nVOTE-99 = "what?"\n')
     monkeypatch.setattr(traceability, "UNTESTABLE", excuses)
@@ -26,7 +28,7 @@ def test_a_gap_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     assert "lists VOTE-99, which is not a rule" in said
 
 
-def test_the_table_goes_both_ways(capsys: pytest.CaptureFixture[str]) -> None:
+def test_rules_table_maps_rules_to_cases_and_cases_to_rules(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["rules"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert any(

@@ -115,7 +115,7 @@ def test_failures_in_one_setup_step_share_a_report(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("between", ["note", "kill", "end"])
-def test_the_setup_lasts_until_the_case_acts(between: str, tmp_path: Path) -> None:
+def test_failure_is_attributed_to_setup_until_the_case_acts(between: str, tmp_path: Path) -> None:
     async def run(env: CaseEnv) -> None:
         with env.setup.step(setup.LAUNCH):
             env.trace.append(Marked(0.0, "n1", "start", ""))

@@ -16,7 +16,7 @@ from conformance.wire.message import encode
 pytestmark = pytest.mark.real_time
 
 
-async def test_a_hello_that_waits_in_the_kernel_is_in_time() -> None:
+async def test_hello_waiting_in_the_kernel_backlog_does_not_time_out() -> None:
     """The hello counts although the timeout is zero and the connection has not been accepted yet."""
     n1, n2 = (Peer(name, size=3, trace=Trace(), rng=Random(name), timeout=0) for name in ("n1", "n2"))
     host, port = (await n2.listen()).split(":")

@@ -147,7 +147,7 @@ def test_bytes_after_close_produce_no_packet(tmp_path: Path) -> None:
     assert before.read_bytes() == after.read_bytes()
 
 
-def test_a_trace_that_begins_within_a_connection_has_its_handshake_made_up(tmp_path: Path) -> None:
+def test_handshake_is_synthesized_for_a_trace_that_starts_mid_connection(tmp_path: Path) -> None:
     found = list(
         packets(captured(tmp_path / "wire.pcap", [Sent(0.2, 9, "n2", "n4", SMALL), Closed(1, 8, "n1", "fin")]))
     )
@@ -164,7 +164,7 @@ def test_sequence_numbers_wrap_around(tmp_path: Path) -> None:
 
 
 @given(st.binary(max_size=100).filter(lambda data: len(data) % 2 == 0))
-def test_the_checksum_is_that_of_the_standard(data: bytes) -> None:
+def test_checksum_matches_the_standard(data: bytes) -> None:
     total = sum(struct.unpack(f">{len(data) // 2}H", data))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)
@@ -211,7 +211,7 @@ def test_pcapng_holds_the_same_packets_with_names_and_remarks(tmp_path: Path) ->
 @pytest.mark.slow
 @pytest.mark.needs("tshark")
 @pytest.mark.parametrize("name", ["wire.pcap", "wire.pcapng"])
-def test_tshark_reads_it_without_a_remark(name: str, tmp_path: Path) -> None:
+def test_tshark_reads_the_capture_without_warnings(name: str, tmp_path: Path) -> None:
     path = captured(tmp_path / name)
 
     def lines(*options: str) -> list[str]:

@@ -198,13 +198,13 @@ def test_a_line_without_end_does_not_fill_the_memory(tmp_path: Path, monkeypatch
         list(read_trace(path))
 
 
-def test_later_keys_are_read_over() -> None:
+def test_unknown_keys_in_a_trace_record_are_ignored() -> None:
     assert from_line('{"t":1,"event":"marked","node":null,"mark":"heal","text":"","mood":[1]}') == Marked(
         1, None, "heal", ""
     )
 
 
-def test_text_that_no_utf8_holds_can_be_recorded(tmp_path: Path) -> None:
+def test_text_with_lone_surrogates_round_trips_through_a_trace_file(tmp_path: Path) -> None:
     record = Marked(0.0, "n1", "start", "file \udcff")
     assert list(read_trace(written(tmp_path / "wire.jsonl", [record]))) == [record]
 
@@ -232,7 +232,7 @@ async def test_waiting_finds_past_and_future_records() -> None:
         await trace.wait(lambda _: False, seconds=0.01)
 
 
-def test_a_trace_that_keeps_nothing_still_tells_and_writes(tmp_path: Path) -> None:
+def test_trace_without_retention_still_notifies_watchers_and_writes_its_file(tmp_path: Path) -> None:
     path = tmp_path / "wire.jsonl"
     trace = Trace(path, keep=False)
     told: list[Record] = []

@@ -44,7 +44,7 @@ def test_a_broken_invariant_ends_the_case(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("stalls", "is_late"), [([70], False), ([90], True), ([45, 45], True)])
-def test_steps_that_the_suite_plays_too_late_are_not_evidence(
+def test_stall_during_timed_steps_makes_the_case_inconclusive(
     stalls: list[int], is_late: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0
@@ -63,7 +63,7 @@ def test_steps_that_the_suite_plays_too_late_are_not_evidence(
     assert bool(outcome.reruns) is is_late
 
 
-def test_another_error_proves_nothing(tmp_path: Path) -> None:
+def test_two_leaders_error_frame_alone_does_not_fail_the_case(tmp_path: Path) -> None:
     async def run(env: CaseEnv) -> None:
         for record in conflict("TWO_LEADERS"):
             env.trace.append(record)
@@ -154,7 +154,7 @@ async def step_with_a_rule() -> None:
         ("D-80", "COMMITTED_CONFLICT", shared_step, State.FAIL, "VOTE-3 COMMIT-1", "PEER-18 PREVOTE-1"),
     ],
 )
-def test_the_best_evidence_decides_the_blame(
+def test_failure_cites_the_rules_with_the_strongest_evidence(
     *,
     id: str,
     error: str | None,

@@ -13,7 +13,7 @@ VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "replicas.json").read_tex
 
 
 @pytest.mark.parametrize("vector", [each for each in VECTORS if "entries" in each], ids=id_of)
-def test_each_log_has_its_store(vector: Vector) -> None:
+def test_applying_a_vectors_log_yields_its_snapshot(vector: Vector) -> None:
     """REPLICA-3, REPLICA-5, REQUEST-5."""
     store = Store()
     for entry in vector["entries"]:

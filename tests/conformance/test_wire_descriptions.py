@@ -98,7 +98,7 @@ DATA = bytes(range(0x40, 0x40 + 75))
     ],
     ids=lambda value: value.kind if isinstance(value, Message) else "",
 )
-def test_a_message_in_a_line(sent: Message, expected: str) -> None:
+def test_message_is_summarized_in_one_line(sent: Message, expected: str) -> None:
     """Any message, valid or not, is summarized in one line without terminal control characters."""
     assert summary(sent) == f"{sent.kind} {expected}"
 
@@ -118,7 +118,7 @@ def test_a_message_in_a_line(sent: Message, expected: str) -> None:
         (["y" * 40] * 6, "[" + ", ".join([repr("y" * 40)] * 6)[:159] + "…"),
     ],
 )
-def test_a_value_in_a_few_words(value: Any, expected: str) -> None:
+def test_value_is_summarized_briefly(value: Any, expected: str) -> None:
     assert said(value) == expected
 
 
@@ -158,7 +158,7 @@ TREE = f"""\
 """
 
 
-def test_a_frame_as_a_tree() -> None:
+def test_frame_is_described_as_a_tree_of_fields() -> None:
     """The tree expands entry 1 but not unknown fields, and uses the same paths as decoding errors."""
     data = encode_configuration(bytes(16), MEMBERS[:1])
     first = {"term": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [Entry(1, "members", data)]}
@@ -189,7 +189,7 @@ def test_a_batch_is_in_the_summary_and_the_tree() -> None:
     assert all(path.startswith("entries[0].") for path in shown)
 
 
-def test_a_value_as_a_tree() -> None:
+def test_nested_value_is_described_as_a_tree() -> None:
     lines = tree(Frame(1, b"", pack([Dataclass("s:A", {"x": (None,)}), b""])))
     assert [(line.path, line.text, line.depth) for line in lines[3:]] == [
         ("message", "an array of 2", 0),
@@ -261,25 +261,25 @@ def test_any_value_is_summarized_in_one_short_line(value: Any) -> None:
         ),
     ],
 )
-def test_bytes_with_carets(start: int, end: int, expected: str) -> None:
+def test_hexdump_marks_a_byte_range_with_carets(start: int, end: int, expected: str) -> None:
     """The dump has a line of context around the marked bytes, and an empty range marks a position."""
     assert hexdump(DATA, start, end, "term") == expected
 
 
-def test_of_many_bytes_the_middle_is_left_out() -> None:
+def test_hexdump_elides_the_middle_of_a_long_range() -> None:
     lines = hexdump(bytes(1000), 16, 500).splitlines()
     assert [int(line[:4], 16) for line in lines if "|" in line] == [*range(0, 64, 16), *range(464, 528, 16)]
     assert "     … 400 bytes" in lines
 
 
-def test_the_middle_that_is_left_out_costs_nothing() -> None:
-    """Formatting the omitted lines once took half a minute for a megabyte, and hours for the largest frame."""
+def test_hexdump_does_not_format_the_lines_it_elides() -> None:
+    """A hex dump of 16 MiB takes less than a second of CPU time, because only the lines shown are formatted."""
     began = process_time()
     assert hexdump(bytes(1 << 24), 0, 1 << 24).count("\n") == 12
     assert process_time() - began < 1
 
 
-def test_all_bytes_without_carets_and_none() -> None:
+def test_hexdump_handles_no_marked_range_and_empty_input() -> None:
     assert hexdump(DATA).count("\n") == 4
     assert "^^" not in hexdump(DATA)
     assert hexdump(b"", 0, 0) == f"0000 | {'':47} | \n       ^"

@@ -19,7 +19,7 @@ def read(reader: FrameReader) -> list[Frame]:
     return list(iter(reader.next_frame, None))
 
 
-def test_a_frame_is_its_layout() -> None:
+def test_encoded_frame_matches_the_specified_layout() -> None:
     """[FRAME-1] An encoded frame matches the specified layout byte for byte."""
     frame = Frame(17, b"ab", b"\xc0")
     assert frame.encode() == bytes.fromhex("11 0002 6162 00000001 c0")
@@ -74,8 +74,8 @@ def test_oversized_frame_is_rejected_from_its_header(hex: str, limit: int, neede
     )
 
 
-def test_a_frame_of_just_the_limit_is_read_and_the_limit_may_change() -> None:
-    """A node raises the limit like this after it accepts a hello."""
+def test_frame_at_the_size_limit_is_read_and_the_limit_can_be_raised() -> None:
+    """A frame reader's limit is inclusive and can change between frames, as it does after a handshake."""
     small, large = Frame(1, b"a", b"b" * 10), Frame(1, b"a", b"b" * 11)
     reader = FrameReader(small.size)
     reader.feed(small.encode())

@@ -59,7 +59,9 @@ def answered(frame: Frame, first: bool | None) -> None:
     PAYLOADS,
     st.sampled_from([None, False, True]),
 )
-def test_any_payload_is_answered(type: int, name: bytes, payload: bytes, first: bool | None) -> None:
+def test_any_payload_decodes_or_raises_a_documented_error(
+    type: int, name: bytes, payload: bytes, first: bool | None
+) -> None:
     answered(Frame(type, name, payload), first)
 
 
@@ -69,7 +71,7 @@ def test_any_payload_is_answered(type: int, name: bytes, payload: bytes, first: 
     st.lists(st.tuples(st.integers(0, 2000), st.integers(0, 255)), max_size=3),
     st.data(),
 )
-def test_any_change_to_a_vector_is_answered(
+def test_mutated_vector_decodes_or_raises_a_documented_error(
     wire: bytes, changes: list[tuple[int, int]], data: st.DataObject
 ) -> None:
     """A vector with some bytes overwritten either decodes or raises a documented error."""
@@ -89,7 +91,7 @@ def test_any_change_to_a_vector_is_answered(
 @given(PAYLOADS)
 @example(encode_configuration(bytes(16), [Server("n1", bytes(16))]))
 @example(pack({"cluster_id": bytes(16), "voters": [], "outgoing": [], "learners": [], "newcomers": []}))
-def test_any_configuration_is_answered(data: bytes) -> None:
+def test_any_configuration_decodes_or_raises_a_documented_error(data: bytes) -> None:
     """Random bytes are never a valid configuration, so the examples add one with a voter and one without."""
     try:
         configuration = decode_configuration(data)
@@ -140,7 +142,7 @@ def nested(levels: int) -> Any:
 @pytest.mark.parametrize(
     "payload", [pack(nested(256)), b"\x91" * 100_000, b"\x81\xa0" * 100_000, b"\xc7\xff\x03" * 90]
 )
-def test_nesting_costs_no_stack(payload: bytes) -> None:
+def test_decoding_nested_values_does_not_recurse(payload: bytes) -> None:
     """Decoding has only 30 stack frames here, which would be too few if it recursed at each level."""
     before, depth = sys.getrecursionlimit(), 0
     frame: Any = sys._getframe()

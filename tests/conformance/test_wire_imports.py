@@ -54,8 +54,10 @@ def test_the_codec_needs_the_standard_library_only(path: Path) -> None:
     assert imported(path) <= {*sys.stdlib_module_names, "conformance"}
 
 
-def test_imports_are_found() -> None:
-    """The import scanner finds known imports. Otherwise, the tests above could never fail."""
+def test_import_scanner_finds_known_imports() -> None:
+    """The scanner that enforces import restrictions detects real imports, so those checks cannot pass
+    vacuously.
+    """
     assert imported(ROOT / "tests" / "wire" / "vectors.py")
     assert "casty" in {name for path in (ROOT / "tests" / "wire").glob("*.py") for name in imported(path)}
     assert "pytest" in imported(ROOT / "tests" / "support" / "__init__.py")

@@ -100,7 +100,7 @@ def test_base_messages_for_error_tests_are_valid(kind: str) -> None:
         ("ASK_REQ", {"timeout_ms": "1"}, "timeout_ms", "PAYLOAD-3", "an integer 0 … 2^63-1", "'1'"),
     ],
 )
-def test_a_field_of_another_kind(
+def test_field_of_the_wrong_type_is_reported_with_its_byte_range(
     kind: str, changes: dict[str, Any], path: str, rule: str, expected: str, got: str
 ) -> None:
     """The error's byte range covers exactly the wrong value."""
@@ -124,7 +124,7 @@ def wrong(changes: dict[str, Any], path: str) -> Any:
 
 
 @pytest.mark.parametrize("kind", FIELDS)
-def test_a_field_that_is_missing(kind: str) -> None:
+def test_missing_field_is_reported_with_the_byte_range_of_its_map(kind: str) -> None:
     """The error's byte range covers the map that lacks the field."""
     for name in FIELDS[kind]:
         if kind == "ASK_RES" and name == "value":
@@ -150,7 +150,7 @@ def test_a_field_that_is_missing(kind: str) -> None:
         ("81 a1 78 c7 05 63 c0", "PAYLOAD-6", "x", "a body of 5 bytes", "only 1 remaining bytes", (3, 7)),
     ],
 )
-def test_bytes_that_are_not_msgpack(
+def test_invalid_msgpack_is_reported_with_its_byte_range(
     payload: str, rule: str, path: str, expected: str, got: str, range: tuple[int, int]
 ) -> None:
     frame = Frame(PING, b"", bytes.fromhex(payload))
@@ -217,7 +217,7 @@ SENSELESS = {
 
 
 @pytest.mark.parametrize("told", SENSELESS)
-def test_fields_that_make_no_sense_together(told: str) -> None:
+def test_inconsistent_fields_are_reported_as_a_bad_payload(told: str) -> None:
     error = check(SENSELESS[told])[0]
     assert f"{error.rule} {error.path}: {error.expected}, got {error.got}" == told
     assert (error.stage, error.code) == ("value", "BAD_PAYLOAD")
@@ -303,7 +303,7 @@ def test_problems_are_sorted_by_stage_and_position() -> None:
         (Frame(PING, b"", pack([1, True])), "schema", "BAD_PAYLOAD", "PAYLOAD-1", (7, 10)),
     ],
 )
-def test_frames_that_are_wrong_before_their_fields(
+def test_frame_level_errors_have_the_right_stage_code_and_byte_range(
     frame: Frame, stage: str, code: str, rule: str, range: tuple[int, int]
 ) -> None:
     error = only_problem(frame)
@@ -322,14 +322,14 @@ def test_hello_must_come_first_and_only_first() -> None:
     assert only_problem(built("PING"), first=True).code == "HELLO_EXPECTED"
 
 
-def test_of_a_hello_of_another_version_nothing_else_is_read() -> None:
+def test_hello_of_another_version_reports_only_the_version_mismatch() -> None:
     """[HELLO-4] The version is checked first, because another version may have another schema."""
     frame = encode(message("PEER_LIST.hello", "not an id", version=1, lane=7))
     error = only_problem(frame)
     assert (error.code, error.rule, error.path, error.got) == ("VERSION_MISMATCH", "HELLO-4", "version", "1")
 
 
-def test_a_hello_is_named_as_a_node() -> None:
+def test_hello_with_an_invalid_node_id_is_rejected() -> None:
     """[HELLO-5] The name of a hello must be a valid node id, and the error's byte range covers the name."""
     frame = encode(Message("PEER_LIST.hello", "n 1", FIELDS["PEER_LIST.hello"]))
     error = only_problem(frame)
@@ -349,8 +349,10 @@ def test_unknown_fields_are_ignored() -> None:
     assert only_problem(built("PING", other=[deep])).rule == "PAYLOAD-6"
 
 
-def test_the_body_of_an_extension_value_counts_as_levels() -> None:
-    """A tuple is two levels (PAYLOAD-6): 127 of them and two arrays are 256, and one array more is too deep."""
+def test_extension_bodies_count_toward_the_nesting_limit() -> None:
+    """A tuple counts as two of the 256 levels (PAYLOAD-6), so 127 nested tuples leave room for only two
+    arrays.
+    """
     value: Any = []
     for _ in range(127):
         value = (value,)

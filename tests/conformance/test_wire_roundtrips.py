@@ -108,7 +108,7 @@ def test_an_invalid_configuration_is_refused() -> None:
         decode_configuration(encode_configuration(bytes(16), members)[:-1])
 
 
-def test_python_times_go_out_and_come_back_as_their_texts() -> None:
+def test_python_times_are_decoded_as_text() -> None:
     """Times are decoded as text, so that the suite never needs a time zone database."""
     zone = type("Zone", (datetime.tzinfo,), {"key": "Europe/Berlin"})()
     at = datetime.datetime(2024, 10, 27, 2, 30, tzinfo=zone, fold=1)
@@ -124,7 +124,7 @@ def test_unsupported_value_is_not_packed(value: Any) -> None:
 
 
 @pytest.mark.parametrize("value", ["\ud800", {"\udfff": 1}])
-def test_half_a_pair_is_not_packed(value: Any) -> None:
+def test_lone_surrogate_is_not_packed(value: Any) -> None:
     with pytest.raises(ValueError, match="surrogates not allowed"):
         pack(value)
 
@@ -142,7 +142,7 @@ def test_wrong_messages_can_be_built() -> None:
     )
 
 
-def test_nesting_costs_no_stack_in_writing() -> None:
+def test_encoding_nested_values_does_not_recurse() -> None:
     """The suite can encode a value that is nested far beyond the limit, in order to test a receiver."""
     value: Any = 1
     for _ in range(5_000):
@@ -155,7 +155,7 @@ def test_nesting_costs_no_stack_in_writing() -> None:
 @example(EXT_TUPLE, [1, "x"])
 @example(EXT_UUID, bytes(16))
 @example(EXT_DATE, "2024-02-29")
-def test_any_body_of_any_code_is_built_or_refused(code: int, body: Any) -> None:
+def test_extension_body_round_trips_or_is_rejected(code: int, body: Any) -> None:
     """An accepted extension body encodes back to itself. Random bodies are rarely valid, but the
     examples are.
     """

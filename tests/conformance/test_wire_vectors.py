@@ -44,8 +44,8 @@ def is_first(vector: Vector) -> bool:
     return vector.get("form") == "hello"
 
 
-def test_there_are_vectors() -> None:
-    """With an empty vector folder, every other test here would pass without checking anything."""
+def test_golden_vectors_exist() -> None:
+    """The vector folder is not empty, which would make the tests parametrized over it pass vacuously."""
     assert len(VALID) > 200
     assert len(INVALID) > 600
 

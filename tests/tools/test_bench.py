@@ -55,7 +55,7 @@ RESULT = Result(
 )
 
 
-def test_quartiles_need_a_value() -> None:
+def test_quartiles_are_computed_for_any_nonempty_sample() -> None:
     assert Quartiles.of([4.0]) == (4.0, 4.0, 4.0)
     assert Quartiles.of([5.0, 1.0, 4.0, 2.0, 3.0]) == (2.0, 3.0, 4.0)
     with pytest.raises(ValueError, match="at least one"):

@@ -166,7 +166,7 @@ def test_a_history_joins_the_clients_of_all_nodes(tmp_path: Path) -> None:
         (None, (100, 100), "", "a", "charged with 1 ids"),
     ],
 )
-def test_a_wrong_step_of_a_transfer_is_found(
+def test_audit_detects_an_incorrect_transfer_step(
     answer: bool | None, balances: tuple[int, int], steps: str, charges: str, difference: str | None
 ) -> None:
     books = Books()
@@ -178,7 +178,7 @@ def test_a_wrong_step_of_a_transfer_is_found(
     assert found == [] if difference is None else difference in found[0]
 
 
-def test_more_tasks_or_memory_are_found() -> None:
+def test_excessive_growth_in_tasks_or_memory_is_detected() -> None:
     before = {"tasks": 200, "memory": 40 << 20}
     assert growth(before, {"tasks": 250, "memory": 50 << 20}) is None
     assert growth(before, before | {"tasks": 400}) == "200 tasks and 40 MiB grew to 400 tasks and 40 MiB"
@@ -195,7 +195,7 @@ LOG = """\
 """
 
 
-def test_a_member_that_is_considered_dead_is_found(tmp_path: Path) -> None:
+def test_suspected_member_failures_are_found_in_the_logs(tmp_path: Path) -> None:
     (tmp_path / "n1.log").write_text(LOG, encoding="utf-8")
     found = suspicions(Lines(tmp_path, "*.log"))
     assert [line.split()[1] for line in found] == ["90.000", "102.000", "130.000", "140.000"]

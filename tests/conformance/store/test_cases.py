@@ -104,7 +104,9 @@ def settings_for(fault: str, out: Path) -> Settings:
 
 
 @pytest.mark.parametrize(("id", "fault", "state", "words"), OUTCOMES, ids=lambda value: str(value)[:16])
-def test_the_outcome_names_the_fault(id: str, fault: str, state: State, words: str, tmp_path: Path) -> None:
+def test_faulty_store_gets_the_expected_verdict_and_explanation(
+    id: str, fault: str, state: State, words: str, tmp_path: Path
+) -> None:
     settings = replace(settings_for(fault, tmp_path), mixed_nodes=5, mixed_schedule=SCHEDULES.get(fault, ""))
     outcome = run_case(load()[id], settings)
     text = failure(load()[id], outcome, width=10_000)
@@ -115,7 +117,7 @@ def test_the_outcome_names_the_fault(id: str, fault: str, state: State, words: s
         assert {"timeline.html", "history.json"} <= {path.name for path in Path(outcome.artifacts).iterdir()}
 
 
-def test_files_outside_of_the_data_directory_give_no_verdict(
+def test_store_with_files_outside_its_data_directory_gets_no_verdict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TOY_FOLDER", str(tmp_path))
@@ -124,7 +126,7 @@ def test_files_outside_of_the_data_directory_give_no_verdict(
         assert outcome.state is ERROR and words in outcome.reason, outcome
 
 
-def test_a_failure_of_mixed_prints_a_command_that_fails_again(tmp_path: Path) -> None:
+def test_failed_mixed_case_prints_a_command_that_reproduces_it(tmp_path: Path) -> None:
     outcome = run_case(load()["V-09"], settings_for("no-log", tmp_path / "first"))
     assert outcome.state is State.FAIL, outcome
     _, *arguments = shlex.split(outcome.notes[-1].removeprefix("to rerun that schedule: "))
@@ -156,12 +158,12 @@ def test_a_case_that_runs_out_of_time_has_no_verdict(tmp_path: Path) -> None:
     assert outcome.state is State.INCONCLUSIVE and "did not finish" in outcome.reason
 
 
-def test_every_case_is_seen_to_fail() -> None:
+def test_every_store_case_fails_against_some_faulty_store() -> None:
     failing = {id for id, _, state, _ in OUTCOMES if state is State.FAIL}
     assert failing == {id for id, case in load().items() if case.profile == "store"}
 
 
-def test_the_command_line_selects_by_name_and_knows_baselines(tmp_path: Path) -> None:
+def test_command_line_selects_store_cases_by_name_and_applies_a_baseline(tmp_path: Path) -> None:
     (baseline := tmp_path / "known.toml").write_text('[xfail]\nV-02 = "it checks too early"\n')
     options = "--profile", "store", "--expect", str(baseline)
     ended = conformance_run(tmp_path, ["contention"], [*TOY, "early-cas"], *options)
@@ -184,7 +186,7 @@ def test_without_namespaces_the_run_has_no_result_and_says_what_to_do(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_nothing_outlives_the_suite(number: signal.Signals, tmp_path: Path) -> None:
+def test_no_process_outlives_the_suite(number: signal.Signals, tmp_path: Path) -> None:
     command = suite("run", "--profile=store", "pause", "isolate", f"--out={tmp_path}", "--", *TOY, "daemon")
     with marked() as mark, subprocess.Popen(command, env=mark.environment, stdout=subprocess.DEVNULL) as run:
         until(lambda: sum("sleep" in line for line in leaked_processes(mark)) >= 3, "nodes run")
@@ -193,7 +195,7 @@ def test_nothing_outlives_the_suite(number: signal.Signals, tmp_path: Path) -> N
         until(lambda: not leaked_processes(mark), "all processes have ended")
 
 
-def test_the_adapters_are_short() -> None:
+def test_store_adapters_stay_within_their_line_limits() -> None:
     texts = [path.read_text() for path in (ROOT / "conformance" / "adapters").glob("*.py")]
     assert len(texts) >= 3
     assert all(text.count("\n") < (120 if '"operations"' in text else 80) for text in texts)

@@ -19,7 +19,7 @@ from tests.support import ROOT
 @pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.needs("namespaces")
-def test_a_power_cut_keeps_what_was_synced_in_any_way(tmp_path: Path) -> None:
+def test_power_cut_keeps_data_synced_by_any_system_call(tmp_path: Path) -> None:
     command = [*UNSHARE, sys.executable, "-m", "tests.conformance.store.syncs", str(tmp_path / "disk")]
     left, unfollowed = json.loads(subprocess.check_output(command, cwd=ROOT))
     old = ("during-syncfs", "fsync", "fdatasync", "cut", "renamed", "o-sync", "aio-fsync")
@@ -46,7 +46,7 @@ def action(machine: str, number: int, *arguments: int) -> int:
             at += if_true if (value == constant if kind == seccomp.IF_EQUAL else value & constant) else if_false
 
 
-def test_the_filter_for_aarch64_stops_only_syncs() -> None:
+def test_aarch64_seccomp_filter_intercepts_only_syncs() -> None:
     numbers = seccomp.numbers_on("aarch64")
     stopped = {name for name, number in numbers.items() if action("aarch64", number) == seccomp.NOTIFY}
     assert stopped == numbers.keys() - {"openat", "pwritev2", "openat2", "io_uring_setup", "seccomp"}

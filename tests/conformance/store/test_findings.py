@@ -36,12 +36,12 @@ def history_of(rows: list[Any]) -> list[Operation]:
 
 
 @pytest.mark.parametrize("words", HISTORIES)
-def test_the_finding_names_the_write_and_the_answer(words: str) -> None:
+def test_anomaly_description_names_the_write_and_the_wrong_answer(words: str) -> None:
     history = history_of(HISTORIES[words])
     assert words in finding(history, check(history, seconds=60))
 
 
-def test_the_steps_have_the_faults_up_to_the_wrong_answer() -> None:
+def test_failure_steps_list_operations_and_faults_up_to_the_wrong_answer() -> None:
     history = history_of([PUT_A, ("get", None, None), PUT_B])
     marks = [(1.2, "pause"), (1.4, "resume"), (1.6, "killed"), (1.8, "start")]
     lines = steps(history, check(history, seconds=60), [Marked(at, "n2", event, "") for at, event in marks])

@@ -14,7 +14,7 @@ from conformance.store.schedule import FAULTS, OPERATIONS, draw, fewer, parse, t
 @pytest.mark.extended
 @settings(max_examples=10)
 @given(st.text(), st.sampled_from([3, 5]), st.sampled_from([(), ("transfer",), OPERATIONS]))
-def test_a_seed_gives_one_schedule_of_all_that_is_offered(
+def test_fault_schedule_is_deterministic_and_uses_all_supported_operations(
     seed: str, size: int, offered: tuple[str, ...]
 ) -> None:
     rounds = list(islice(draw(seed, size, offered), 200))
@@ -34,6 +34,6 @@ def test_shrinking_keeps_the_faults_that_matter() -> None:
 
 
 @pytest.mark.parametrize("step", ["jump a", "kill d", "kill", "wait a", "probe ab", "trip a -1"])
-def test_a_wrong_step_is_named(step: str) -> None:
+def test_invalid_schedule_step_is_quoted_in_the_error(step: str) -> None:
     with pytest.raises(ValueError, match=f"got `{step}`"):
         parse(f"wait 1; {step}", 3)

@@ -35,10 +35,10 @@ type Row = tuple[object, object]
 
 
 class Reading:
-    """A prediction of what the version `reader` gets when it decodes values.
+    """A prediction of what the program version `reader` gets when it decodes values that another version wrote.
 
-    `kind` is "stored", "message" or "reply". After `read`, `is_possible` says whether the reader can represent
-    the values, and `is_promised` whether the manual guarantees that it reads them.
+    `kind` is "stored", "message" or "reply". After `read`, `is_possible` says whether that version can
+    represent the values, and `is_promised` whether the manual guarantees that it reads them.
     """
 
     def __init__(self, reader: Program, kind: str = "stored") -> None:
@@ -48,7 +48,7 @@ class Reading:
         self.is_possible = True
 
     def read(self, written: Written) -> object:
-        """Return the abstract value that the reader should get for `written`."""
+        """Predict the value that this program version decodes from `written`, which another version encoded."""
         writer, abstract = written
         match abstract:
             case Instance(number) | Members(number) if not self._finds(writer, number):
@@ -73,7 +73,11 @@ class Reading:
         return UNREADABLE
 
     def _finds(self, writer: Program, number: int) -> bool:
-        """Return whether the reader has the class. A rename, or a move with a collision, voids the promise."""
+        """Return whether this program version still has the class `number` that the version `writer` used.
+
+        Clear `is_promised` if the class was renamed, or was moved while another class has its name, because the
+        manual does not guarantee that such data stays readable.
+        """
         if number not in self.reader.classes:
             return False
         theirs, mine = (
@@ -123,7 +127,9 @@ class Reading:
     # ------------------------------------------------------------------------------------ the state of an actor
 
     def read_state(self, state: State) -> dict[int, dict[object, object]]:
-        """Return the rows that the reader should get for each of its attributes, by attribute number."""
+        """Predict the rows that this program version loads from an actor's stored `state`, by attribute
+        number.
+        """
         parts = self.reader.attributes
         self.is_promised &= not (parts.keys() - state.keys() and state.keys() - parts.keys())  # like a rename
         return {number: self._rows(number, state.get(number)) for number in parts}
@@ -148,8 +154,9 @@ class Reading:
         return dict(map(self._row, stored.rows))
 
     def after_write(self, state: State, rows: dict[int, Row]) -> State:
-        """Return the stored state after the reader writes `rows`. A Table's other rows keep their
-        old writer.
+        """Return an actor's stored `state` after this program version writes `rows`, given by attribute number.
+
+        A Table's other rows remain as their original version wrote them.
         """
         after = dict(state)
         reader = self.reader
@@ -171,7 +178,7 @@ class Reading:
 
 
 def may_collide(part: Part) -> bool:
-    """Return whether the part's keys come from two enums, whose equal values a Table refuses."""
+    """Return whether a mapping attribute's keys are a union of two enums, whose values may clash in a Table."""
     return isinstance(part.key, tuple) and part.key[0] == "union"
 
 

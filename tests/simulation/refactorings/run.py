@@ -380,7 +380,7 @@ class World:
         return self.check_read("idempotency keys", reading, expected, found) or is_text
 
     async def compare_passes(self, already_unreadable: set[bytes]) -> None:
-        """Require the filtered and the complete pass to agree on what this deploy has made unreadable."""
+        """Require the compatibility check's filtered and full scans to find the same newly unreadable keys."""
         await self.unreadable_kinds()
         filtered, complete = await self.cluster.run_on("n1", _unreadable_keys)
         disputed = (filtered - complete) | (complete - filtered - already_unreadable)
@@ -398,7 +398,9 @@ class World:
 
 
 async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], set[bytes]]:
-    """Run the filtered and the complete pass on the same state, and return the keys that each reports."""
+    """Return the stored keys that `member`'s compatibility check finds unreadable, in a filtered and a
+    full scan.
+    """
     engine = engine_of(member)
     view = View(engine.store.data.copy(), engine.store.time)
     filtered = ScanResult(engine.scanner)

@@ -27,7 +27,7 @@ INPUTS = 700 if SEEDS_FACTOR > 1 else 300
 
 @seeds(2)
 def test_damaged_inputs_are_read_to_their_end(seed: int) -> None:
-    """This is a short run of `python -m tests.tools.wire_dump.fuzz`."""
+    """A short run of the wire-dump fuzzer reads every corrupted input without an exception or a hang."""
     assert fuzz.main(["--inputs", str(INPUTS), "--seed", str(seed)]) == 0
 
 

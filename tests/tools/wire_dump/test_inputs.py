@@ -182,7 +182,7 @@ def test_standard_input_can_be_read() -> None:
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_marks_get_node_ids() -> None:
+def test_trace_events_are_labeled_with_node_ids() -> None:
     """A trace event about an address is labeled with the node's id once its hello has been seen."""
     naming = NamingQueue(NodeNames())
     sent = frame_events(hello("n2"))[0].frame

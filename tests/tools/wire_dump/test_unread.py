@@ -47,9 +47,7 @@ FILES = {
 def test_skipped_parts_are_reported_and_an_unreadable_input_is_an_error(
     name: str, compressed: bool, tmp_path: Path, tool: Tool
 ) -> None:
-    """The commands that read an input report it alike, except that `check` fails on any input
-    without frames.
-    """
+    """Commands report skipped input and fail on unreadable input. `check` also fails if there are no frames."""
     data, status, expected = FILES[name]
     capture = gzip.compress(data) if compressed and data else data
     picture = ["graph", "-o", str(tmp_path / "g.svg")]
