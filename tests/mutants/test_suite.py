@@ -26,7 +26,7 @@ def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
     assert musts and musts <= {rule for mutant in HARMFUL for rule in broken_rules(mutant, cases)}
 
 
-def test_every_store_case_fails_against_some_faulty_store() -> None:
+def test_every_case_is_seen_to_fail() -> None:
     """Every protocol case kills a mutant, which proves that it can fail. Store cases use faulty
     stores instead.
     """
