@@ -27,5 +27,5 @@ MUTANTS = {mutant.name: mutant for mutant in load(APPS)}
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", [MUTANTS[name] for name in QUICK], ids=QUICK)
-def test_the_mutant_is_killed(mutant: Mutant) -> None:
+def test_application_simulator_detects_the_injected_bug(mutant: Mutant) -> None:
     assert try_mutant(mutant, range(SEEDS_MAX), TOOLS[APPS]).seed is not None

@@ -72,7 +72,7 @@ def edit(find: str, code: str = "", verb: Literal["replace", "before", "after"] 
         (edit("size(entries, first=self.base)", "x = 1", "after"), "base)\n", "base)\n            x = 1\n"),
     ],
 )
-def test_a_change_is_made_in_the_syntax(tmp_path: Path, change: Edit, old: str, new: str) -> None:
+def test_edit_changes_the_syntax_tree_as_specified(tmp_path: Path, change: Edit, old: str, new: str) -> None:
     library = package(tmp_path, log=CODE)
     wanted = CODE.replace(old, new)
     if change.find.startswith("case"):
@@ -93,7 +93,7 @@ def test_a_change_is_made_in_the_syntax(tmp_path: Path, change: Edit, old: str, 
     ],
     ids=["to another module", "to another class", "out of its class", "beside another of the same name"],
 )
-def test_code_is_found_where_it_has_moved(tmp_path: Path, modules: dict[str, str]) -> None:
+def test_edit_finds_its_target_after_the_code_has_moved(tmp_path: Path, modules: dict[str, str]) -> None:
     assert package(tmp_path, **modules).locate(edit("self.base > 0")).scope.module == "entries"
 
 
@@ -110,7 +110,7 @@ def test_code_is_found_where_it_has_moved(tmp_path: Path, modules: dict[str, str
         ),
     ],
 )
-def test_an_edit_without_exactly_one_match_names_its_entry(
+def test_missing_or_ambiguous_match_raises_an_error_naming_the_mutant(
     tmp_path: Path, modules: dict[str, str], find: str, message: str
 ) -> None:
     with pytest.raises(DriftError) as raised:
@@ -118,7 +118,7 @@ def test_an_edit_without_exactly_one_match_names_its_entry(
     assert str(raised.value) == message
 
 
-def test_a_rename_changes_code_and_nothing_else() -> None:
+def test_rename_changes_only_the_code_fields_of_a_mutant_table() -> None:
     text = """
 # end of the log
 [end-of-log]
@@ -137,7 +137,7 @@ killed_by = ["end"]
     assert renamed(text, {"end": "stop", "stop": "end", "raft.log": "raft.entries"}) == wanted
 
 
-def test_the_address_of_moved_code_is_corrected(tmp_path: Path) -> None:
+def test_mutant_table_is_updated_with_the_location_of_moved_code(tmp_path: Path) -> None:
     table = tmp_path / "table.toml"
     row = '[{0}]\nat = "{1}"\nfind = "{2}"\nreplace = "None"\n'
     rows = (

@@ -15,7 +15,7 @@ from tests.mutants.table import Mutant
 
 
 @pytest.mark.parametrize("state", [State.SKIP, State.UNSUPPORTED, State.FAIL])
-def test_a_case_that_did_not_pass_is_named(
+def test_mutation_report_lists_skipped_and_failed_cases(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run_case(case: Case, settings: Settings, **_: object) -> Outcome:
@@ -37,7 +37,7 @@ def test_a_case_that_did_not_pass_is_named(
 @pytest.mark.parametrize(
     ("rule", "remarks"), [("MEMBERS-2", []), ("PREVOTE-1", ["J-02 blames PREVOTE-1, not MEMBERS-2"])]
 )
-def test_a_failure_must_blame_the_broken_rule(rule: str, remarks: list[str]) -> None:
+def test_mutation_report_flags_a_failure_that_blames_the_wrong_rule(rule: str, remarks: list[str]) -> None:
     outcome = Outcome("J-02", State.FAIL, 0.0, "", rules=[rule])
     result = Result(Mutant("bug", (), killed_by=("J-02",)), (outcome,), 0.0)
     assert (result.remarks, bool(result.wrong)) == (remarks, bool(remarks))
@@ -55,7 +55,7 @@ def test_a_stalled_case_is_repeated_with_longer_timeouts(monkeypatch: pytest.Mon
 
 
 @pytest.mark.extended
-def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_that_fails_to_import_does_not_count_as_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Mutant, "changed", lambda _: {"errors.py": "1 / 0"})
     result = run(Mutant("broken", (), killed_by=("E-01",)), 4.0)
     assert (result.killers, len(result.wrong)) == ((), 1)
@@ -65,7 +65,7 @@ def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.Monke
 @pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(("raises", "killers"), [("", ()), ("NameError", ("E-01",))])
-def test_a_mutant_that_no_longer_fits_is_not_found(
+def test_mutant_that_raises_an_unexpected_name_error_does_not_count_as_killed(
     raises: str, killers: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))

@@ -9,7 +9,7 @@ import pytest
 from tests.mutants.sample import rotation_of, spread
 
 
-def test_the_rotations_reach_every_mutant() -> None:
+def test_successive_samples_cover_every_mutant() -> None:
     samples = [spread(range(100), 24, rotation) for rotation in range(1098, 1103)]
     assert {len(set(sample)) for sample in samples} == {24}
     assert {item for sample in samples for item in sample} == set(range(100))
@@ -17,7 +17,7 @@ def test_the_rotations_reach_every_mutant() -> None:
     assert spread("", 24, 1) == []
 
 
-def test_the_rotation_follows_the_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_sample_depends_on_the_commit_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     git = tmp_path / "git"
     git.write_text('#!/bin/sh\necho "$COMMIT"\n')
@@ -29,7 +29,9 @@ def test_the_rotation_follows_the_commit(tmp_path: Path, monkeypatch: pytest.Mon
     assert found[0] == found[1] != found[2]
 
 
-def test_without_git_the_rotation_follows_the_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_sample_depends_on_the_source_code_without_git(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     found: list[int] = []
     for code in ("x = 1", "x = 1", "x = 2"):

@@ -27,11 +27,11 @@ MUTANTS = {mutant.name: mutant for mutant in load(SIMULATOR)}
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", [MUTANTS[name] for name in CHOSEN], ids=CHOSEN)
-def test_the_mutant_is_killed(mutant: Mutant) -> None:
+def test_raft_simulator_detects_the_injected_bug(mutant: Mutant) -> None:
     assert try_mutant(mutant, range(20)).seed is not None
 
 
-def test_no_bug_of_the_tables_needs_too_many_seeds() -> None:
+def test_every_mutant_is_killed_within_the_seed_limit() -> None:
     """No seed count that `--mutants` has recorded in the tables exceeds `SEEDS_MAX`."""
     needed = {
         mutant.name: mutant.seeds for table in TOOLS for mutant in load(table) if mutant.seeds is not None
@@ -40,7 +40,7 @@ def test_no_bug_of_the_tables_needs_too_many_seeds() -> None:
     assert {name: seeds for name, seeds in needed.items() if seeds > SEEDS_MAX} == {}
 
 
-def test_the_number_of_seeds_replaces_the_old_one(tmp_path: Path) -> None:
+def test_recording_a_mutants_seed_count_replaces_the_previous_one(tmp_path: Path) -> None:
     table = tmp_path / "table.toml"
     table.write_text(SIMULATOR.read_text(encoding="utf-8"), encoding="utf-8")
     before = load(table)

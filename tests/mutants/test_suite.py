@@ -15,7 +15,7 @@ HARMFUL: Final = [mutant for mutant in MUTANTS if mutant.killed_by]
 BENIGN: Final = [mutant for mutant in MUTANTS if not mutant.killed_by]
 
 
-def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
+def test_every_testable_must_rule_is_violated_by_some_mutant() -> None:
     cases = load()
     musts = {
         rule.id
@@ -26,7 +26,7 @@ def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
     assert musts and musts <= {rule for mutant in HARMFUL for rule in broken_rules(mutant, cases)}
 
 
-def test_every_case_is_seen_to_fail() -> None:
+def test_every_protocol_case_kills_a_mutant() -> None:
     """Every protocol case kills a mutant, which proves that it can fail. Store cases use faulty
     stores instead.
     """
@@ -36,7 +36,7 @@ def test_every_case_is_seen_to_fail() -> None:
     assert sorted(cases - named) == []
 
 
-def test_a_mutant_breaks_only_rules_of_the_cases_that_find_it() -> None:
+def test_rules_that_a_mutant_breaks_are_cited_by_the_cases_that_kill_it() -> None:
     cases = load()
     assert any(mutant.rules for mutant in HARMFUL)
     for mutant in HARMFUL:
@@ -45,7 +45,7 @@ def test_a_mutant_breaks_only_rules_of_the_cases_that_find_it() -> None:
         assert set(mutant.rules) <= cited, mutant.name
 
 
-def test_a_benign_mutant_leaves_out_no_more_than_what_a_should_asks_for() -> None:
+def test_benign_mutants_are_exempt_only_from_strict_scripted_cases() -> None:
     cases = load()
     assert len(BENIGN) >= 2
     assert any(mutant.nonstrict for mutant in BENIGN)

@@ -35,7 +35,7 @@ def test_acknowledgment_of_a_shorter_prefix_does_not_lower_the_match_index() -> 
     assert sent(n1) == [(3, 0)]
 
 
-def test_a_refusal_of_what_is_known_to_be_there_is_not_answered_at_once() -> None:
+def test_rejection_of_acknowledged_entries_is_not_retried_immediately() -> None:
     """[LEADER-6] [LEADER-5] Retrying at once after a rejection of already acknowledged entries would cause a
     busy loop.
     """
@@ -80,7 +80,7 @@ def test_an_acknowledgement_counts_only_for_the_request_it_answers() -> None:
     assert (before, n1.commit) == (0, 2)
 
 
-def test_an_acknowledgement_of_an_earlier_leadership_commits_nothing() -> None:
+def test_acknowledgment_from_an_earlier_term_commits_nothing() -> None:
     """[TERM-3] A response to a request of term 2 that arrives in term 4 may describe a different log."""
     n1 = leader(1)
     (old,) = n1.appends(N2)
@@ -90,7 +90,7 @@ def test_an_acknowledgement_of_an_earlier_leadership_commits_nothing() -> None:
     assert (n1.term, n1.role, n1.commit) == (4, Role.LEADER, 0)
 
 
-def test_an_acknowledgement_under_the_right_seq_of_the_wrong_term_is_ignored() -> None:
+def test_acknowledgment_with_matching_sequence_number_but_wrong_term_is_ignored() -> None:
     """[TERM-3]"""
     n1 = leader(1)
     (request,) = n1.appends(N2)
@@ -99,7 +99,7 @@ def test_an_acknowledgement_under_the_right_seq_of_the_wrong_term_is_ignored() -
 
 
 @pytest.mark.parametrize("number", [9, 2])
-def test_the_acknowledgement_of_an_outsider_counts_for_nothing(number: int) -> None:
+def test_acknowledgment_from_a_non_member_is_ignored(number: int) -> None:
     """[FORM-7] [FORM-1] The leader ignores a response from a server that it sent no request to."""
     n1 = leader(1)
     (request,) = n1.appends(N2)
@@ -107,7 +107,7 @@ def test_the_acknowledgement_of_an_outsider_counts_for_nothing(number: int) -> N
     assert n1.commit == 0
 
 
-def test_the_acknowledgement_of_a_copy_counts_for_nothing() -> None:
+def test_acknowledgment_from_a_voters_replacement_disk_does_not_count() -> None:
     """[MEMBERS-3] [MEMBERS-6] A node that returns with a new disk receives the log, but is not the voter that
     the configuration lists.
     """
@@ -121,7 +121,7 @@ def test_the_acknowledgement_of_a_copy_counts_for_nothing() -> None:
     assert (n1.appends(copy)[-1].leader_commit, before, n1.commit) == (3, 2, 3)
 
 
-def test_the_term_of_an_outsider_deposes_no_leader() -> None:
+def test_higher_term_from_a_non_member_does_not_depose_the_leader() -> None:
     """[FORM-7] The leader ignores a non-member's whole response, which would otherwise trigger batch after
     batch.
     """
@@ -132,7 +132,7 @@ def test_the_term_of_an_outsider_deposes_no_leader() -> None:
     assert (n1.role, n1.term, sent(n1, copy)) == (Role.LEADER, 2, [])
 
 
-def test_a_partial_acknowledgement_counts_for_its_part() -> None:
+def test_follower_can_acknowledge_a_request_in_parts() -> None:
     """[APPEND-8] [LEADER-6] A follower can acknowledge the durable part of a request first, and the rest after
     its next sync.
     """
@@ -148,7 +148,7 @@ def test_a_partial_acknowledgement_counts_for_its_part() -> None:
 # ------------------------------------------------------------------------------------------- connections, boots
 
 
-def test_a_lost_connection_loses_what_was_in_flight() -> None:
+def test_leader_probes_again_after_a_reconnect() -> None:
     """[LEADER-7] After a reconnect, the leader probes again from the last index that is known to match."""
     n1 = steady(1)
     n1.proposes(b"x", b"y")
@@ -158,7 +158,7 @@ def test_a_lost_connection_loses_what_was_in_flight() -> None:
     assert sent(n1) == [(2, 2)]
 
 
-def test_an_answer_does_not_outlive_its_connection() -> None:
+def test_response_to_a_request_from_a_closed_connection_is_ignored() -> None:
     """[LEADER-7] The leader forgets its in-flight requests when a connection closes, and ignores responses to
     them.
     """
@@ -170,7 +170,7 @@ def test_an_answer_does_not_outlive_its_connection() -> None:
     assert n1.commit == 0
 
 
-def test_nothing_is_sent_without_a_connection_and_everything_after() -> None:
+def test_disconnected_follower_receives_missed_entries_on_reconnect() -> None:
     """[LEADER-7] Entries appended while a follower is disconnected are sent as soon as it reconnects."""
     n1 = steady(1)
     n1.disconnects(N2)

@@ -45,7 +45,7 @@ def would_pass(n: Server) -> bool:
     return n.raft.would_pass
 
 
-def test_a_leader_passes_once_an_entry_of_its_term_is_committed() -> None:
+def test_leader_passes_read_barrier_after_committing_in_its_term() -> None:
     """[COMMIT-1] A new leader does not know which entries are committed until it commits one of its own
     (LEADER-2; §8).
     """
@@ -62,7 +62,7 @@ def test_a_leader_passes_once_an_entry_of_its_term_is_committed() -> None:
     assert passed(n1) == [("after", 4)]
 
 
-def test_a_server_that_is_alone_passes_when_it_leads() -> None:
+def test_single_server_passes_read_barrier_once_elected() -> None:
     """[COMMIT-1] A single server is its own majority. After a restart, its commit index starts at
     its snapshot.
     """
@@ -74,7 +74,7 @@ def test_a_server_that_is_alone_passes_when_it_leads() -> None:
     assert passed(n1) == [("key", 8)]
 
 
-def test_a_follower_passes_at_the_commit_index_that_its_leader_tells_it_after_the_question() -> None:
+def test_follower_passes_read_barrier_on_reaching_the_leaders_commit_index() -> None:
     """[APPEND-5] A follower waits for the leader's commit index, even if that is beyond the end of
     its own log.
     """
@@ -92,7 +92,7 @@ def test_a_follower_passes_at_the_commit_index_that_its_leader_tells_it_after_th
     assert passed(n1) == [("key", 6)]  # 9 was committed later
 
 
-def test_a_request_that_may_have_left_before_the_question_tells_nothing() -> None:
+def test_append_sent_before_a_read_barrier_does_not_pass_it() -> None:
     """[PEER-6] A request that was already in flight cannot report commits that happened after it was sent."""
     n1 = member(1, 1)
     asks(n1)
@@ -107,7 +107,7 @@ def test_a_request_that_may_have_left_before_the_question_tells_nothing() -> Non
     assert passed(n1) == [("key", 2)]
 
 
-def test_a_leader_that_has_not_committed_in_its_term_does_not_know_what_is_committed() -> None:
+def test_read_barrier_waits_until_the_leader_commits_in_its_term() -> None:
     """[LEADER-2] A new leader's commit index may be lower than that of its predecessor (Raft paper, §8, Figure
     8).
     """
@@ -134,7 +134,7 @@ def test_the_commit_index_of_a_later_leader_also_passes_a_barrier() -> None:
     assert passed(n1) == [("key", 5)]
 
 
-def test_a_follower_that_is_elected_passes_as_a_leader() -> None:
+def test_newly_elected_follower_passes_its_pending_read_barriers() -> None:
     """[LEADER-2] A follower that becomes the leader can pass its pending barriers without hearing from another
     leader.
     """
@@ -147,7 +147,7 @@ def test_a_follower_that_is_elected_passes_as_a_leader() -> None:
     assert passed(n1) == [("key", 3)]
 
 
-def test_a_leader_that_is_deposed_passes_nothing_by_itself() -> None:
+def test_deposed_leader_needs_its_successor_to_pass_a_read_barrier() -> None:
     """[TERM-1] A deposed leader must hear from its successor before it passes a barrier, like any other
     follower.
     """
@@ -160,7 +160,7 @@ def test_a_leader_that_is_deposed_passes_nothing_by_itself() -> None:
     assert passed(n1) == [("key", 3)]
 
 
-def test_a_snapshot_counts_as_what_it_holds() -> None:
+def test_installed_snapshot_can_pass_a_read_barrier() -> None:
     """[SNAP-5] [SNAP-6] A barrier is passed even if the entry that it waits for arrives inside a snapshot."""
     n1 = member(1)
     asks(n1, via=NEW)
@@ -172,7 +172,7 @@ def test_a_snapshot_counts_as_what_it_holds() -> None:
     assert passed(n1) == [("key", 7)]
 
 
-def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
+def test_snapshot_from_an_earlier_term_does_not_pass_a_read_barrier() -> None:
     """[LEADER-2] A snapshot that ends in an earlier term does not show that the leader has committed in its own
     term (Raft paper, §8).
     """
@@ -184,7 +184,7 @@ def test_a_snapshot_of_an_earlier_term_is_not_enough() -> None:
     assert passed(n1) == []
 
 
-def test_a_compacted_log_still_knows_its_last_term() -> None:
+def test_read_barrier_uses_the_snapshot_term_after_compaction() -> None:
     """[SNAP-9] The snapshot's last term stands in for the term of the discarded entry."""
     n1 = member(1, 1, 1)
     n1.receives(N2, append(1, prev=(3, 1), commit=3))
@@ -195,7 +195,7 @@ def test_a_compacted_log_still_knows_its_last_term() -> None:
     assert passed(n1) == [("key", 3)]
 
 
-def test_a_learner_is_told_like_any_follower() -> None:
+def test_learner_passes_read_barriers() -> None:
     """[MEMBERS-1] A learner receives the log, so it passes barriers in the same way as a voter."""
     n5 = learner()
     asks(n5, via=NEW)
@@ -203,7 +203,7 @@ def test_a_learner_is_told_like_any_follower() -> None:
     assert passed(n5) == [("key", 2)]
 
 
-def test_a_server_without_a_cluster_passes_nothing() -> None:
+def test_no_read_barrier_passes_before_the_cluster_forms() -> None:
     """[FORM-6] Nothing is committed until the cluster's first entry is."""
     n1 = fresh()
     asks(n1, via=NEW)
@@ -246,7 +246,7 @@ def test_a_cancelled_barrier_is_not_passed() -> None:
 
 
 @pytest.mark.parametrize("replaces", [True, False])
-def test_a_server_that_will_replace_a_lost_one_waits_for_its_place(replaces: bool) -> None:
+def test_read_barrier_waits_for_automatic_disk_replacement(replaces: bool) -> None:
     """[MEMBERS-12] With `replace_lost_disks`, a server with a new disk passes barriers only once it has
     replaced the old one.
 

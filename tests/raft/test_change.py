@@ -51,7 +51,7 @@ def history(n: Server) -> list[Configuration]:
 # ---------------------------------------------------------------------------------------------------- the steps
 
 
-def test_a_new_voter_first_gets_the_log_then_both_lists_decide_then_the_new_one() -> None:
+def test_new_voter_catches_up_before_the_joint_and_final_configurations() -> None:
     """[MEMBERS-8] [MEMBERS-9] A new voter first catches up as a newcomer. The leader then commits the joint and
     the final configuration.
     """
@@ -85,7 +85,7 @@ def test_a_change_without_new_voters_needs_fewer_steps(
     assert (history(n1), n1.results) == (steps, ["done"])
 
 
-def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
+def test_promoted_learner_skips_the_newcomer_stage() -> None:
     """[MEMBERS-9] A promoted learner is not listed as a newcomer, but it must still have caught up."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     acknowledge(n1, N2, N3)
@@ -106,7 +106,7 @@ def test_a_lost_disk_is_replaced_by_adding_its_node_again() -> None:
     assert history(n1) == [*expected, configuration(servers=new)]
 
 
-def test_each_step_waits_until_the_one_before_is_committed() -> None:
+def test_membership_change_step_waits_for_the_previous_step_to_commit() -> None:
     """[MEMBERS-7]"""
     n1 = steady(1)
     n1.changes(remove=[N3])
@@ -128,7 +128,7 @@ def test_no_op_membership_change_takes_one_entry() -> None:
     assert (before, n1.results, history(n1)) == ([], ["done"], [configuration()])
 
 
-def test_a_leader_that_was_replaced_does_not_call_a_change_done() -> None:
+def test_deposed_leader_does_not_report_a_membership_change_as_done() -> None:
     """[MEMBERS-7] A change is done only when its entry commits, because a newer leader may have changed the
     membership.
     """
@@ -183,7 +183,7 @@ NOT_NOW: dict[str, Callable[[], Server]] = {
 
 
 @pytest.mark.parametrize("why", NOT_NOW)
-def test_a_change_must_wait_for_its_time(why: str) -> None:
+def test_premature_membership_change_is_rejected(why: str) -> None:
     """[MEMBERS-7] A change is rejected until the current configuration is final and committed, and the leader
     has committed an entry of its term. The caller may retry.
     """
@@ -200,7 +200,7 @@ def test_a_server_that_is_not_connected_cannot_be_added() -> None:
     assert (n1.results, n1.terms) == (["busy"], (1, 2))
 
 
-def test_a_voter_that_is_away_stays_one_while_others_change() -> None:
+def test_membership_change_keeps_a_disconnected_voter() -> None:
     """[MEMBERS-8] A change affects only the nodes that it names.
 
     A disconnected voter cannot be added again, because it may return with a new disk that was not replaced.
@@ -259,7 +259,7 @@ def test_a_newcomer_that_falls_behind_must_catch_up_first() -> None:
     assert (before, n1.configuration) == (configuration(newcomers=(N4,)), configuration(4))
 
 
-def test_the_new_voters_must_be_there_before_they_decide() -> None:
+def test_membership_change_waits_for_a_majority_of_the_new_voters() -> None:
     """[MEMBERS-9] A majority of the new voters must answer a fresh request before the change proceeds.
 
     Otherwise n3 could be removed just after n2 lost its disk, leaving n1 unable to commit.
@@ -282,7 +282,7 @@ def test_the_new_voters_must_be_there_before_they_decide() -> None:
     assert (before, n1.results, history(n1)) == ([], ["refused"], [])
 
 
-def test_answers_of_different_times_are_not_a_majority() -> None:
+def test_stale_responses_do_not_count_toward_the_new_voters_majority() -> None:
     """[MEMBERS-9] The new voters must answer within one election timeout, because n2 may be gone by the time n3
     answers.
     """
@@ -309,7 +309,7 @@ def test_a_voter_that_is_lost_after_its_answer_does_not_count() -> None:
     assert (n1.results, history(n1)) == (["refused"], [])
 
 
-def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> None:
+def test_new_server_that_disappears_after_catching_up_is_not_promoted() -> None:
     """[MEMBERS-9] Every new voter must answer again after catching up, or the cluster could be left with no
     fault tolerance.
     """
@@ -322,7 +322,7 @@ def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> Non
     assert (n1.results, n1.configuration) == (["refused"], configuration())
 
 
-def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None:
+def test_membership_change_fails_if_the_new_server_loses_its_disk() -> None:
     """[MEMBERS-9] [FORM-1] The change fails because the server that was joining no longer exists."""
     n1 = steady(1)
     n1.connects(N4)
@@ -350,7 +350,7 @@ def test_change_cannot_be_undone_after_the_joint_configuration() -> None:
 # -------------------------------------------------------------------------------------------------- new leaders
 
 
-def test_a_new_leader_takes_the_second_step() -> None:
+def test_new_leader_completes_a_joint_configuration() -> None:
     """[MEMBERS-8] A new leader that finds a joint configuration completes the change."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(4, outgoing=THREE))))
     acknowledge(n1, N2, N3)
@@ -368,7 +368,7 @@ def test_a_new_leader_removes_the_newcomers() -> None:
     assert (before, n1.configuration) == (configuration(newcomers=(N4,)), configuration())
 
 
-def test_a_new_leader_takes_no_step_before_it_has_committed_one_entry() -> None:
+def test_new_leader_commits_in_its_term_before_resuming_a_membership_change() -> None:
     """[MEMBERS-7] A new leader must commit an entry of its own term first, even if the joint configuration is
     committed.
     """
@@ -409,8 +409,8 @@ def test_a_lost_disk_is_replaced_after_five_election_timeouts() -> None:
     assert (before, n1.configuration) == (configuration(), configuration(servers=(N1, N2, N3_NEW_DISK)))
 
 
-def test_a_learner_is_replaced_likewise() -> None:
-    """[MEMBERS-12] A learner's lost disk is replaced automatically too, which changes no quorum."""
+def test_lost_disk_of_a_learner_is_replaced_automatically() -> None:
+    """[MEMBERS-12] The leader replaces a learner whose node returns with a new disk, and no quorum changes."""
     n1 = automatic()
     copy = server(4, store=9)
     n1.connects(N4)
@@ -434,7 +434,7 @@ def test_a_voter_that_is_merely_away_is_not_replaced() -> None:
     assert history(n1) == []
 
 
-def test_a_leader_replaces_no_disk_unless_it_is_told_to() -> None:
+def test_automatic_disk_replacement_is_off_by_default() -> None:
     """[MEMBERS-12]"""
     n1 = steady(1)
     n1.connects(N3_NEW_DISK)

@@ -45,7 +45,7 @@ def test_commit_requires_a_full_majority(size: int, others: int) -> None:
 
 
 @for_each("acked", product((0, 1, 2), repeat=4))
-def test_every_vector_of_acknowledgements_commits_what_a_majority_has(acked: tuple[int, ...]) -> None:
+def test_commit_index_is_the_highest_index_on_a_majority(acked: tuple[int, ...]) -> None:
     """[COMMIT-1] With five servers, the commit index is the third highest match index, counting the leader's
     own.
     """
@@ -110,7 +110,7 @@ def test_the_commit_index_of_a_leader_never_falls() -> None:
     assert n1.commit == 3
 
 
-def test_a_follower_that_starts_anew_is_counted_anew() -> None:
+def test_acknowledgments_from_before_a_follower_restart_do_not_count() -> None:
     """[COMMIT-1] [LEADER-7] Acknowledgments from before a follower's restart do not count toward
     later commits.
     """
@@ -158,7 +158,7 @@ def proposals(n1: Server) -> dict[int, object]:
     return {index: proposal for item in handed for index, proposal in item.proposals.items()}
 
 
-def test_a_proposal_comes_back_with_its_own_entry() -> None:
+def test_proposal_is_delivered_with_its_committed_entry() -> None:
     """[COMMIT-4] [COMMIT-3] A client learns of success only when its command is committed and applied (Raft
     paper, §8).
     """
@@ -179,7 +179,7 @@ def test_the_proposals_of_a_leader_that_steps_down_have_an_unknown_outcome() -> 
     assert (n1.lost, n1.refused, proposals(n1)) == ([b"a", b"b"], [], {})
 
 
-def test_a_leader_without_a_majority_gives_its_proposals_up_for_lost() -> None:
+def test_isolated_leader_reports_its_proposals_as_lost() -> None:
     """[COMMIT-4] [LEADER-4] An isolated leader reports its proposals as lost, so that callers do not wait
     forever.
     """
@@ -213,7 +213,7 @@ def test_an_entry_of_another_leader_at_the_same_index_is_not_a_success() -> None
     assert (n1.lost, proposals(n1), n1.applied_data[-1]) == ([b"mine"], {}, b"3@3")
 
 
-def test_a_later_leadership_answers_only_its_own_proposals() -> None:
+def test_reelected_leader_does_not_report_a_lost_proposal_again() -> None:
     """[COMMIT-4] A proposal that was reported as lost gets no second outcome, even if its entry
     commits later.
     """
@@ -231,7 +231,7 @@ def test_a_later_leadership_answers_only_its_own_proposals() -> None:
     )
 
 
-def test_a_proposal_that_a_snapshot_swallowed_is_not_left_without_an_answer() -> None:
+def test_proposal_covered_by_an_installed_snapshot_is_reported_as_lost() -> None:
     """[COMMIT-4] A committed proposal is reported as lost if a snapshot replaces its entry before it is applied
     locally.
     """
@@ -284,7 +284,7 @@ def test_commit_index_is_advertised_promptly_without_new_entries() -> None:
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(15, 15), (16, 5)])
-def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> None:
+def test_busy_leader_delays_commit_updates_longer_than_an_idle_one(pause: int, wait: int) -> None:
     """[COMMIT-7] A lone command's commit is announced quickly, while a stream of commands needs no extra
     requests.
     """
@@ -298,7 +298,7 @@ def test_only_a_busy_leader_waits_longer_for_entries(pause: int, wait: int) -> N
     assert (early, commit_updates(n1, N2)) == ([], [(4, 0)])
 
 
-def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
+def test_leader_appends_a_no_op_on_request() -> None:
     """[COMMIT-1] [REQUEST-9] The leader can append a no-op on request, because a snapshot needs a new entry
     even if commands are refused.
     """

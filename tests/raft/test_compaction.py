@@ -78,7 +78,7 @@ def test_a_second_snapshot_of_the_same_state_replaces_the_first() -> None:
     assert (n1.kept.snapshot, n1.terms) == (snapshot(3, 1, b"intact"), (1, 1))
 
 
-def test_an_own_snapshot_that_a_leaders_overtook_is_forgotten() -> None:
+def test_local_snapshot_is_discarded_if_the_leaders_snapshot_supersedes_it() -> None:
     """[SNAP-9] [SNAP-6] A local snapshot is discarded if the leader's snapshot replaced the log while it was
     being saved.
     """
@@ -114,7 +114,7 @@ def test_entries_written_before_a_compaction_and_after_it_stay_in_order() -> Non
     )
 
 
-def test_a_new_entry_after_a_compaction_continues_the_count() -> None:
+def test_indexes_continue_after_compaction() -> None:
     """[SNAP-9] [LEADER-2] After compaction, the next entry's index follows the last one rather than restarting
     at 1.
     """
@@ -190,14 +190,14 @@ def test_snapshot_is_sent_one_chunk_at_a_time() -> None:
     ]
 
 
-def test_every_snapshot_carries_the_list_and_the_cluster_id() -> None:
+def test_snapshot_chunks_carry_the_founding_members_and_configuration() -> None:
     """[FORM-6] Every snapshot chunk carries the cluster's founding members and its configuration."""
     whole = snapshot(4, 2)
     sent_along = {(c.members, c.configuration) for c in transfer(compacted())}
     assert sent_along == {(whole.origin, whole.configuration)}
 
 
-def test_after_the_snapshot_come_the_entries_behind_it() -> None:
+def test_leader_sends_later_entries_once_a_snapshot_is_installed() -> None:
     """[SNAP-8] Once a snapshot is installed, the leader sends the following entries at once,
     without probing.
     """
@@ -249,7 +249,7 @@ def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
     assert times[1] - times[0] >= 2 * ELECTION
 
 
-def test_a_follower_that_lost_its_chunks_gets_them_again_without_haste() -> None:
+def test_snapshot_transfer_resumes_at_the_offset_the_follower_requests() -> None:
     """[SNAP-8] [SNAP-2] The leader resumes a snapshot transfer from the offset that the follower asks for."""
     n1 = compacted()
     n1.receives(N2, yes(chunks(n1)[0]))
@@ -275,7 +275,7 @@ NO_ANSWERS: dict[str, Callable[[int], Message]] = {
 
 
 @pytest.mark.parametrize("answer", NO_ANSWERS.values(), ids=NO_ANSWERS)
-def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int], Message]) -> None:
+def test_mismatched_snapshot_response_is_ignored(answer: Callable[[int], Message]) -> None:
     """[TERM-3] [LEADER-6] [SNAP-8] The leader ignores a snapshot response that matches no pending request or
     makes an impossible claim.
     """
@@ -286,7 +286,7 @@ def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int]
     assert n1.sent_to(N2) == []
 
 
-def test_an_answer_without_a_transfer_is_ignored() -> None:
+def test_unsolicited_snapshot_response_is_ignored() -> None:
     """[TERM-3] An unsolicited snapshot response does not make the leader go back to earlier entries."""
     n1 = steady(1, 1)
     n1.receives(N2, installed(2, 2, 5), wants(2, 2, 0))
@@ -359,7 +359,7 @@ def test_a_transfer_begins_again_on_a_new_connection() -> None:
     assert [m.offset for m in probe if isinstance(m, InstallSnapshotRequest)] == [0]
 
 
-def test_a_compacted_leader_finds_a_follower_that_is_not_behind_without_a_snapshot() -> None:
+def test_compacted_leader_sends_no_snapshot_to_an_up_to_date_follower() -> None:
     """[SNAP-8] [LEADER-5] The leader can match a follower's log against the last entry of its snapshot."""
     n1 = leader(1, 1, after=snapshot(4, 1))
     (probe,) = n1.appends(N2)
@@ -378,7 +378,7 @@ def test_a_compacted_leader_without_an_entry_sends_its_snapshot_to_an_empty_foll
     assert [chunk.offset for chunk in chunks(n1, reborn)] == [0]
 
 
-def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
+def test_taking_a_snapshot_does_not_block_the_leader() -> None:
     """[SNAP-9] The core does not serialize the state machine. It only receives an event when a snapshot is
     complete.
     """
@@ -388,7 +388,7 @@ def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
     assert (n1.role, len(n1.appends(N2)), n1.raft.log.last_index) == (Role.LEADER, 1, 2)
 
 
-def test_a_follower_compacts_as_well() -> None:
+def test_follower_compacts_its_own_log() -> None:
     """[SNAP-9] Each server takes snapshots independently of the leader (Raft paper, §7)."""
     n1 = member(1, 1)
     n1.receives(N2, append(1, prev=(2, 1), commit=2))
@@ -481,7 +481,7 @@ def test_a_transfer_continues_after_a_lost_connection() -> None:
     assert (following.last_included_index, following.offset, following.data) == (4, 4, b"4567")
 
 
-def test_a_snapshot_of_one_chunk_is_sent_without_a_question() -> None:
+def test_single_chunk_snapshot_is_sent_without_querying_the_offset() -> None:
     """[SNAP-12] The leader does not ask for a resume offset if the snapshot fits in one chunk."""
     (first,) = chunks(compacted(chunk=100))
     assert (first.data, first.done) == (b"0123456789", True)

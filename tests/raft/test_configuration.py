@@ -45,7 +45,7 @@ def test_a_configuration_is_a_map_of_cluster_id_and_four_lists() -> None:
     assert data == b"\x85\xaacluster_id\xc4\x10" + ID + lists
 
 
-def test_a_later_versions_key_is_ignored() -> None:
+def test_unknown_configuration_key_is_ignored() -> None:
     """[MEMBERS-1] [PAYLOAD-1] The decoder ignores keys that it does not know."""
     data = msgpack.packb(value(since=1))
     assert [member.node_id for member in decode_configuration(data).voters] == ["n1", "n2"]

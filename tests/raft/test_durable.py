@@ -37,7 +37,7 @@ class TrackedLog:
         return self.durable.take_write(self.log, NOW)
 
 
-def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
+def test_changes_of_one_step_go_into_a_single_write() -> None:
     """[PERSIST-1] [PERSIST-3] The term, the vote and the entries that change in one step go into a single
     write.
     """
@@ -48,7 +48,7 @@ def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
     assert not book.durable.is_dirty
 
 
-def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
+def test_writes_become_durable_in_order() -> None:
     """[PERSIST-2] One fsync can complete several writes, but never a later write without the earlier ones."""
     book = TrackedLog()
     tokens: list[int] = []
@@ -73,7 +73,7 @@ def test_a_term_counts_only_when_it_is_durable() -> None:
     assert (before, between, book.durable.term) == (1, 5, 5)
 
 
-def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
+def test_late_write_completion_does_not_make_replacement_entries_durable() -> None:
     """[PERSIST-2] A late write completion does not make different entries at the same indexes durable (an ABA
     race).
     """
@@ -88,7 +88,7 @@ def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
     assert (after_old, book.durable.index) == (1, 3)
 
 
-def test_even_equal_entries_count_only_by_their_last_write() -> None:
+def test_rewritten_entry_is_durable_only_after_its_latest_write() -> None:
     """[PERSIST-2] If entry A is replaced by B and then by A again, the disk holds B until the third write
     completes.
     """
@@ -171,7 +171,7 @@ def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
     assert book.durable.index == 0
 
 
-def test_idle_means_that_nothing_is_dirty_or_on_its_way() -> None:
+def test_log_is_idle_only_without_unwritten_changes_or_pending_writes() -> None:
     """[PERSIST-2] A reply may be sent immediately only if no change is unwritten and no write is pending."""
     book = TrackedLog()
     changes: list[Callable[[], None]] = [

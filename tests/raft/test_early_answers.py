@@ -63,7 +63,7 @@ def test_no_request_is_sent_before_its_term_is_durable() -> None:
     assert (before, {message.term for message in n1.sent_to(N5)}) == ((Role.LEADER, [ask]), {2})
 
 
-def test_a_heartbeat_is_answered_at_once_for_the_durable_part() -> None:
+def test_follower_acknowledges_its_durable_prefix_without_waiting_for_a_sync() -> None:
     """[APPEND-8] A follower acknowledges the durable part of its log at once, and the rest when it has been
     synced.
     """
@@ -107,7 +107,7 @@ def test_a_follower_that_writes_a_snapshot_for_long_keeps_its_leader() -> None:
     assert (len(n2.writes), n1.role) == (1, Role.LEADER)
 
 
-def test_an_early_answer_never_claims_what_is_not_durable() -> None:
+def test_reply_before_a_sync_acknowledges_only_durable_entries() -> None:
     """[APPEND-8] [APPEND-7] After a conflicting suffix is removed, its indexes no longer count as durable."""
     n1 = member(1, 1, 1, 1)
     n1.slow = True
@@ -139,7 +139,7 @@ def test_entries_replaced_by_a_snapshot_are_not_acknowledged() -> None:
     assert n1.sent_to(N2) == [success(1, 2, seq=1)]
 
 
-def test_an_early_answer_does_not_tell_a_term_that_is_not_durable() -> None:
+def test_reply_before_a_sync_carries_the_last_durable_term() -> None:
     """[APPEND-8] [TERM-4] A follower whose disk stalls just after an election still answers, using its last
     durable term.
     """
@@ -152,7 +152,7 @@ def test_an_early_answer_does_not_tell_a_term_that_is_not_durable() -> None:
     assert (before, n1.sent_to(N2)) == ([early], [success(2, 2, seq=1), success(2, 2, seq=2)])
 
 
-def test_a_leader_takes_an_early_answer_of_an_older_term_for_a_sign_of_life() -> None:
+def test_reply_with_an_older_term_counts_as_contact_with_the_follower() -> None:
     """[APPEND-8] [LEADER-4] [TERM-3] A response with an older term shows that the follower is alive if it
     answers a request of the current term.
     """

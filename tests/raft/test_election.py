@@ -58,7 +58,7 @@ def test_a_higher_term_is_adopted_as_a_follower(role: str, message: Message) -> 
     assert (n1.role, n1.term, n1.kept.hard_state.term) == (Role.FOLLOWER, 9, 9)
 
 
-def test_a_higher_term_brings_no_vote_in_it() -> None:
+def test_adopting_a_higher_term_clears_the_vote() -> None:
     """[TERM-1] A server that adopts a higher term becomes a follower that has not voted in that term."""
     n1 = member(1, 1, voted_for=N3)
     n1.receives(N2, append(5, prev=(9, 5)))
@@ -78,7 +78,7 @@ def test_a_request_of_a_lower_term_is_refused_with_the_receivers_term() -> None:
     assert (n1.raft.status(), n1.raft.deadline, n1.kept) == before
 
 
-def test_a_vote_request_of_term_0_is_answered_too() -> None:
+def test_vote_request_for_term_0_is_rejected_with_the_current_term() -> None:
     """[TERM-2] A vote request for term 0 is rejected like any other stale request, which tells the sender the
     current term.
     """
@@ -181,7 +181,7 @@ def test_fully_compacted_log_ends_at_its_snapshot(last: tuple[int, int], expecte
     assert n1.sent_to(N2) == [granted(5) if expected else denied(5)]
 
 
-def test_a_denied_vote_leaves_the_term_adopted_and_the_vote_free() -> None:
+def test_denying_a_vote_adopts_the_term_without_using_up_the_vote() -> None:
     """[TERM-1] [VOTE-2] [VOTE-3] A server that denies a candidate with a stale log can still vote for another
     in the same term.
     """
@@ -191,7 +191,7 @@ def test_a_denied_vote_leaves_the_term_adopted_and_the_vote_free() -> None:
     assert (n1.sent_to(N2), n1.sent_to(N3)) == ([denied(9)], [granted(9)])
 
 
-def test_following_the_leader_does_not_free_the_vote() -> None:
+def test_following_a_leader_does_not_allow_a_second_vote_in_the_term() -> None:
     """[VOTE-2] A role change, an AppendEntries request or a snapshot does not let a server vote again in the
     same term.
     """
@@ -252,7 +252,7 @@ def test_a_follower_whose_leader_fell_silent_still_grants_no_other_a_vote_in_its
     assert n1.sent_to(N3) == [denied(2)]
 
 
-def test_a_vote_names_the_disk_and_not_only_the_node() -> None:
+def test_vote_is_bound_to_the_candidates_storage_id() -> None:
     """[FORM-1] [VOTE-2] A node with a new disk is a different candidate, so it cannot reuse a vote granted to
     its old disk.
     """
@@ -285,14 +285,14 @@ def test_a_candidate_asks_all_other_servers_on_the_list() -> None:
     assert asked == [N2, N3, N4, N5]
 
 
-def test_a_candidate_whose_log_is_compacted_names_its_snapshots_end() -> None:
+def test_compacted_candidate_sends_its_snapshots_last_index_and_term() -> None:
     """[ELECT-3] A candidate with an empty log sends its snapshot's last index and term."""
     _, request = candidate(after=snapshot(7, 3), term=5)
     assert (request.term, request.last_log_index, request.last_log_term) == (6, 7, 3)
 
 
 @pytest.mark.parametrize(("size", "votes"), [(2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)])
-def test_a_candidate_leads_with_a_majority_and_not_one_vote_less(size: int, votes: int) -> None:
+def test_candidate_needs_a_full_majority_to_win(size: int, votes: int) -> None:
     """[VOTE-6] The paper states: "A candidate wins an election if it receives votes from a majority of the
     servers" (Raft paper, §5.2).
     """
@@ -304,7 +304,7 @@ def test_a_candidate_leads_with_a_majority_and_not_one_vote_less(size: int, vote
     assert [*roles, n1.role] == [Role.CANDIDATE] * votes + [Role.LEADER]
 
 
-def test_one_voter_counts_once() -> None:
+def test_duplicate_votes_count_once() -> None:
     """[VOTE-6] Duplicate grants from one voter count as a single vote."""
     n1, request = candidate(1, size=5)
     n1.receives(N2, *[yes(request)] * 5)
@@ -337,7 +337,7 @@ def test_the_candidates_own_vote_counts_only_when_it_is_durable() -> None:
 
 
 @pytest.mark.parametrize("outsider", [server(9), server(2, store=9)], ids=["unknown", "another disk"])
-def test_the_vote_of_an_outsider_counts_for_nothing(outsider: ServerId) -> None:
+def test_vote_from_a_non_member_is_ignored(outsider: ServerId) -> None:
     """[VOTE-6] [MEMBERS-3]"""
     n1, request = candidate(1)
     n1.receives(outsider, yes(request))
@@ -381,7 +381,7 @@ def test_an_election_without_a_winner_is_followed_by_another_in_a_higher_term() 
     assert (second.term, second.seq > first.seq) == (first.term + 1, True)
 
 
-def test_a_server_alone_leads_and_commits_alone() -> None:
+def test_single_server_elects_itself_and_commits() -> None:
     """[VOTE-6] [COMMIT-1] A single server is its own majority."""
     n1 = member(1, size=1)
     n1.tick()

@@ -86,7 +86,7 @@ def test_a_voters_timer_starts_when_its_grant_leaves() -> None:
     assert (before, len(n1.sent_to(N2)), time_to_deadline(n1) >= ELECTION) == ((Role.FOLLOWER, 2, []), 1, True)
 
 
-def test_a_timer_that_a_leader_restarted_is_left_alone_by_the_disk() -> None:
+def test_late_vote_sync_does_not_restart_the_election_timer() -> None:
     """[ELECT-5] [ELECT-2] A vote that becomes durable after a leader is known does not restart the election
     timer.
     """
@@ -149,7 +149,7 @@ def test_a_timer_that_fires_early_or_again_changes_nothing() -> None:
     assert (early, n1.role, n1.outbox) == ((Role.FOLLOWER, []), Role.PRE_CANDIDATE, [])
 
 
-def test_a_leader_that_fell_silent_is_named_no_longer() -> None:
+def test_follower_stops_reporting_a_silent_leader() -> None:
     """[ELECT-1] A follower stops reporting a silent leader, so that clients are not sent to it, until it hears
     from it again.
     """
@@ -162,7 +162,7 @@ def test_a_leader_that_fell_silent_is_named_no_longer() -> None:
     assert [*named, n1.raft.leader] == [N2, None, N2]
 
 
-def test_a_fresh_server_alone_is_not_a_follower_for_ever() -> None:
+def test_fresh_single_server_campaigns_when_its_timer_fires() -> None:
     """[ELECT-1] [FORM-4] A fresh single-server cluster has no peers to discover, so it campaigns when its timer
     fires.
     """

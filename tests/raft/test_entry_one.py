@@ -42,7 +42,7 @@ def test_the_first_leader_writes_the_list_and_a_cluster_id_into_the_first_entry(
     assert len(n1.configuration.cluster_id) == 16
 
 
-def test_two_clusters_draw_two_ids() -> None:
+def test_separate_clusters_get_different_ids() -> None:
     """[FORM-6] Cluster ids are random, because the same node ids may form another cluster elsewhere."""
     recovered = fresh(1).kept
     options = fresh(1).options
@@ -63,7 +63,7 @@ def test_the_first_entry_is_committed_by_a_majority() -> None:
     assert (before, n1.commit) == (0, 1)
 
 
-def test_the_first_entry_makes_a_member() -> None:
+def test_receiving_entry_1_makes_a_locked_server_a_member() -> None:
     """[FORM-2] [FORM-8] A server that has locked a member list becomes a member when it receives entry 1 with
     that list.
     """
@@ -76,7 +76,7 @@ def test_the_first_entry_makes_a_member() -> None:
     )
 
 
-def test_a_snapshot_makes_a_member_too() -> None:
+def test_installing_a_snapshot_makes_a_server_a_member() -> None:
     """[FORM-2] [FORM-6] A snapshot carries the cluster's founding members, so it can take the place
     of entry 1.
     """
@@ -89,7 +89,7 @@ OTHER_LISTS: list[Members] = [members(4), (N1, N2), (N1, N2, server(3, store=9))
 
 
 @pytest.mark.parametrize("servers", OTHER_LISTS, ids=["longer", "shorter", "another n3", "another n1"])
-def test_a_locked_server_takes_no_first_entry_and_no_snapshot_of_another_list(servers: Members) -> None:
+def test_locked_server_rejects_a_log_with_another_member_list(servers: Members) -> None:
     """[FORM-8] A locked server answers an entry 1 or a snapshot for another member list with BAD_FORMATION."""
     n1 = locked()
     n1.receives(N2, append(1, entry_one(1, servers=servers)), install(1, snapshot(5, 1, servers=servers)))
@@ -110,7 +110,7 @@ NOT_ITS_OWN: dict[str, RaftRequest] = {
 
 
 @pytest.mark.parametrize("request_", NOT_ITS_OWN.values(), ids=NOT_ITS_OWN)
-def test_a_member_takes_nothing_of_another_cluster(request_: RaftRequest) -> None:
+def test_member_rejects_data_from_another_cluster(request_: RaftRequest) -> None:
     """[FORM-8] [FORM-7] [MEMBERS-1] A member accepts only its own founding members and cluster id. The same
     names with a new id are refused.
     """
@@ -135,14 +135,14 @@ NO_ENTRY_ONE = [noop(1), command(1, 1), members_entry(1, configuration(learners=
 
 
 @pytest.mark.parametrize("entry", NO_ENTRY_ONE, ids=["no-op", "command", "with learners"])
-def test_the_first_entry_names_voters_and_nothing_else(entry: Entry) -> None:
+def test_entry_1_must_list_only_voters(entry: Entry) -> None:
     """[FORM-8] An entry 1 that is not a configuration of voters only is refused with BAD_PAYLOAD."""
     n1 = locked()
     n1.receives(N2, append(1, entry))
     assert (n1.sent_to(N2), n1.sent_errors(), n1.terms) == ([], [("BAD_PAYLOAD", "FORM-8")], ())
 
 
-def test_a_first_entry_that_says_nothing_is_refused() -> None:
+def test_entry_1_without_a_configuration_is_refused() -> None:
     """[FORM-8] An entry 1 whose data is not a configuration is refused with BAD_PAYLOAD, and so is a no-op with
     data.
     """

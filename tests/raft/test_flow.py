@@ -12,7 +12,7 @@ from tests.raft.servers import acknowledge, leader, member, sent, steady
 from tests.raft.shorthand import ELECTION, N2, N3, append, no, snapshot, yes
 
 
-def test_no_seq_is_used_twice() -> None:
+def test_sequence_numbers_are_never_reused() -> None:
     """[LEADER-8] A process never reuses a sequence number, for any receiver or kind of request."""
     n1 = steady(1)
     n1.proposes(*[b"x"] * 10)
@@ -67,7 +67,7 @@ def test_command_larger_than_a_batch_is_sent_alone() -> None:
     assert sent(n1) == [(3, 1), (4, 1)]
 
 
-def test_no_more_bytes_are_on_the_way_than_a_connection_takes() -> None:
+def test_leader_limits_inflight_bytes_per_follower() -> None:
     """[LEADER-12] The leader limits the bytes in flight to a follower, and each acknowledgment frees its share
     of the window.
     """
@@ -134,7 +134,7 @@ def test_a_full_pipeline_stops_no_heartbeat() -> None:
     assert sent(n1) == [(4, 0)]
 
 
-def test_a_follower_without_room_is_not_sent_every_commit() -> None:
+def test_commit_updates_are_coalesced_while_the_window_is_full() -> None:
     """[LEADER-8] [COMMIT-1] A follower with a full window gets one commit update when the window opens, rather
     than one for each commit.
     """
@@ -207,7 +207,7 @@ def test_silent_follower_does_not_leak_memory() -> None:
     assert (silent, len(inflight)) == (INFLIGHT_REMEMBERED, 0)
 
 
-def test_a_leader_that_commits_nothing_takes_no_more_than_its_limit() -> None:
+def test_leader_refuses_commands_beyond_the_uncommitted_bytes_limit() -> None:
     """[LEADER-8] An isolated leader stops accepting commands at `uncommitted_bytes_max`, so that its memory
     stays bounded.
     """

@@ -67,7 +67,7 @@ def test_a_server_outside_the_cluster_gets_nothing() -> None:
     assert beat(n1) == {N2, N3}
 
 
-def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
+def test_removed_server_is_replicated_to_until_it_learns_of_its_removal() -> None:
     """[MEMBERS-6] The leader replicates to a removed server until it knows that its removal is committed, so
     that it stops campaigning.
     """
@@ -80,7 +80,7 @@ def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
     assert [beat(n1) for _ in range(4)] == [{N2, N3}, {N2}, {N2}, {N2}]
 
 
-def test_a_removed_server_is_told_that_all_it_got_is_committed() -> None:
+def test_removed_server_receives_the_commit_index_for_all_its_entries() -> None:
     """[MEMBERS-6] [MEMBERS-5] A removed server with uncommitted entries would campaign forever, so the leader
     sends it the commit index.
     """
@@ -93,8 +93,8 @@ def test_a_removed_server_is_told_that_all_it_got_is_committed() -> None:
     assert beat(n1) == {N2}
 
 
-def test_a_removed_server_is_told_that_what_it_got_again_is_committed() -> None:
-    """[MEMBERS-6] A removed server also learns of the commit of entries that were resent or added after a
+def test_removed_server_receives_the_commit_index_for_resent_entries() -> None:
+    """[MEMBERS-6] A removed server learns of the commit of entries that were resent or added after a
     reconnect.
     """
     n1 = without_n3()
@@ -145,7 +145,7 @@ def test_a_removed_server_that_was_down_is_told_when_it_returns() -> None:
     assert N3 in {message.to for message in n1.outbox}
 
 
-def test_a_new_leader_tells_a_removed_server_too() -> None:
+def test_new_leader_informs_a_server_that_its_predecessor_removed() -> None:
     """[MEMBERS-6] Any leader informs a removed server, not only the leader that removed it."""
     n2 = with_log(entry_one(1), members_entry(1, configuration(2)), me=N2)
     n2.discovers(*THREE, formed=[N1, N3])
@@ -154,7 +154,7 @@ def test_a_new_leader_tells_a_removed_server_too() -> None:
     assert {message.to for message in n2.outbox} == {N1, N3}
 
 
-def test_a_removed_learner_is_told_too() -> None:
+def test_removed_learner_learns_of_its_removal() -> None:
     """[MEMBERS-6] A removed learner receives the entry that removes it."""
     n1 = elect(with_log(entry_one(1), members_entry(1, configuration(learners=(N4,)))))
     for _ in range(3):
@@ -198,7 +198,7 @@ def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
     assert (n1.results, n1.configuration, told[-1]) == (["done", "done"], configuration(2), n1.commit)
 
 
-def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
+def test_leader_replicates_to_a_members_replacement_disk() -> None:
     """[MEMBERS-6] The leader replicates to a server that has a member's node id but a different storage id."""
     n1 = steady(1)
     n1.connects(N3_NEW_DISK)
@@ -208,7 +208,7 @@ def test_a_member_that_lost_its_disk_gets_a_copy() -> None:
     assert (request.prev_log_index, len(request.entries), request.leader_commit) == (0, 2, 2)
 
 
-def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
+def test_replacement_disk_gets_no_entries_before_entry_1_commits() -> None:
     """[MEMBERS-6] [FORM-13] A member's new disk gets no entries until entry 1 is committed, because the cluster
     may never form.
     """
@@ -219,7 +219,7 @@ def test_no_copy_is_made_before_the_first_entry_is_committed() -> None:
     assert (before, N3_NEW_DISK in beat(n1)) == ([], True)
 
 
-def test_a_copy_that_is_gone_gets_nothing() -> None:
+def test_replication_to_a_replacement_disk_stops_when_the_original_returns() -> None:
     """[MEMBERS-6] [LEADER-7] The leader stops replicating to a node's new disk when the node returns with its
     original one.
     """

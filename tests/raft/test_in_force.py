@@ -58,7 +58,7 @@ def test_previous_configuration_is_restored_if_the_entry_is_removed(entry: Entry
     assert (n1.terms, n1.configuration, n1.restarted().configuration) == ((1, 1, 2), expected, expected)
 
 
-def test_several_uncommitted_ones_can_be_removed_together() -> None:
+def test_truncation_rolls_back_several_uncommitted_configurations() -> None:
     """[MEMBERS-2] Truncating the log rolls back every uncommitted configuration in the removed suffix."""
     n1 = member(1)
     changes = [members_entry(1, configuration(newcomers=(each,))) for each in (N4, N5)]
@@ -67,7 +67,7 @@ def test_several_uncommitted_ones_can_be_removed_together() -> None:
     assert n1.configuration == configuration()
 
 
-def test_entries_that_arrive_again_change_nothing() -> None:
+def test_duplicate_configuration_entries_change_nothing() -> None:
     """[MEMBERS-2] [APPEND-3] Receiving the same configuration entries twice does not change the
     configuration.
     """
@@ -103,7 +103,7 @@ def test_a_snapshot_that_is_installed_brings_its_configuration() -> None:
     assert (n1.configuration, n1.restarted().configuration) == (configuration(5), configuration(5))
 
 
-def test_kept_entries_before_the_snapshot_say_nothing_about_the_present() -> None:
+def test_retained_entries_do_not_override_the_snapshots_configuration() -> None:
     """[MEMBERS-2] [SNAP-13] After a restart, retained entries that the snapshot covers do not override the
     snapshot's configuration.
     """
@@ -116,7 +116,7 @@ def test_kept_entries_before_the_snapshot_say_nothing_about_the_present() -> Non
     assert again.raft.configuration_at(Index(3)) == configuration(learners=(N5,))
 
 
-def test_a_log_that_begins_before_its_snapshot_ends_is_read_from_there_on() -> None:
+def test_configuration_is_recovered_from_a_log_that_overlaps_its_snapshot() -> None:
     """[MEMBERS-2] The recovered configuration is correct wherever the snapshot ends within the retained log."""
     changes = [configuration(size) for size in (3, 4, 5)]
     entries = tuple(members_entry(1, each) for each in changes)
@@ -128,7 +128,7 @@ def test_a_log_that_begins_before_its_snapshot_ends_is_read_from_there_on() -> N
         assert (found.in_force, found.index) == (changes[end - 1], end)
 
 
-def test_the_origin_never_changes() -> None:
+def test_founding_member_list_never_changes() -> None:
     """[FORM-6] A cluster's origin is the member list in entry 1, regardless of later membership changes."""
     n1 = follower()
     n1.receives(N2, append(1, prev=(3, 1), commit=3))

@@ -24,7 +24,7 @@ def assert_still_follows(n1: Server) -> None:
 
 
 @pytest.mark.parametrize(("me", "turn"), [(N1, 1), (N3, 2)])
-def test_remaining_voters_request_pre_votes_in_turns(me: ServerId, turn: int) -> None:
+def test_voters_stagger_their_pre_votes_when_the_leader_is_down(me: ServerId, turn: int) -> None:
     """[ELECT-1] [PREVOTE-1]"""
     follower = follower_of_n2(me)
     follower.step(LeaderDown(N2))
@@ -48,8 +48,8 @@ def test_request_from_the_leader_cancels_fast_failover() -> None:
     assert_still_follows(n1)
 
 
-def test_report_about_another_server_is_ignored() -> None:
-    """[ELECT-1] A follower ignores the report, because its leader may have changed while it was redialing."""
+def test_leader_down_report_about_another_server_is_ignored() -> None:
+    """[ELECT-1] A follower ignores a report that a server other than its current leader is down."""
     n1 = follower_of_n2()
     n1.step(LeaderDown(N3))
     assert_still_follows(n1)

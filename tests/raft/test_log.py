@@ -25,7 +25,7 @@ def make(terms: tuple[int, ...], base: int = 0) -> Log:
 
 @pytest.mark.parametrize("base", [0, 5])
 @for_each("terms", TERMS)
-def test_every_index_has_its_term_and_no_other(terms: tuple[int, ...], base: int) -> None:
+def test_log_returns_the_term_of_each_index(terms: tuple[int, ...], base: int) -> None:
     """[APPEND-2] [ELECT-3] [VOTE-3] The log returns the right term, or none, for indexes before, at and after
     its base and beyond its end.
     """
@@ -59,7 +59,7 @@ def test_the_first_difference_is_a_missing_entry_or_another_term(have: tuple[int
 
 
 @for_each("terms", TERMS)
-def test_the_run_of_a_term_is_found_from_both_ends(terms: tuple[int, ...]) -> None:
+def test_log_finds_the_first_and_last_index_of_a_term(terms: tuple[int, ...]) -> None:
     """[LEADER-5] The log finds both the first and the last index of a term, which conflict hints need."""
     log = make(terms, base=5)
     for place, term in enumerate(terms):
@@ -78,7 +78,7 @@ def test_compaction_changes_no_index_and_no_term(index: int) -> None:
 
 
 @pytest.mark.parametrize("index", [4, 9])
-def test_a_log_cannot_be_compacted_to_where_it_has_nothing(index: int) -> None:
+def test_compacting_to_an_index_outside_the_log_fails(index: int) -> None:
     """[SNAP-9] Compacting to an index that the log does not contain is a programming error."""
     with pytest.raises(AssertionError, match=f"cannot compact to {index}, outside 5..8"):
         make((1, 2, 3), base=5).compact(Index(index))
@@ -103,7 +103,7 @@ def test_a_batch_from_the_end_is_empty() -> None:
 
 
 @seeds(40)
-def test_a_log_with_little_memory_answers_like_one_that_has_everything(
+def test_log_with_evicted_entries_agrees_with_an_in_memory_log(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[LEADER-5] [SNAP-13] A log with evicted entries reports exact terms, and estimates sizes so that it never

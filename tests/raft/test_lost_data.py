@@ -30,7 +30,7 @@ def extent(request: AppendEntriesRequest) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("hint", [(1, None), (3, None), (2, 1)], ids=["empty", "shorter", "another entry"])
-def test_a_refusal_of_what_was_acknowledged_before_is_a_loss(hint: tuple[int, int | None]) -> None:
+def test_rejection_of_acknowledged_entries_is_reported_as_data_loss(hint: tuple[int, int | None]) -> None:
     """[LEADER-10] The leader reports data loss once, with the acknowledged index, whatever the follower's log
     now contains.
     """
@@ -44,7 +44,7 @@ def test_a_refusal_of_what_was_acknowledged_before_is_a_loss(hint: tuple[int, in
     assert n1.appends(N2) == []
 
 
-def test_the_first_request_to_a_new_boot_asks_for_what_was_acknowledged() -> None:
+def test_restarted_follower_is_probed_at_its_acknowledged_index() -> None:
     """[LEADER-7] [LEADER-10] The leader probes a restarted follower at its acknowledged index, since
     unacknowledged entries may be lost.
     """
@@ -62,7 +62,7 @@ def test_acknowledgments_are_remembered_across_several_restarts() -> None:
     assert extent(reconnect(n1, b"boot 3")) == (3, 0)
 
 
-def test_a_server_that_lost_data_does_not_count() -> None:
+def test_server_that_lost_data_is_excluded_from_quorums() -> None:
     """[LEADER-10] [COMMIT-1] A server that lost data counts neither toward commits nor toward the leader's
     quorum check.
     """
@@ -78,7 +78,7 @@ def test_a_server_that_lost_data_does_not_count() -> None:
     assert n1.raft.leader is None
 
 
-def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
+def test_server_that_lost_data_is_excluded_until_it_restarts() -> None:
     """[LEADER-10] A server that lost data counts again once it restarts with the correct data directory."""
     n1 = steady(1, 1)
     probe = reconnect(n1)
@@ -96,7 +96,7 @@ def test_the_same_boot_stays_out_and_the_next_is_asked_again() -> None:
     assert len(n1.lost_data) == 1
 
 
-def test_a_late_refusal_is_not_a_loss() -> None:
+def test_delayed_rejection_is_not_reported_as_data_loss() -> None:
     """[LEADER-10] [LEADER-6] A rejection that was sent before an acknowledgment, but arrives after it, is not
     evidence of data loss.
     """
@@ -111,7 +111,9 @@ def test_a_late_refusal_is_not_a_loss() -> None:
 
 
 @pytest.mark.parametrize("hint", [None, (4, None)], ids=["none", "beyond what was asked"])
-def test_a_refusal_without_a_useful_hint_is_not_a_loss(hint: tuple[int, int | None] | None) -> None:
+def test_rejection_without_a_useful_hint_is_not_reported_as_data_loss(
+    hint: tuple[int, int | None] | None,
+) -> None:
     """[LEADER-10] A rejection can have other causes than data loss, such as a second leader or a conflict with
     a committed entry.
     """
@@ -120,7 +122,7 @@ def test_a_refusal_without_a_useful_hint_is_not_a_loss(hint: tuple[int, int | No
     assert n1.lost_data == []
 
 
-def test_another_disk_has_lost_nothing() -> None:
+def test_new_disk_is_not_reported_as_data_loss() -> None:
     """[LEADER-10] [FORM-1] A node with a new disk is a new server, which has never acknowledged anything."""
     n1 = steady(1, 1)
     reborn = server(2, store=9)
@@ -131,7 +133,7 @@ def test_another_disk_has_lost_nothing() -> None:
     assert n1.lost_data == []
 
 
-def test_a_learner_in_between_hides_no_loss() -> None:
+def test_data_loss_is_detected_after_another_disk_connected_in_between() -> None:
     """[LEADER-10] Data loss is detected even if a server with the same node id and another disk connected in
     between.
     """
@@ -147,9 +149,9 @@ def test_a_learner_in_between_hides_no_loss() -> None:
     assert [lost.boot_id for lost in n1.lost_data] == [b"boot 3"]
 
 
-def test_a_snapshot_that_was_installed_is_acknowledged() -> None:
-    """[LEADER-10] [SNAP-8] Losing an installed snapshot is detected in the same way as losing acknowledged
-    entries.
+def test_loss_of_an_installed_snapshot_is_detected() -> None:
+    """[LEADER-10] [SNAP-8] The leader detects data loss when a follower no longer has a snapshot that it
+    acknowledged.
     """
     n1 = leader(1, after=snapshot(5, 1))
     (probe,) = n1.appends(N2)
@@ -163,7 +165,7 @@ def test_a_snapshot_that_was_installed_is_acknowledged() -> None:
     assert len(n1.lost_data) == 1
 
 
-def test_the_next_term_knows_nothing_of_it() -> None:
+def test_data_loss_is_not_detected_across_terms() -> None:
     """[LEADER-10] A leader can detect only the loss of entries that were acknowledged in its own term."""
     n1 = leader(1, 1)
     n1.step(Connected(N2, b"boot 2"))

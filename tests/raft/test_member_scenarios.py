@@ -68,7 +68,9 @@ def steps(cluster: Cluster) -> list[str]:
         ("hand over", lambda: transfers_leadership(cluster_with(), N2)),
     ],
 )
-def test_changes_go_as_the_specification_shows(title: str, happens: Callable[[], Cluster]) -> None:
+def test_membership_changes_match_the_specifications_diagrams(
+    title: str, happens: Callable[[], Cluster]
+) -> None:
     """[MEMBERS-7] [MEMBERS-8] [MEMBERS-9] [MEMBERS-10] [TRANSFER-1] [TRANSFER-2]"""
     assert steps(happens()) == [line for line in squeezed(shown(title)) if line]
 
@@ -105,7 +107,7 @@ def test_a_cluster_grows_to_five_and_shrinks_to_one() -> None:
     assert (settled(cluster, N1), len(commands), cluster[N1].results) == ("voters={n1}", 6, 6 * ["done"])
 
 
-def test_a_replaced_disk_counts() -> None:
+def test_replacing_a_lost_disk_restores_fault_tolerance() -> None:
     """[FORM-1] [MEMBERS-8] After a lost disk is replaced, the cluster can tolerate the failure of another
     server again.
     """
@@ -158,7 +160,7 @@ def test_a_leader_is_replaced_without_an_election_timeout() -> None:
     ids=["newcomers", "joint", "final"],
 )
 @pytest.mark.parametrize("successor", [N2, N4])
-def test_the_next_leader_ends_what_a_failed_one_began(
+def test_new_leader_undoes_or_completes_an_interrupted_membership_change(
     step: str, expected: set[str], successor: ServerId
 ) -> None:
     """[MEMBERS-8] [MEMBERS-9] A new leader undoes a change that was still catching up, and completes one whose
@@ -249,7 +251,7 @@ def test_a_locked_server_joins_a_cluster_whose_members_have_all_changed() -> Non
 # ---------------------------------------------------------------------------------------------------- snapshots
 
 
-def test_a_snapshot_between_two_steps_brings_the_joint_list() -> None:
+def test_joint_configuration_can_be_learned_from_a_snapshot() -> None:
     """[MEMBERS-2] [MEMBERS-8] A server that learns the joint configuration only from a snapshot can complete
     the change.
     """

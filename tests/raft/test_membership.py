@@ -46,7 +46,7 @@ STATES: list[tuple[Callable[[], Server], str]] = [
 
 
 @pytest.mark.parametrize(("make", "expected"), STATES)
-def test_the_disk_says_how_far_a_server_belongs_to_a_cluster(make: Callable[[], Server], expected: str) -> None:
+def test_membership_state_is_derived_from_the_disk(make: Callable[[], Server], expected: str) -> None:
     """[FORM-2] A server is FRESH with an empty disk, LOCKED with a member list but no log, and MEMBER with a
     log or snapshot.
 
@@ -84,7 +84,7 @@ def test_a_fresh_server_waits_until_it_has_discovered_exactly_its_cluster(
     assert n1.raft.deadline is None
 
 
-def test_a_fresh_server_asks_for_the_list_it_discovered() -> None:
+def test_fresh_server_proposes_the_member_list_it_discovered() -> None:
     """[FORM-4] [FORM-3] A fresh server starts a formation election with the sorted list of the servers that it
     discovered.
     """
@@ -103,7 +103,7 @@ def test_rediscovery_does_not_postpone_the_election() -> None:
 
 
 @pytest.mark.parametrize("others", [(N1, N2), (N1, N2, N3, N4), (N1, N2, N4)])
-def test_a_question_about_a_list_that_is_no_longer_there_is_withdrawn(others: tuple[ServerId, ...]) -> None:
+def test_formation_pre_vote_is_abandoned_when_discovery_changes(others: tuple[ServerId, ...]) -> None:
     """[FORM-4] Late pre-votes do not lock a member list once the set of discovered servers has changed."""
     n1 = fresh(3)
     ask = pre_votes(n1)
@@ -168,7 +168,7 @@ def test_list_term_and_vote_are_durable_before_the_grant_leaves() -> None:
     assert n1.membership_state == "locked"
 
 
-def test_a_fresh_server_keeps_its_store_id_before_it_grants_a_pre_vote() -> None:
+def test_fresh_server_persists_its_storage_id_before_granting_a_pre_vote() -> None:
     """[FORM-15] [FORM-3] [PREVOTE-1] A pre-vote lets the candidate lock a list that names this storage id, so
     the id must survive a restart.
     """
@@ -194,7 +194,7 @@ NOT_FOR_FRESH = [
 
 
 @pytest.mark.parametrize("request_", NOT_FOR_FRESH, ids=["no formation", "longer", "shorter", "another store"])
-def test_a_fresh_server_answers_for_no_other_list_and_no_other_kind(request_: VoteRequest) -> None:
+def test_fresh_server_answers_only_formation_requests_for_its_member_list(request_: VoteRequest) -> None:
     """[FORM-4] A fresh server answers only formation requests whose member list equals the one that it
     discovered.
     """
@@ -229,7 +229,7 @@ def test_a_locked_server_votes_for_no_other_list() -> None:
     assert n1.kept.hard_state == HardState(Term(2), None, THREE)
 
 
-def test_a_lock_outlives_votes_terms_and_the_first_entry() -> None:
+def test_locked_member_list_survives_votes_new_terms_and_entry_1() -> None:
     """[FORM-2]"""
     n1 = locked(3)
     n1.receives(N2, vote(2, formation=True), append(3, entry_one(3)), append(4))
@@ -248,7 +248,7 @@ INCOMPATIBLE: list[tuple[str, Callable[[], Server], Message, Message]] = [
 @pytest.mark.parametrize(
     ("make", "request_", "answer"), [m[1:] for m in INCOMPATIBLE], ids=[m[0] for m in INCOMPATIBLE]
 )
-def test_a_listed_candidate_that_cannot_have_the_vote_is_told_so(
+def test_listed_candidate_gets_an_explicit_denial(
     make: Callable[[], Server], request_: Message, answer: Message
 ) -> None:
     """[TERM-2] [PREVOTE-2] [FORM-5] A candidate on the receiver's member list always gets a response, even if

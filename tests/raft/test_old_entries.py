@@ -186,13 +186,13 @@ def test_after_a_restart_the_application_reads_old_entries_from_the_store(commit
     assert (given, 0 < begin < 6) == (list(range(1, commit + 1)), True)
 
 
-def test_the_members_are_known_although_entry_1_is_on_the_disk() -> None:
+def test_configuration_is_known_when_entry_1_is_evicted_from_memory() -> None:
     """[MEMBERS-2]"""
     n1 = Server(with_evicted_entries(with_log_of(1, 1, 1)), me=N1, options=SMALL)
     assert n1.configuration == Server(with_log_of(1, 1, 1), me=N1, options=SMALL).configuration
 
 
-def test_a_new_leader_commits_a_log_that_it_has_not_in_memory() -> None:
+def test_new_leader_commits_entries_that_are_evicted_from_memory() -> None:
     """[COMMIT-2] Committing needs only match indexes and terms, not the entries themselves."""
     n1 = elect(Server(with_evicted_entries(with_log_of(1, 1, 1, 1)), me=N1, options=SMALL))
     n1.connects(N2, N3)
@@ -202,7 +202,7 @@ def test_a_new_leader_commits_a_log_that_it_has_not_in_memory() -> None:
     assert n1.commit == 6
 
 
-def test_a_log_that_begins_before_its_snapshot_is_summarised_too() -> None:
+def test_evicted_entries_may_begin_before_the_snapshot() -> None:
     """[SNAP-13]"""
     base = LogBase(Index(2), 1)  # type: ignore[arg-type]
     disk = with_evicted_entries(

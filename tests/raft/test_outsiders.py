@@ -59,7 +59,7 @@ RESPONSES: list[Message] = [
 @pytest.mark.parametrize("outsider", [N4, server(2, store=9)], ids=["unknown", "n2 with another disk"])
 @pytest.mark.parametrize("message", REQUESTS + RESPONSES, ids=lambda m: type(m).__name__)
 @pytest.mark.parametrize("membership_state", STANDINGS)
-def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, outsider: ServerId) -> None:
+def test_term_of_a_non_member_is_ignored(membership_state: str, message: Message, outsider: ServerId) -> None:
     """[FORM-7] A server drops Raft messages from non-members before it looks at their term."""
     n1 = STANDINGS[membership_state]()
     n1.clear_outbox()
@@ -79,7 +79,7 @@ def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
     assert n1.warned("n4", "not a member of the cluster")
 
 
-def test_an_outsiders_leadership_is_not_followed() -> None:
+def test_non_member_is_not_accepted_as_leader() -> None:
     """[FORM-7] [ELECT-2] Requests from a non-member that claims to lead do not stop a server from
     campaigning.
     """
@@ -94,7 +94,7 @@ FROM_CLIENTS: list[Message] = [append(9, prev=(7, 9)), append(9, *log(1)), insta
 
 
 @pytest.mark.parametrize("message", FROM_CLIENTS, ids=["heartbeat", "entry 1", "snapshot"])
-def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(message: Message) -> None:
+def test_fresh_server_follows_only_a_peer_that_connected_as_a_member(message: Message) -> None:
     """[FORM-12] A client cannot disable a fresh server by claiming to lead in the highest possible term."""
     n1 = fresh(me=N1_NEW_DISK)
     n1.receives(N4, message)
@@ -107,7 +107,7 @@ def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(messag
 
 
 @pytest.mark.parametrize("response", RESPONSES, ids=lambda m: type(m).__name__)
-def test_a_fresh_server_reads_no_term_in_an_outsiders_response(response: Message) -> None:
+def test_fresh_server_ignores_the_term_of_an_unsolicited_response(response: Message) -> None:
     """[FORM-12] A fresh server ignores an unsolicited response, including its term."""
     n1 = fresh()
     n1.receives(N4, response)
@@ -123,7 +123,7 @@ OTHER_ELECTIONS: list[Message] = [
 
 
 @pytest.mark.parametrize("question", OTHER_ELECTIONS, ids=lambda m: type(m).__name__)
-def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question: Message) -> None:
+def test_fresh_server_ignores_a_vote_request_for_another_member_list(question: Message) -> None:
     """[FORM-12] A fresh server neither answers a vote request for another member list nor adopts its term."""
     n1 = fresh()
     n1.receives(N2, question)
@@ -134,7 +134,7 @@ def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question:
 
 
 @pytest.mark.parametrize("make", [lambda: member(1), locked], ids=["member", "locked"])
-def test_a_leader_that_a_change_brought_is_heard(make: Callable[[], Server]) -> None:
+def test_server_follows_an_unknown_leader_with_the_same_cluster_id(make: Callable[[], Server]) -> None:
     """[FORM-7] [MEMBERS-10] [ELECT-2] A server follows a leader that joined while it was down, if that leader
     has announced the same cluster id.
     """
@@ -200,7 +200,7 @@ def test_a_fresh_server_takes_a_log_only_from_a_server_of_that_cluster(formed: t
     assert (n4.sent_errors(), n4.membership_state) == (2 * [("BAD_FORMATION", "FORM-8")], "fresh")
 
 
-def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
+def test_founding_member_with_an_empty_log_refuses_to_join() -> None:
     """[FORM-13] A founding member with an empty log must have lost data, so it refuses to join rather than risk
     voting twice.
     """
@@ -211,7 +211,7 @@ def test_a_fresh_server_that_is_on_the_origin_is_an_old_copy() -> None:
     assert n1.warned("no record of its vote", "stale")
 
 
-def test_a_fresh_server_that_meets_a_formed_cluster_forms_none() -> None:
+def test_fresh_server_does_not_form_a_cluster_beside_an_existing_one() -> None:
     """[FORM-4] [FORM-11] A fresh server that discovers an existing cluster waits, and logs how to add it."""
     n1 = fresh()
     n1.tick()
@@ -234,7 +234,7 @@ def test_a_server_with_an_old_term_and_no_list_keeps_its_term() -> None:
 # ---------------------------------------------------------------------------------------- what is said about it
 
 
-def test_too_many_servers_are_named() -> None:
+def test_surplus_discovered_servers_are_logged() -> None:
     """[FORM-11] A server that discovers more nodes than expected logs their ids."""
     n1 = fresh(3)
     n1.discovers(*THREE, N4)
@@ -242,7 +242,7 @@ def test_too_many_servers_are_named() -> None:
     assert n1.warned("cluster of 3", "4 servers", "n1", "n2", "n3", "n4")
 
 
-def test_a_locked_list_whose_member_came_back_with_another_disk_says_what_to_do() -> None:
+def test_lost_disk_during_formation_is_logged_with_a_remedy() -> None:
     """[FORM-11] The log line names the member with the new disk and the remedy, and warns if data may have been
     committed.
     """
@@ -259,14 +259,14 @@ def test_a_locked_member_that_is_merely_away_is_not_called_lost() -> None:
     assert n1.notices == []
 
 
-def test_a_member_says_nothing_about_discovery() -> None:
+def test_member_logs_no_discovery_warnings() -> None:
     """[FORM-11] Once a cluster has formed, its members do not warn about the servers that they discover."""
     n1 = member(1)
     n1.discovers(*THREE, N4)
     assert n1.notices == []
 
 
-def test_a_node_that_came_back_with_another_store_is_not_too_many() -> None:
+def test_node_with_a_new_disk_triggers_no_surplus_server_warning() -> None:
     """[FORM-4] [FORM-11] No warning is needed, because the node's previous storage id is forgotten after three
     seconds.
     """

@@ -80,7 +80,7 @@ def test_term_sent_in_any_reply_survives_a_crash() -> None:
     assert again.sent_to(N2) == [refusal(50, asked=49)]
 
 
-def test_a_term_learned_from_a_response_is_written_down_too() -> None:
+def test_term_learned_from_a_response_is_persisted() -> None:
     """[PERSIST-1] [TERM-1] A higher term is persisted whether it arrives in a request or in a response."""
     n1, request = candidate(1)
     n1.receives(N2, no(request, term=50))
@@ -104,7 +104,7 @@ def test_term_and_vote_are_one_write() -> None:
     assert n1.writes == [Write(1, HardState(Term(5), N2, THREE))]
 
 
-def test_removal_and_entries_are_one_write() -> None:
+def test_truncation_and_append_are_one_write() -> None:
     """[APPEND-3] Truncating the log, appending the new entries and updating the term are one atomic write."""
     n1 = member(1, 1, 1)
     n1.slow = True
@@ -127,7 +127,7 @@ def test_request_vote_waits_for_the_candidates_own_vote() -> None:
     assert (before, request.term, n1.kept.hard_state) == ([], 2, HardState(Term(2), N1, THREE))
 
 
-def test_a_refusal_waits_even_when_it_changes_nothing_itself() -> None:
+def test_rejection_waits_for_earlier_writes() -> None:
     """[PERSIST-2] [TERM-3] Every response, including a rejection, waits until all earlier writes
     are durable.
     """
@@ -160,7 +160,7 @@ def test_entries_that_are_still_being_written_count_in_votes(request_: VoteReque
     assert [getattr(answer, "vote_granted", None) for answer in n1.sent_to(N3)] == [False]
 
 
-def test_a_pre_vote_reply_waits_like_any_other() -> None:
+def test_pre_vote_reply_waits_until_its_term_is_durable() -> None:
     """[PERSIST-2] [TERM-4] A pre-vote response carries a term, so it must wait until that term is durable."""
     n1 = member(1, 1)
     n1.slow = True
@@ -183,7 +183,7 @@ def test_replies_are_sent_in_request_order_as_writes_complete() -> None:
     assert said == [[success(1, index, seq=index)] for index in (2, 3, 4)]
 
 
-def test_one_fsync_may_free_many_replies() -> None:
+def test_one_fsync_releases_many_replies() -> None:
     """[PERSIST-2] Writes that arrive while the disk is busy become durable together (group commit)."""
     n1 = member(1)
     n1.slow = True
@@ -210,7 +210,7 @@ def test_the_leader_counts_itself_only_for_what_is_on_its_disk() -> None:
     assert (before, n1.commit) == (2, 3)
 
 
-def test_nothing_is_applied_that_is_not_durable_here() -> None:
+def test_entry_is_not_applied_before_it_is_locally_durable() -> None:
     """[COMMIT-1] [COMMIT-2] [COMMIT-3] A leader may commit an entry before its own write completes, but must
     not apply it yet (Raft thesis §10.2.1).
 
@@ -237,7 +237,7 @@ def test_a_server_alone_commits_when_its_disk_is_done_and_no_earlier() -> None:
     assert (before, n1.commit) == (2, 3)
 
 
-def test_a_first_entry_that_was_accepted_binds_after_a_crash() -> None:
+def test_membership_from_entry_1_survives_a_crash() -> None:
     """[PERSIST-1] [FORM-8] A server that has accepted entry 1 is still a member of that cluster
     after a crash.
     """

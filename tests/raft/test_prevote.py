@@ -41,7 +41,7 @@ def pre_candidate(*terms: int, size: int = 3, term: int | None = None) -> tuple[
 # ------------------------------------------------------------------------------------------------------- asking
 
 
-def test_an_election_begins_with_a_question_that_changes_nothing() -> None:
+def test_election_starts_with_a_pre_vote_that_keeps_the_term() -> None:
     """[PREVOTE-1] [FORM-3] A server increments its term only after a majority has indicated that it would vote
     for it (Raft thesis §9.6).
     """
@@ -54,7 +54,7 @@ def test_an_election_begins_with_a_question_that_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize(("size", "grants"), [(2, 1), (3, 1), (4, 2), (5, 2)])
-def test_a_majority_of_pre_votes_starts_the_election_and_not_one_less(size: int, grants: int) -> None:
+def test_election_needs_a_full_majority_of_pre_votes(size: int, grants: int) -> None:
     """[PREVOTE-1] [FORM-3] An election starts when a majority, including the server itself, has granted the
     pre-vote.
     """
@@ -102,7 +102,7 @@ def test_a_grant_of_an_earlier_term_starts_no_election() -> None:
 
 
 @pytest.mark.parametrize("number", [9, 2])
-def test_the_pre_vote_of_an_outsider_counts_for_nothing(number: int) -> None:
+def test_pre_vote_from_a_non_member_is_ignored(number: int) -> None:
     """[PREVOTE-1] [FORM-7] Pre-votes count neither from a non-member nor from a member's node id with a
     different disk.
     """
@@ -128,7 +128,7 @@ def test_a_pre_candidate_follows_a_leader_that_appears() -> None:
     assert (n1.role, n1.raft.leader, n1.term) == (Role.FOLLOWER, N3, 1)
 
 
-def test_a_pre_candidate_that_grants_a_vote_asks_no_longer() -> None:
+def test_pre_candidate_abandons_its_round_after_granting_a_vote() -> None:
     """[PREVOTE-1] [VOTE-2] A pre-candidate abandons its own round when it votes for another candidate."""
     n1, request = pre_candidate(1, term=1)
     n1.receives(N3, vote(1, last=(1, 1)))
@@ -222,9 +222,9 @@ def test_a_denied_pre_vote_tells_the_term_and_it_is_adopted() -> None:
     assert (n1.role, n1.term) == (Role.FOLLOWER, 50)
 
 
-def test_a_long_log_of_an_old_term_beats_a_short_log_of_a_new_term_in_two_rounds() -> None:
-    """[PREVOTE-3] The server with the longer log adopts the newer term from a denial. Otherwise the election
-    would deadlock.
+def test_pre_vote_does_not_deadlock_when_the_longest_log_has_an_older_term() -> None:
+    """[PREVOTE-3] The server with the longer log adopts the newer term from a denial, so its next
+    pre-vote succeeds.
     """
     n1 = member(1, 1, 1, term=2)
     n2 = member(1, term=50, me=N2)

@@ -21,7 +21,7 @@ def test_any_two_majorities_share_a_server(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", range(2, 10))
-def test_a_majority_is_the_fewest_for_which_that_holds(size: int) -> None:
+def test_majority_is_the_smallest_size_that_guarantees_overlap(size: int) -> None:
     """[COMMIT-1] Two groups that are each one server short of a majority can be disjoint."""
     groups = list(combinations(range(size), majority(size) - 1))
     assert any(not set(one) & set(other) for one in groups for other in groups)
@@ -33,7 +33,7 @@ def reached_by_counting(values: tuple[int, ...]) -> int:
 
 
 @pytest.mark.parametrize("size", range(1, 7))
-def test_the_index_that_a_majority_has_is_found_in_every_small_case(size: int) -> None:
+def test_quorum_index_is_correct_for_all_small_clusters(size: int) -> None:
     """[COMMIT-1] The quorum index is the highest N for which a majority of the match indexes is at least N
     (Raft paper, Figure 2, Leaders).
     """

@@ -39,7 +39,7 @@ def answer(n1: Server, request: AppendEntriesRequest) -> object:
 # ----------------------------------------------------------------------------- 2. the entry before the new ones
 
 
-def test_the_first_heartbeat_finds_an_empty_log_equal() -> None:
+def test_first_heartbeat_matches_an_empty_log() -> None:
     """[APPEND-2] Every log matches at index 0, so the heartbeat succeeds and its sender becomes the known
     leader.
     """
@@ -71,7 +71,7 @@ def test_the_hint_names_where_the_conflicting_term_begins() -> None:
     assert answer(n1, append(5, prev=(4, 4))) == refusal(5, hint=(2, 2))
 
 
-def test_index_0_has_term_0_and_no_other() -> None:
+def test_nonzero_term_for_index_0_is_malformed() -> None:
     """[APPEND-2] [APPEND-9] A request that gives index 0 a non-zero term is malformed, and does not even update
     the receiver's term.
     """
@@ -129,7 +129,7 @@ def test_entries_within_the_snapshot_are_skipped() -> None:
     assert (said, n1.terms, n1.raft.log.last_index) == (success(2, 7), (2, 2), 7)
 
 
-def test_a_request_that_ends_within_the_snapshot_is_agreed_to_up_to_its_end() -> None:
+def test_append_within_the_snapshot_is_acknowledged_up_to_its_last_index() -> None:
     """[APPEND-4] [APPEND-7] The follower appends nothing, and acknowledges no more than the request covers."""
     n1 = member(1, after=snapshot(5, 1))
     assert (answer(n1, append(1, *commands(2, 1, 1), prev=(1, 1))), n1.terms) == (success(1, 3), (1,))
@@ -251,7 +251,7 @@ def test_the_entry_after_the_committed_ones_may_be_replaced() -> None:
     ],
     ids=["terms fall", "below prev_log_term", "above the request's term", "below, in a lower term"],
 )
-def test_entries_whose_terms_no_log_can_have_are_malformed(request_: AppendEntriesRequest) -> None:
+def test_entries_with_impossible_terms_are_malformed(request_: AppendEntriesRequest) -> None:
     """[APPEND-9] Entry terms that decrease, start below `prev_log_term` or exceed the request's term are
     BAD_PAYLOAD, and the request has no effect.
     """
@@ -274,7 +274,7 @@ def test_a_second_leader_of_a_term_is_refused() -> None:
     assert (n1.raft.leader, n1.kept.entries) == (N2, log(1, 1))
 
 
-def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
+def test_leader_rejects_another_leader_of_its_term() -> None:
     """[APPEND-10] A leader knows that it won its term, so it does not step down for another claimant."""
     n1 = leader(1)
     n1.clear_outbox()
@@ -286,7 +286,7 @@ def test_a_leader_refuses_another_of_its_term_and_stays() -> None:
     )
 
 
-def test_a_term_has_one_leader_even_when_it_fell_silent() -> None:
+def test_second_leader_of_a_term_is_refused_after_an_election_timeout() -> None:
     """[APPEND-10] A follower refuses a second leader of its term even after an election timeout."""
     n1 = member(1)
     n1.receives(N2, append(1, prev=(1, 1)))
@@ -310,7 +310,7 @@ def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None
     assert (n1.sent_errors(), n1.raft.leader) == ([], N3)
 
 
-def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
+def test_former_leader_refuses_another_leader_of_its_term() -> None:
     """[APPEND-10] [LEADER-4] A leader that has stepped down still refuses any other leader of the same term."""
     n1 = leader(1)
     n1.wait(3 * ELECTION)
@@ -347,7 +347,7 @@ def test_a_success_claims_no_more_than_the_request_covers() -> None:
     assert answer(n1, append(2, prev=(2, 1))) == success(2, 2)
 
 
-def test_a_reply_goes_back_the_way_its_request_came() -> None:
+def test_reply_uses_the_connection_of_its_request() -> None:
     """[PEER-6] [APPEND-7] A reply uses the connection of its request, so it is lost if that
     connection closes.
     """

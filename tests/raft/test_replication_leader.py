@@ -150,7 +150,7 @@ def test_a_leader_whose_disk_is_slower_than_a_majority_of_the_others_steps_down(
 
 
 @pytest.mark.parametrize(("size", "ahead"), [(3, [N2]), (5, [N2, N3])])
-def test_a_leader_that_is_needed_for_the_majority_stays(size: int, ahead: list[ServerId]) -> None:
+def test_slow_leader_stays_if_the_majority_needs_it(size: int, ahead: list[ServerId]) -> None:
     """[LEADER-11] A slow leader stays if no majority exists without it, because no other leader could commit
     faster.
     """
@@ -176,7 +176,7 @@ def test_a_leader_whose_disk_always_lags_by_the_last_writes_stays() -> None:
     assert n1.role is Role.LEADER
 
 
-def test_a_leader_whose_disk_is_slow_but_gets_on_stays() -> None:
+def test_leader_stays_while_its_slow_disk_makes_progress() -> None:
     """[LEADER-9] A disk counts as stalled only if its oldest write takes too long, not if some write is always
     pending.
     """
@@ -190,7 +190,7 @@ def test_a_leader_whose_disk_is_slow_but_gets_on_stays() -> None:
     assert n1.role is Role.LEADER
 
 
-def test_a_refusal_is_a_sign_of_life() -> None:
+def test_append_rejection_counts_toward_the_quorum_check() -> None:
     """[LEADER-4] A follower that rejects entries still counts toward the leader's quorum check."""
     n1 = leader(1, 1)
     for _ in range(20):
@@ -200,7 +200,7 @@ def test_a_refusal_is_a_sign_of_life() -> None:
     assert n1.role is Role.LEADER
 
 
-def test_the_answers_of_a_copy_do_not_maintain_leadership() -> None:
+def test_responses_from_a_replacement_disk_do_not_maintain_leadership() -> None:
     """[LEADER-4] [MEMBERS-3] A member's node with a new disk does not count toward the leader's
     quorum check.
     """
@@ -214,7 +214,7 @@ def test_the_answers_of_a_copy_do_not_maintain_leadership() -> None:
     assert n1.role is not Role.LEADER
 
 
-def test_a_new_leader_gets_its_two_election_timeouts_even_if_the_connections_just_broke() -> None:
+def test_election_votes_count_toward_the_new_leaders_quorum_check() -> None:
     """[LEADER-4] The votes that elected a leader count as recent contact with a majority."""
     n1 = member(1)
     request = campaign(n1, 3)
@@ -225,7 +225,7 @@ def test_a_new_leader_gets_its_two_election_timeouts_even_if_the_connections_jus
     assert n1.role is Role.LEADER
 
 
-def test_a_learner_in_a_members_place_does_not_end_a_leadership_at_once() -> None:
+def test_leader_does_not_step_down_at_once_when_a_member_changes_its_disk() -> None:
     """[LEADER-4] A member's last response still counts for two election timeouts after its node returns with a
     new disk.
     """
@@ -238,7 +238,7 @@ def test_a_learner_in_a_members_place_does_not_end_a_leadership_at_once() -> Non
     assert n1.role is Role.LEADER
 
 
-def test_answers_of_a_learner_do_not_count_for_the_member_it_replaces() -> None:
+def test_replacement_disk_does_not_count_as_contact_with_the_member() -> None:
     """[LEADER-4] Neither responses from a node's new disk nor a mere reconnect count as contact with the listed
     member.
     """
@@ -287,7 +287,7 @@ def test_conflict_hint_backtracks_in_one_step(
 
 
 @pytest.mark.parametrize("hint", [(99, None), (7, None), (99, 1), (0, None), (0, 9)])
-def test_no_hint_makes_the_leader_try_the_same_again_or_leave_its_log(hint: tuple[int, int | None]) -> None:
+def test_backtracking_makes_progress_whatever_the_conflict_hint(hint: tuple[int, int | None]) -> None:
     """[LEADER-5] After a rejection, the leader always tries an earlier index within its log, whatever the hint
     says.
     """

@@ -60,7 +60,7 @@ def test_every_test_cites_a_rule_that_exists() -> None:
     assert [test for test, ids in cited().items() if not ids or not ids <= known] == []
 
 
-def test_every_rule_of_raft_is_cited_by_a_test() -> None:
-    """`OUTSIDE_THE_CORE` lists the rules that the core does not implement."""
+def test_every_raft_rule_is_cited_by_a_test() -> None:
+    """Some test cites each Raft rule of the specification, except the rules in `OUTSIDE_THE_CORE`."""
     known = set().union(*cited().values())
     assert {rule for rule, page in rules().items() if page == "raft"} - known == set(OUTSIDE_THE_CORE)

@@ -18,7 +18,7 @@ def is_preferred(raft: Raft, one: ServerId, other: ServerId) -> bool:
     return raft.connection_priority(one, None) > raft.connection_priority(other, None)
 
 
-def test_a_server_that_votes_is_preferred_to_one_that_does_not() -> None:
+def test_voter_is_preferred_among_servers_with_the_same_node_id() -> None:
     """[HELLO-12] Of two servers with one node id, the receiver prefers the one that is a voter in its
     configuration.
     """
@@ -43,14 +43,14 @@ def test_during_a_change_neither_voter_displaces_the_other() -> None:
     assert not is_preferred(n1.raft, NEW, OLD)
 
 
-def test_before_a_cluster_has_formed_the_locked_list_decides() -> None:
+def test_locked_member_list_resolves_duplicate_node_ids() -> None:
     """[HELLO-12] A server without a log prefers the duplicate that is on its locked member list."""
     assert is_preferred(locked().raft, OLD, NEW)
     assert not is_preferred(locked().raft, NEW, OLD)
     assert not is_preferred(fresh().raft, OLD, NEW)
 
 
-def test_an_announced_cluster_id_decides_only_if_the_configuration_does_not() -> None:
+def test_cluster_id_breaks_ties_between_duplicate_node_ids() -> None:
     """[HELLO-12] The cluster id breaks ties, so that a server with an old configuration can reach a leader that
     it does not know.
     """

@@ -67,7 +67,7 @@ def test_a_command_goes_as_the_specification_shows() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
-def test_outsiders_become_a_cluster(size: int) -> None:
+def test_fresh_servers_form_a_cluster(size: int) -> None:
     """[FORM-3] [FORM-6] Fresh servers elect one leader and all commit the same first entry."""
     cluster = formed_cluster(size)
     assert (cluster.leaders, cluster.terms, cluster.commits) == ([N1], {(1,)}, [1] * size)
@@ -75,7 +75,7 @@ def test_outsiders_become_a_cluster(size: int) -> None:
     assert len({n.raft.configuration for n in cluster.servers.values()}) == 1
 
 
-def test_formation_binds_nobody_while_a_server_is_missing() -> None:
+def test_no_member_list_is_locked_while_a_server_is_missing() -> None:
     """[FORM-3] Two of three servers do not lock a member list, because a mere majority could form
     two clusters.
     """
@@ -86,7 +86,7 @@ def test_formation_binds_nobody_while_a_server_is_missing() -> None:
     assert {n.membership_state for n in cluster.servers.values()} == {"fresh"}
 
 
-def test_a_locked_server_that_restarts_can_still_be_won() -> None:
+def test_formation_completes_after_a_locked_server_restarts() -> None:
     """[FORM-2] [FORM-5] A server keeps its locked member list across a restart, and votes in the repeated
     election.
     """
@@ -96,7 +96,7 @@ def test_a_locked_server_that_restarts_can_still_be_won() -> None:
     assert (cluster.leaders, cluster.terms) == ([N1], {(2,)})
 
 
-def test_the_first_entry_that_reached_one_follower_only_wins() -> None:
+def test_formation_survives_a_leader_crash_after_partial_replication() -> None:
     """[FORM-3] [FORM-5] [LEADER-5] If only n2 has entry 1 after the first leader crashes, the cluster still
     ends up with that single entry 1.
     """
@@ -198,7 +198,7 @@ def test_figure_8_an_entry_of_an_earlier_term_on_a_majority_can_still_be_lost() 
     assert [cluster[who].terms for who in (N2, N3, N4, N5)] == [(1, 3, 5)] * 4
 
 
-def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
+def test_figure_8_entry_is_safe_once_a_current_term_entry_commits() -> None:
     """[COMMIT-1] [LEADER-2] Once an entry of the leader's term is on a majority, S5 cannot win and all earlier
     entries are committed (Raft paper, §5.4.2, Figure 8 (e)).
     """
@@ -218,7 +218,7 @@ def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
 # --------------------------------------------------------------------------------------- partitions and rejoins
 
 
-def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_heal() -> None:
+def test_minority_leaders_entries_are_overwritten_after_the_partition_heals() -> None:
     """[COMMIT-1] [COMMIT-4] [APPEND-3] [TERM-2] Entries that a leader accepts while in a minority are never
     reported as committed, and are later overwritten (Raft paper, §5.3).
     """
@@ -250,7 +250,7 @@ def test_a_returning_follower_does_not_disrupt_the_cluster() -> None:
     assert (cluster.leaders, cluster[N1].term, cluster.terms, cluster.commits) == ([N1], 1, {(1, 1)}, [2, 2, 2])
 
 
-def test_a_majority_that_is_away_stops_everything_and_then_nothing_is_lost() -> None:
+def test_cluster_stalls_without_a_majority_and_recovers_without_loss() -> None:
     """[COMMIT-1] [LEADER-4] Two of five servers can neither commit nor elect a leader, but three can."""
     cluster = formed_cluster(5)
     cluster.cut_off(N3, N4, N5)

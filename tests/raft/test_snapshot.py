@@ -61,7 +61,7 @@ def test_a_snapshot_of_what_is_committed_already_changes_nothing(index: int) -> 
     assert (said, (n1.kept, n1.commit, n1.applied)) == ([installed(1, index, 3)], before)
 
 
-def test_of_a_snapshot_that_is_not_needed_the_first_chunk_is_enough() -> None:
+def test_unneeded_snapshot_is_acknowledged_on_its_first_chunk() -> None:
     """[SNAP-7] A snapshot that ends at or before the commit index is acknowledged as installed on its first
     chunk (Raft paper, §7).
     """
@@ -95,7 +95,7 @@ def test_chunks_are_put_together_and_installed_with_the_last() -> None:
     assert n1.applied == [Restored(BIG)]
 
 
-def test_another_chunk_than_the_one_wanted_is_not_stored() -> None:
+def test_unexpected_snapshot_chunk_is_not_stored() -> None:
     """[SNAP-2] A follower answers an unexpected chunk with the offset that it needs, so gaps and duplicates do
     no harm.
     """
@@ -141,7 +141,7 @@ def test_a_new_leader_continues_with_the_same_snapshot() -> None:
     assert (n1.sent_to(N3), n1.kept.snapshot) == ([wants(3, 9, 4), installed(3, 9, 10)], BIG)
 
 
-def test_an_empty_chunk_asks_which_is_wanted() -> None:
+def test_empty_snapshot_chunk_queries_the_resume_offset() -> None:
     """[SNAP-12] [SNAP-2] An empty chunk only queries the offset that the follower needs, and
     changes nothing.
     """
@@ -161,14 +161,14 @@ def test_partial_snapshot_is_dropped_once_its_entries_arrive() -> None:
     assert (before is not None, n1.raft._state.incoming) == (True, None)
 
 
-def test_a_snapshot_in_pieces_is_forgotten_in_a_crash() -> None:
+def test_partial_snapshot_is_lost_in_a_crash() -> None:
     """[SNAP-2] A crash may discard a partial snapshot, because it has not been acknowledged as installed."""
     n1 = member(1, term=2)
     n1.receives(N2, install(2, BIG, length=4))
     assert answers(n1.restarted(), install(2, BIG, offset=4)) == [wants(2, 9, 0)]
 
 
-def test_an_empty_snapshot_is_a_snapshot() -> None:
+def test_empty_snapshot_is_valid() -> None:
     """[SNAP-2] A snapshot with no data is valid, because a state machine may be empty."""
     n1 = member(1, term=2)
     assert answers(n1, install(2, snapshot(9, 2, b""))) == [installed(2, 9, 0)]
@@ -219,7 +219,7 @@ def test_snapshot_from_a_future_term_is_refused() -> None:
     assert (n1.sent_errors(), n1.term) == ([("BAD_PAYLOAD", "SNAP-10")], 2)
 
 
-def test_a_snapshot_of_nothing_is_refused() -> None:
+def test_snapshot_with_last_index_0_is_refused() -> None:
     """[SNAP-11] A snapshot whose last index is 0 is refused with BAD_PAYLOAD."""
     n1 = member(1, term=2)
     n1.receives(N2, install(3, snapshot(0, 0)))
@@ -271,7 +271,7 @@ def test_a_snapshot_beyond_the_log_replaces_it() -> None:
     assert last == Committed(Index(10), (command(10, 2),), {})
 
 
-def test_a_snapshot_brings_no_term_and_takes_no_vote() -> None:
+def test_installing_a_snapshot_keeps_the_term_and_vote() -> None:
     """[SNAP-6] [VOTE-2] [TERM-1] A snapshot's last term does not affect the server's current term or vote."""
     n1 = member(1, term=7, voted_for=N3)
     n1.receives(N2, install(7, BIG))

@@ -34,7 +34,7 @@ def timeout_now_messages(n: Server, peer: ServerId) -> list[TimeoutNow]:
 # --------------------------------------------------------------------------------------------------- the leader
 
 
-def test_a_server_that_has_the_whole_log_is_asked_at_once() -> None:
+def test_up_to_date_transfer_target_gets_timeout_now_immediately() -> None:
     """[TRANSFER-1] The leader sends an up-to-date target exactly one TIMEOUT_NOW, which carries its term."""
     n1 = steady(1)
     n1.transfers_leadership(N3)
@@ -48,7 +48,7 @@ def test_a_server_that_has_the_whole_log_is_asked_at_once() -> None:
     )
 
 
-def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
+def test_leadership_transfer_waits_for_the_target_to_catch_up() -> None:
     """[TRANSFER-1] The target needs the leader's whole log, or it could not win the election."""
     n1 = steady(1)
     n1.proposes(b"x")
@@ -59,7 +59,7 @@ def test_the_leader_waits_until_the_other_server_has_the_whole_log() -> None:
     assert (before, len(timeout_now_messages(n1, N3))) == ([], 1)
 
 
-def test_the_leader_waits_until_its_log_is_committed() -> None:
+def test_leadership_transfer_waits_for_the_log_to_commit() -> None:
     """[TRANSFER-1] The leader commits its log before a transfer, so that it can report the outcome of every
     command.
     """
@@ -72,7 +72,7 @@ def test_the_leader_waits_until_its_log_is_committed() -> None:
     assert (before, len(timeout_now_messages(n1, N3)), n1.applied_data[-1:]) == ([], 1, [b"x"])
 
 
-def test_meanwhile_the_leader_takes_no_commands() -> None:
+def test_leader_refuses_commands_during_a_transfer() -> None:
     """[TRANSFER-1] The leader refuses commands during a transfer, which guarantees that they were
     not appended.
     """
@@ -93,7 +93,7 @@ def test_the_voter_with_the_longest_log_is_chosen() -> None:
     assert [len(timeout_now_messages(n1, each)) for each in (N2, N3, N4)] == [0, 1, 0]
 
 
-def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
+def test_leader_resumes_after_a_transfer_times_out() -> None:
     """[TRANSFER-1] The leader resumes if it sees no higher term within an election timeout, although the target
     may still win.
 
@@ -108,7 +108,7 @@ def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
     assert (n1.role, n1.results, n1.refused, n1.terms) == (Role.LEADER, ["uncertain"], [], (1, 2, 2))
 
 
-def test_the_caller_learns_that_another_server_leads() -> None:
+def test_leadership_transfer_completes_on_a_higher_term() -> None:
     """[TRANSFER-1] The transfer completes when the target's vote request brings a higher term."""
     n1 = steady(1)
     n1.transfers_leadership(N3)
@@ -178,7 +178,7 @@ def test_no_membership_change_step_runs_during_a_transfer() -> None:
 # --------------------------------------------------------------------------------------------- the other server
 
 
-def test_the_other_server_starts_an_election_at_once() -> None:
+def test_transfer_target_campaigns_without_a_pre_vote() -> None:
     """[TRANSFER-2] The target skips the pre-vote, which servers that still hear the old leader would deny."""
     n2 = member(1, me=N2)
     n2.receives(N1, append(1, prev=(1, 1)), TimeoutNow(Term(1)))
@@ -190,7 +190,7 @@ def test_the_other_server_starts_an_election_at_once() -> None:
 @pytest.mark.parametrize(
     ("sender", "term"), [(N3, 1), (N1, 0), (N1, 2)], ids=["no leader", "an old term", "a later term"]
 )
-def test_any_other_timeout_now_is_ignored(sender: ServerId, term: int) -> None:
+def test_timeout_now_from_a_non_leader_or_another_term_is_ignored(sender: ServerId, term: int) -> None:
     """[TRANSFER-2] A TIMEOUT_NOW that is not from the current leader and term is ignored, including
     its term.
     """
@@ -200,14 +200,16 @@ def test_any_other_timeout_now_is_ignored(sender: ServerId, term: int) -> None:
     assert (n2.role, n2.term, n2.sent_to(N3)) == (Role.FOLLOWER, 1, [])
 
 
-def test_a_server_that_may_not_campaign_ignores_it() -> None:
-    """[TRANSFER-2] A server ignores TIMEOUT_NOW unless MEMBERS-5 allows it to campaign."""
+def test_server_that_may_not_campaign_ignores_timeout_now() -> None:
+    """[TRANSFER-2] A server that is not eligible to campaign (MEMBERS-5) starts no election when it
+    receives TIMEOUT_NOW.
+    """
     n5 = learner()
     n5.receives(N1, append(1, prev=(2, 1), commit=2), TimeoutNow(Term(1)))
     assert (n5.role, n5.sent_to(N2)) == (Role.FOLLOWER, [])
 
 
-def test_the_other_voters_grant_although_they_hear_a_leader() -> None:
+def test_voters_grant_votes_while_the_old_leader_is_alive() -> None:
     """[TRANSFER-2] [VOTE-2] Hearing from a leader makes a server deny pre-votes (PREVOTE-2), but not votes."""
     n2 = member(1, me=N2)
     n2.receives(N1, append(1, prev=(1, 1)))

@@ -135,7 +135,7 @@ def test_a_leader_that_one_majority_does_not_answer_is_cut_off(
     assert (n1.role is Role.LEADER) is expected
 
 
-def test_a_leader_outside_the_list_does_not_count_itself() -> None:
+def test_non_voting_leader_does_not_count_itself_toward_commits() -> None:
     """[MEMBERS-3] A leader that is only a learner needs two of the three voters to commit an entry."""
     n5 = elect(learner())
     acknowledge(n5, N2)
@@ -184,7 +184,7 @@ def test_non_voter_forgets_a_silent_leader() -> None:
 # -------------------------------------------------------------------------------------------- who grants a vote
 
 
-def test_a_request_names_the_origin_however_the_members_have_changed() -> None:
+def test_vote_request_carries_the_founding_members() -> None:
     """[MEMBERS-4] A vote request identifies its cluster by the founding members, not by the current ones."""
     n1 = joint()
     n1.tick()
@@ -214,7 +214,7 @@ def test_a_candidate_that_the_voter_does_not_know_gets_the_vote() -> None:
     assert n1.sent_to(N4) == [pre_granted(1), granted(2)]
 
 
-def test_a_locked_server_votes_for_a_member_that_a_change_brought() -> None:
+def test_locked_server_votes_for_a_member_added_after_formation() -> None:
     """[FORM-5] [MEMBERS-4] A server that has been down since formation votes for newer members, which may need
     its vote to win.
     """
@@ -224,7 +224,7 @@ def test_a_locked_server_votes_for_a_member_that_a_change_brought() -> None:
     assert n1.sent_to(N4) == [granted(2), denied(3)]
 
 
-def test_a_server_of_another_origin_gets_no_vote() -> None:
+def test_candidate_with_other_founding_members_gets_no_vote() -> None:
     """[MEMBERS-4] A voter compares a request's member list with the cluster's founding members, not with the
     current ones.
     """
@@ -233,7 +233,7 @@ def test_a_server_of_another_origin_gets_no_vote() -> None:
     assert n1.sent_to(N4) == [denied(2)]
 
 
-def test_another_store_of_a_voter_is_another_server() -> None:
+def test_vote_from_a_voters_replacement_disk_does_not_count() -> None:
     """[FORM-1] [MEMBERS-3] Votes are counted by node id and storage id together, not by node id alone."""
     n1 = joint()
     n1.tick()

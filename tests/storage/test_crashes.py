@@ -184,7 +184,7 @@ FRESH: History = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("history", [APPENDS, TRUNCATIONS, ROLLS, SNAPSHOTS, PURGES, FRESH])
-def test_a_power_cut_loses_nothing_that_was_promised(history: History) -> None:
+def test_power_cut_loses_no_completed_write(history: History) -> None:
     """[STORE-9] No completed write is lost, wherever a power cut interrupts an append, truncation
     or snapshot.
     """
@@ -205,14 +205,16 @@ def random_history(random: Random, length: int) -> History:
 
 @pytest.mark.slow
 @seeds(2)
-def test_a_power_cut_in_a_random_history_loses_nothing_that_was_promised(seed: int) -> None:
-    """[STORE-9] The test id contains the seed, so rerunning a failed test replays the same history."""
+def test_power_cut_in_a_random_history_loses_no_completed_write(seed: int) -> None:
+    """[STORE-9] Every completed write of a random sequence is recovered, wherever a power cut interrupts
+    the sequence.
+    """
     random = Random(seed)
     explore(random_history(random, BATCHES), random)
 
 
 @pytest.mark.parametrize("kind", ["sync_data", "sync", "sync_directory"])
-def test_the_exploration_finds_a_sync_that_is_missing(kind: str) -> None:
+def test_crash_tests_detect_a_missing_sync(kind: str) -> None:
     """The crash tests can fail: they detect a disk on which one kind of sync does nothing."""
     with pytest.raises((AssertionError, StorageError)):
         explore([*APPENDS, [append(6, *commands(6, 700))], [compact(8)]], Random(1), disabled=kind)
@@ -257,8 +259,10 @@ def test_data_recovered_after_a_fault_is_durable(
 
 
 @pytest.mark.parametrize("history", [[], TRUNCATIONS, ROLLS, SNAPSHOTS, PURGES, FRESH])
-def test_a_start_that_fails_closes_each_file_once(history: History) -> None:
-    """[STORE-12] Closing a descriptor twice could close a file that another thread has just opened."""
+def test_failed_startup_closes_each_file_once(history: History) -> None:
+    """[STORE-12] A failed startup never closes a descriptor twice, which could close a file that another
+    thread has just opened.
+    """
     used = SimulatedDisk()
     perform(history, used, Progress())
     moment, has_failed = 0, True

@@ -59,7 +59,7 @@ def test_a_missing_log_beside_a_snapshot_is_noticed(tmp_path: Path) -> None:
     assert load_error(path) == "found snapshots, but no log segments"
 
 
-def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
+def test_emptied_directory_gets_a_new_storage_id(tmp_path: Path) -> None:
     """[STORE-1] An emptied directory has forgotten its votes and entries, so it must get a new storage id."""
     path = tmp_path / "store"
     store = FileStorage.open(path, ME)
@@ -95,7 +95,7 @@ def test_a_segment_without_a_header_is_refused(tmp_path: Path, content: bytes) -
 
 
 @pytest.mark.extended
-def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
+def test_any_flipped_byte_is_detected_and_located(tmp_path: Path) -> None:
     """[STORE-7] A flipped byte in any file is detected, and for a segment the error gives the
     record's offset.
     """
@@ -117,7 +117,7 @@ def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
     recovered_from(path)
 
 
-def test_a_closed_segment_is_not_cut(tmp_path: Path) -> None:
+def test_truncated_closed_segment_is_refused(tmp_path: Path) -> None:
     """[STORE-6] A closed segment was durable before its successor existed, so a short one has lost data."""
     path = store_with(tmp_path / "store", *THREE_SEGMENTS)
     first = path / "0000000001.log"
@@ -172,13 +172,15 @@ def damaged_snapshot(tmp_path: Path, change: bytes | None, *, rest: slice = slic
     return text.removeprefix(f"{file.name}: ")
 
 
-def test_a_snapshot_that_the_log_refers_to_must_be_there(tmp_path: Path) -> None:
+def test_missing_snapshot_file_fails_the_load(tmp_path: Path) -> None:
     """STORE-14."""
     assert damaged_snapshot(tmp_path, None) == "the log refers to this snapshot file, but the file is missing"
 
 
-def test_a_snapshot_cut_short_is_refused(tmp_path: Path) -> None:
-    """[STORE-14] The error gives the actual and the expected size and checksum."""
+def test_truncated_snapshot_is_refused(tmp_path: Path) -> None:
+    """[STORE-14] Loading a truncated snapshot fails with an error that gives the actual and the expected
+    size and checksum.
+    """
     text = damaged_snapshot(tmp_path, b"", rest=slice(0, -1))
     assert re.fullmatch(
         r"corrupt: data at offset \d+ is 19 bytes with checksum \w{8}; expected 20 with \w{8}"
@@ -187,7 +189,7 @@ def test_a_snapshot_cut_short_is_refused(tmp_path: Path) -> None:
     )
 
 
-def test_a_snapshot_of_another_kind_is_refused(tmp_path: Path) -> None:
+def test_snapshot_file_with_the_wrong_content_is_refused(tmp_path: Path) -> None:
     """[STORE-14] A snapshot file is rejected if it holds garbage, another snapshot, a segment or a malformed
     header.
     """
@@ -243,7 +245,7 @@ def test_intact_records_with_invalid_content_are_refused(
     assert load_error(path).startswith(f"0000000001.open: corrupt at offset {offset}: {text}")
 
 
-def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None:
+def test_unknown_format_version_is_reported_before_other_errors(tmp_path: Path) -> None:
     """[STORE-3] The format is checked first, because this version may not understand the rest of the file."""
     path = store_with(tmp_path / "store")
     newer = Chain().append(RecordType.SEGMENT, b"\x93\x07\xc0\xc0")
@@ -256,8 +258,12 @@ def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("number", "which"), [(4, "an older"), (7, "a newer")])
-def test_a_snapshot_of_another_format_is_not_called_corrupt(tmp_path: Path, number: int, which: str) -> None:
-    """[STORE-3] An operator would delete a file that is reported as corrupt."""
+def test_snapshot_with_an_unsupported_format_is_not_reported_as_corrupt(
+    tmp_path: Path, number: int, which: str
+) -> None:
+    """[STORE-3] The error says that another version wrote the snapshot, because an operator would delete a
+    "corrupt" file.
+    """
     header = Chain().append(RecordType.SNAPSHOT, bytes([0x91, number]))
     text = damaged_snapshot(tmp_path, header, rest=slice(0))
     assert text.startswith(f"has format {number}, and this version of Casty reads formats 5 to 6.")

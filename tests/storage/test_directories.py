@@ -38,7 +38,7 @@ from tests.support.snapshots import save
 consume = deque[None](maxlen=0).extend
 
 
-def test_everything_is_for_the_owner_alone(tmp_path: Path) -> None:
+def test_files_are_accessible_only_to_their_owner(tmp_path: Path) -> None:
     """[STORE-1] Files and new parent directories are private to their owner, even with a permissive umask."""
     before = os.umask(0)
     try:
@@ -81,7 +81,7 @@ def test_a_large_file_is_synced_in_parts_and_nothing_of_it_is_lost(tmp_path: Pat
 
 
 @pytest.mark.extended
-def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
+def test_second_process_cannot_open_a_locked_directory(tmp_path: Path) -> None:
     """[STORE-16] The error names the other process if it is known. Deleting the lock file does not release the
     lock.
     """
@@ -108,7 +108,7 @@ def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
     assert subprocess.run(command_line, capture_output=True, timeout=30, check=False).returncode == 0
 
 
-def test_a_directory_whose_file_alone_is_locked_is_in_use(tmp_path: Path) -> None:
+def test_lock_on_the_lock_file_alone_marks_the_directory_as_in_use(tmp_path: Path) -> None:
     """[STORE-16] Another machine on NFS may lock only the file, and the process id in that file may
     be stale.
     """
@@ -125,8 +125,8 @@ def test_a_directory_whose_file_alone_is_locked_is_in_use(tmp_path: Path) -> Non
     recovered_from(path)
 
 
-def test_a_directory_that_cannot_be_locked_itself_is_locked_by_its_file(tmp_path: Path) -> None:
-    """[STORE-16] NFS cannot lock a directory, because it only locks files that are open for writing."""
+def test_locking_falls_back_to_the_lock_file(tmp_path: Path) -> None:
+    """[STORE-16] If the directory itself cannot be locked, as on NFS, the storage relies on its lock file."""
     path = store_with(tmp_path / "store")
 
     def flock(fd: int, operation: int) -> None:
@@ -145,7 +145,7 @@ def test_a_directory_that_cannot_be_locked_itself_is_locked_by_its_file(tmp_path
 
 
 @pytest.mark.parametrize("change", ["write", "snapshot"])
-def test_a_directory_that_came_in_the_place_of_another_is_not_touched(tmp_path: Path, change: str) -> None:
+def test_storage_stops_if_its_directory_is_replaced(tmp_path: Path, change: str) -> None:
     """[STORE-16] [STORE-11] A storage whose directory was moved stops, and leaves the new one at its path
     alone.
     """
@@ -165,8 +165,8 @@ def test_a_directory_that_came_in_the_place_of_another_is_not_touched(tmp_path: 
     newer.close()
 
 
-def test_a_directory_belongs_to_one_node(tmp_path: Path) -> None:
-    """[STORE-1] The error names both the directory's node and the node that tried to open it."""
+def test_directory_of_another_node_is_refused(tmp_path: Path) -> None:
+    """[STORE-1] Opening another node's data directory fails with an error that names both nodes."""
     path = store_with(tmp_path / "store", hard_state(3))
     store_id = recovered_from(path).store_id
     store = FileStorage.open(path, NodeId("node-2"))
@@ -193,8 +193,8 @@ def test_a_directory_remembers_its_node(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"garbage that is no record", Chain().append(RecordType.SEGMENT, b"")]
 )
-def test_directory_without_an_owner_is_refused(tmp_path: Path, content: bytes) -> None:
-    """[STORE-7] The error gives the file and the offset, and the failed open releases the lock."""
+def test_directory_without_a_readable_node_id_is_refused(tmp_path: Path, content: bytes) -> None:
+    """[STORE-7] Opening fails with the corrupt segment's name and offset, and releases the lock."""
     path = store_with(tmp_path / "store")
     (path / FIRST).write_bytes(content)
     for _ in range(2):
@@ -212,8 +212,10 @@ def test_two_stores_have_different_ids(tmp_path: Path) -> None:
     assert len(ids) == 2
 
 
-def test_a_log_that_was_removed_promises_nothing(tmp_path: Path) -> None:
-    """[STORE-8] The kernel accepts writes to a deleted file, but they would vanish with the process."""
+def test_write_fails_after_the_log_file_is_deleted(tmp_path: Path) -> None:
+    """[STORE-8] A write to a deleted log file fails. The kernel would accept it, but the data would vanish
+    with the process.
+    """
     path = store_with(tmp_path / "store")
     with opened(path) as store:
         shutil.rmtree(path)
@@ -223,7 +225,7 @@ def test_a_log_that_was_removed_promises_nothing(tmp_path: Path) -> None:
             store.write([hard_state(9)])
 
 
-def test_a_file_is_not_a_directory(tmp_path: Path) -> None:
+def test_regular_file_is_refused_as_a_data_directory(tmp_path: Path) -> None:
     """[STORE-1] Opening a regular file, or a path below one, fails without changing the file."""
     file = tmp_path / "file"
     file.write_bytes(b"precious")
@@ -260,7 +262,7 @@ def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
     assert [(path / name).read_text() for name in names] == ["mine"] * len(names)
 
 
-def test_a_segment_larger_than_the_limit_holds_one_record(tmp_path: Path) -> None:
+def test_oversized_record_gets_its_own_segment(tmp_path: Path) -> None:
     """[STORE-10] [STORE-18] An oversized record gets its own segment, and none is left empty. The first holds
     the boot record.
     """
@@ -296,7 +298,7 @@ def test_superseded_files_are_removed(tmp_path: Path) -> None:
     assert len(recovered_from(path).entries) == 3
 
 
-def test_a_snapshot_that_is_newer_stays(tmp_path: Path) -> None:
+def test_cleanup_keeps_a_newer_saved_snapshot(tmp_path: Path) -> None:
     """[STORE-13] A saved snapshot that is newer than the current one is kept, because a later write may refer
     to it.
     """
@@ -311,7 +313,7 @@ def test_a_snapshot_that_is_newer_stays(tmp_path: Path) -> None:
     assert recovered_from(path).snapshot == snapshot(8)
 
 
-def test_recovery_is_one_line_of_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_recovery_logs_a_one_line_summary(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="casty.storage")
     path = store_with(tmp_path / "store", append(1, *commands(5)), hard_state(7), compact(2))
     caplog.clear()
@@ -320,7 +322,7 @@ def test_recovery_is_one_line_of_the_log(tmp_path: Path, caplog: pytest.LogCaptu
     assert line == f"{path}: recovered storage {store_id.hex()}: term 7, log 3 to 5, revision 4"
 
 
-def test_the_default_sizes_work(tmp_path: Path) -> None:
+def test_segments_are_preallocated_in_steps_by_default(tmp_path: Path) -> None:
     """[STORE-5] A segment grows by preallocated steps, and loading ignores the unused space."""
     path = tmp_path / "store"
     store = FileStorage.open(path, ME)
@@ -336,8 +338,10 @@ def test_the_default_sizes_work(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_term_that_is_not_a_number_never_reaches_the_disk(tmp_path: Path) -> None:
-    """[STORE-11] A failed write stops the storage, because its effect is unknown."""
+def test_unencodable_term_stops_the_storage(tmp_path: Path) -> None:
+    """[STORE-11] Writing a term that exceeds 64 bits fails, stores nothing, and makes the storage refuse
+    further writes.
+    """
     path = tmp_path / "store"
     with opened(path) as store:
         with pytest.raises(TypeError, match="18446744073709551616 cannot be stored"):
@@ -347,7 +351,7 @@ def test_a_term_that_is_not_a_number_never_reaches_the_disk(tmp_path: Path) -> N
     assert recovered_from(path).hard_state == HardState(Term(0))
 
 
-def test_a_store_without_promises_replaces_its_segments(tmp_path: Path) -> None:
+def test_storage_without_votes_or_entries_restarts_with_a_new_segment(tmp_path: Path) -> None:
     """[FORM-14] [STORE-20] A storage with no vote or entry restarts with a single segment that carries its new
     id.
     """

@@ -14,8 +14,10 @@ def has_secret(disk: SimulatedDisk) -> bool:
     return any(SECRET in file.cached for file in disk.cached_names.values())
 
 
-def test_overwritten_entries_and_unfinished_snapshots_delay_an_erasure() -> None:
-    """[STORE-29] An erasure also waits for overwritten entries whose indexes are higher than its own."""
+def test_erasure_waits_for_overwritten_entries_and_partial_snapshots() -> None:
+    """[STORE-29] Erasing data up to a log index completes only when no file holds that data, including
+    segments with overwritten entries and partly received snapshots.
+    """
     store = file_store(disk := SimulatedDisk())
     store.load()
     store.write([append(1, *commands(5, 1), command(SECRET))])

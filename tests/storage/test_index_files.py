@@ -57,7 +57,7 @@ def test_bad_index_is_ignored(file: OpenSnapshot, monkeypatch: pytest.MonkeyPatc
     assert file.read_index() is None
 
 
-def test_everything_outside_the_index_is_verified(file: OpenSnapshot) -> None:
+def test_snapshot_bytes_outside_the_indexed_range_are_verified(file: OpenSnapshot) -> None:
     """STORE-31."""
     start = file.path.read_bytes().index(b"covered")
     assert undetected_offsets(file, file.path) == list(range(start, start + INDEX.size))
@@ -70,7 +70,7 @@ def test_corrupt_data_is_not_accepted_for_indexing(file: OpenSnapshot) -> None:
         list(file.verified_chunks(INDEX.offset, INDEX.size))
 
 
-def test_removed_file_is_readable_until_closed(file: OpenSnapshot) -> None:
+def test_deleted_snapshot_file_is_readable_until_closed(file: OpenSnapshot) -> None:
     file.path.unlink()
     assert file.read(0, 100) == DATA
     file.close()

@@ -18,7 +18,7 @@ from tests.storage.histories import ME, append, commands, compact
 from tests.storage.test_scrub import flip
 
 
-def test_a_start_reads_the_state_of_the_callback_but_not_the_store(tmp_path: Path) -> None:
+def test_startup_verifies_only_the_unindexed_part_of_a_snapshot(tmp_path: Path) -> None:
     """[ACTOR-105] Startup skips the blocks of the actor store, because they are verified when they are read."""
     write = compact(1, b"STORE" + b"CALLBACK")
     assert write.snapshot is not None
@@ -40,8 +40,12 @@ def test_a_start_reads_the_state_of_the_callback_but_not_the_store(tmp_path: Pat
         storage.load()
 
 
-def test_recover_refuses_damage_that_a_start_skips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """[ACTOR-105] Recovery gives its copy a new checksum, which would hide the damage forever."""
+def test_recover_command_refuses_corruption_that_startup_skips(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-105] `casty recover` verifies the whole snapshot, because the new checksum of its copy would
+    hide any corruption.
+    """
     directory = tmp_path / "data"
     write = compact(1, b"STORE")
     assert write.snapshot is not None

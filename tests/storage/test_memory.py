@@ -51,8 +51,10 @@ def test_a_failed_sync_may_have_kept_what_was_staged(kept: int) -> None:
     assert recovered == model_after(*STAGED[:kept]).recovered(recovered.store_id)
 
 
-def test_staged_snapshots_stay_if_an_older_one_is_saved_again() -> None:
-    """[STORE-13] This happens when the disk is slow and the state machine still has the older state."""
+def test_saving_an_older_snapshot_again_keeps_a_newer_staged_one() -> None:
+    """[STORE-13] Saving an older snapshot again does not discard a newer one whose write has not been
+    synced yet.
+    """
     store = memory_store()
     store.write([append(1, *commands(5))])
     older, newer = snapshot(2, b"older"), snapshot(4, b"newer")
@@ -65,7 +67,7 @@ def test_staged_snapshots_stay_if_an_older_one_is_saved_again() -> None:
     assert store.read_chunk(newer, 0, 5) == b"newer"
 
 
-def test_a_crashed_disk_is_used_only_after_it_was_loaded() -> None:
+def test_crashed_storage_must_be_loaded_before_use() -> None:
     """STORE-15."""
     store = memory_store()
     store.crash()
@@ -75,7 +77,7 @@ def test_a_crashed_disk_is_used_only_after_it_was_loaded() -> None:
     save(store, snapshot(1))
 
 
-def test_a_lost_disk_is_another_store() -> None:
+def test_lost_disk_gets_a_new_storage_id() -> None:
     """[STORE-15] The new storage id comes from the given random generator, so a seed reproduces it."""
     ids = [_ids_of_two_disks(MemoryStorage(Random(seed))) for seed in (1, 1, 2)]
     assert ids[0] == ids[1]

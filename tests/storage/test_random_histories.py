@@ -70,8 +70,8 @@ def test_a_store_reads_every_entry_again(machine: Machine, seed: int) -> None:
 
 @seeds(5)
 def test_storage_matches_a_naive_model(machine: Machine, seed: int) -> None:
-    """[STORE-2] [STORE-13] The test id contains the seed, so rerunning a failed test replays the
-    same history.
+    """[STORE-2] [STORE-13] After a random sequence of writes, the storage recovers the state that a simple
+    in-memory model predicts.
     """
     random = Random(seed)
     model = StorageModel()

@@ -50,7 +50,7 @@ resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
 
 @pytest.mark.extended
 @pytest.mark.parametrize("limit", [4000, 4096, 5000])
-def test_a_full_disk_is_final_and_leaves_what_was_promised(tmp_path: Path, limit: int) -> None:
+def test_full_disk_stops_the_storage_and_keeps_completed_writes(tmp_path: Path, limit: int) -> None:
     """[STORE-11] A full disk stops the storage with a clear error, whether or not the last write was partial.
 
     Once there is space again, the directory loads with every completed write.
@@ -96,10 +96,10 @@ class FailingDisk(Disk):
 
 
 @pytest.mark.parametrize("call", ["write", "sync"])
-def test_a_snapshot_that_a_write_needs_and_that_cannot_be_saved_ends_the_store(
-    tmp_path: Path, call: str
-) -> None:
-    """[STORE-11] The error names the file, and the log still refers to the previous snapshot."""
+def test_failure_to_save_a_required_snapshot_stops_the_storage(tmp_path: Path, call: str) -> None:
+    """[STORE-11] If a write's snapshot cannot be saved, the error names the file and the log keeps the
+    previous snapshot.
+    """
     path = tmp_path / "store"
     failing = FailingDisk(call)
     with opened(path, failing) as store:
@@ -112,7 +112,7 @@ def test_a_snapshot_that_a_write_needs_and_that_cannot_be_saved_ends_the_store(
 
 
 @pytest.mark.parametrize("call", ["write", "sync", "create"])
-def test_an_own_snapshot_that_cannot_be_saved_leaves_nothing_behind(tmp_path: Path, call: str) -> None:
+def test_failure_to_save_a_local_snapshot_is_recoverable(tmp_path: Path, call: str) -> None:
     """[STORE-11] [STORE-13] Nothing depends on the unsaved snapshot, so the storage keeps working and saves the
     next one.
     """
@@ -132,7 +132,7 @@ def test_an_own_snapshot_that_cannot_be_saved_leaves_nothing_behind(tmp_path: Pa
     assert recovered_from(path).snapshot == snapshot(5)
 
 
-def test_a_file_that_cannot_be_removed_is_named_and_removed_at_the_next_start(
+def test_failed_file_removal_is_logged_and_retried_at_startup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[STORE-13] A failed removal only logs a warning, because correctness does not depend on it."""
@@ -175,7 +175,7 @@ def test_old_files_are_removed_while_writes_continue(tmp_path: Path) -> None:
     assert len(snapshots_in(path)) == 1
 
 
-def test_a_save_that_takes_long_holds_up_no_write(tmp_path: Path) -> None:
+def test_slow_snapshot_save_does_not_block_writes(tmp_path: Path) -> None:
     """[STORE-13] A slow save delays neither a write that refers to an earlier snapshot, nor one that brings its
     own.
     """
@@ -215,7 +215,7 @@ def test_a_save_that_takes_long_holds_up_no_write(tmp_path: Path) -> None:
     assert recovered_from(path).snapshot == snapshot(6)
 
 
-def test_a_disk_that_cannot_be_synced_again_ends_the_load(tmp_path: Path) -> None:
+def test_load_fails_if_the_recovered_data_cannot_be_synced(tmp_path: Path) -> None:
     """[STORE-12] Loaded data must be durable before it is used."""
     failing = FailingDisk("sync")
     with closing(file_store(failing, store_with(tmp_path / "store"))) as store:
@@ -249,7 +249,7 @@ def test_full_fsync_is_used_where_available(tmp_path: Path, monkeypatch: pytest.
     assert sync_calls(None) == (os.fdatasync, os.fsync)
 
 
-def test_large_files_go_out_in_pieces(tmp_path: Path) -> None:
+def test_large_files_are_written_in_pieces(tmp_path: Path) -> None:
     """[STORE-13] Large files are written in pieces, because one system call writes at most 2 GiB."""
     sizes: list[int] = []
 
@@ -268,10 +268,12 @@ def test_large_files_go_out_in_pieces(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("call", "operation"), [("fcntl.flock", "cannot lock"), ("os.fsync", "cannot sync the directory")]
 )
-def test_a_failed_lock_or_directory_sync_is_named(
+def test_lock_or_directory_sync_error_names_the_operation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, operation: str, number: int
 ) -> None:
-    """Only an unsupported operation is blamed on the choice of file system. An I/O error is not."""
+    """The error names the failed operation, and suggests a local disk only if the file system does not
+    support it.
+    """
 
     def fail(*arguments: int) -> None:
         raise OSError(number, os.strerror(number))

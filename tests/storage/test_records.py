@@ -83,7 +83,7 @@ def test_a_scan_can_be_continued_by_an_append() -> None:
 
 
 @pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small", "large"])
-def test_a_file_cut_anywhere_is_torn_where_the_last_record_begins(data: bytes) -> None:
+def test_truncated_file_is_torn_at_the_start_of_its_last_record(data: bytes) -> None:
     """[STORE-6] A last record that is shorter than its declared length is torn, and the records before it are
     intact.
     """
@@ -197,7 +197,7 @@ def test_record_from_another_file_is_rejected() -> None:
     assert (damage.offset, damage.torn) == (32, False)
 
 
-def test_a_payload_that_holds_a_copy_of_a_log_is_not_taken_for_the_log() -> None:
+def test_records_embedded_in_a_payload_are_not_mistaken_for_real_ones() -> None:
     """[STORE-6] Records embedded in a payload are not valid at that offset, even when the outer
     header is lost.
     """
@@ -215,14 +215,14 @@ def sealed(length: int, kind: int) -> bytes:
 
 
 @pytest.mark.parametrize(("length", "kind"), [(16, 0x58), (17, ord("L")), (0, ord("L"))])
-def test_a_header_that_no_version_writes_is_corruption(length: int, kind: int) -> None:
+def test_invalid_record_header_is_corruption(length: int, kind: int) -> None:
     """[STORE-3] A record must have a known type, and a length that is a positive multiple of 16."""
     damage = damage_in(sealed(length, kind))
     assert (damage.offset, damage.torn) == (0, False)
     assert f"record of type {kind} and length {length}" in damage.text
 
 
-def test_one_record_is_read_from_the_front_of_anything() -> None:
+def test_leading_record_is_readable_despite_trailing_data() -> None:
     """[STORE-14] The header record of a snapshot file may be followed by arbitrary data."""
     record, end = scan_one(written(b"header") + b"data")
     assert (record.type, bytes(record.payload), end) == (RecordType.SEGMENT, b"header", 32)
@@ -239,7 +239,7 @@ def test_record_that_overflows_its_length_field_is_refused(monkeypatch: pytest.M
     assert chain == Chain()
 
 
-def test_records_say_what_and_where_they_are() -> None:
+def test_scanned_records_report_their_offset_type_and_payload() -> None:
     """STORE-3."""
     first, second = scan(written(b"header", b"one")).records
     assert first == Record(0, RecordType.SEGMENT, memoryview(b"header"))

@@ -18,10 +18,12 @@ from tests.storage.histories import commands, snapshot
     ],
     ids=["a snapshot of what was not seen", "a snapshot of what was seen", "entries below those seen"],
 )
-def test_a_change_applies_to_the_entries_that_were_seen(
+def test_change_applies_to_a_partially_replayed_log(
     change: Change, in_memory: tuple[Entry, ...], first_seen_last: tuple[int, int, int]
 ) -> None:
-    """The log has entries 11 to 60, and only the last 20 were replayed."""
+    """A snapshot or an overwrite updates the entries and index bounds when only entries 41 to 60 of a log
+    with entries 11 to 60 have been replayed.
+    """
     replayed = ReplayedState(Metadata(HardState(), snapshot(10), base_after(snapshot(10)), Index(40)))
     replayed.apply(Change(None, None, Index(41), commands(20)))
     replayed.apply(change)

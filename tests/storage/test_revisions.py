@@ -40,7 +40,7 @@ def loaded_and_closed(machine: Machine) -> int:
         return store.revision
 
 
-def test_a_revision_outlives_the_segments_it_was_counted_in(tmp_path: Path) -> None:
+def test_revision_counter_survives_segment_removal(tmp_path: Path) -> None:
     """[STORE-18] Each segment header stores the number of records that came before it."""
     path = store_with(tmp_path / "store", *THREE_SEGMENTS)
     segments = len(contents_of(path))

@@ -85,10 +85,12 @@ def test_a_damaged_snapshot_is_reported(store: FileStorage, tmp_path: Path) -> N
         assert (snapshot.last_included_index, "corrupt: 5000 bytes with checksum" in why) == (3, True)
 
 
-def test_the_rate_grows_with_the_snapshot(
+def test_scrub_rate_scales_with_the_snapshot_size(
     store: FileStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[STORE-17] Without scaling, this pass would take a quarter of an hour at the configured rate."""
+    """[STORE-17] The scrubber speeds up for a large snapshot, and finds damage in seconds that would take
+    15 minutes at the configured rate.
+    """
     monkeypatch.setattr("casty.storage.scrub.SCALE_BYTES", 1)
     flip(next((tmp_path / "store").glob("*.snap")), 1500)
     reported = threading.Event()
@@ -131,7 +133,7 @@ def test_intact_data_passes_the_scrub(
     assert caplog.messages == []
 
 
-def test_a_store_that_is_closed_is_not_read_any_more(store: FileStorage) -> None:
+def test_closing_the_storage_stops_the_scrubber(store: FileStorage) -> None:
     """[STORE-17] Closing the storage stops the scrubber, however low its rate is."""
     store.scrub(1, unexpected, pause_seconds=0.001)
     [scrubber] = [thread for thread in threading.enumerate() if thread.name == "casty-scrubber"]

@@ -52,7 +52,7 @@ def test_a_store_has_the_methods_of_the_contract(kind: type[FileStorage | Memory
             assert signature(getattr(kind, name)) == signature(method)
 
 
-def test_a_new_store_has_an_id_and_nothing_else(machine: Machine) -> None:
+def test_new_storage_is_empty_apart_from_its_id(machine: Machine) -> None:
     """STORE-1."""
     recovered = recover(machine)
     assert recovered == Recovered(recovered.store_id)
@@ -62,8 +62,10 @@ def test_a_new_store_has_an_id_and_nothing_else(machine: Machine) -> None:
 NO_PROMISE = Write(0, HardState(Term(7)), peers=(PeerRevision(SERVERS[1], 7, b"b" * 16),))
 
 
-def test_a_store_without_promises_gets_another_id_at_each_start(machine: Machine) -> None:
-    """[FORM-14] [STORE-20] Only the id changes: the term and the peer revisions are kept."""
+def test_storage_without_votes_or_entries_gets_a_new_id_at_each_start(machine: Machine) -> None:
+    """[FORM-14] [STORE-20] A storage with no vote, lock or log gets a new id when it restarts, but keeps
+    its term and peer revisions.
+    """
     first = recover(machine)
     for _ in range(2):
         again = after(machine, NO_PROMISE)
@@ -83,7 +85,7 @@ def test_a_store_without_promises_gets_another_id_at_each_start(machine: Machine
     ],
     ids=["vote", "lock", "store id", "log", "snapshot"],
 )
-def test_a_store_keeps_its_id_after_the_first_promise(machine: Machine, promise: Write) -> None:
+def test_storage_id_is_permanent_once_a_vote_lock_or_entry_is_stored(machine: Machine, promise: Write) -> None:
     """FORM-14, FORM-15, STORE-1, STORE-20."""
     store = machine.open()
     before = store.load().store_id
@@ -100,7 +102,7 @@ def test_hard_state_is_remembered_whole(machine: Machine) -> None:
     assert after(machine, old).hard_state == old.hard_state
 
 
-def test_the_log_from_first_index_on_becomes_the_entries(machine: Machine) -> None:
+def test_write_replaces_the_log_from_its_first_index(machine: Machine) -> None:
     """[STORE-2] An overwritten suffix never comes back, even if its replacement is shorter or empty."""
     writes = append(1, *commands(5)), append(3, command(b"new", 2))
     assert after(machine, *writes).entries == (*commands(2), command(b"new", 2))
@@ -141,7 +143,7 @@ def test_a_call_makes_all_its_writes_durable(machine: Machine) -> None:
     assert recover(machine) == expected(machine, *writes)
 
 
-def test_a_snapshot_that_was_saved_counts_only_once_it_is_written(machine: Machine) -> None:
+def test_saved_snapshot_is_recovered_only_after_a_write_refers_to_it(machine: Machine) -> None:
     """STORE-13."""
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(5))])
@@ -208,7 +210,7 @@ def test_a_snapshot_can_be_saved_while_the_log_is_written(machine: Machine) -> N
     assert recover(machine) == expected(machine, append(1, *commands(50)), *writes, Write(0, snapshot=large))
 
 
-def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) -> None:
+def test_snapshot_can_be_replaced_by_another_at_the_same_index(machine: Machine) -> None:
     """[STORE-28] Both snapshots are saved before the log refers to the first."""
     with closing(loaded(machine)) as store:
         store.write([append(1, *commands(5))])
@@ -244,7 +246,7 @@ def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) 
         (Write(0, base=LogBase(Index(4), Term(1))), "the log was discarded up to entry 4 without a snapshot"),
     ],
 )
-def test_a_write_that_does_not_fit_is_refused(machine: Machine, write: Write, text: str) -> None:
+def test_invalid_write_is_refused_without_effect(machine: Machine, write: Write, text: str) -> None:
     """[STORE-2] An invalid write fails its whole call without any effect, and the storage keeps working."""
     before = [append(1, *commands(5)), compact(2)]
     with closing(loaded(machine)) as store:
@@ -285,7 +287,7 @@ def test_a_closed_store_does_nothing(machine: Machine) -> None:
         save(store, snapshot(1))
 
 
-def test_a_store_that_was_opened_can_be_closed_unread(machine: Machine) -> None:
+def test_storage_can_be_closed_without_being_loaded(machine: Machine) -> None:
     machine.open().close()
     assert recover(machine).entries == ()
 

@@ -106,7 +106,7 @@ def test_each_write_is_one_write_and_one_fdatasync(calls: list[str]) -> None:
         assert file_of(first) == file_of(second)
 
 
-def test_each_change_of_names_is_followed_by_a_sync_of_the_directory(calls: list[str]) -> None:
+def test_directory_is_synced_after_each_rename_or_unlink(calls: list[str]) -> None:
     """[STORE-9] The directory is synced right after each rename or unlink, before anything can depend on it."""
     changes = [n for n, line in enumerate(calls) if line.startswith(("rename(", "unlink("))]
     assert len(changes) > 6
@@ -115,8 +115,8 @@ def test_each_change_of_names_is_followed_by_a_sync_of_the_directory(calls: list
         assert re.match(r"fsync\(\d+<.*/store>\) += 0", following[0])
 
 
-def test_a_file_is_synced_before_it_gets_its_name(calls: list[str]) -> None:
-    """[STORE-9] A file that has its final name is therefore complete."""
+def test_file_is_synced_before_it_is_renamed(calls: list[str]) -> None:
+    """[STORE-9] A file is synced before it is renamed, so a file that has its final name is always complete."""
     published = [number for number, line in enumerate(calls) if line.startswith("rename(") and ".tmp" in line]
     assert len(published) >= 4
     for number in published:
@@ -160,7 +160,7 @@ for index in range(1, 9):
 
 
 @pytest.mark.extended
-def test_the_first_fdatasync_that_fails_is_the_last_call(tmp_path: Path) -> None:
+def test_nothing_is_written_after_a_failed_fdatasync(tmp_path: Path) -> None:
     """[STORE-11] After a single EIO from the kernel, nothing more is written or synced."""
     trace = tmp_path / "trace"
     inject = ["-e", "trace=pwrite64,fdatasync", "-e", "inject=fdatasync:error=EIO:when=5"]
