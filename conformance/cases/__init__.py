@@ -1,1 +1,1 @@
-"""The conformance cases, one module per topic. `conformance.case.load` discovers them."""
+"""The conformance cases, in one package per group. `conformance.case.load` discovers them."""

@@ -24,7 +24,7 @@ from conformance.case import Case
 from conformance.outcome import ExpectationFailed
 
 _CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
-_SHARED: Final = ("conformance.harness.", "conformance.cases.steps")
+_SHARED: Final = ("conformance.harness.", "conformance.cases.common.steps")
 """The modules with shared steps."""
 _DECIDED_BY: Final = {
     protocol.PRE_VOTE_RESPONSE: ("PREVOTE-2",),

@@ -14,7 +14,7 @@ import pytest
 
 from conformance._protocol import TIMEOUT_NOW
 from conformance.case import CaseFunction, load
-from conformance.cases.steps import expect_no_victory, follow_n2
+from conformance.cases.common.steps import expect_no_victory, follow_n2
 from conformance.harness import cluster as cluster_module
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv

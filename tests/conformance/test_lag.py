@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from conformance.case import load
-from conformance.cases.steps import lead
+from conformance.cases.common.steps import lead
 from conformance.harness.clients import expect_kept, expect_linearizable
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.node import Node

@@ -1,0 +1,1 @@
+"""The cases of the group `cluster`, whose ids start with C."""

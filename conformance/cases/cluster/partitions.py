@@ -1,0 +1,189 @@
+"""Cases for live clusters under full, one-way and partial network partitions."""
+
+from __future__ import annotations
+
+import asyncio
+
+from conformance._protocol import APPEND_ENTRIES_REQ, APPEND_ENTRIES_RES
+from conformance.case import Harm, Layer, case
+from conformance.cases.common.steps import under_load
+from conformance.harness.cluster import Cluster
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.outcome import ExpectationFailed
+from conformance.wire.describe import summary
+
+
+async def expect_no_success(client: Client, *asks: int) -> None:
+    """Raises `ExpectationFailed` if `$kv` answered one of these asks with success."""
+    await client.connection.ping()
+    for received in client.connection.inbox.all:
+        if received.kind != "ASK_RES" or received["id"] not in asks:
+            continue
+        match received.get("value"):
+            case {"ok": True}:
+                raise received.failure(
+                    "no success without a majority (COMMIT-1)", summary(received.message), "value"
+                )
+            case _:
+                pass
+
+
+async def wait_for_answer(cluster: Cluster, node: str, term: int) -> None:
+    """Waits until this node has answered a new AppendEntries of `term` or a later term."""
+    since = cluster.observer.now  # the answer may come before this coroutine continues
+    asked = await cluster.observer.frame(
+        f"AppendEntries to {node} in term {term}",
+        lambda seen: seen.target == node and seen.said["term"] >= term,
+        APPEND_ENTRIES_REQ,
+        since=since,
+    )
+    await cluster.observer.frame(
+        f"{node} to answer the AppendEntries of {asked.source} in term {asked.said['term']}",
+        lambda seen: (seen.source, seen.target, seen.said["seq"]) == (node, asked.source, asked.said["seq"]),
+        APPEND_ENTRIES_RES,
+        since=since,
+    )
+
+
+@case("C-06", "COMMIT-1", "APPEND-3", "COMMIT-4", layer=Layer.LIVE, seconds=120)
+async def cut_off_leader_commits_nothing(env: CaseEnv) -> None:
+    """A partitioned leader acknowledges nothing, and its uncommitted commands are later discarded.
+
+    given: three nodes are under load from four clients
+    when: the leader is cut off and gets puts. Another leader is elected, and the network is repaired
+    expect: the puts do not succeed, and their values do not exist at the end
+    why: otherwise two leaders would give different answers
+    """
+    cluster = await env.cluster()
+    async with cluster.run_clients() as clients:
+        await clients.progress()
+        _, leader = await cluster.leader()
+        client = await cluster.client(leader)
+        cluster.network.partition([leader], cluster.others(leader))
+        asks = [client.send_ask("$kv", {"op": "put", "key": f"lost{at}", "value": at}) for at in range(5)]
+        await cluster.leader(excluding=[leader])
+        await clients.progress()
+        await expect_no_success(client, *asks)
+        cluster.network.heal()
+        await cluster.observer.leader(followers=2)
+        await clients.progress()
+    for at in range(5):
+        if (found := (await cluster.get(f"lost{at}")).value) is not None:
+            raise ExpectationFailed(f"no value for lost{at}, which no majority had", repr(found))
+    await cluster.expect_consistent(clients)
+
+
+@case("C-07", "COMMIT-1", "FORM-3", layer=Layer.LIVE, seconds=180)
+async def majority_is_of_all_members(env: CaseEnv) -> None:
+    """Three of five members can commit, but two cannot, even if they are the only ones reachable.
+
+    given: three of five nodes are killed
+    when: the other two get puts and ask for pre-votes; then one node comes back
+    expect: no success and no leader with two nodes; success with three
+    why: a majority of the connected nodes is not a majority of the members
+    """
+    cluster = await env.cluster(5)
+    await cluster.put("before", 1)
+    left = env.rng.sample(cluster.names, 2)
+    dead = cluster.others(*left)
+    await cluster.kill(*dead)
+    clients = [await cluster.client(name) for name in left]
+    asks = [client.send_ask("$kv", {"op": "put", "key": "alone", "value": 1}) for client in clients]
+    await cluster.expect_only_prevotes(*left)
+    for client, ask in zip(clients, asks, strict=True):
+        await expect_no_success(client, ask)
+    await cluster.start(dead[0])
+    await cluster.put("after", 2)
+    await cluster.expect_equal_states()
+
+
+@case("C-08", "COMMIT-1", "PREVOTE-2", layer=Layer.LIVE, seconds=240)
+async def bridges_and_rings(env: CaseEnv) -> None:
+    """A partially connected cluster stays consistent, and remains available while it has a majority.
+
+    given: five nodes are under load from four clients
+    when: two pairs are connected only through the fifth node; then each node reaches only its two neighbors
+        in a ring
+    expect: the clients make progress in both networks; no data is lost
+    why: in such networks, leaders may be deposed repeatedly, or two majorities may seem to exist
+    """
+    cluster = await env.cluster(5)
+    a, b, _, d, e = env.rng.sample(cluster.names, 5)
+    ring = env.rng.sample(cluster.names, 5)
+    async with cluster.run_clients() as clients:
+        await clients.progress(10)
+        cluster.network.partition([a, b], [d, e])
+        await clients.progress()
+        cluster.network.heal()
+        for at, name in enumerate(ring):
+            cluster.network.partition([name], [ring[(at + 2) % 5]])
+        await clients.progress()
+        cluster.network.heal()
+        await clients.progress(10)
+    await cluster.expect_consistent(clients)
+
+
+@case("C-09", "LEADER-4", "COMMIT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
+async def deaf_leader_steps_down(env: CaseEnv) -> None:
+    """A leader that gets no answers steps down, so that another can lead.
+
+    given: nothing reaches the leader of three nodes, but the others get its heartbeats
+    when: it gets a put, and clients send requests
+    expect: the put does not succeed; another node leads, and the clients make progress
+    why: its heartbeats would keep the others from electing a leader that can commit
+    """
+    async with under_load(env) as (cluster, clients):
+        _, leader = await cluster.leader()
+        client = await cluster.client(leader)
+        cluster.drop_raft(cluster.others(leader), [leader])
+        ask = client.send_ask("$kv", {"op": "put", "key": "unheard", "value": 1})
+        await cluster.leader(excluding=[leader])
+        await expect_no_success(client, ask)
+        await clients.progress()
+        await expect_no_success(client, ask)
+        cluster.network.heal()
+        await clients.progress()
+
+
+@case("C-10", "TERM-1", "ELECT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
+async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
+    """A leader whose frames are lost follows the leader that the others elect.
+
+    given: nothing that the leader of three nodes sends reaches the others
+    when: they elect another leader
+    expect: the old leader answers AppendEntries in the new term, and sends none of its own
+    why: an old leader that continues gives outdated answers to clients
+    """
+    async with under_load(env) as (cluster, clients):
+        _, leader = await cluster.leader()
+        cluster.drop_raft([leader], cluster.others(leader))
+        term, _ = await cluster.leader(excluding=[leader])
+        await wait_for_answer(cluster, leader, term)
+        await wait_for_answer(cluster, leader, term)  # then no earlier frame is still on another connection
+        since = cluster.observer.now
+        await clients.progress()
+        for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
+            if seen.source == leader and seen.said["term"] < term:
+                raise seen.failure(f"no AppendEntries of {leader} in a term before {term}")
+        cluster.network.heal()
+        await clients.progress()
+
+
+@case("C-11", "PREVOTE-1", "PREVOTE-2", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
+async def deaf_follower_deposes_no_leader(env: CaseEnv) -> None:
+    """A follower that can send but not receive keeps requesting pre-votes without disrupting the cluster.
+
+    given: three nodes are under load from four clients. Nothing reaches one follower, but the others get
+        its frames
+    when: it has asked for pre-votes in five rounds
+    expect: it never asks for votes; the clients make progress throughout
+    why: its higher terms would depose every leader
+    """
+    async with under_load(env) as (cluster, clients):
+        _, leader = await cluster.leader()
+        follower = env.rng.choice(cluster.others(leader))
+        cluster.drop_raft(cluster.others(follower), [follower])
+        await asyncio.gather(cluster.expect_only_prevotes(follower, rounds=4), clients.progress())
+        cluster.network.heal()
+        await clients.progress()

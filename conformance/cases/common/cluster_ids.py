@@ -1,0 +1,51 @@
+"""Steps for the cases about cluster ids, shared by several groups."""
+
+from __future__ import annotations
+
+import asyncio
+
+from conformance.harness.connection import Received
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster
+from conformance.wire.describe import summary
+from conformance.wire.message import message
+
+
+def is_request_of_member(received: Received) -> bool:
+    """Whether this is a Raft request that only a server with a cluster id sends (FORM-3)."""
+    if received.kind in ("PRE_VOTE_REQUEST", "VOTE_REQUEST"):
+        return not received["formation"]
+    return received.kind in ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ", "TIMEOUT_NOW")
+
+
+def expect_announced(scripted: ScriptedCluster) -> None:
+    """Raises `ExpectationFailed` if a member's request came before the cluster id, on any connection."""
+    for peer in scripted.peers:
+        for connection in peer.connections:
+            came = (*connection.inbox.all, *(it for it in peer.requests.all if it.connection is connection))
+            announced = connection.hello.get("cluster_id") if connection.hello is not None else None
+            for received in came:
+                if received.kind == "PEER_LIST.peers":
+                    announced = received.get("cluster_id") or announced
+                elif is_request_of_member(received) and announced != scripted.cluster_id:
+                    expected = f"the cluster id on {connection.inbox.name}, before this request (PEER-20)"
+                    got = "no cluster id" if announced is None else f"the id {announced.hex()}"
+                    raise received.failure(expected, f"{got}, then {summary(received.message)}")
+
+
+async def await_pre_vote(peer: Peer) -> None:
+    """Waits for a member's pre-vote request, which may come on the peer's own connection (PEER-13)."""
+    inboxes = (peer.requests, peer.raft.inbox)
+    waiting = [asyncio.create_task(inbox.receive("PRE_VOTE_REQUEST", formation=False)) for inbox in inboxes]
+    try:
+        await next(asyncio.as_completed(waiting))
+    finally:
+        for task in waiting:
+            task.cancel()
+        await asyncio.gather(*waiting, return_exceptions=True)
+
+
+def announce(peer: Peer, cluster_id: bytes) -> None:
+    """The peer has learned this cluster id after its hello."""
+    peer.cluster_id = cluster_id
+    peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], cluster_id=cluster_id))

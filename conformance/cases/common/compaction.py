@@ -1,0 +1,86 @@
+"""Steps for the cases about compaction, shared by several groups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from zlib import crc32
+
+from conformance.cases.common.steps import put
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.contract import Launch
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster
+from conformance.outcome import ExpectationFailed
+from conformance.wire.message import Configuration, Server, decode_configuration
+
+
+async def compact(client: Client) -> None:
+    """Makes the node compact its log up to the last applied entry."""
+    if not (await client.raft("snapshot"))["ok"]:
+        raise ExpectationFailed("$raft snapshot to answer ok", "ok false")
+
+
+async def compacted_leader(
+    env: CaseEnv, last: int = 5, value: object = None, launch: Launch | None = None
+) -> tuple[ScriptedCluster, Client]:
+    """n1 leads, has committed k2, k3 … at the indexes 2 to `last` with n3, and has compacted its log."""
+    scripted = await env.scripted(eager=True, launch=launch)
+    await scripted.lead()
+    client = await scripted.client()
+    for index in range(2, last + 1):
+        await put(scripted, client, scripted.peers[1], index, value)
+    await compact(client)
+    return scripted, client
+
+
+async def next_chunk(peer: Peer) -> Received:
+    """Answers AppendEntries as a follower with entry 1 only, until a chunk of a snapshot comes, and returns
+    it."""
+    while True:
+        received = await peer.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
+        if received.kind == "INSTALL_SNAPSHOT_REQ":
+            return received
+        if received["prev_log_index"] <= 1:
+            peer.answer(received, success=True, match_index=1)
+        else:
+            peer.answer(received, success=False, match_index=0, conflict_index=2)
+
+
+async def take_snapshot(
+    scripted: ScriptedCluster, peer: Peer, last: int, members: Sequence[Server] | None = None
+) -> bytes:
+    """Refuses AppendEntries until the snapshot up to `last` comes, accepts all its chunks, and returns the
+    data.
+
+    `members` is the list that it must have; without it, the present servers of the cluster.
+    """
+    data = b""
+    while True:
+        received = await next_chunk(peer)
+        check_chunk(scripted, received, last, members)
+        if received["offset"] == len(data):
+            data += received["data"]
+        done = len(data) == received["size"]
+        if done and crc32(data) != received["checksum"]:
+            raise received.failure("the checksum of the sent data", str(received["checksum"]), "checksum")
+        peer.answer(received, last_included_index=last, offset=len(data), installed=done)
+        if done:
+            return data
+
+
+def check_chunk(
+    scripted: ScriptedCluster, received: Received, last: int, members: Sequence[Server] | None = None
+) -> None:
+    """Raises `ExpectationFailed` unless the chunk is a correct part of the snapshot up to `last`."""
+    origin = tuple(members or scripted.members)
+    received.expect(last_included_index=last, members=origin)
+    configuration = decode_configuration(received["configuration"])
+    expected = Configuration(scripted.cluster_id, origin)
+    if configuration != expected:
+        raise received.failure(f"{expected}", f"{configuration}", "configuration")
+    if len(received["data"]) > 1_048_576:
+        raise received.failure("a chunk of at most 1048576 bytes", f"{len(received['data'])}", "data")
+    if received["done"] != (received["offset"] + len(received["data"]) == received["size"]):
+        raise received.failure("done to be true only in the last chunk", str(received["done"]), "done")

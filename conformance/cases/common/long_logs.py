@@ -1,0 +1,38 @@
+"""Steps for the cases about long logs, shared by several groups."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from conformance.harness.cluster import Cluster
+from conformance.harness.peer.client import Client
+from conformance.outcome import ExpectationFailed
+
+NIGHTLY: Final = ("nightly",)
+WINDOW: Final = 64
+"""The number of asks that are open at the same time."""
+
+
+async def put_many(cluster: Cluster, count: int, value: bytes, *, keys: int) -> None:
+    """Puts a value `count` times under a few keys, with many requests at a time.
+
+    A put of unknown outcome is not repeated. Raises `ExpectationFailed` if one is refused for another reason
+    than a missing leader.
+    """
+    left = count
+    while left > 0:
+        _, leader = await cluster.leader()
+        client = await cluster.client(leader)
+        while left > 0 and await _put_window(client, min(WINDOW, left), value, keys):
+            left -= WINDOW
+
+
+async def _put_window(client: Client, count: int, value: bytes, keys: int) -> bool:
+    """Whether all puts succeeded, so that the node still leads."""
+    puts = [{"op": "put", "key": f"k{at % keys}", "value": value} for at in range(count)]
+    asks = [client.send_ask("$kv", put) for put in puts]
+    answers = [await client.kv_answer(id) for id in asks]
+    for answer in answers:
+        if not answer["ok"] and answer["code"] not in ("not_leader", "uncertain"):
+            raise ExpectationFailed("$kv to answer put with ok, not_leader or uncertain", repr(answer))
+    return all(answer["ok"] for answer in answers)

@@ -1,0 +1,1 @@
+"""The cases of the group `discovery`, whose ids start with D."""

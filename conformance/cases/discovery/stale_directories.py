@@ -1,0 +1,179 @@
+"""Cases for detecting a stale data directory, such as a restored backup (HELLO-10, HELLO-11, LEADER-10)."""
+
+from __future__ import annotations
+
+from conformance._protocol import BOOTS_MAX
+from conformance.case import Harm, Level, case
+from conformance.cases.common.stale_directories import (
+    SECONDS,
+    announced,
+    boots,
+    disconnect,
+    expect_stale,
+    reboot,
+    revision_so_far,
+)
+from conformance.cases.common.steps import follow_n2
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
+from conformance.wire.message import Boot, message
+
+
+async def after_boot(
+    env: CaseEnv, boot: bytes, revision: int, *earlier: tuple[bytes, int]
+) -> tuple[ScriptedCluster, Peer]:
+    """Starts n1. n2 says hello as `reboot` describes, and ends. Returns the cluster and n2."""
+    scripted = await env.scripted()
+    n2, _ = scripted.peers
+    reboot(n2, boot, revision, *earlier)
+    await scripted.meet()
+    await disconnect(n2)
+    return scripted, n2
+
+
+@case("D-51", "HELLO-11", harm=Harm.DURABILITY)
+async def older_copy_is_refused(env: CaseEnv) -> None:
+    """A member whose boot list reveals a stale data directory is rejected, however high its revision.
+
+    given: n2 sent a hello with boot x and revision 100, and has exited
+    when: n2 sends a hello with revision 900 and boot y, which began with revision 52 after x; then with a
+        boot that does not know x; then with a boot that began with revision 101 after x
+    expect: n1 closes the connection without a hello, twice; then it answers with a hello
+    why: a stale directory lacks the votes and entries that n2 acknowledged after the copy was made
+    """
+    x, y, w, z = boots(env, 4)
+    scripted, n2 = await after_boot(env, x, 100, (w, 7))
+    reboot(n2, y, 900, (x, 8))
+    n2.boots = [Boot(y, 52), Boot(x, 8)]
+    await expect_stale(scripted, n2)
+    reboot(n2, z, 900, (w, 7))
+    await expect_stale(scripted, n2)
+    right = env.rng.randbytes(16)
+    reboot(n2, right, 101, (x, 100), (w, 7))
+    await n2.dial(scripted.node.address, "n1")
+
+
+@case("D-52", "HELLO-11", harm=Harm.DURABILITY)
+async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
+    """Without a boot list, a new boot must have a higher revision than the node announced before.
+
+    given: n2 sent a hello with revision 100, later announced revision 120 in its peer list, and has exited
+    when: n2 sends a hello with a new boot and revision 120; with another boot and 121; with a third boot
+        and no revision
+    expect: n1 closes the connection without a hello; then it answers with a hello, twice
+    why: two processes on copies of one directory begin with the same revision
+    """
+    scripted = await env.scripted()
+    n2, _ = scripted.peers
+    first, second, third, fourth = boots(env, 4)
+    reboot(n2, first, 100)
+    await scripted.meet()
+    n2.raft.send(message("PEER_LIST.peers", "n2", peers=[], revision=120))
+    await n2.raft.ping()
+    await disconnect(n2)
+    reboot(n2, second, 120)
+    await expect_stale(scripted, n2)
+    for boot, revision in ((third, 121), (fourth, None)):
+        reboot(n2, boot, revision)
+        await n2.dial(scripted.node.address, "n1")
+        await disconnect(n2)
+
+
+@case("D-56", "HELLO-11", harm=Harm.LIVENESS)
+async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
+    """A member whose boot list has overflowed is accepted if its revision is higher.
+
+    given: n2 sent a hello with boot x and revision 100, and has exited
+    when: n2 sends a hello with boots_max later boots, so that x is no longer listed: with revision 100, and
+        then with revision 900
+    expect: n1 closes the connection without a hello; then it answers with a hello
+    why: otherwise a member that restarts often while others are away can never come back
+    """
+    scripted, n2 = await after_boot(env, env.rng.randbytes(16), 100)
+    for revision in (100, 900):
+        n2.boots = [Boot(boot, revision - at) for at, boot in enumerate(boots(env, BOOTS_MAX))]
+        n2.boot_id, n2.revision = n2.boots[0].boot_id, revision
+        if revision == 100:
+            await expect_stale(scripted, n2)
+    await n2.dial(scripted.node.address, "n1")
+
+
+@case("D-57", "HELLO-11", "HELLO-7", harm=Harm.DURABILITY)
+async def older_copy_is_refused_after_an_id_conflict(env: CaseEnv) -> None:
+    """A member with a stale data directory is rejected even while its previous connection is still open.
+
+    given: n1 has a connection of n2, which said revision 100, and has stopped answering
+    when: n2 sends a hello with another boot and revision 52
+    expect: n1 closes the new connection without a hello
+    why: running machines are often rolled back to a VM snapshot, and their old connections still look alive
+    """
+    scripted = await env.scripted()
+    n2, _ = scripted.peers
+    reboot(n2, env.rng.randbytes(16), 100)
+    await scripted.meet(back=True)
+    for connection in n2.connections:
+        connection.answers_pings = False
+    reboot(n2, env.rng.randbytes(16), 52)
+    await expect_stale(scripted, n2)
+
+
+@case("D-53", "HELLO-11", harm=Harm.DURABILITY)
+async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
+    """A node with a stale data directory is still rejected after restarts have raised its revision.
+
+    given: n2 announced revision 100 with boot x. With boot y, on a stale data directory, it was refused
+    when: n2 sends a hello with revision 900 and boot z, whose boot list has y but not x; then with a boot
+        on the right directory; then with revision 900 and boot z again
+    expect: n1 closes the connection without a hello, accepts the right one, and refuses the copy again
+    why: a supervisor restarts n2 every few seconds, and each start raises the revision
+    """
+    x, y, z = boots(env, 3)
+    scripted, n2 = await after_boot(env, x, 100)
+    reboot(n2, y, 52)
+    await expect_stale(scripted, n2)
+    later = [Boot(boot, 800 - at) for at, boot in enumerate(boots(env, BOOTS_MAX - 2))]
+    for is_first in (True, False):
+        reboot(n2, z, 900)
+        n2.boots = [Boot(z, 900), *later, Boot(y, 52)]
+        await expect_stale(scripted, n2)
+        if is_first:
+            reboot(n2, env.rng.randbytes(16), 101, (x, 100))
+            await n2.dial(scripted.node.address, "n1")
+            await disconnect(n2)
+
+
+@case("D-55", "HELLO-11", harm=Harm.LIVENESS)
+async def late_hello_does_not_block_later_boots(env: CaseEnv) -> None:
+    """A late hello of an earlier boot is refused, but later boots are accepted.
+
+    given: n2 sent a hello with boot x and revision 100, then with boot y and 110, and has exited
+    when: the hello of boot x arrives again; then n2 sends a hello with boot z and 120, after y and x
+    expect: n1 closes the connection without a hello; then it answers with a hello
+    why: a hello can arrive late, even after its process has exited
+    """
+    w, x, y, z = boots(env, 4)
+    scripted, n2 = await after_boot(env, x, 100, (w, 7))
+    reboot(n2, y, 110, (x, 100), (w, 7))
+    await n2.dial(scripted.node.address, "n1")
+    await disconnect(n2)
+    reboot(n2, x, 100, (w, 7))
+    await expect_stale(scripted, n2)
+    reboot(n2, z, 120, (y, 110), (x, 100), (w, 7))
+    await n2.dial(scripted.node.address, "n1")
+
+
+@case("D-54", "PEER-11", level=Level.STRICT, harm=Harm.DURABILITY, tags=("timing",))
+async def new_revision_is_announced(env: CaseEnv) -> None:
+    """A node announces a new revision soon after it has stored entries.
+
+    given: n1, a follower, has announced a revision
+    when: it stores entries
+    expect: a PEER_LIST with a higher revision
+    why: a copy made while the node ran can be detected only by what the node announced later
+    """
+    scripted, n2, _ = await follow_n2(env)
+    had = await revision_so_far(scripted)
+    await scripted.replicate(n2, (1, 1), entries(1, 1))
+    connections = [connection for peer in scripted.peers for connection in peer.connections]
+    await announced(connections, had, env.scaled(SECONDS))

@@ -1,0 +1,1 @@
+"""The cases of the group `election`, whose ids start with E."""

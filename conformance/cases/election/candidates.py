@@ -1,0 +1,303 @@
+"""Cases for candidates: when a node campaigns, what it asks for, and what makes it a leader (Raft §5.2)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from conformance.case import Harm, case
+from conformance.cases.common.leaders import cut_requests
+from conformance.cases.common.steps import (
+    connect_outsiders,
+    expect_no_victory,
+    expect_quorum,
+    expect_refusal,
+    follow_n2,
+    follow_with,
+    lead,
+    meet_n1,
+)
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import entries
+from conformance.outcome import ExpectationFailed
+from conformance.wire.message import Message, message
+
+
+@case("E-13", "ELECT-1", "ELECT-3", "PREVOTE-1", harm=Harm.LIVENESS)
+async def campaign_names_term_and_log(env: CaseEnv) -> None:
+    """A server without a leader requests votes for the next term, reporting its last log entry.
+
+    given: n1 is a member in term 2, and its log ends at (3, 2). It restarts with an election timeout of 200 ms
+    when: no leader contacts it
+    expect: PRE_VOTE_REQUEST in term 2, and VOTE_REQUEST in term 3 when that is granted. Both have the last
+        entry (3, 2), the member list and formation false
+    why: a candidate that misreports its last entry wins votes it should not get, or loses votes it needs
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(2, 2))
+    await scripted.restart_eager()
+    expected = {"last_log_index": 3, "last_log_term": 2, "formation": False, "members": scripted.members}
+    for peer in (n2, n3):
+        (await peer.requests.receive("PRE_VOTE_REQUEST")).expect(term=2, **expected)
+    for received in (await scripted.campaign()).values():
+        received.expect(term=3, **expected)
+
+
+async def _expect_no_leader(client: Client, wanted: str) -> None:
+    answer = await expect_refusal(client, "not_leader", {"op": "put", "key": "k", "value": 1})
+    if answer["leader"] is not None:
+        raise ExpectationFailed(f"not_leader with leader nil while n1 asks for {wanted} (KV-2)", repr(answer))
+
+
+@case("E-33", "PREVOTE-3", "TERM-1", harm=Harm.LIVENESS)
+async def denied_pre_vote_tells_the_term(env: CaseEnv) -> None:
+    """A server adopts a higher term from a denied pre-vote or vote.
+
+    given: n1, a member in term 1, restarts
+    when: n2 denies its pre-vote with term 8. Later n2 and n3 grant their pre-votes, and n2 denies its vote with
+        term 20
+    expect: PRE_VOTE_REQUEST in term 8, and after the second denial in term 20
+    why: otherwise it keeps campaigning in a stale term forever
+    """
+    scripted, n2, _ = await follow_n2(env)
+    await scripted.restart_eager()
+    n2.answer(await n2.requests.receive("PRE_VOTE_REQUEST"), term=8, vote_granted=False)
+    n2.grant(await n2.requests.receive("PRE_VOTE_REQUEST", term=8))
+    n2.answer((await scripted.campaign())["n2"], term=20, vote_granted=False)
+    await n2.requests.receive("PRE_VOTE_REQUEST", term=20)
+
+
+@case("E-15", "VOTE-6")
+async def majority_of_five_is_three(env: CaseEnv) -> None:
+    """In a cluster of five, a candidate needs two votes besides its own.
+
+    given: n1, one of five members, restarts and asks for votes
+    when: n2 grants its vote, and later n3 does
+    expect: no AppendEntries after the first vote; AppendEntries to all after the second
+    why: with one vote too few, two candidates can lead in one term
+    """
+    scripted = await env.scripted(5)
+    n2, n3, *others = scripted.peers
+    await scripted.follow(n2)
+    await scripted.restart_eager()
+    await expect_quorum(scripted, [n2], n3)
+    for peer in others:
+        await peer.requests.receive("APPEND_ENTRIES_REQ", term=scripted.term)
+
+
+@case("E-17", "TERM-3")
+async def votes_of_an_older_term_do_not_count(env: CaseEnv) -> None:
+    """A vote counts only in the term in which it was granted.
+
+    given: n1, a member, restarts. It got no votes in term 2 and asks in a later term
+    when: n2 and n3 send their votes for term 2
+    expect: no AppendEntries
+    why: these voters may have voted for another candidate in the later term
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    await scripted.restart_eager()
+    old = await scripted.campaign()
+    n2.requests.skip()
+    while (await scripted.campaign())["n2"]["term"] == old["n2"]["term"]:
+        pass
+
+    async def vote(_: object) -> None:
+        n2.grant(old["n2"])
+        n3.grant(old["n3"])
+
+    await expect_no_victory(scripted, [n2, n3], vote, "no leader with the votes of an older term")
+
+
+@case("E-18", "FORM-7", "VOTE-6")
+async def votes_of_other_nodes_do_not_count(env: CaseEnv) -> None:
+    """Votes from nodes that are not on the member list do not count.
+
+    given: n1 is a member with n2 and n3. It restarts and asks for votes
+    when: n8 and n9, which are connected but not on the list, send votes with its seq and term
+    expect: no AppendEntries
+    why: otherwise any node on the network could elect a leader
+    """
+    scripted, *peers = await follow_n2(env)
+    await scripted.restart_eager()
+    connections = await connect_outsiders(env, scripted)
+
+    async def vote(asked: Mapping[str, Received]) -> None:
+        for connection in connections:
+            connection.send(*(_grant(connection.peer, received) for received in asked.values()))
+        await asyncio.gather(*(connection.ping() for connection in connections))
+
+    await expect_no_victory(scripted, peers, vote, "no leader with the votes of n8 and n9")
+
+
+def _grant(name: str, asked: Received) -> Message:
+    fields = {"term": asked["term"], "request_term": asked["term"], "seq": asked["seq"], "vote_granted": True}
+    return message("VOTE_RESPONSE", name, **fields)
+
+
+@case("E-49", "PREVOTE-1", "ELECT-1", harm=Harm.LIVENESS, takes=3)
+async def late_pre_vote_disturbs_no_election(env: CaseEnv) -> None:
+    """A pre-vote does not count if it arrives after the server has voted for another candidate.
+
+    given: n1 has learned of term 5, and has asked for pre-votes there
+    when: n2 asks for its vote in term 5, and gets it. Then n3 grants the pre-vote
+    expect: n1 accepts the AppendEntries from n2, the leader of term 5
+    why: servers often campaign simultaneously, and each would depose the previous winner
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    await scripted.restart_eager(election_ms=1000)
+    n2.answer(await n2.requests.receive("PRE_VOTE_REQUEST", term=1), term=5, vote_granted=False)
+    async with env.in_time(env.scaled(1)):  # n1 ignores the pre-vote anyway after its next round has begun
+        asked = await n3.requests.receive("PRE_VOTE_REQUEST", term=5)
+        (await n2.ask(n2.request_vote(5, (1, 1), scripted.members))).expect(vote_granted=True)
+        n3.grant(asked)
+    await asked.connection.ping()
+    (await n2.ask(n2.append(5, (1, 1)))).expect(success=True, term=5)
+
+
+@case("E-20", "VOTE-7", "APPEND-1", "TERM-2")
+async def candidate_refuses_an_old_leader(env: CaseEnv) -> None:
+    """A candidate refuses the leader of an older term and stays a candidate.
+
+    given: n1 is a candidate in term 2
+    when: n2 sends AppendEntries for term 1; then n3 grants its vote
+    expect: n1 refuses n2 with term 2, and leads term 2
+    why: otherwise a deposed leader stays in office, or the election fails
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    await scripted.restart_eager(election_ms=1000)
+    asked = await scripted.campaign()
+    (await n2.ask(n2.append(1, (1, 1)))).expect(success=False, term=asked["n2"]["term"])
+    n3.grant(asked["n3"])
+    await n2.requests.receive("APPEND_ENTRIES_REQ", term=asked["n2"]["term"])
+
+
+@case("E-19", "TERM-1", "TERM-4", "PERSIST-1")
+async def higher_term_in_a_response_is_adopted(env: CaseEnv) -> None:
+    """A leader steps down when a response has a higher term, and remembers that term after `kill -9`.
+
+    given: n2 and n3 elected n1
+    when: n2 answers AppendEntries with term 40. n1 asks for pre-votes, is killed and restarts
+    expect: PRE_VOTE_REQUEST in term 40 before the restart, and in term 40 or higher after it
+    why: otherwise it keeps leading alongside a newer leader, or reuses a term
+    """
+    scripted, n2, _ = await lead(env)
+    n2.acks_heartbeats = False
+    received = await n2.requests.receive("APPEND_ENTRIES_REQ")
+    n2.answer(received, term=40, success=False, match_index=0)
+    await n2.requests.receive("PRE_VOTE_REQUEST", term=40)
+    await scripted.restart()
+    asked = await n2.requests.receive("PRE_VOTE_REQUEST")
+    if asked["term"] < 40:
+        raise asked.failure(
+            "PRE_VOTE_REQUEST in term 40 or above after the restart", f"term {asked['term']}", "term"
+        )
+
+
+@case("E-23", "LEADER-1", "LEADER-2", "FORM-6", harm=Harm.LIVENESS)
+async def new_leader_sends_entries_at_once(env: CaseEnv) -> None:
+    """A new leader sends AppendEntries with its first entry to all members.
+
+    given: n2 and n3 elected n1
+    when: both acknowledge what it sends
+    expect: APPEND_ENTRIES_REQ to both with entry 1, of kind members; then leader_commit 1
+    why: without it the others time out, and older entries are never committed
+    """
+    scripted, _, _ = await meet_n1(env, eager=True)
+    firsts = await scripted.elect()
+    for received in firsts.values():
+        received.expect(prev_log_index=0, prev_log_term=0, leader_commit=0)
+        if [entry.kind for entry in received["entries"]] != ["members"]:
+            raise received.failure("one entry, of kind members", repr(received["entries"]), "entries")
+    await scripted.commit(firsts)
+
+
+@case("E-28", "LEADER-4", "APPEND-10", "KV-2", harm=Harm.LIVENESS)
+async def leader_without_a_majority_steps_down(env: CaseEnv) -> None:
+    """A leader that loses its quorum steps down, then rejects clients and other leaders of that term.
+
+    given: n1 is the leader, and its first entry is committed
+    when: n2 and n3 stop answering. Later n2 sends AppendEntries as the leader of that term
+    expect: PRE_VOTE_REQUEST in the same term; $kv answers put with not_leader and leader nil; n2 is refused
+    why: otherwise clients wait on a leader that cannot commit while the others have elected a new one. The
+        new leader must have a later term
+    """
+    scripted, n2, _ = await lead(env)
+    for peer in scripted.peers:
+        peer.acks_heartbeats = False
+    await n2.requests.receive("PRE_VOTE_REQUEST", term=scripted.term)
+    await _expect_no_leader(await scripted.client(), "pre-votes")
+    (await n2.ask(n2.append(scripted.term, (1, scripted.term)))).expect(success=False)
+
+
+@case("E-48", "LEADER-4", "LEADER-5", harm=Harm.LIVENESS)
+async def refusals_are_answers(env: CaseEnv) -> None:
+    """A leader stays in office while its followers respond, even if they reject every request.
+
+    given: n1, with an election timeout of 400 ms, is elected
+    when: n2 and n3 refuse 20 AppendEntries each, without hints
+    expect: no PRE_VOTE_REQUEST between them
+    why: finding where two long logs diverge takes many requests, and a new leader would have to start over
+    """
+    scripted, peers = await follow_with(env)
+    await scripted.elect()
+
+    async def refuse(peer: Peer) -> None:
+        peer.acks_heartbeats = False
+        for _ in range(20):
+            received = await peer.requests.receive("APPEND_ENTRIES_REQ", "PRE_VOTE_REQUEST")
+            if received.kind == "PRE_VOTE_REQUEST":
+                raise received.failure("AppendEntries, because a majority answers (LEADER-4)", received.kind)
+            peer.answer(received, success=False, match_index=0)
+
+    await asyncio.gather(*map(refuse, peers))
+
+
+@case("E-45", "LEADER-4", harm=Harm.LIVENESS, capabilities=("introspect",), tags=("timing",), takes=3)
+async def new_connections_are_no_answers(env: CaseEnv) -> None:
+    """A leader steps down if its followers keep reconnecting but never respond.
+
+    given: n1, with an election timeout of a second, leads n2 and n3
+    when: they answer nothing more, and cut each connection that n1 dials
+    expect: n1 no longer leads within three seconds
+    why: the others may have a new leader, and n1's clients would wait in vain
+    """
+    scripted, *peers = await lead(env, election_ms=1000)
+    client = await scripted.client()
+    env.require(
+        str((await scripted.status())["role"]).lower() == "leader",
+        "n1 did not become leader before the connections were dropped",
+    )
+    for peer in peers:
+        peer.acks_heartbeats = False
+    end = env.trace.now() + env.scaled(3)
+    while str((status := await scripted.status())["role"]).lower() == "leader":
+        if env.trace.now() > end:
+            raise ExpectationFailed("n1 to step down after two election timeouts (LEADER-4)", repr(status))
+        for peer in peers:
+            cut_requests(peer)
+        await client.value("$sleep", 0.1)
+
+
+@case("E-24", "VOTE-6", "KV-2", "COMMIT-1", harm=Harm.LIVENESS)
+async def single_node_leads(env: CaseEnv) -> None:
+    """A single-node cluster elects itself and commits alone.
+
+    given: n1 has an expected size of 1
+    when: a client puts a value and gets it
+    expect: both answers are ok, and get returns the value
+    why: a single node is its own majority
+    """
+    scripted = await env.scripted(1, eager=True)
+    client = await scripted.client()
+    try:
+        async with asyncio.timeout(env.timeout):
+            while not (answer := await client.kv("put", "k", value="v"))["ok"]:
+                if answer.get("code") != "not_leader":
+                    raise ExpectationFailed("$kv put to answer ok, or not_leader until n1 leads", repr(answer))
+    except TimeoutError:
+        raise ExpectationFailed(f"n1 to lead within {env.timeout:.1f} s", "$kv answers not_leader") from None
+    got = await client.kv("get", "k")
+    if got.get("value") != "v":
+        raise ExpectationFailed("$kv get to return 'v'", repr(got))

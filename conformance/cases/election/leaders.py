@@ -1,0 +1,66 @@
+"""Cases for a leader that loses contact with a majority (ELECT-4)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from conformance.case import Harm, case
+from conformance.cases.common.steps import heartbeats
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.disk import has_mapped
+from conformance.harness.node.prerequisites import faketime
+from conformance.harness.peer.scripted_cluster import ScriptedCluster
+from conformance.outcome import Unsupported
+
+
+async def _with_wall_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluster, Path]:
+    """Starts n1. Returns the cluster, and a file with the seconds that are added to the wall clock of n1."""
+    clock = env.folder / "clock"
+    clock.write_text("+0\n", encoding="ascii")
+    environment = {"LD_PRELOAD": faketime(), "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
+    scripted = await env.scripted(eager=eager, environment=environment | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"})
+    if not has_mapped(scripted.node, "faketime"):
+        raise Unsupported("the node does not load libfaketime, so the suite cannot set its wall clock")
+    return scripted, clock
+
+
+@case("E-26", "ELECT-4", harm=Harm.LIVENESS, tools=("faketime",))
+async def wall_clock_has_no_effect(env: CaseEnv) -> None:
+    """Wall clock jumps do not delay or trigger elections, or interrupt heartbeats.
+
+    given: n1 has asked for pre-votes and has no answer. The suite controls its wall clock
+    when: the clock is set an hour back. When n1 leads, it is set two hours forward, then two hours back
+    expect: n1 asks again. As a leader it sends heartbeats in one term, and asks for no votes
+    why: operators and NTP adjust clocks on running clusters
+    """
+    scripted, clock = await _with_wall_clock(env, eager=True)
+    n2, _ = scripted.peers
+    await scripted.meet(back=True)
+    await n2.requests.receive("PRE_VOTE_REQUEST")
+    await n2.raft.ping()
+    clock.write_text("-3600\n", encoding="ascii")
+    n2.requests.skip()
+    n2.grant(await n2.requests.receive("PRE_VOTE_REQUEST"))
+    await scripted.commit(await scripted.elect())
+    for offset in ("+3600", "-3600"):
+        clock.write_text(f"{offset}\n", encoding="ascii")
+        for received in await heartbeats(scripted, n2, 8):
+            received.expect(term=scripted.term)
+    n2.requests.expect_none("PRE_VOTE_REQUEST")
+    n2.requests.expect_none("VOTE_REQUEST")
+
+
+@case("E-52", "ELECT-4", "PREVOTE-2", harm=Harm.LIVENESS, capabilities=("prevote",), tools=("faketime",))
+async def wall_clock_makes_no_leader_silent(env: CaseEnv) -> None:
+    """A follower does not use the wall clock to measure how long its leader has been silent.
+
+    given: n1 has just heard from its leader n2, and the suite controls its wall clock
+    when: the clock is set a day forward, and n3 asks for a pre-vote
+    expect: PRE_VOTE_RESPONSE, vote_granted false
+    why: n3 would depose a healthy leader
+    """
+    scripted, clock = await _with_wall_clock(env, eager=False)
+    n2, n3 = scripted.peers
+    await scripted.follow(n2)
+    clock.write_text("+86400\n", encoding="ascii")
+    (await n3.ask(n3.request_vote(1, (1, 1), scripted.members, pre=True))).expect(vote_granted=False)

@@ -1,0 +1,88 @@
+"""Cases for elections on a node whose disk is slow."""
+
+from __future__ import annotations
+
+from conformance.case import Harm, Layer, Level, case
+from conformance.cases.common.slow_disks import DELAY, STRACE, Stopwatch
+from conformance.cases.common.steps import follow_n2, follow_with
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.disk import slow
+from conformance.harness.peer.scripted_cluster import entries
+
+
+@case(
+    "E-39",
+    "ELECT-5",
+    layer=Layer.DISK,
+    level=Level.STRICT,
+    harm=Harm.LIVENESS,
+    tools=STRACE,
+    tags=("timing",),
+)
+async def election_timeout_starts_at_the_request(env: CaseEnv) -> None:
+    """A candidate waits a full election timeout after sending its requests, however slow its disk is.
+
+    given: n1, a member, has asked for pre-votes. Each of its syncs takes longer than an election timeout
+    when: n2 and n3 grant the pre-votes, and do not answer the VOTE_REQUEST
+    expect: no new round before the VOTE_REQUEST, and none for an election timeout after it
+    why: if all disks are slow, each candidate would give up before the others get its request
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    election_ms = 400
+    await scripted.restart_eager(election_ms=election_ms)
+    asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
+    election = election_ms * scripted.scale / 1000
+    async with slow(scripted.node, 3 * election):
+        for peer, received in zip((n2, n3), asked, strict=True):
+            peer.grant(received)
+        first = await n2.requests.receive(
+            "PRE_VOTE_REQUEST", "VOTE_REQUEST", seconds=4 * election + env.timeout
+        )
+        if first.kind != "VOTE_REQUEST":
+            raise first.failure("VOTE_REQUEST when the vote is durable", "another round of pre-votes before it")
+        since = env.trace.now()
+        again = await n2.requests.receive(
+            "PRE_VOTE_REQUEST", "VOTE_REQUEST", seconds=3 * election + env.timeout
+        )
+        if (waited := env.trace.now() - since) < 0.8 * election:
+            raise again.failure(f"no new round for {election:.1f} s", f"a new round after {waited:.2f} s")
+
+
+@case("E-14", "VOTE-4", "TERM-4", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
+    """A candidate asks for votes only when its own vote and term are durable.
+
+    given: n1, a member, restarts and has asked for pre-votes. It takes an extra second per sync
+    when: n2 and n3 grant the pre-votes
+    expect: VOTE_REQUEST, after the sync
+    why: if n1 is killed in that second, it may vote for another candidate in the same term (nebula issue 3415)
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    await scripted.restart_eager(election_ms=4000)
+    asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        for peer, received in zip((n2, n3), asked, strict=True):
+            peer.grant(received)
+        received = await n2.requests.receive("VOTE_REQUEST")
+        watch.expect_waited("VOTE_REQUEST", received, "term")
+
+
+@case("E-46", "ELECT-1", "PERSIST-1", layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
+async def entries_after_a_vote_stop_no_election(env: CaseEnv) -> None:
+    """A server campaigns when its leader goes silent, even if entries arrived while it was syncing its vote.
+
+    given: n1, with an election timeout of 400 ms, follows n2, and takes an extra second per sync
+    when: n3 gets its vote in term 2, and sends an entry of term 2 before the vote is durable. Then the disk is
+        fast again, and all are silent
+    expect: PRE_VOTE_REQUEST in term 2
+    why: if a later write masks the completion of an earlier one, n1 waits for its disk forever
+    """
+    scripted, (_, n3) = await follow_with(env)
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        n3.request(n3.request_vote(2, (1, 1), scripted.members))
+        await n3.raft.ping()
+        scripted.term = 2
+        await scripted.replicate(n3, (1, 1), entries(2))
+    n3.requests.skip()  # it may have campaigned between the two writes
+    await n3.requests.receive("PRE_VOTE_REQUEST", term=2)

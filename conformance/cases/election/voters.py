@@ -1,0 +1,213 @@
+"""Cases for voters: which candidate gets a vote, and how long the vote is binding (Raft §5.2, §5.4.1)."""
+
+from __future__ import annotations
+
+from conformance.case import Harm, case
+from conformance.cases.common.steps import follow_n2, follow_with
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.scripted_cluster import LEADER_MS, entries
+
+
+@case("E-01", "VOTE-2", "VOTE-3", "TERM-1", harm=Harm.LIVENESS)
+async def first_candidate_is_granted(env: CaseEnv) -> None:
+    """A voter grants its vote to the first candidate of a new term whose log is up to date.
+
+    given: n1 is a follower in term 1, and its log ends at (1, 1)
+    when: n3 asks for its vote in term 2 with the last entry (1, 1)
+    expect: VOTE_RESPONSE, term 2, vote_granted true
+    why: denying an eligible candidate leaves the cluster without a leader
+    """
+    scripted, _, n3 = await follow_n2(env)
+    (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=True)
+
+
+@case("E-02", "VOTE-2")
+async def second_candidate_of_a_term_is_denied(env: CaseEnv) -> None:
+    """A voter grants only one vote in a term.
+
+    given: n1 voted for n2 in term 2
+    when: n3 asks for its vote in term 2
+    expect: VOTE_RESPONSE, term 2, vote_granted false
+    why: two votes in one term can elect two leaders
+    hint: keep voted_for until the term increases
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    (await n2.ask(n2.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
+    (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=False)
+
+
+@case("E-04", "VOTE-1", "TERM-2")
+async def lower_term_is_denied(env: CaseEnv) -> None:
+    """A voter grants no vote in an older term.
+
+    given: n1 is in term 5 and restarts. It knows no leader and has not voted
+    when: n3 asks for its vote in term 4. Then it gets the vote in term 6, and the old request comes again
+    expect: vote_granted false both times, with the current term
+    why: a leader could be elected for an old term alongside the current leader
+    """
+    scripted, _, n3 = await follow_n2(env, term=5)
+    await scripted.restart()
+    (await n3.ask(n3.request_vote(4, (9, 4), scripted.members))).expect(term=5, vote_granted=False)
+    (await n3.ask(n3.request_vote(6, (9, 4), scripted.members))).expect(term=6, vote_granted=True)
+    (await n3.ask(n3.request_vote(4, (9, 4), scripted.members))).expect(term=6, vote_granted=False)
+
+
+@case("E-05", "TERM-1", "VOTE-3", harm=Harm.LIVENESS)
+async def denied_candidate_leaves_the_vote_free(env: CaseEnv) -> None:
+    """A denied candidate raises the voter's term, but does not use up its vote.
+
+    given: n1, a follower, has a log that ends at (2, 2)
+    when: n3 asks for a vote in term 9 with the last entry (1, 1); then n2 asks in term 9 with (2, 2)
+    expect: n3 is denied and n2 is granted, both in term 9
+    why: otherwise the only candidate that can win loses this term, and possibly the next ones
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(2))
+    (await n3.ask(n3.request_vote(9, (1, 1), scripted.members))).expect(term=9, vote_granted=False)
+    (await n2.ask(n2.request_vote(9, (2, 2), scripted.members))).expect(term=9, vote_granted=True)
+
+
+@case("E-06", "VOTE-3")
+async def older_last_term_is_denied(env: CaseEnv) -> None:
+    """A voter denies a candidate whose last term is older, however long its log is.
+
+    given: n1, a follower, has a log that ends at (2, 2)
+    when: n3 asks for its vote in term 3 with the last entry (9, 1)
+    expect: VOTE_RESPONSE, term 3, vote_granted false
+    why: n3 could win without the committed entries, and overwrite them
+    hint: compare the last terms first, and the last indexes only if the terms are equal
+    """
+    scripted, _, n3 = await follow_n2(env, entries(2))
+    (await n3.ask(n3.request_vote(3, (9, 1), scripted.members))).expect(term=3, vote_granted=False)
+
+
+@case("E-36", "VOTE-5")
+async def follower_votes_for_no_other_in_the_term(env: CaseEnv) -> None:
+    """A follower denies all other candidates in its leader's term, even if it has not voted in that term.
+
+    given: n1 learned of term 5 from AppendEntries from n2, and has not voted in it
+    when: n3 asks for its vote in term 5 with a longer log; and again when n2 was silent for an election timeout
+    expect: VOTE_RESPONSE, term 5, vote_granted false, twice
+    why: its vote could elect a second leader of term 5
+    """
+    scripted, (n2, n3) = await follow_with(env)
+    client = await scripted.client()
+    (await n2.ask(n2.append(5, (1, 1)))).expect(success=True)
+    for _ in range(2):
+        (await n3.ask(n3.request_vote(5, (9, 5), scripted.members))).expect(term=5, vote_granted=False)
+        await client.value("$sleep", env.scaled(1.1 * LEADER_MS / 1000))
+
+
+@case("E-43", "FORM-1", "VOTE-2")
+async def vote_is_for_one_store(env: CaseEnv) -> None:
+    """A voter denies a second vote in the same term to a candidate whose storage id has changed.
+
+    given: n1 voted for n3 in term 2. Then n3 lost its disk, and came back with a different storage id
+    when: n3 asks for its vote in term 2
+    expect: VOTE_RESPONSE, term 2, vote_granted false
+    why: n3 does not know that it has led term 2 already. It would lead it again, with another log
+    hint: compare pairs of node id and storage id, not node ids
+    """
+    scripted, _, n3 = await follow_n2(env)
+    request = n3.request_vote(2, (1, 1), scripted.members)
+    (await n3.ask(request)).expect(term=2, vote_granted=True)
+    n3.store_id = env.rng.randbytes(16)
+    await n3.restart()
+    await scripted.join(n3)
+    (await n3.ask(request)).expect(term=2, vote_granted=False)
+
+
+@case("E-38", "FORM-7")
+async def other_nodes_do_not_raise_the_term(env: CaseEnv) -> None:
+    """A vote request from a node that is not on the member list is dropped, and its term is ignored.
+
+    given: n1 is a member with n2 and n3, in term 1
+    when: n9, which is not on the list, asks for its vote in term 50; then n3 asks in term 2
+    expect: no vote for n9; n3 gets the vote in term 2
+    why: otherwise any node could depose every leader
+    hint: first check the sender's node id and storage id from its hello
+    """
+    scripted, _, n3 = await follow_n2(env)
+    n9 = env.peer("n9")
+    await scripted.meet(n9)
+    n9.request(n9.request_vote(50, (9, 49), scripted.members))
+    await n9.raft.ping()
+    (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=True)
+    n9.raft.inbox.expect_none("VOTE_RESPONSE", vote_granted=True)
+
+
+@case("E-29", "PREVOTE-1")
+async def pre_vote_changes_nothing(env: CaseEnv) -> None:
+    """A granted pre-vote changes neither the term nor the vote.
+
+    given: n1, a member in term 1, restarts and has heard from no leader since
+    when: n3 asks for a pre-vote in term 7 and gets it; then n2 asks for a vote in term 2
+    expect: n2 gets the vote in term 2
+    why: pre-votes exist so that a node that cannot win does not raise the term of the others
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    await scripted.restart()
+    (await n3.ask(n3.request_vote(7, (1, 1), scripted.members, pre=True))).expect(vote_granted=True)
+    (await n2.ask(n2.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=True)
+
+
+@case("E-30", "PREVOTE-2", harm=Harm.LIVENESS)
+async def pre_vote_is_denied_while_there_is_a_leader(env: CaseEnv) -> None:
+    """A voter that has just heard from the leader grants no pre-vote.
+
+    given: n1 has an election timeout of 30 s and has just heard from its leader n2
+    when: n3 asks for a pre-vote, and its log is up to date. Then it asks for a vote in term 2, and for another
+        pre-vote there
+    expect: the first pre-vote is denied. The vote and the second pre-vote are granted, because n1 hears no
+        leader of term 2
+    why: a node that lost its own link would depose a leader that all others still hear
+    """
+    scripted, _, n3 = await follow_n2(env, entries(1))
+    for term, pre, granted in ((1, True, False), (2, False, True), (2, True, True)):
+        request = n3.request_vote(term, (2, 1), scripted.members, pre=pre)
+        (await n3.ask(request)).expect(vote_granted=granted)
+
+
+@case("E-53", "PREVOTE-2", harm=Harm.LIVENESS)
+async def pre_vote_is_denied_after_a_connection_reset(env: CaseEnv) -> None:
+    """A voter still denies pre-votes if its leader drops all connections but accepts a new one.
+
+    given: n1 has an election timeout of 30 s and has just heard from its leader n2
+    when: n2 closes its connections and answers n1's redial. Then n3 asks for a pre-vote
+    expect: PRE_VOTE_RESPONSE, vote_granted false
+    why: a firewall that resets connections would otherwise depose a healthy leader
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(1))
+    await n2.dialled()
+    await n2.drop_connections()
+    await n2.dialled()
+    (await n3.ask(n3.request_vote(1, (2, 1), scripted.members, pre=True))).expect(vote_granted=False)
+
+
+@case("E-44", "PREVOTE-2", harm=Harm.LIVENESS, tags=("timing",))
+async def pre_vote_is_granted_after_an_election_timeout(env: CaseEnv) -> None:
+    """A voter grants pre-votes once the leader has been silent for the minimum election timeout.
+
+    given: n1, with an election timeout of 400 ms, has just answered its leader n2
+    when: 440 ms later, n3 asks for a pre-vote, and its log is up to date
+    expect: PRE_VOTE_RESPONSE, vote_granted true
+    why: n3 may campaign this early. If voters wait longer, failover takes twice as long
+    """
+    scripted, (n2, n3) = await follow_with(env)
+    client = await scripted.client()
+    (await n2.ask(n2.append(1, (1, 1)))).expect(success=True)
+    await client.value("$sleep", env.scaled(1.1 * LEADER_MS / 1000))
+    (await n3.ask(n3.request_vote(1, (1, 1), scripted.members, pre=True))).expect(vote_granted=True)
+
+
+@case("E-37", "PREVOTE-2", "PREVOTE-3")
+async def pre_vote_of_a_lower_term_is_denied(env: CaseEnv) -> None:
+    """A voter denies a pre-vote in a lower term, and its response has the voter's term.
+
+    given: n1, a member in term 5, restarts
+    when: n3 asks for a pre-vote in term 3
+    expect: PRE_VOTE_RESPONSE, term 5, vote_granted false
+    why: n3 must learn of term 5 before it can ask for votes that count
+    """
+    scripted, _, n3 = await follow_n2(env, term=5)
+    await scripted.restart()
+    (await n3.ask(n3.request_vote(3, (9, 3), scripted.members, pre=True))).expect(term=5, vote_granted=False)

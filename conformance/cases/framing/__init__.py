@@ -1,0 +1,1 @@
+"""The cases of the group `framing`, whose ids start with F."""

@@ -1,0 +1,1 @@
+"""The cases of the group `launch`, whose ids start with L."""

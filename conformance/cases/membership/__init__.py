@@ -1,0 +1,1 @@
+"""The cases of the group `membership`, whose ids start with J."""

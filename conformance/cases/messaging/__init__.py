@@ -1,0 +1,1 @@
+"""The cases of the group `messaging`, whose ids start with M."""

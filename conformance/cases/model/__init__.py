@@ -1,0 +1,1 @@
+"""The cases of the group `model`, whose ids start with Z."""

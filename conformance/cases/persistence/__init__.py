@@ -1,0 +1,1 @@
+"""The cases of the group `persistence`, whose ids start with P."""

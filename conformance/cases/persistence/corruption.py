@@ -1,0 +1,347 @@
+"""Cases for corrupt, full and mismatched data directories (PERSIST-5).
+
+A node must refuse to start rather than lose data silently.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+from conformance.case import Harm, Layer, case
+from conformance.cases.common.snapshots import chunk
+from conformance.cases.common.steps import INSPECTION, expect_exit, follow_n2
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.disk import SECTOR, SmallDisk, files, flip_in, has_io_uring, torn
+from conformance.harness.node.power_cut import complete, power_cuts, restore, tracing
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
+from conformance.outcome import ExpectationFailed, Skip, Unsupported
+from conformance.trace.record import Marked
+from conformance.wire.message import Entry
+from conformance.wire.value import pack
+
+CONFIG_STATUS = 78
+
+
+async def refuses_to_start(scripted: ScriptedCluster, name: str) -> bool:
+    """Whether the node refuses to start. Raises `ExpectationFailed` if it ends without status 78 or without a
+    line that contains `name`."""
+    try:
+        await scripted.node.start()
+    except ExpectationFailed as failure:
+        if f"exit status {CONFIG_STATUS}" not in failure.got:
+            raise ExpectationFailed(
+                f"exit status {CONFIG_STATUS} of a node that cannot use its data directory", failure.got
+            ) from None
+        if not any(name in line for line in scripted.node.last_words()):
+            raise ExpectationFailed(f"a line on standard error that names {name}", failure.got) from None
+        return True
+    return False
+
+
+async def keeps_promises(scripted: ScriptedCluster, promised: bytes) -> None:
+    """Checks what the node did in `promise`: it voted for n2 in term 3, and has entries up to 4.
+
+    With another store id it is another server without promises (FORM-1).
+    """
+    n2, n3 = scripted.peers
+    for peer in (n2, n3):
+        await peer.restart()
+    await scripted.meet()
+    if scripted.node.store_id != promised:
+        return
+    (await n3.ask(n3.request_vote(3, (9, 2), scripted.members))).expect(vote_granted=False)
+    (await n2.ask(n2.append(3, (4, 1)))).expect(success=True, match_index=4)
+
+
+async def promise(scripted: ScriptedCluster) -> bytes:
+    """n1 acknowledges entries up to 4, votes for n2 in term 3, and is killed. Returns its store id."""
+    n2, _ = scripted.peers
+    await scripted.follow(n2, entries(1, 1, 1))
+    (await n2.ask(n2.request_vote(3, (4, 1), scripted.members))).expect(vote_granted=True)
+    await scripted.node.kill()
+    return scripted.server.store_id
+
+
+@case("P-10", "PERSIST-7", "PERSIST-1", "VOTE-4", "APPEND-7", "SNAP-4", "SNAP-9", layer=Layer.DISK,
+      harm=Harm.DURABILITY, capabilities=INSPECTION, tools=("strace",), seconds=240)  # fmt: skip
+async def promises_survive_a_power_cut(env: CaseEnv) -> None:
+    """After a power failure at any point, a server restarts with everything it had acknowledged.
+
+    given: a trace of every system call by which n1 modifies its data directory, from its first start.
+        Neither the directory nor its parent existed before. n1 votes, stores entries, replaces some, stores
+        18 MB more, compacts its log and installs a snapshot
+    when: n1 starts on each distinct state that a power failure could leave: the synced data, with or
+        without later changes to directory entries
+    expect: it starts, and still has the vote, entries and snapshots that it had confirmed at that moment
+    why: power can fail at the worst possible moment, and on many machines simultaneously
+    hint: sync a file before you rename it, and the directory after that; remove old files last
+    """
+    log = env.folder / "calls.txt"
+    scripted = await env.scripted(launch=env.launch(data="new/data"), under=tracing(log))
+    made: list[tuple[int, Checks]] = [(0, ())]
+    storing = await _make_promises(scripted, log, made)
+    pid, has_ring = scripted.node.process.pid, has_io_uring(scripted.node)
+    await scripted.node.kill()
+    await complete(log, pid)
+    scripted.node.under = ()
+    folder = Path(scripted.node.launch.data_dir).parent
+    cuts = power_cuts(log, folder)
+    if has_ring and not any(cut.until in storing for cut in cuts):
+        raise Unsupported("the node uses io_uring, and strace does not show how it stores entries")
+    for cut in cuts:
+        shutil.rmtree(folder)
+        restore(cut.remains, folder)
+        env.trace.append(Marked(env.trace.now(), "n1", "tampered", f"a power cut after {cut.call}"))
+        checks = next(checks for since, checks in reversed(made) if since <= cut.until)
+        try:
+            await (scripted.rejoin(*scripted.peers) if checks else scripted.node.start())
+            for check in checks:
+                await check()
+        except ExpectationFailed as failure:
+            expected = f"{failure.expected}, although the power failed after {cut.call}"
+            raise ExpectationFailed(
+                expected, failure.got, frame=failure.frame, seconds=failure.seconds
+            ) from None
+        await scripted.node.kill()
+
+
+type Checks = tuple[Callable[[], Awaitable[object]], ...]
+
+
+async def _make_promises(scripted: ScriptedCluster, log: Path, made: list[tuple[int, Checks]]) -> range:
+    """Makes the node confirm votes, entries and snapshots. After each answer, and before each request that may
+    void an earlier one, `made` gets the size of the trace and the checks of what is confirmed then.
+
+    Returns a part of the trace in which the node had only entries to store.
+    """
+    n2, n3 = scripted.peers
+
+    def promised(*checks: Callable[[], Awaitable[object]]) -> None:
+        made.append((log.stat().st_size, checks))
+
+    async def same_vote() -> None:
+        (await n3.ask(n3.request_vote(2, (9, 1), scripted.members))).expect(vote_granted=False)
+
+    def has(index: int, term: int) -> Callable[[], Awaitable[object]]:
+        return lambda: _expect_entry(n2, index, term)
+
+    await scripted.follow(n2)
+    promised(has(1, 1))
+    (await n2.ask(n2.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
+    promised(same_vote, has(1, 1))
+    scripted.term = 2
+    await scripted.replicate(n2, (1, 1), entries(2, 2, 2))
+    promised(same_vote, has(4, 2))
+    storing = range(made[-2][0], made[-1][0])
+    scripted.term = 3
+    promised(has(2, 2))  # the next request may remove entries 3 and 4
+    await scripted.replicate(n2, (2, 2), entries(3, first=3))
+    promised(has(3, 3))
+    client = await scripted.client()
+    value = b"x" * (6 << 20)
+    for last in range(4, 7):
+        await scripted.replicate(n2, (last - 1, 3), [Entry(3, "command", command("put", "k", value=value))])
+        promised(has(last, 3))
+        if last != 5:  # compacts the log before and after the large entries
+            (await n2.ask(n2.append(3, (last, 3), commit=last))).expect(success=True)
+            await scripted.applied(last)
+            await client.raft("snapshot")
+            promised(has(last, 3))
+    (await n2.ask(chunk(scripted, n2, (9, 3)))).expect(installed=True)
+    promised(has(9, 3))
+    return storing
+
+
+async def _expect_entry(leader: Peer, index: int, term: int) -> None:
+    (await leader.ask(leader.append(9, (index, term)))).expect(success=True)
+
+
+@case("P-12", "PERSIST-4", "PERSIST-5", layer=Layer.DISK, harm=Harm.DURABILITY, tools=("tmpfs",))
+async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
+    """A node with a full disk acknowledges only what it can store, and loses nothing it acknowledged.
+
+    given: n1 has a disk of 4 MiB
+    when: n2 sends entries of 300,000 bytes until n1 accepts no more. If n1 waits for space (PERSIST-8), it
+        is killed. Then the disk is enlarged and n1 restarts
+    expect: exit status 74 if n1 exits on its own; every acknowledged entry is there after the restart
+    why: acknowledging an entry that is not on disk can lose committed data
+    """
+    launch = env.launch()
+    disk = await SmallDisk.make(Path(launch.data_dir), "4m")
+    env.closing.push_async_callback(disk.close)
+    scripted = await env.scripted(launch=launch, under=disk.under)
+    n2, n3 = scripted.peers
+    await scripted.follow(n2)
+    last, entry = 1, Entry(1, "command", pack({"op": "put", "key": "k", "value": bytes(300_000)}))
+    try:
+        for index in range(2, 40):
+            await scripted.replicate(n2, (index - 1, 1), [entry])
+            last = index
+    except ExpectationFailed:
+        try:
+            status = await scripted.node.exited(env.timeout / 10)
+        except ExpectationFailed:
+            await scripted.node.kill()  # with more space, it could still store what it has acknowledged
+        else:
+            expect_exit(status, 74, "on a full disk")
+    else:
+        raise ExpectationFailed(
+            "no more acknowledgments when 4 MiB are full", f"{last} entries of 300,000 bytes"
+        )
+    env.require(last > 1, "n1 has acknowledged no large entry before it stopped")
+    await disk.resize("64m")
+    await scripted.rejoin(n2, n3)
+    (await n2.ask(n2.append(1, (last, 1)))).expect(success=True, match_index=last)
+
+
+@case("P-14", "PERSIST-5", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=120)
+async def torn_write_is_recovered_or_refused(env: CaseEnv) -> None:
+    """After a torn last write, a server has a prefix of its log, or refuses to start.
+
+    given: n1 was killed with entries up to 5, the last one 1,500 bytes long. Part of that write is undone:
+        the last 1, 7 or 60 changed bytes, the last sector, or all of it
+    when: n1 restarts
+    expect: entries 1 to 4, with or without 5, and nothing else; or status 78 and the name of the file
+    why: a torn write must not stop a server permanently, and must not leave a gap (etcd issues 5230, 11488)
+    """
+    value = env.rng.randbytes(1_500)
+    large = Entry(1, "command", pack({"op": "put", "key": "k", "value": value}))
+    for undone in (1, 7, 60, SECTOR, 0):
+        scripted = await env.scripted(launch=env.launch(data=f"torn{undone}"))
+        n2, n3 = scripted.peers
+        await scripted.follow(n2, entries(1, 1, 1))
+        folder = scripted.node.launch.data_dir
+        before = {(path, path.stat().st_ino): path.read_bytes() for path in files(folder)}
+        await scripted.replicate(n2, (4, 1), [large])
+        await scripted.node.kill()
+        name = ""
+        for path in files(folder):
+            old, new = before.get((path, path.stat().st_ino)), path.read_bytes()
+            if old is not None and old != new:  # a renamed file is complete or missing, never torn
+                name = name or path.name
+                path.write_bytes(torn(old, new, undone))
+                what = f"{path.name}: {undone or 'all'} of the last changed bytes undone"
+                env.trace.append(Marked(env.trace.now(), "n1", "tampered", what))
+        if not name:
+            raise Skip("no file of the data directory changed with an entry")
+        if not await refuses_to_start(scripted, name):
+            for peer in (n2, n3):
+                await peer.restart()
+            await scripted.meet()
+            had = [(await n2.ask(n2.append(2, (index, 1))))["success"] for index in range(1, 6)]
+            if had != sorted(had, reverse=True) or not all(had[:4]):
+                raise ExpectationFailed("entries 1 to 4, with or without 5", f"{had}")
+        await scripted.node.end()
+        await scripted.close()
+
+
+@case("P-15", "PERSIST-5", layer=Layer.DISK, harm=Harm.DURABILITY)
+async def flipped_bit_is_found(env: CaseEnv) -> None:
+    """A server refuses to start if a bit is flipped in the middle of its log, and names the file.
+
+    given: n1 was killed with entries up to 6. One bit of the command at index 3 is flipped
+    when: n1 restarts
+    expect: status 78 and a line that names the file
+    why: it would apply a command that no client sent, or skip a committed one
+    hint: checksum each record, and include that checksum in the next record as well
+    """
+    mark = env.rng.randbytes(24).hex().encode()
+    marked = Entry(1, "command", pack({"op": "put", "key": "k", "value": mark.decode()}))
+    scripted, _, _ = await follow_n2(env, [*entries(1), marked, *entries(1, 1, 1, first=4)])
+    await scripted.node.kill()
+    path = flip_in(scripted.node.launch.data_dir, mark)
+    if not await refuses_to_start(scripted, path.name):
+        raise ExpectationFailed("n1 to refuse to start with a damaged log", "READY")
+
+
+@case("P-16", "PERSIST-5", "PERSIST-1", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=180)
+async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
+    """If a file is emptied, overwritten or deleted, a server refuses to start or keeps its vote and log.
+
+    given: n1 was killed. It had acknowledged entries up to 4 and voted for n2 in term 3
+    when: each file of its directory in turn is emptied, overwritten or removed, and n1 starts
+    expect: status 78; or n1 still has the vote and the entries; or it is another server with a new storage
+        id
+    why: a server that loses data but keeps its storage id can vote twice and lose acknowledged entries
+    """
+    scripted = await env.scripted()
+    promised = await promise(scripted)
+    folder = Path(scripted.node.launch.data_dir)
+    kept = folder.with_name("kept")
+    shutil.copytree(folder, kept)
+    damages: list[tuple[str, Callable[[Path], object]]] = [
+        ("emptied", lambda path: path.write_bytes(b"")),
+        ("garbage", lambda path: path.write_bytes(b"\xa7" * max(64, path.stat().st_size))),
+        ("removed", lambda path: path.unlink()),
+    ]
+    env.require([*files(kept)], "the data directory has no file to damage")
+    for name in [path.relative_to(kept) for path in files(kept)]:
+        for what, damage in damages:
+            shutil.rmtree(folder)
+            shutil.copytree(kept, folder)
+            damage(folder / name)
+            env.note(f"{name} {what}")
+            if not await refuses_to_start(scripted, ""):
+                try:
+                    await keeps_promises(scripted, promised)
+                except ExpectationFailed as failure:
+                    raise ExpectationFailed(
+                        f"status 78, or the vote and entries intact, with {name} {what}",
+                        failure.got,
+                        frame=failure.frame,
+                        seconds=failure.seconds,
+                    ) from None
+                await scripted.node.kill()
+
+
+@case("P-19", "PERSIST-5", "LAUNCH-6", layer=Layer.DISK, harm=Harm.DURABILITY)
+async def directory_of_another_node_is_refused(env: CaseEnv) -> None:
+    """A node refuses a data directory that is in use or belongs to another node id.
+
+    given: n1 runs on its data directory
+    when: a second process starts on that directory. n1 is killed, and a node n7 starts on it. Then n1
+        restarts
+    expect: status 78 and a line with the directory's name, twice; then n1 starts
+    why: two processes would write one log, or one server would vote under two names
+    """
+    scripted = await env.scripted()
+    folder = scripted.node.launch.data_dir
+    for node_id in ("n1", "n7"):
+        other = env.node(replace(scripted.node.launch, node_id=node_id))
+        other.folder = env.folder / "nodes" / f"second-{node_id}"
+        try:
+            await other.start()
+        except ExpectationFailed as failure:
+            if f"exit status {CONFIG_STATUS}" not in failure.got:
+                raise ExpectationFailed(
+                    f"status {CONFIG_STATUS} for {node_id} on n1's directory", failure.got
+                ) from None
+        else:
+            raise ExpectationFailed(f"status {CONFIG_STATUS} for {node_id} on n1's directory", "READY")
+        if not any(folder in line or Path(folder).name in line for line in other.last_words()):
+            raise ExpectationFailed(f"a line on standard error that names {folder}", repr(other.last_words()))
+        if scripted.node.runs:
+            await scripted.node.kill()
+    await scripted.node.start()
+
+
+@case("P-25", "PERSIST-5", "SNAP-4", layer=Layer.DISK, harm=Harm.DURABILITY, capabilities=("snapshot",))
+async def damaged_snapshot_file_is_found(env: CaseEnv) -> None:
+    """A server refuses to start if a bit is flipped in its snapshot, and names the file.
+
+    given: n1 installed a snapshot up to (9, 1) and was killed. One bit of the snapshot on the disk is flipped
+    when: n1 restarts
+    expect: status 78 and a line that names the file
+    why: its state would be wrong
+    """
+    scripted, n2, _ = await follow_n2(env)
+    mark = env.rng.randbytes(24).hex()
+    (await n2.ask(chunk(scripted, n2, (9, 1), data=pack([["k", mark]])))).expect(installed=True)
+    await scripted.node.kill()
+    path = flip_in(scripted.node.launch.data_dir, mark.encode())
+    if not await refuses_to_start(scripted, path.name):
+        raise ExpectationFailed("n1 to refuse to start with a damaged snapshot", "READY")

@@ -1,0 +1,352 @@
+"""Cases for slow and failing disks: a node acknowledges only durable state (PERSIST-2, VOTE-4, COMMIT-2).
+
+The suite uses strace to delay the node's syncs. On any machine, a reply that waits for a sync then takes at
+least as long as the delay, while one that does not wait is much faster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from conformance._protocol import STALLED_DISK_SECONDS
+from conformance.case import Harm, Layer, Level, case
+from conformance.cases.common.slow_disks import DELAY, STRACE, Stopwatch
+from conformance.cases.common.snapshots import install
+from conformance.cases.common.steps import append_with, expect_exit, follow_n2, lead, state_bytes, value_of
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.disk import SYNCS, failing, has_io_uring, slow
+from conformance.harness.node.power_cut import synced_paths
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import entries
+from conformance.outcome import ExpectationFailed, Unsupported
+
+
+@case("P-06", "VOTE-4", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def vote_waits_for_the_disk(env: CaseEnv) -> None:
+    """A node makes its vote durable before granting it.
+
+    given: n1, a follower, takes an extra second per sync
+    when: n3 asks for its vote in term 2, and asks again immediately
+    expect: the first VOTE_RESPONSE has vote_granted true, and comes after the sync
+    why: if n1 crashes before the sync completes, it can vote twice
+    """
+    scripted, _, n3 = await follow_n2(env)
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        for _ in range(2):
+            n3.request(n3.request_vote(2, (1, 1), scripted.members))
+        received = (await n3.raft.receive("VOTE_RESPONSE")).expect(vote_granted=True)
+        watch.expect_waited("the vote", received, "vote_granted")
+
+
+@case("P-61", "FORM-15", level=Level.STRICT, layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
+async def granted_pre_vote_of_a_fresh_server_waits_for_the_disk(env: CaseEnv) -> None:
+    """A fresh server makes its storage id durable before granting its first pre-vote.
+
+    given: n1 is fresh, knows n2 and n3, and takes an extra second per sync
+    when: n2 asks for a pre-vote
+    expect: PRE_VOTE_RESPONSE with vote_granted true, after the sync
+    why: n2 may lock a list that names n1. If n1 is killed in that second, it comes back as another server
+    """
+    scripted = await env.scripted()
+    n2, _ = scripted.peers
+    await scripted.meet()
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        request = n2.request_vote(0, (0, 0), scripted.members, formation=True, pre=True)
+        received = (await n2.ask(request)).expect(vote_granted=True)
+        watch.expect_waited("the pre-vote", received, "vote_granted")
+
+
+@case("P-35", "VOTE-3", layer=Layer.DISK, tools=STRACE)
+async def voter_compares_entries_that_are_not_durable(env: CaseEnv) -> None:
+    """A voter compares a candidate's log with all of its own, including entries not yet synced.
+
+    given: n1, a follower with entry 1, takes an extra second per sync
+    when: n2 sends two entries, and n3 asks for a vote in term 2 with the last entry (1, 1) during the sync
+    expect: VOTE_RESPONSE, vote_granted false
+    why: n1 would acknowledge the entries after voting, and n2 would commit entries that the new leader n3
+        lacks
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        n2.request(n2.append(1, (1, 1), entries(1, 1)))
+        await n2.raft.ping()
+        (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=False)
+
+
+@case("P-07", "APPEND-7", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def acknowledgement_waits_for_the_disk(env: CaseEnv) -> None:
+    """A follower acknowledges entries only when they are durable.
+
+    given: n1, a follower, takes an extra second per sync
+    when: n2 sends two entries
+    expect: match_index 3, after the sync
+    why: the leader counts these entries, and a power cut could lose them
+    """
+    scripted, n2, _ = await follow_n2(env)
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        received = await scripted.replicate(n2, (1, 1), entries(1, 1))
+        watch.expect_waited("the acknowledgement", received, "match_index")
+
+
+@case(
+    "P-73", "SNAP-4", "SNAP-5", layer=Layer.DISK, harm=Harm.DURABILITY, capabilities=("snapshot",), tools=STRACE
+)
+async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
+    """A follower that has the last entry of a snapshot confirms the snapshot only when that entry is durable.
+
+    given: n1, a follower with entry 1, takes an extra second per sync
+    when: n2 sends an entry, and immediately a snapshot that ends with it
+    expect: installed true, after the sync
+    why: the leader counts the answer as an acknowledgment of the entry
+    """
+    scripted, n2, _ = await follow_n2(env)
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        n2.request(n2.append(1, (1, 1), entries(1)))
+        received = await install(scripted, n2, (2, 1), state_bytes({"k2": "1:2"}))
+        watch.expect_waited("the confirmation", received, "installed")
+
+
+@case("P-36", "APPEND-7", "PERSIST-1", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def replaced_entry_is_not_acknowledged(env: CaseEnv) -> None:
+    """A follower acknowledges a replacement entry only once the replacement itself is durable.
+
+    given: n1, a follower with entry 2 of term 1, takes an extra second per sync. It writes term 2
+    when: half a second later, n3, the leader of term 2, replaces that entry, and sends heartbeats after (2, 2)
+    expect: match_index 2 after a whole sync
+    why: until then a power cut brings the old entry back, and n3 may have committed the new one
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    client = await scripted.client()
+    await scripted.replicate(n2, (1, 1), entries(1))
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        n3.request(n3.append(2, (1, 1)))  # in one write with the entry, the term would hold all answers back
+        await client.value("$sleep", DELAY / 2)
+        watch = Stopwatch()
+        n3.request(n3.append(2, (1, 1), entries(2)))
+        await n3.raft.ping()
+        while True:  # `ask` would skip the early responses
+            seq = n3.request(n3.append(2, (2, 2)))
+            received = (await n3.raft.receive("APPEND_ENTRIES_RES", seq=seq)).expect(success=True)
+            if (received["term"], received["match_index"]) == (2, 2):
+                break
+            await client.value("$sleep", 0.05)
+        watch.expect_waited("the acknowledgement", received, "match_index")
+
+
+@case("P-38", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def denial_waits_for_earlier_writes(env: CaseEnv) -> None:
+    """Even a response that acknowledges nothing waits until all earlier writes are durable.
+
+    given: n1, a follower, takes an extra second per sync
+    when: n2 sends an entry. During the sync, n3 asks for a vote in term 0, which n1 must deny
+    expect: VOTE_RESPONSE, after the sync
+    why: peers treat a later response as proof that earlier writes have completed
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        n2.request(n2.append(1, (1, 1), entries(1)))
+        await n2.raft.ping()
+        await scripted.fence(n3)
+        watch.expect_waited("the denial")
+
+
+@case("P-37", "PEER-6", layer=Layer.DISK, harm=Harm.PROTOCOL, tools=STRACE)
+async def response_ends_with_its_connection(env: CaseEnv) -> None:
+    """A response whose connection is lost is not sent on another one.
+
+    given: n1, a follower, takes an extra second per sync, and has also dialed n3
+    when: n3 asks for its vote, and drops the connection during the sync
+    expect: no VOTE_RESPONSE on the connections that n1 has dialed
+    why: n3 may have restarted, and responses would no longer arrive in request order
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    await n3.dialled()
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        n3.request(n3.request_vote(2, (1, 1), scripted.members))
+        await n3.raft.ping()
+        await n3.disconnect(n3.raft)
+        await scripted.fence(n2)  # its answer leaves after that to n3 (PERSIST-2)
+    for connection in n3.connections:
+        await connection.ping()
+    n3.requests.expect_none("VOTE_RESPONSE")
+
+
+@case("P-08", "TERM-4", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def refusal_waits_for_its_term(env: CaseEnv) -> None:
+    """A node makes a new term durable before sending it in a rejection.
+
+    given: n1, a follower in term 1, takes an extra second per sync
+    when: n3 sends AppendEntries for term 7 that does not match the log; then it asks for a vote in term 8
+        that it cannot get
+    expect: both refusals, each after its sync
+    why: a server that forgets a term may use it twice
+    """
+    scripted, _, n3 = await follow_n2(env, entries(1))
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        received = (await n3.ask(n3.append(7, (9, 6)))).expect(success=False, term=7)
+        watch.expect_waited("term 7", received, "term")
+        watch = Stopwatch()
+        received = (await n3.ask(n3.request_vote(8, (1, 1), scripted.members))).expect(
+            vote_granted=False, term=8
+        )
+        watch.expect_waited("term 8", received, "term")
+
+
+@case("P-09", "COMMIT-2", "COMMIT-1", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
+    """A leader counts an entry on its own disk only when it is durable there.
+
+    given: n1 leads three members and takes an extra second per sync
+    when: a client puts a value. n2 acknowledges it immediately, n3 does not. Then the client puts two more,
+        the second one during the sync of the first
+    expect: leader_commit and the client's answer come after the leader's own sync, and the last commit after a
+        whole sync of its own
+    why: before that sync, the entry is on one disk of three
+    """
+    scripted, n2, _ = await lead(env, election_ms=4000, heartbeat_ms=100)
+    client = await scripted.client()
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        watch = Stopwatch()
+        id = client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
+        n2.acknowledge(await append_with(scripted, n2, 2))
+        received = await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=2)
+        watch.expect_waited("leader_commit 2", received, "leader_commit")
+        answer = await client.kv_answer(id)
+        watch.expect_waited("the client's answer")
+        value_of(answer, "put")
+        client.send_ask("$kv", {"op": "put", "key": "k", "value": 2})
+        n2.acknowledge(await append_with(scripted, n2, 3))
+        await client.value("$sleep", DELAY / 2)
+        watch = Stopwatch()
+        client.send_ask("$kv", {"op": "put", "key": "k", "value": 3})
+        n2.acknowledge(await append_with(scripted, n2, 4))
+        received = await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
+        watch.expect_waited("leader_commit 4", received, "leader_commit")
+
+
+@case(
+    "P-28",
+    "LEADER-9",
+    layer=Layer.DISK,
+    level=Level.STRICT,
+    harm=Harm.LIVENESS,
+    capabilities=("prevote",),
+    tools=STRACE,
+    tags=("timing",),
+)
+async def leader_with_a_hanging_disk_steps_down(env: CaseEnv) -> None:
+    """A leader whose disk hangs steps down so that another node can take over.
+
+    given: n1 leads three members. Its syncs hang, but n2 answers all its requests
+    when: a client puts a value
+    expect: after stalled_disk_seconds, n1 stops leading and asks for pre-votes
+    why: its heartbeats prevent a new election while its clients wait in vain
+    """
+    scripted, n2, _ = await lead(env, election_ms=1000, heartbeat_ms=100)
+    client = await scripted.client()
+    async with slow(scripted.node, 600):
+        began = env.trace.now()
+        client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
+        bound = STALLED_DISK_SECONDS + env.scaled(4)
+        await _acknowledge_until_it_campaigns(n2, bound)
+        if (seconds := env.trace.now() - began) < STALLED_DISK_SECONDS - 1:
+            raise ExpectationFailed(
+                f"n1 to lead for {STALLED_DISK_SECONDS} s while its disk hangs", f"{seconds:.1f} s"
+            )
+
+
+@case(
+    "P-32",
+    "LEADER-11",
+    layer=Layer.DISK,
+    level=Level.STRICT,
+    harm=Harm.LIVENESS,
+    capabilities=("prevote",),
+    tools=STRACE,
+    tags=("timing",),
+)
+async def leader_with_the_slowest_disk_steps_down(env: CaseEnv) -> None:
+    """A leader steps down if a majority of the others stored an entry long before it did.
+
+    given: n1 leads three members. Its syncs hang, and n2 and n3 acknowledge all its entries
+    when: a client puts a value
+    expect: after about two election timeouts, n1 stops leading and asks for pre-votes
+    why: the others could commit without it, but every client waits for its disk
+    """
+    scripted, _, _ = await lead(env, election_ms=1000, heartbeat_ms=100)
+    client = await scripted.client()
+    async with slow(scripted.node, 600):
+        client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
+        bound = STALLED_DISK_SECONDS / 2 + env.scaled(2)
+        await asyncio.gather(*(_acknowledge_until_it_campaigns(peer, bound) for peer in scripted.peers))
+
+
+async def _acknowledge_until_it_campaigns(peer: Peer, seconds: float) -> None:
+    try:
+        async with asyncio.timeout(seconds):
+            while True:
+                received = await peer.requests.receive("APPEND_ENTRIES_REQ", "PRE_VOTE_REQUEST")
+                if received.kind == "PRE_VOTE_REQUEST":
+                    return
+                peer.acknowledge(received)
+    except TimeoutError:
+        raise ExpectationFailed(
+            "n1 to stop leading and to send PRE_VOTE_REQUEST", f"none for {seconds:.1f} s"
+        ) from None
+
+
+@case("P-11", "PERSIST-4", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def failed_sync_is_final(env: CaseEnv) -> None:
+    """After a failed sync, a node acknowledges nothing more and exits with status 74.
+
+    given: n1, a follower, has acknowledged entries up to 3. Its next sync fails; later ones would succeed
+    when: n2 sends an entry twice
+    expect: no success; exit status 74; after a restart n1 has entry 3
+    why: after a failed fsync the kernel may drop the data, and the next fsync succeeds without it
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(1, 1))
+    n2.raft.inbox.skip()
+    async with failing(scripted.node):
+        for _ in range(2):
+            n2.request(n2.append(1, (3, 1), entries(1, first=4)))
+        status = await scripted.node.exited(env.timeout)
+    for received in n2.raft.inbox.all:
+        if received.kind == "APPEND_ENTRIES_RES" and received["match_index"] > 3:
+            raise received.failure("no acknowledgment beyond entry 3", f"match_index {received['match_index']}")
+    expect_exit(status, 74, "after a failed sync")
+    await scripted.rejoin(n2, n3)
+    (await n2.ask(n2.append(1, (3, 1)))).expect(success=True, match_index=3)
+
+
+@case("P-27", "PERSIST-6", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
+async def log_is_synced_again_at_start(env: CaseEnv) -> None:
+    """On startup, a node syncs its log and data directory before its first reply.
+
+    given: n1, a follower with entries up to 3, was killed
+    when: it restarts under a trace of its syncs, and n2 sends a heartbeat after (3, 1)
+    expect: match_index 3, and before that a sync of a file in the data directory and of its directory
+    why: if it was killed during a sync, it could acknowledge entries that are only in the page cache
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(1, 1))
+    has_ring = has_io_uring(scripted.node)
+    await scripted.node.kill()
+    log, folder = env.folder / "strace.txt", Path(scripted.node.launch.data_dir)
+    scripted.node.under = ("strace", "-f", "-y", "-o", str(log), "-e", f"trace={SYNCS},mmap")
+    await scripted.rejoin(n2, n3)
+    (await n2.ask(n2.append(1, (3, 1)))).expect(success=True, match_index=3)
+    synced, since = synced_paths(log, folder), log.stat().st_size
+    if any(path.parent in synced for path in synced if not path.is_dir()):
+        return
+    if has_ring:  # a new entry shows whether the node uses it for its log
+        await scripted.replicate(n2, (3, 1), entries(1, first=4))
+        if not synced_paths(log, folder, since):
+            raise Unsupported("the node uses io_uring, whose syncs strace does not show")
+    names = ", ".join(sorted(map(str, synced))) or "nothing"
+    raise ExpectationFailed("syncs of the log and of its directory before the first reply", f"syncs of {names}")

@@ -1,0 +1,196 @@
+"""Cases for the stored state with which a stale data directory is detected (HELLO-10, HELLO-11)."""
+
+from __future__ import annotations
+
+import shutil
+from itertools import pairwise
+from pathlib import Path
+
+from conformance._protocol import BOOTS_MAX
+from conformance.case import Harm, Layer, case
+from conformance.cases.common.compaction import compact
+from conformance.cases.common.stale_directories import (
+    SECONDS,
+    announced,
+    boots,
+    disconnect,
+    expect_stale,
+    latest_hello,
+    reboot,
+    revision_so_far,
+)
+from conformance.cases.common.steps import INSPECTION, follow_n2
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.scripted_cluster import command, entries
+from conformance.outcome import ExpectationFailed, Skip
+from conformance.wire.message import Entry, message
+
+
+@case("P-31", "HELLO-11", "PERSIST-1", harm=Harm.DURABILITY)
+async def announced_revisions_survive(env: CaseEnv) -> None:
+    """A node remembers the revisions of its peers after `kill -9`.
+
+    given: n1 follows n2, which announced revision 100. n1 acknowledged entries after that, was killed and
+        restarted
+    when: n2 sends a hello with a new boot and revision 100; then with another boot and 101
+    expect: n1 closes the connection without a hello; then it answers with a hello
+    why: backups are often restored while the whole cluster is stopped
+    """
+    scripted = await env.scripted()
+    n2, n3 = scripted.peers
+    first, second, third = boots(env, 3)
+    reboot(n2, first, 100)
+    await scripted.follow(n2, entries(1, 1))
+    await disconnect(n2)
+    await scripted.node.kill()
+    await n3.restart()
+    await scripted.node.start()
+    await scripted.meet(n3)
+    reboot(n2, second, 100)
+    await expect_stale(scripted, n2)
+    reboot(n2, third, 101)
+    await n2.dial(scripted.node.address, "n1")
+
+
+@case("P-70", "HELLO-10", "HELLO-11", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=120)
+async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
+    """A node still knows its own boots, and the revisions of its peers, after it has compacted a long log.
+
+    given: n2 announced revision 100 to n1, and has exited. n1 follows n3. In its second boot, it stored 21
+        MiB and compacted its log
+    when: it is killed and restarts twice. n2 sends a hello with a new boot and revision 100
+    expect: n1 lists its four boots, if it lists any, and closes n2's connection without a hello
+    why: a log usually spans several files, and compaction deletes the oldest, which holds the earliest boot
+        and revision records
+    """
+    scripted = await env.scripted()
+    n2, n3 = scripted.peers
+    reboot(n2, env.rng.randbytes(16), 100)
+    await scripted.follow(n3, entries(1))
+    await disconnect(n2)
+    large = Entry(1, "command", command("put", "k", value=bytes(7 << 20)))
+    for boot in range(2, 5):
+        await scripted.node.kill()
+        await scripted.rejoin(n3)
+        if boot == 2:
+            for last in (2, 3, 4):
+                await scripted.replicate(n3, (last, 1), [large], commit=last + 1)
+            await scripted.applied(5)
+            await compact(await scripted.client())
+    hello = latest_hello(scripted)
+    if hello.get("boots") is not None and len(hello["boots"]) != 4:
+        raise hello.failure("all four boots of the directory (HELLO-10)", f"{len(hello['boots'])}", "boots")
+    reboot(n2, env.rng.randbytes(16), 100)
+    await expect_stale(scripted, n2)
+
+
+@case("P-71", "HELLO-10", harm=Harm.LIVENESS, tags=("nightly",), seconds=300)
+async def full_list_of_boots_is_full(env: CaseEnv) -> None:
+    """After more than boots_max starts, a node lists exactly boots_max boots.
+
+    given: n1, a follower, has been started boots_max times
+    when: it starts once more
+    expect: a hello with boots_max boots, if it lists any
+    why: a shorter list counts as complete. A peer that remembers an older boot would refuse the node
+        forever
+    """
+    scripted, *peers = await follow_n2(env)
+    for _ in range(BOOTS_MAX - 1):
+        await scripted.node.kill()
+        await scripted.node.start()
+    await scripted.node.kill()
+    await scripted.rejoin(*peers)
+    hello = latest_hello(scripted)
+    if hello.get("boots") is None:
+        raise Skip("the node's hello lists no boots, which is optional (HELLO-10)")
+    if len(hello["boots"]) != BOOTS_MAX:
+        raise hello.failure(f"{BOOTS_MAX} boots (HELLO-10)", f"{len(hello['boots'])}", "boots")
+
+
+def last_revision(hello: Received, boot: bytes) -> int | None:
+    """The revision at which that boot ended, by the hello's list of boots; None if the boot is not listed."""
+    listed = list(hello.get("boots") or ())
+    for later, earlier in pairwise(listed):
+        if earlier.boot_id == boot:
+            return int(later.revision) - 1
+    return None
+
+
+@case("P-29", "HELLO-10", harm=Harm.DURABILITY, takes=3)
+async def revisions_rise(env: CaseEnv) -> None:
+    """A node starts with a higher revision than it ever announced, and a boot list consistent with that.
+
+    given: n1, a follower, announces revisions
+    when: three times, it stores an entry, is killed and restarts; then it is killed without a new entry
+    expect: each hello has a higher revision and the same storage id. Its boot list starts with the current
+        boot, and shows that the previous boot reached at least the announced revision
+    why: peers reject a node that announces a lower revision, because its data directory appears stale
+    """
+    scripted, n2, _ = await follow_n2(env)
+    before = latest_hello(scripted)
+    for index in range(2, 6):
+        if index < 5:
+            await scripted.replicate(n2, (index - 1, 1), entries(1, first=index))
+        await scripted.restart()
+        now = latest_hello(scripted)
+        if now["revision"] <= before["revision"]:
+            raise now.failure(f"a revision above {before['revision']}", f"{now['revision']}", "revision")
+        if now.get("boots") is not None:
+            if now["boots"][0].boot_id != now["boot_id"]:
+                raise now.failure("a list that begins with the current boot", "another boot first", "boots")
+            ended = last_revision(now, before["boot_id"])
+            if ended is None or ended < before["revision"]:
+                wanted = f"the earlier boot, ended at revision {before['revision']} or later"
+                raise now.failure(wanted, "it is not listed" if ended is None else f"{ended}", "boots")
+        before = now
+
+
+@case("P-30", "HELLO-10", "HELLO-11", "ERROR-3", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=120)
+async def restored_copy_is_visible(env: CaseEnv) -> None:
+    """A node's hello reveals that its data directory is stale, and the node keeps running when rejected.
+
+    given: the directory of n1, a follower, is copied while n1 runs. n1 stores entries, announces its revision,
+        and is killed. The copy replaces its directory
+    when: n1 starts. n2 answers its hello with ERROR STALE_DATA and closes the connection
+    expect: the boots or the revision in n1's hello are below what it announced. n1 keeps running and answers n3
+    why: otherwise the cluster counts votes and entries that n1 has forgotten
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(1, 1))
+    hello = latest_hello(scripted)
+    data = Path(scripted.node.launch.data_dir)
+    copy = data.with_name("copy")
+    shutil.copytree(data, copy)
+    await scripted.replicate(n2, (3, 1), entries(1, first=4))
+    before = await revision_so_far(scripted)
+    await scripted.replicate(n2, (4, 1), entries(1, first=5))
+    connections = [connection for peer in scripted.peers for connection in peer.connections]
+    try:
+        had = await announced(connections, before, env.scaled(SECONDS))
+    except ExpectationFailed:
+        raise Skip("the node announced no new revision after the copy, which PEER-11 only recommends") from None
+    await scripted.node.kill()
+    shutil.rmtree(data)
+    shutil.copytree(copy, data)
+    for peer in (n2, n3):
+        await peer.restart()
+    await scripted.node.start()
+    await scripted.meet(n3)
+    now = latest_hello(scripted)
+    ended = last_revision(now, hello["boot_id"])
+    if (now["revision"] if ended is None else ended + 1) > had:
+        got = f"the earlier boot ended at {ended}, and the revision is {now['revision']}"
+        raise now.failure(f"boots or a revision below {had}, which n1 had announced", got, "revision")
+    connection = await n2.connect(scripted.node.address, "n1")
+    connection.send(n2.hello())
+    await connection.receive("PEER_LIST.hello")
+    connection.send(
+        message("ERROR", "", code="STALE_DATA", rule="HELLO-11", text="your directory is an older copy")
+    )
+    await connection.ping()
+    connection.finish()
+    await n3.raft.ping()
+    # A node that is shutting down may still answer on its open connections, so try a new one as well.
+    await n3.restart()
+    await scripted.meet(n3)
+    await n3.raft.ping()

@@ -1,0 +1,1 @@
+"""The cases of the group `replication`, whose ids start with R."""

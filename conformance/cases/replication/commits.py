@@ -1,0 +1,167 @@
+"""Cases for commits: which acknowledgments a leader counts, and when an entry is committed (Raft §5.4.2)."""
+
+from __future__ import annotations
+
+from conformance.case import Harm, case
+from conformance.cases.common.steps import (
+    acknowledge_all,
+    append_with,
+    connect_outsiders,
+    follow_n2,
+    follow_with,
+    heartbeats,
+    lead,
+    value_of,
+)
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
+from conformance.wire.message import Message, message
+
+
+async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int) -> None:
+    """Raises `ExpectationFailed` if the next heartbeats announce a commit index of `index` or more."""
+    for received in await heartbeats(scripted, peer):
+        if received["leader_commit"] >= index:
+            raise received.failure(
+                f"leader_commit below {index}", f"{received['leader_commit']}", "leader_commit"
+            )
+
+
+@case("R-18", "FORM-7", "COMMIT-1")
+async def acknowledgements_of_other_nodes_do_not_count(env: CaseEnv) -> None:
+    """Acknowledgments from nodes that are not on the member list do not count.
+
+    given: n1 leads n2 and n3. It has sent its no-op, but no acknowledgment came
+    when: n8 and n9, which are not on the list, acknowledge the no-op with its seq and term
+    expect: leader_commit stays below the no-op
+    why: an entry replicated only to non-members is lost if the leader fails
+    """
+    scripted, n2, _ = await follow_n2(env, entries(1))
+    await scripted.make_leader()
+    noop = await append_with(scripted, n2, 3)
+    for connection in await connect_outsiders(env, scripted):
+        connection.send(_success(connection.peer, noop, 3))
+        await connection.ping()
+    await expect_uncommitted(scripted, n2, 3)
+
+
+@case("R-21", "LEADER-6", "ERROR-3")
+async def impossible_match_index_is_ignored(env: CaseEnv) -> None:
+    """An acknowledgment beyond the last entry that was sent is ignored.
+
+    given: n1 is the leader, and its log ends at index 3
+    when: n2 answers with match_index 900, and with the largest possible one
+    expect: leader_commit stays below 3, and n1 keeps leading
+    why: the leader would commit entries that do not exist, or crash
+    """
+    scripted, n2, _ = await follow_n2(env, entries(1))
+    await scripted.make_leader()
+    noop = await append_with(scripted, n2, 3)
+    for match in (900, 2**63 - 1):
+        n2.answer(noop, success=True, match_index=match)
+    await expect_uncommitted(scripted, n2, 3)
+
+
+@case("R-22", "COMMIT-1")
+async def older_terms_are_not_committed_by_counting(env: CaseEnv) -> None:
+    """A leader commits entries of older terms only together with one of its own term (Raft Figure 8).
+
+    given: n1 has the log (2, 2) (3, 2). It leads term 3 or later, and its no-op is at index 4
+    when: n2 and n3 acknowledge index 3; then n2 acknowledges index 4
+    expect: leader_commit stays below 2, and becomes 4 at the end
+    why: a leader from an intermediate term can still overwrite an older entry, even one stored on a
+        majority
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(2, 2))
+    await scripted.make_leader()
+    sent = {peer: await append_with(scripted, peer, 4) for peer in (n2, n3)}
+    for peer, received in sent.items():
+        peer.stored = 3
+        peer.answer(received, success=True, match_index=3)
+    await expect_uncommitted(scripted, n2, 2)
+    n2.acknowledge(sent[n2])
+    await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
+
+
+async def _noop_after(scripted: ScriptedCluster, peer: Peer, last: tuple[int, int]) -> Received:
+    """The AppendEntries with the no-op of a new leader. Raises `ExpectationFailed` unless the no-op follows the
+    entry with this index and term."""
+    index, term = last
+    received = await append_with(scripted, peer, index + 1)
+    at = index - received["prev_log_index"]
+    noop = received["entries"][at]
+    if (noop.kind, noop.term) != ("noop", scripted.term):
+        wanted = f"a noop of term {scripted.term} at index {index + 1}"
+        raise received.failure(wanted, f"{noop.kind} of term {noop.term}", "entries")
+    before = received["entries"][at - 1].term if at else received["prev_log_term"]
+    if before != term:
+        raise received.failure(f"entry {index} to keep its term {term} (LEADER-3)", f"term {before}")
+    return received
+
+
+@case("R-24", "LEADER-2", "COMMIT-1", "LEADER-3", harm=Harm.LIVENESS)
+async def old_entries_are_committed_without_clients(env: CaseEnv) -> None:
+    """A new leader commits entries from earlier terms by appending a no-op.
+
+    given: n1 is elected with the log (2, 2) (3, 2), of which nothing is committed
+    when: n2 and n3 acknowledge what it sends; no client sends a request
+    expect: an entry of kind noop and the new term after (3, 2), and leader_commit 4
+    why: otherwise acknowledged commands stay invisible until the next write
+    """
+    scripted, n2, _ = await follow_n2(env, entries(2, 2))
+    await scripted.make_leader()
+    n2.acknowledge(await _noop_after(scripted, n2, (3, 2)))
+    await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
+
+
+@case("R-61", "LEADER-2", "LEADER-3", "LEADER-4", capabilities=("checkquorum",))
+async def every_term_begins_with_a_noop(env: CaseEnv) -> None:
+    """A new leader appends a no-op even if its whole log is committed, or ends with an older no-op.
+
+    given: n1 follows n2, and knows that its log is committed up to its end (2, 1)
+    when: n1 is elected. n2 and n3 fall silent before they acknowledge an entry, and later elect n1 again
+    expect: a noop at index 3, which n1 still has when it campaigns again; then a noop of the new term at 4
+    why: a leader answers no read and commits no older entry without an entry of its own term
+    """
+    scripted, peers = await follow_with(env)
+    await scripted.replicate(peers[0], (1, 1), entries(1), commit=2)
+    for peer in peers:
+        peer.stored = 2
+    await scripted.elect()
+    await _noop_after(scripted, peers[0], (2, 1))
+    term = scripted.term
+    for peer in peers:
+        peer.acks_heartbeats = False
+    for peer in peers:
+        asked = await peer.requests.receive("PRE_VOTE_REQUEST", term=term)
+        peer.grant(asked.expect(last_log_index=3, last_log_term=term))
+    acknowledge_all(scripted)
+    await scripted.elect()
+    await _noop_after(scripted, peers[0], (3, term))
+
+
+@case("R-25", "COMMIT-4", "KV-2")
+async def no_success_without_acknowledgements(env: CaseEnv) -> None:
+    """A leader does not report success until another member has acknowledged the command.
+
+    given: n1 is the leader, and a client puts a value. n2 and n3 get it but do not acknowledge it
+    when: the leader sends more heartbeats; then n2 acknowledges the entry
+    expect: no answer at first, then ok
+    why: success must mean that a majority has the command
+    """
+    scripted, n2, _ = await lead(env)
+    client = await scripted.client()
+    id = client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
+    sent = await append_with(scripted, n2, 2)
+    await heartbeats(scripted, n2)
+    await client.connection.ping()
+    client.connection.inbox.expect_none("ASK_RES", id=id)
+    n2.acknowledge(sent)
+    value_of(await client.kv_answer(id), "put")
+
+
+def _success(name: str, asked: Received, match: int) -> Message:
+    fields = {"term": asked["term"], "request_term": asked["term"], "seq": asked["seq"], "success": True}
+    return message("APPEND_ENTRIES_RES", name, **fields, match_index=match)

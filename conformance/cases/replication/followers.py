@@ -1,0 +1,285 @@
+"""Cases for followers: which entries they store, and what they acknowledge (Raft §5.3, Figure 2)."""
+
+from __future__ import annotations
+
+from conformance.case import Harm, Layer, Level, case
+from conformance.cases.common.compaction import compacted_leader
+from conformance.cases.common.slow_disks import DELAY, STRACE
+from conformance.cases.common.steps import INSPECTION, follow_n2, put
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.disk import slow
+from conformance.harness.peer.scripted_cluster import entries
+from conformance.outcome import ExpectationFailed
+from conformance.wire.message import Entry, encode_configuration
+from conformance.wire.msgpack_writer import pack
+
+
+@case("R-01", "APPEND-2", "APPEND-7", harm=Harm.LIVENESS)
+async def empty_append_at_the_start_succeeds(env: CaseEnv) -> None:
+    """AppendEntries with prev_log_index 0 always succeeds.
+
+    given: n1, a follower, has a log that ends at (3, 1)
+    when: n2, its leader, sends an empty AppendEntries after (0, 0)
+    expect: success with match_index 0
+    why: a leader that knows nothing about a follower begins there. A larger match_index would claim entries
+        that were not compared
+    """
+    _, n2, _ = await follow_n2(env, entries(1, 1))
+    (await n2.ask(n2.append(1, (0, 0)))).expect(success=True, match_index=0)
+
+
+@case("R-02", "APPEND-1", "TERM-2")
+async def lower_term_is_refused(env: CaseEnv) -> None:
+    """AppendEntries for an older term is refused and changes nothing.
+
+    given: n1 is in term 5 and restarts. Its log ends at (2, 5), and it knows no leader of term 5
+    when: n3 sends an entry of term 4 after (1, 1). When n1 follows n2 again, n2 sends one of term 3
+    expect: success false and term 5 both times; entry 2 of term 5 is still there
+    why: a deposed leader would overwrite entries that its successor has committed
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(5))
+    await scripted.restart()
+    for peer, term in ((n3, 4), (n2, 3)):
+        (await peer.ask(peer.append(term, (1, 1), entries(term)))).expect(success=False, term=5)
+        (await n2.ask(n2.append(5, (2, 5)))).expect(success=True, match_index=2)
+
+
+@case("R-03", "APPEND-2")
+async def gap_is_refused(env: CaseEnv) -> None:
+    """Entries that would leave a gap in the log are refused.
+
+    given: n1, a follower, has a log that ends at (2, 1)
+    when: n2 sends an entry after (5, 1)
+    expect: success false; there is no entry 5 or 6
+    why: another node may have different entries in the gap
+    """
+    _, n2, _ = await follow_n2(env, entries(1))
+    (await n2.ask(n2.append(1, (5, 1), entries(1, first=6)))).expect(success=False)
+    for prev in (5, 6):
+        (await n2.ask(n2.append(1, (prev, 1)))).expect(success=False)
+    (await n2.ask(n2.append(1, (2, 1)))).expect(success=True)
+
+
+@case("R-04", "APPEND-2")
+async def gap_with_term_zero_is_refused(env: CaseEnv) -> None:
+    """Entries after a gap are refused, even with prev_log_term 0.
+
+    given: n1, a follower, has a log that ends at (2, 1)
+    when: n2 sends an entry after (5, 0)
+    expect: success false
+    why: code can easily confuse a missing entry with an entry of term 0
+    """
+    _, n2, _ = await follow_n2(env, entries(1))
+    (await n2.ask(n2.append(1, (5, 0), entries(1, first=6)))).expect(success=False)
+
+
+@case("R-05", "APPEND-2")
+async def other_term_at_prev_is_refused(env: CaseEnv) -> None:
+    """A follower rejects entries if the term of the preceding entry does not match.
+
+    given: n1, a follower, has a log that ends at (3, 2)
+    when: n2, now the leader of term 4, sends an entry after (3, 3)
+    expect: success false; entry 3 of term 2 is still there
+    why: two logs with a common entry must be equal before it (Log Matching)
+    """
+    _, n2, _ = await follow_n2(env, entries(2, 2))
+    (await n2.ask(n2.append(4, (3, 3), entries(4, first=4)))).expect(success=False, term=4)
+    (await n2.ask(n2.append(4, (3, 2)))).expect(success=True, match_index=3)
+
+
+@case("R-06", "APPEND-3", "APPEND-4")
+async def conflict_removes_the_tail(env: CaseEnv) -> None:
+    """A conflicting entry and all entries after it are replaced by the new ones.
+
+    given: n1, a follower, has the log (2, 2) (3, 2) (4, 2) after entry 1
+    when: n3, the leader of term 3, sends one entry of term 3 after (2, 2). Then n2, the leader of term 4,
+        sends (3, 2) again
+    expect: success with match_index 3; entry 3 is of term 3, and there is no entry 4. Then entry 3 is of term 2
+    why: otherwise the old entries may be counted as replicated later (Raft paper, section 5.3)
+    """
+    scripted, n2, n3 = await follow_n2(env, entries(2, 2, 2))
+    scripted.term = 3
+    await scripted.replicate(n3, (2, 2), entries(3, first=3))
+    (await n3.ask(n3.append(3, (4, 2)))).expect(success=False)
+    (await n3.ask(n3.append(3, (3, 2)))).expect(success=False)
+    (await n3.ask(n3.append(3, (3, 3)))).expect(success=True, match_index=3)
+    scripted.term = 4
+    await scripted.replicate(n2, (2, 2), entries(2, first=3))
+    (await n2.ask(n2.append(4, (3, 2)))).expect(success=True, match_index=3)
+
+
+@case("R-08", "APPEND-7")
+async def match_index_is_what_was_compared(env: CaseEnv) -> None:
+    """An acknowledgment covers only the entries of the request, not later ones in the follower's log.
+
+    given: n1, a follower, has the log (2, 1) … (5, 1), and has committed the entries up to 4
+    when: n3, the leader of term 2, sends a heartbeat after (2, 1)
+    expect: success with match_index 2
+    why: the leader may have other entries at the indexes 3 to 5, and would commit them
+    """
+    _, _, n3 = await follow_n2(env, entries(1, 1, 1, 1), commit=4)
+    (await n3.ask(n3.append(2, (2, 1)))).expect(success=True, match_index=2)
+
+
+@case("R-09", "APPEND-5", "COMMIT-3", capabilities=("introspect",))
+async def commit_index_stops_at_the_compared_entry(env: CaseEnv) -> None:
+    """The commit index advances only to the last entry that the request matched, not to the end of the log.
+
+    given: n1, a follower, has the log (2, 1) … (5, 1), and only entry 1 is committed
+    when: n3, the leader of term 2, sends a heartbeat after (2, 1) with leader_commit 5
+    expect: commit_index 2
+    why: the leader may have other entries at the indexes 3 to 5 (copycat issue 265, scylla issue 9965)
+    hint: min(leader_commit, prev_log_index + len(entries))
+    """
+    scripted, _, n3 = await follow_n2(env, entries(1, 1, 1, 1), commit=1)
+    (await n3.ask(n3.append(2, (2, 1), commit=5))).expect(success=True)
+    await scripted.expect_status(commit_index=2)
+    await scripted.fence(n3)
+    status = await scripted.status()
+    if status["last_applied"] > 2:
+        raise ExpectationFailed("no entry after 2 to be applied", f"last_applied {status['last_applied']}")
+
+
+@case("R-11", "APPEND-6")
+async def committed_entries_are_not_overwritten(env: CaseEnv) -> None:
+    """A request that conflicts with a committed entry is refused. The node keeps running and keeps its log.
+
+    given: n1, a follower, has committed (2, 1) and (3, 1)
+    when: n3, as the leader of term 2, sends an entry of term 2 after (1, 1), and one after (2, 1)
+    expect: success false, possibly with ERROR COMMITTED_CONFLICT; entry 3 of term 1 is still there
+    why: clients were told that this entry is permanent
+    """
+    _, _, n3 = await follow_n2(env, entries(1, 1), commit=3)
+    for index in (1, 2):
+        (await n3.ask(n3.append(2, (index, 1), entries(2, first=index + 1)))).expect(success=False)
+    (await n3.ask(n3.append(2, (3, 1)))).expect(success=True, match_index=3)
+
+
+@case("R-29", "APPEND-9", "ERROR-3", harm=Harm.PROTOCOL)
+async def impossible_entries_are_refused(env: CaseEnv) -> None:
+    """Entries with impossible terms are BAD_PAYLOAD, and the log does not change.
+
+    given: n1, a follower in term 4, has a log that ends at (2, 3)
+    when: n2 sends entries whose terms decrease, are below prev_log_term, or are above the request's term
+    expect: no success, and possibly an ERROR; the log does not change
+    why: elections compare logs, which works only if terms never decrease within a log
+    """
+    scripted, n2, _ = await follow_n2(env, entries(3), term=4)
+    for terms in ((3, 2), (4, 3), (2,), (5,)):
+        n2.request(n2.append(4, (2, 3), entries(*terms, first=3)), detail="malformed")
+        await scripted.fence(n2)
+        n2.raft.inbox.expect_none("APPEND_ENTRIES_RES", success=True)
+        (await n2.ask(n2.append(4, (3, terms[0])))).expect(success=False)
+
+
+@case("R-32", "APPEND-10")
+async def second_leader_of_a_term_is_refused(env: CaseEnv) -> None:
+    """A follower refuses a second leader in the same term.
+
+    given: n1 follows n2 in term 2
+    when: n3 sends AppendEntries for term 2
+    expect: success false, possibly with ERROR TWO_LEADERS; n2's entry is still there
+    why: one of the two has violated the protocol, and mixing their logs would make things worse
+    """
+    _, n2, n3 = await follow_n2(env, entries(2, 2))
+    (await n3.ask(n3.append(2, (1, 1), entries(2)))).expect(success=False)
+    (await n2.ask(n2.append(2, (3, 2)))).expect(success=True, match_index=3)
+
+
+@case("R-33", "FORM-7")
+async def entries_of_other_nodes_are_dropped(env: CaseEnv) -> None:
+    """AppendEntries from a node that is not on the member list changes nothing.
+
+    given: n1 is a member with n2 and n3, and its log ends at (2, 1)
+    when: n9, which is not on the list, sends an entry after (2, 1) as the leader of term 9
+    expect: no success and no entry 3; n2 still leads term 1
+    why: otherwise any node on the network could write into the log
+    """
+    scripted, n2, _ = await follow_n2(env, entries(1))
+    n9 = env.peer("n9")
+    await scripted.meet(n9)
+    n9.request(n9.append(9, (2, 1), entries(9, first=3)))
+    await n9.raft.ping()
+    (await n2.ask(n2.append(1, (3, 9)))).expect(success=False, term=1)
+    n9.raft.inbox.expect_none("APPEND_ENTRIES_RES", success=True)
+
+
+@case("R-34", "FORM-8", "COMMIT-3", harm=Harm.PROTOCOL)
+async def members_entry_needs_a_configuration(env: CaseEnv) -> None:
+    """A members entry that does not contain a valid configuration is BAD_PAYLOAD.
+
+    given: n1, a follower, has a log that ends at (2, 1)
+    when: n2 sends entries of kind members after (2, 1): without data, with a number, without lists, and
+        without voters
+    expect: no success and no entry 3
+    why: the node would not know who votes
+    """
+    scripted, n2, _ = await follow_n2(env, entries(1))
+    for wrong in (b"", b"\x07", pack({"cluster_id": scripted.cluster_id}), encode_configuration(bytes(16), ())):
+        n2.request(n2.append(1, (2, 1), [Entry(1, "members", wrong)]), detail="malformed")
+    await scripted.fence(n2)
+    n2.raft.inbox.expect_none("APPEND_ENTRIES_RES", success=True)
+    (await n2.ask(n2.append(1, (3, 1)))).expect(success=False)
+
+
+@case("R-55", "PERSIST-2", harm=Harm.PROTOCOL)
+async def responses_keep_the_order_of_their_requests(env: CaseEnv) -> None:
+    """A node sends the responses on a connection in the order of the requests.
+
+    given: n1 follows n2 in term 1
+    when: n2 sends ten requests without waiting: entries, and vote requests that n1 must deny, in turn
+    expect: the responses in the same order
+    why: n2 may take a later response as a sign that everything before it was handled
+    """
+    scripted, n2, _ = await follow_n2(env)
+    asked: list[int] = []
+    for index in range(2, 7):
+        asked.append(n2.request(n2.append(1, (index - 1, 1), entries(1, first=index))))
+        asked.append(n2.request(n2.request_vote(0, (0, 0), scripted.members)))
+    answered: list[int] = []
+    while asked[-1] not in answered:
+        received = await n2.raft.receive("APPEND_ENTRIES_RES", "VOTE_RESPONSE")
+        if received["seq"] in asked:
+            answered.append(received["seq"])
+    if answered != asked:
+        raise ExpectationFailed(f"responses to the seqs {asked} in this order", f"{answered}")
+
+
+@case("R-14", "SNAP-9", "LEADER-3", capabilities=INSPECTION)
+async def indexes_continue_after_compaction(env: CaseEnv) -> None:
+    """After a compaction, the next command gets the next index.
+
+    given: n1 is the leader, and has applied and compacted the entries up to 5
+    when: a client puts another value
+    expect: it is committed at index 6, and prev_log_term is the term of entry 5
+    why: reusing an index puts two commands at the same log position
+    """
+    scripted, client = await compacted_leader(env)
+    await put(scripted, client, scripted.peers[1], 6)
+
+
+@case("R-50", "APPEND-8", level=Level.STRICT, layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
+async def heartbeats_are_answered_during_a_sync(env: CaseEnv) -> None:
+    """During a sync, a node answers a heartbeat immediately with its durable entries and its durable term.
+
+    given: n1, a follower with entry 1, takes an extra second per sync
+    when: n2 sends two entries, and then a heartbeat. Later the disk hangs, and n3 does the same in term 2
+    expect: first an answer to the heartbeat with match_index 1; later an answer with match_index 3. n3 gets
+        term 1 and match_index 3 while the disk hangs, and then term 2 and match_index 5
+    why: without answers, a slow disk would make the leader step down
+    """
+    scripted, n2, n3 = await follow_n2(env)
+    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+        n2.request(n2.append(1, (1, 1), entries(1, 1)))
+        beat = n2.request(n2.append(1, (3, 1)))
+        (await n2.raft.receive("APPEND_ENTRIES_RES")).expect(seq=beat, success=True, match_index=1)
+        await n2.raft.receive("APPEND_ENTRIES_RES", seq=beat, success=True, match_index=3)
+    client = await scripted.client()
+    async with slow(scripted.node, 600):
+        n3.request(n3.append(2, (3, 1), entries(2, 2, first=4)))
+        await n3.raft.ping()
+        await client.value("$sleep", 0.1)  # the write of term 2 begins
+        beat = n3.request(n3.append(2, (5, 2)))
+        early = await n3.raft.receive("APPEND_ENTRIES_RES", seq=beat)
+        early.expect(term=1, request_term=2, success=True, match_index=3)
+    await n3.raft.receive("APPEND_ENTRIES_RES", seq=early["seq"], term=2, success=True, match_index=5)

@@ -1,0 +1,104 @@
+"""Cases for live clusters with long logs and large requests."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from conformance._protocol import APPEND_ENTRIES_REQ, APPEND_ENTRIES_RES, BATCH_BYTES_MAX
+from conformance.case import Harm, Layer, Level, case
+from conformance.cases.common.long_logs import NIGHTLY, put_many
+from conformance.harness.env import CaseEnv
+from conformance.outcome import ExpectationFailed
+
+
+@case("R-27", "COMMIT-3", layer=Layer.LIVE, capabilities=("introspect",), seconds=120)
+async def all_apply_the_same(env: CaseEnv) -> None:
+    """All nodes apply all entries once and in order, so their states are equal at equal indexes.
+
+    given: three nodes run, and four clients add, append and count
+    when: the states are compared during the work, after a restart of each node, and at the end
+    expect: nodes that have applied the same entries have equal states
+    why: otherwise the answer depends on the node that a client asks
+    """
+    cluster = await env.cluster()
+    async with cluster.run_clients() as clients:
+        for name in cluster.names:
+            await clients.progress(15)
+            await cluster.record_digests()
+            await cluster.restart(name)
+        await clients.progress()
+        for _ in range(5):
+            await cluster.record_digests()
+    await cluster.expect_consistent(clients)
+
+
+@case("R-30", "LEADER-1", level=Level.STRICT, layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
+async def entries_are_sent_about_once(env: CaseEnv) -> None:
+    """A leader sends each command to each follower about once.
+
+    given: three nodes run
+    when: ten commands of 50,000 bytes are put, one at a time
+    expect: each follower gets less than twice these bytes
+    why: a leader that sends everything twice halves the capacity of the network
+    """
+    cluster = await env.cluster()
+    await cluster.observer.leader(followers=2)
+    since = cluster.observer.now
+    for number in range(10):
+        await cluster.put(f"k{number}", bytes(50_000))
+    await cluster.observer.wait_for_frames(4, APPEND_ENTRIES_REQ)
+    sent: Counter[str] = Counter()
+    for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
+        sent[seen.target] += sum(len(entry.data) for entry in seen.said["entries"])
+    for name, size in sent.items():
+        if size >= 2 * 10 * 50_000:
+            raise ExpectationFailed(f"less than 1,000,000 bytes of entries to {name}", f"{size:,}")
+
+
+@case("R-31", "LEADER-8", "APPEND-4", layer=Layer.LIVE, seconds=180)
+async def long_logs_are_sent_in_batches(env: CaseEnv) -> None:
+    """A follower that is far behind catches up through requests that respect the size limit.
+
+    given: one of three nodes is down while clients put 1,000 commands of 4,000 bytes
+    when: it starts
+    expect: it gets all entries; no request with more than one entry has more than 1 MiB
+    why: one large request is refused, or delays the heartbeats after it
+    """
+    await _catch_up(env, 1_000, 4_000)
+
+
+@case("R-39", "LEADER-8", "APPEND-4", layer=Layer.LIVE, tags=NIGHTLY, seconds=900)
+async def very_long_logs_are_sent_in_batches(env: CaseEnv) -> None:
+    """A follower that is 50,000 entries behind catches up through requests that respect the size limit.
+
+    given: one of three nodes is down while clients put 50,000 commands of 400 bytes
+    when: it starts
+    expect: as in R-31
+    why: as in R-31, for logs that are larger than a frame
+    """
+    await _catch_up(env, 50_000, 400)
+
+
+async def _catch_up(env: CaseEnv, count: int, size: int) -> None:
+    cluster = await env.cluster(election_ms=1000)
+    await cluster.put("before", 1)
+    behind = env.rng.choice(cluster.names)
+    await cluster.kill(behind)
+    await put_many(cluster, count, bytes(size), keys=4)
+    last = (await cluster.put("after", 2)).index or 0
+    since = cluster.observer.now
+    await cluster.start(behind)
+    await cluster.observer.frame(
+        f"{behind} to acknowledge all entries up to {last}",
+        lambda seen: seen.source == behind and seen.said["success"] and seen.said["match_index"] >= last,
+        APPEND_ENTRIES_RES,
+        since=since,
+        seconds=cluster.timeout + env.scaled(count / 500),
+    )
+    for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
+        sizes = [len(entry.data) for entry in seen.said["entries"]]
+        if len(sizes) > 1 and sum(sizes) > BATCH_BYTES_MAX:
+            raise ExpectationFailed(
+                f"at most {BATCH_BYTES_MAX:,} bytes of entries", f"{len(sizes)} entries of {sum(sizes):,} bytes"
+            )
+    await cluster.expect_equal_states()

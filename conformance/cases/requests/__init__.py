@@ -1,0 +1,1 @@
+"""The cases of the group `requests`, whose ids start with Q."""

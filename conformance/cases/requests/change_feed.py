@@ -1,0 +1,111 @@
+"""Cases for the change feed and its readers (CHANGES-*).
+
+The suite acts as the previous leader and writes the feed's state.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from conformance.case import case
+from conformance.cases.common.sessions import CAPS, expect_response, failed, item, ok, open_session
+from conformance.cases.requests.replicated_store import MINUTE_MS, counter, now_ms, succeed
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import COUNTER_QUERY, Client, Response
+from conformance.outcome import ExpectationFailed
+from conformance.wire.batch import stamp
+from conformance.wire.describe import response_text
+from conformance.wire.value import pack
+
+NAME: Final = "$counter"
+INDEX: Final = b"c$counter\0"
+SWITCH: Final = b"f$counter"
+
+type Seen = list[tuple[str, object]]
+"""The key of each item, with its reply, or else its status."""
+
+
+async def _request(client: Client, cursor: bytes | None, name: str = NAME) -> Response:
+    return await client.request("changes", name, COUNTER_QUERY, None, cursor, False)
+
+
+def _page_in(response: Response) -> tuple[Seen, list[bytes], bool]:
+    """The items, their cursors with that of the page at the end, and up_to_date."""
+    page: Any = response.value if response.status == "ok" else None
+    try:
+        items, end, is_up_to_date = page
+        seen = [
+            (key, Response(status, data).value if status == "ok" else status) for _, key, status, data in items
+        ]
+        return seen, [*(each[0] for each in items), end], is_up_to_date
+    except (TypeError, ValueError):
+        raise ExpectationFailed("ok with [items, cursor, up_to_date]", response_text(*response)) from None
+
+
+async def _expect_changes(client: Client, cursor: bytes | None, wanted: Seen) -> list[bytes]:
+    """Reads pages until one is up to date. Returns all their cursors."""
+    seen: Seen = []
+    cursors: list[bytes] = []
+    is_up_to_date, end = False, time.monotonic() + client.peer.timeout
+    while not is_up_to_date and time.monotonic() < end:
+        if (response := await _request(client, cursors[-1] if cursors else cursor)).status != "unchanged":
+            items, more, is_up_to_date = _page_in(response)
+            seen += items
+            cursors += more
+    if seen != wanted or not is_up_to_date:
+        raise ExpectationFailed(f"the items {wanted}, and then up_to_date", f"{seen} and {is_up_to_date}")
+    return cursors
+
+
+@case("Q-85", "CHANGES-1", "CHANGES-2", capabilities=CAPS)
+async def reader_gets_the_actors_in_the_order_of_their_changes(env: CaseEnv) -> None:
+    """A new leader completes and maintains the change index, and readers can resume from any cursor.
+
+    given: n2 has written the counters a, b and c, and the feed's state. Only a is indexed so far. Then n1
+        is elected
+    when: a client reads all changes and waits for more. It adds 10 to b, then rereads from its first item
+        and from the start. It also reads the changes of a different actor type
+    expect: a, c and b, in the order of their versions; then b with the new value. Then c and b; a, c and b; and
+        $ActorNotFoundError
+    why: a mirror in another database must not miss any actor, whichever member is the leader
+    """
+    keys = {f"a{NAME}/{key}".encode(): counter(stamp(1, at), at) for key, at in (("a", 1), ("b", 3), ("c", 2))}
+    keys |= {SWITCH: pack([stamp(1, 4), b"a$counter/b", b""]), INDEX + stamp(1, 1): b"+a"}
+    _, client = await succeed(env, keys)
+    session = await open_session(client)
+    first, *_, last = await _expect_changes(client, None, [("a", 1), ("c", 2), ("b", 3)])
+    [waiting] = client.send_requests("changes", [NAME, COUNTER_QUERY, None, last, True])
+    await session.expect(ok(13), item(1, ["add", 10], to="$counter/b"))
+    if (seen := _page_in(await client.response(waiting))[0]) not in ([], [("b", 13)]):
+        raise ExpectationFailed("b with 13 for the reader that has waited, or an empty page", repr(seen))
+    await _expect_changes(client, last, [("b", 13)])
+    await _expect_changes(client, first, [("c", 2), ("b", 13)])
+    await _expect_changes(client, None, [("a", 1), ("c", 2), ("b", 13)])
+    expect_response(await _request(client, None, "event"), failed("$ActorNotFoundError"), "another name")
+
+
+@case("Q-86", "CHANGES-2", "CHANGES-1", capabilities=CAPS)
+async def cursor_before_a_forgotten_deletion_expires(env: CaseEnv) -> None:
+    """A feed reader sees every deletion since it started, or is told that its cursor has expired.
+
+    given: n2 has written a change index in which the tombstone for x has expired and the one for y has not.
+        Then n1 is elected
+    when: a client reads all changes. It then resumes from a cursor that started and stopped before x, from
+        one that did so between x and y, and from one that belongs to a different feed
+    expect: no items; $CursorExpiredError after a short while; the tombstone for y; and $CursorExpiredError
+    why: the first reader's mirror would keep x forever
+    """
+    keys = {SWITCH: pack([stamp(1, 1), None, b""]), b"l$counter": stamp(1, 5)}
+    for key, number, expires in ((b"x", 3, 1000), (b"y", 5, now_ms() + 60 * MINUTE_MS)):
+        place = INDEX + stamp(1, number)
+        keys |= {place: b"-" + key, b"e" + expires.to_bytes(8) + place: b""}
+    _, client = await succeed(env, keys)
+    feed = (await _expect_changes(client, None, []))[-1][:8]
+    expired, end = failed("$CursorExpiredError"), time.monotonic() + env.timeout
+    while (got := await _request(client, feed + stamp(1, 2) * 2)).status == "ok" and time.monotonic() < end:
+        await client.value("$sleep", 0.05)
+    expect_response(got, expired, "a cursor before an expired tombstone")
+    await _expect_changes(client, feed + stamp(1, 4) * 2, [("y", "deleted")])
+    other = bytes(byte ^ 1 for byte in feed)
+    expect_response(await _request(client, other + stamp(1, 4) * 2), expired, "a cursor of another feed")

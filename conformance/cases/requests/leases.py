@@ -1,0 +1,96 @@
+"""Cases for leases (LEASE-*)."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from conformance.case import Level, case
+from conformance.cases.common.leases import (
+    HOUR_MS,
+    LEASE,
+    NEXT_BOOT_ID,
+    STORE_ID,
+    expect_renewal,
+    expect_token,
+    take,
+)
+from conformance.cases.common.sessions import CAPS, expect_response, item, ok, open_session
+from conformance.cases.common.steps import alone
+from conformance.cases.requests.replicated_store import observe
+from conformance.harness.env import CaseEnv
+from conformance.outcome import ExpectationFailed
+from conformance.wire.value import pack
+
+LOOK: Final = (LEASE, pack(["look"]), None)
+
+
+@case("Q-80", "LEASE-1", "LEASE-4", capabilities=CAPS)
+async def lease_has_one_holder(env: CaseEnv) -> None:
+    """Only the holder's next boot can take over a held lease, and each holder gets a higher fencing token.
+
+    given: n1 leads a single-node cluster, and a client has acquired a lease
+    when: a node with a different storage id tries to acquire it with its token. The holder's next boot
+        tries without the token, then with it. Both tokens are renewed and released. Then the client
+        requests the lease for more than an hour, and for exactly an hour
+    expect: 0, 0, and a higher token. Only that one is renewed and released. Then a failure, and a higher token
+    why: two holders would act at the same time, and an external service could not tell which is newer
+    """
+    _, client = await alone(env)
+    session = await open_session(client)
+    index = (await client.kv("put", "k", value=1))["index"]
+    old = await expect_token(session, 1, take(), above=index - 1)
+    await session.expect(ok(0), item(2, take(old, store=bytes(16), boot=NEXT_BOOT_ID), to=LEASE))
+    await session.expect(ok(0), item(3, take(boot=NEXT_BOOT_ID), to=LEASE))
+    new = await expect_token(session, 4, take(old, boot=NEXT_BOOT_ID), above=old)
+    await expect_renewal(client, old, succeeds=False)
+    await expect_renewal(client, new, succeeds=True)
+    await session.expect(ok(False), item(5, ["release", old], to=LEASE))
+    expect_response(await client.request("query", *LOOK), ok([new, "web", STORE_ID, NEXT_BOOT_ID]), "look")
+    await session.expect(ok(True), item(6, ["release", new], to=LEASE))
+    expect_response(await client.request("query", *LOOK), ok(None), "look")
+    await session.expect("failed", item(7, take(millis=HOUR_MS + 1), to=LEASE))
+    await expect_token(session, 8, take(), above=new)
+
+
+@case("Q-81", "LEASE-3", "LEASE-4", capabilities=CAPS)
+async def leader_frees_a_lease_after_its_holder_has_ended(env: CaseEnv) -> None:
+    """The leader expires a lease 5/4 of its duration after the last renewal, and no earlier.
+
+    given: n1 leads a single-node cluster, and a client has acquired a lease for 800 ms
+    when: the client asks the lease to expire. It renews it after 400 ms, and then observes it
+    expect: a failure. The lease is free 1,000 ms after the renewal was sent, or later
+    why: a free lease can be acquired immediately, so the previous holder must have stopped by then
+    """
+    _, client = await alone(env)
+    session = await open_session(client)
+    began = time.monotonic()
+    token = await expect_token(session, 1, take(millis=800), above=0)
+    await session.expect("failed", item(2, ["expire", token, 0], to=LEASE))
+    await client.value("$sleep", 0.4)
+    sent = time.monotonic()
+    if await client.request("renew", LEASE, token) == ok(True):  # on a busy machine it may be too late
+        began = sent
+    version, holder = await observe(client, None, LOOK)
+    while holder is not None:
+        version, holder = await observe(client, version, LOOK)
+    if (seconds := time.monotonic() - began) < 0.995:  # the node's clock may count in milliseconds
+        raise ExpectationFailed("a free lease after 5/4 of 800 ms", f"after {seconds * 1000:.0f} ms")
+
+
+@case("Q-94", "REPAIR-5", "LEASE-1", level=Level.STRICT, capabilities=CAPS)
+async def broken_lease_gets_a_higher_token(env: CaseEnv) -> None:
+    """An operator can break a lease immediately, but only with its current token.
+
+    given: n1 leads a single-node cluster, and a client holds a lease for an hour
+    when: it breaks the lease using its token and acquires it again. Then it retries the break request
+    expect: found true; a higher token; found false
+    why: a retried request must not break the next holder's lease
+    """
+    _, client = await alone(env)
+    session = await open_session(client)
+    token = await expect_token(session, 1, take(), 0)
+    request = {"op": "break", "name": LEASE.partition("/")[2], "token": token}
+    (await client.ask("$replicas", request)).expect(value={"found": True})
+    await expect_token(session, 2, take(), token)
+    (await client.ask("$replicas", request)).expect(value={"found": False})

@@ -1,0 +1,186 @@
+"""Cases for linearizable reads that do not append to the log (READ-*)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from conformance.case import Harm, Level, case
+from conformance.cases.common.stale_directories import dialled_after_restart
+from conformance.cases.common.steps import acknowledge_all, expect_kv, follow_n2, lead, put
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.scripted_cluster import LEADER_MS, command
+from conformance.outcome import ExpectationFailed
+from conformance.wire.message import Entry
+from conformance.wire.msgpack_writer import is_dict
+
+CAPS: Final = ("reads",)
+GET: Final = {"op": "get", "key": "k2"}
+
+
+async def expect_open(client: Client, *reads: int) -> None:
+    """Raises `ExpectationFailed` if one of these reads has an answer, after the node has handled everything
+    that this client sent before."""
+    await client.value("$echo", None)
+    for id in reads:
+        client.connection.inbox.expect_none("ASK_RES", id=id)
+
+
+@case("Q-20", "READ-2", capabilities=CAPS)
+async def read_waits_for_later_answers(env: CaseEnv) -> None:
+    """A leader serves a read only after a majority has responded to a request sent after the read arrived.
+
+    given: n1 is the leader, and k2 is 2. n2 and n3 have heartbeats that they do not answer yet
+    when: a client reads k2. Then n2 and n3 answer these heartbeats, and after that the later ones
+    expect: no answer to the client at first, and then 2
+    why: another leader may have been elected after these heartbeats, and may have changed k2
+    """
+    scripted, *peers = await lead(env)
+    client = await scripted.client()
+    await put(scripted, client, peers[1], 2)
+    for peer in peers:
+        peer.acks_heartbeats = False
+        peer.requests.skip()
+    earlier = [await peer.requests.receive("APPEND_ENTRIES_REQ") for peer in peers]
+    read = client.send_ask("$kv", GET)
+    await expect_open(client, read)
+    for peer, received in zip(peers, earlier, strict=True):
+        peer.follow(received)
+        await received.connection.ping(1)
+    await expect_open(client, read)
+    acknowledge_all(scripted)
+    for peer in peers:
+        peer.acks_heartbeats = True
+    answer = await client.kv_answer(read)
+    if not answer["ok"] or answer["value"] != 2:
+        raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
+
+
+@case("Q-21", "READ-1", "LEADER-2", capabilities=CAPS)
+async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
+    """A new leader serves no reads until it has committed an entry in its own term.
+
+    given: n1 follows n2 and has a put of k2, which is not committed as far as n1 knows. Then n1 is elected
+    when: a client reads k2. n2 and n3 answer all heartbeats, but do not acknowledge n1's entries yet
+    expect: no answer before they do; then the value of the put
+    why: n2 may have committed the put and answered its client
+    """
+    scripted, _, _ = await follow_n2(env, [Entry(1, "command", command("put", "k2", value=2))])
+    firsts = await scripted.make_leader()
+    client = await scripted.client()
+    read = client.send_ask("$kv", GET)
+    await expect_open(client, read)
+    for _ in range(3):
+        for peer in scripted.peers:
+            received = await peer.requests.receive("APPEND_ENTRIES_REQ")
+            await received.connection.ping(1)
+    await expect_open(client, read)
+    acknowledge_all(scripted)
+    await scripted.commit(firsts)
+    answer = await client.kv_answer(read)
+    if not answer["ok"] or answer["value"] != 2:
+        raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
+
+
+@case("Q-22", "READ-3", "READ-2", capabilities=CAPS, takes=6)
+async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
+    """A leader that learns of a higher term does not serve its pending reads.
+
+    given: n1 is the leader, and k2 is 2. n2 and n3 do not answer its heartbeats
+    when: a client reads k2. n2 answers with a higher term, and n3 answers as before
+    expect: an answer without a value
+    why: a later leader may have changed k2
+    """
+    scripted, n2, n3 = await lead(env)
+    client = await scripted.client()
+    await put(scripted, client, n3, 2)
+    for peer in (n2, n3):
+        peer.acks_heartbeats = False
+    await expect_open(client)
+    n2.requests.skip()
+    n3.requests.skip()
+    read = client.send_ask("$kv", GET)
+    await expect_open(client, read)
+    received = await n2.requests.receive("APPEND_ENTRIES_REQ")
+    n2.answer(received, term=scripted.term + 1, success=False, match_index=0)
+    await received.connection.ping(1)
+    n3.follow(await n3.requests.receive("APPEND_ENTRIES_REQ"))
+    answer = await client.kv_answer(read)
+    if answer["ok"]:
+        raise ExpectationFailed("$kv get to answer ok false, because n1 no longer leads", repr(answer))
+
+
+@case("Q-26", "READ-2", "LEADER-10", capabilities=CAPS)
+async def lost_log_confirms_no_read(env: CaseEnv) -> None:
+    """A response revealing that a follower lost its log does not count toward confirming a read.
+
+    given: n1 is the leader, and n2 and n3 have acknowledged its log. n2 comes back with a new boot, and n3
+        is silent
+    when: a client reads k2. n2 refuses the next request, with a hint that its log is shorter.
+        Later n3 answers
+    expect: no answer to the client before n3 answers
+    why: n2 has also forgotten for whom it voted, so another server may lead by now
+    """
+    scripted, n2, n3 = await lead(env, election_ms=1000)
+    client = await scripted.client()
+    n3.acks_heartbeats = False
+    asked = await dialled_after_restart(scripted, n2)
+    n2.requests.skip()
+    read = client.send_ask("$kv", GET)
+    await expect_open(client, read)
+    received = await n2.requests.receive("APPEND_ENTRIES_REQ")
+    n2.answer(received, success=False, match_index=0, conflict_index=1)
+    await asked.connection.expect_closed("the connection to n2, which lost entries, to be closed")
+    await expect_open(client, read)
+    n3.acks_heartbeats = True
+    await client.connection.receive("ASK_RES", id=read)
+
+
+@case("Q-23", "READ-4", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",), takes=3)
+async def reads_wait_for_no_heartbeat(env: CaseEnv) -> None:
+    """A leader starts confirming a read immediately, and batches concurrent reads.
+
+    given: n1 is the leader
+    when: a client sends three gets one at a time, and then a hundred at once
+    expect: answers to the three within 1.5 heartbeat intervals; fewer than 50 requests to n2 for the others
+    why: a read should take one round trip, and many should cost little more than one
+    """
+    election, interval = (round(ms * env.settings.scale) for ms in (4 * LEADER_MS, 3.5 * LEADER_MS))
+    scripted = await env.scripted(launch=env.launch(election_ms=election, heartbeat_ms=interval))
+    await scripted.lead()
+    client = await scripted.client()
+    limit = round(1.5 * interval)  # reads that wait for heartbeats take two intervals or more
+    began = env.trace.now()
+    for _ in range(3):
+        await expect_kv(client, None, "get", "k")
+    if (took := env.trace.now() - began) >= limit / 1000:
+        raise ExpectationFailed(f"three reads within {limit} ms", f"{took * 1000:.0f} ms")
+    before = len(scripted.peers[0].requests.all)
+    reads = [client.send_ask("$kv", GET) for _ in range(100)]
+    for read in reads:
+        await client.kv_answer(read)
+    if (sent := len(scripted.peers[0].requests.all) - before) >= 50:
+        raise ExpectationFailed("fewer than 50 requests for 100 reads", f"{sent}")
+
+
+@case("Q-27", "READ-5", "READ-3", level=Level.STRICT, harm=Harm.PROTOCOL, capabilities=CAPS)
+async def leader_gives_read_indexes(env: CaseEnv) -> None:
+    """`$log` returns a read index on the leader, but not on a follower.
+
+    given: n1 follows n2. Later it is elected, and commits its first entry at index 2
+    when: a client asks for a read index before and after that, and sends another op
+    expect: not_executed, the index 2, and invalid
+    why: the other members need the index to read their own state
+    """
+    scripted, _, _ = await follow_n2(env)
+    await _expect_of_log(await scripted.client(), "read", code="not_executed")
+    await scripted.commit(await scripted.make_leader())
+    client = await scripted.client()
+    await _expect_of_log(client, "read", index=2)
+    await _expect_of_log(client, "execute", code="invalid")
+
+
+async def _expect_of_log(client: Client, op: str, **wanted: object) -> None:
+    answer = await client.value("$log", {"op": op})
+    if not is_dict(answer) or not wanted.items() <= answer.items():
+        raise ExpectationFailed(f"$log to answer {op} with {wanted}", repr(answer))

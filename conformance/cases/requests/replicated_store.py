@@ -1,0 +1,452 @@
+"""Cases for batches and the replicated store (REPLICA-*, REQUEST-*).
+
+In most of them the suite acts as the leader and writes the batches.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from conformance.case import Harm, Level, case
+from conformance.cases.common.compaction import take_snapshot
+from conformance.cases.common.replicated_store import batch
+from conformance.cases.common.sessions import (
+    CAPS,
+    COUNTER,
+    EXPIRED,
+    Session,
+    expect_response,
+    failed,
+    item,
+    ok,
+    open_session,
+)
+from conformance.cases.common.snapshots import expect_values, install
+from conformance.cases.common.steps import acknowledge_all, alone, expect_exit, follow_n2, lead, state_bytes
+from conformance.cases.requests.sessions import OUTDATED, expect_count, serve
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import COUNTER_QUERY, Client, Response
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
+from conformance.outcome import ExpectationFailed
+from conformance.wire.batch import (
+    MARK,
+    RECOVERED,
+    STAMP_BYTES,
+    Batch,
+    Store,
+    join_snapshot,
+    split_snapshot,
+    stamp,
+)
+from conformance.wire.describe import response_text, revision_text
+from conformance.wire.message import Entry, message
+from conformance.wire.msgpack_reader import PackedError
+from conformance.wire.msgpack_writer import is_dict, is_list
+from conformance.wire.value import pack, value_in
+
+INSPECTION: Final = (*CAPS, "introspect", "snapshot")
+GET: Final = (COUNTER, COUNTER_QUERY, None)
+MINUTE_MS: Final = 60_000
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+async def follow_log(env: CaseEnv, *log: Entry) -> ScriptedCluster:
+    """Starts n1 as a follower of n2, and waits until it has applied this log from index 2 on."""
+    scripted, n2, _ = await follow_n2(env)
+    env.setup.end()  # how the node handles these entries is part of the test
+    await scripted.replicate(n2, (1, 1), log, commit=1 + len(log))
+    await scripted.applied(1 + len(log))
+    return scripted
+
+
+async def expect_sent(scripted: ScriptedCluster, last: int, store: Store, **values: object) -> None:
+    """Elects a follower that has applied its log up to `last`, and lets it compact that log. Raises
+    `ExpectationFailed` unless the snapshot that it sends to n2 has this store and these values of `$kv`."""
+    n2, n3 = scripted.peers
+    firsts = await scripted.make_leader()
+    n3.stored = 2**32
+    n3.acknowledge(firsts["n3"])
+    await scripted.applied(last + 1)
+    await (await scripted.client()).raft("snapshot")
+    n2.acks_heartbeats = False
+    n2.requests.skip()  # they are answered
+    data = await take_snapshot(scripted, n2, last + 1)
+    wanted = f"a snapshot with {store} and the values {values}"
+    try:
+        state, dictionary = split_snapshot(data)
+    except ValueError as error:
+        raise ExpectationFailed(wanted, str(error)) from None
+    if state != store.state() or (dictionary or state_bytes({})) != state_bytes(values):
+        raise ExpectationFailed(wanted, f"the states {state!r} and {dictionary!r}")
+
+
+# ---------------------------------------------------------------------------------------------- as a follower
+
+
+@case("Q-70", "REPLICA-3", "REQUEST-3", "REQUEST-1", "REQUEST-5", capabilities=INSPECTION)
+async def batch_needs_the_stamp_of_the_store(env: CaseEnv) -> None:
+    """A batch takes effect only if it is based on the revision of the last batch that took effect.
+
+    given: n1 follows n2
+    when: it receives an initial batch, a competing initial batch, and one based on the competitor. A put
+        containing the byte 0xc1 follows. Then a batch with an earlier time, based on the first, deletes a
+        range and sets a key within it
+    expect: a snapshot with the put, the keys and the revision of the last batch, and the time of the first
+    why: the other batches were computed from a state that never existed
+    """
+    log = (
+        batch(0, 1, dict.fromkeys((b"z1", b"z2", b"z3", b"z4", b"z5"), b"first"), at=2000),
+        batch(0, 2, {b"z6": b"second"}, at=9000),
+        batch(2, 3, {b"z7": b"third"}),
+        Entry(1, "command", command(value=0xC1)),
+        batch(1, 4, {b"z2": b"last", b"z5": None, b"z8": None}, (b"z1", b"z4")),
+    )
+    store = Store(stamp(1, 4), 2000, {b"z2": b"last", b"z4": b"first"})
+    await expect_sent(await follow_log(env, *log), 1 + len(log), store, k=0xC1)
+
+
+@case("Q-43", "REPLICA-5", "REQUEST-5", capabilities=INSPECTION)
+async def snapshot_replaces_the_keys(env: CaseEnv) -> None:
+    """An installed snapshot replaces the entire store, and its keys reappear unchanged in the next snapshot.
+
+    given: n1 follows n2, and has applied a batch
+    when: it installs a snapshot with a different revision, a later time and 300 other keys. Then a batch
+        that names this revision deletes a range of them
+    expect: a snapshot with that time and exactly the remaining keys, in the order of their bytes
+    why: members of different implementations restore each other's snapshots
+    """
+    scripted = await follow_log(env, batch(0, 1, {b"z": b"old"}))
+    n2, _ = scripted.peers
+    keys = {f"z{chr(0x100 + number)}".encode(): pack(number) for number in range(300)}
+    await install(
+        scripted, n2, (20, 1), join_snapshot(Store(stamp(1, 7), 5000, keys).state(), state_bytes({"n": 7}))
+    )
+    start, *inside, stop = sorted(keys)[10:20]
+    await scripted.replicate(n2, (20, 1), [batch(7, 8, {}, (start, stop))], commit=21)
+    await scripted.applied(21)
+    await (await scripted.client()).raft("snapshot")  # the election restarts n1, which would hide old keys
+    remaining = {key: keys[key] for key in keys.keys() - {start, *inside}}
+    await expect_sent(scripted, 21, Store(stamp(1, 8), 5000, remaining), n=7)
+
+
+@case("Q-71", "REPLICA-2", "COMMIT-5", capabilities=CAPS)
+async def invalid_batch_ends_the_node(env: CaseEnv) -> None:
+    """A node exits rather than ignore an unknown field in a batch.
+
+    given: n1 follows n2 and has a batch with one field more
+    when: n2 commits it
+    expect: exit status 74
+    why: the field may change what the batch does on a node that knows it
+    """
+    data = MARK + pack([b"", stamp(1, 1), 1000, [], {}, 0])
+    scripted, n2, _ = await follow_n2(env, [Entry(1, "command", data)])
+    n2.request(n2.append(1, (2, 1), commit=2))
+    expect_exit(await scripted.node.exited(env.timeout), 74, "after an invalid batch")
+
+
+@case("Q-72", "RESTORE-2", "REQUEST-1", capabilities=(*CAPS, "introspect"))
+async def recovered_value_is_applied(env: CaseEnv) -> None:
+    """An application command from before a cluster recovery is applied like any other.
+
+    given: n1 follows n2
+    when: n2 commits a put prefixed with its old index, 14
+    expect: `$kv` has the value
+    why: a new member of a recovered cluster gets these entries
+    """
+    scripted = await follow_log(env, Entry(1, "command", RECOVERED + (14).to_bytes(8) + command()))
+    await expect_values(scripted, k=1)
+
+
+# ------------------------------------------------------------------------------------------------ as a leader
+
+
+def _batches_for(peer: Peer) -> list[Batch]:
+    """The batches that the leader has sent to this peer, in the order of the log."""
+    found: dict[int, Batch] = {}
+    for received in peer.requests.all:
+        if received.kind != "APPEND_ENTRIES_REQ":
+            continue
+        for index, entry in enumerate(received["entries"], received["prev_log_index"] + 1):
+            try:
+                if entry.kind == "command":
+                    found[index] = Batch.decode(entry.data)
+            except ValueError as error:
+                raise received.failure(f"a batch as entry {index}", str(error), "entries") from None
+    return [found[index] for index in sorted(found)]
+
+
+def counter(version: bytes, value: int) -> bytes:
+    """The value of the key of a counter (REPLICA-6)."""
+    return version + pack({"value": pack(value)})
+
+
+def shortest(data: bytes) -> bytes:
+    """An encoded value in the shortest formats, also the values that its bins hold. A node may use longer ones
+    (PAYLOAD-3). Bytes that are no value stay as they are."""
+
+    def shortened(value: object) -> object:
+        if is_list(value):
+            return [shortened(each) for each in value]
+        if is_dict(value):
+            return {key: shortened(each) for key, each in value.items()}
+        return shortest(value) if isinstance(value, bytes) else value
+
+    try:
+        return pack(shortened(value_in(data)))
+    except PackedError:
+        return data
+
+
+@case("Q-73", "REPLICA-4", "REPLICA-6", "REQUEST-3", "SESSION-5", harm=Harm.PROTOCOL, capabilities=CAPS)
+async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
+    """A leader's batches form a chain of increasing revisions, and write the specified keys.
+
+    given: n2 and n3 elected n1. Its first entry has the index 1
+    when: a client opens a session, and adds 5 twice. The second message acknowledges the first answer
+    expect: each batch names the one before it, and has a higher revision that begins with 1, and the
+        current time. They leave three keys: the counter, the session, and the second answer
+    why: followers of other implementations apply them, and continue from these keys when they lead
+    """
+    scripted, n2, n3 = await lead(env)
+    client = await serve(scripted)
+    n3.stored = 1  # so n2 has each batch before the client has its answer
+    began = now_ms()
+    session = await open_session(client)
+    await session.expect(ok(5), item(1, ["add", 5]))
+    await session.expect(ok(10), item(2, ["add", 5]), first_open=2)
+    ended = now_ms()
+    store = Store()
+    for each in _batches_for(n2):
+        if not (each.stamp > store.stamp and each.stamp[:8] == (1).to_bytes(8) and store.apply(each)):
+            wanted = f"a batch after {revision_text(store.stamp)}, with a higher revision that begins with 1"
+            raise ExpectationFailed(wanted, f"{revision_text(each.stamp)} after {revision_text(each.previous)}")
+        if not began - 1 <= each.time <= ended:
+            raise ExpectationFailed(f"a time from {began} to {ended} (REQUEST-3)", f"{each.time}")
+    keys = {
+        b"a" + COUNTER.encode(): pack({"value": pack(10)}),
+        b"s" + session.id: pack(["", 2, store.time]),
+        b"p" + session.id + (2).to_bytes(8): pack([[2, "ok", pack(10)]]),
+    }
+    found = {key: value[STAMP_BYTES:] if key.startswith(b"a") else value for key, value in store.keys.items()}
+    if {key: shortest(value) for key, value in found.items()} != keys:
+        raise ExpectationFailed(f"the keys {keys}, and a version in the first (REPLICA-6)", repr(store.keys))
+
+
+async def succeed(env: CaseEnv, keys: Mapping[bytes, bytes]) -> tuple[ScriptedCluster, Client]:
+    """Starts n1 as the successor of a leader that has written these keys. Returns the cluster and a client."""
+    scripted, _, _ = await follow_n2(env, [batch(0, 99, keys)], commit=2)
+    await scripted.commit(await scripted.make_leader())
+    return scripted, await serve(scripted)
+
+
+@case("Q-74", "SESSION-5", "SESSION-4", "REPLICA-6", capabilities=CAPS)
+async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
+    """A new leader recovers sessions and their stored responses from its predecessor's keys.
+
+    given: n2 has written a counter with the value 5, and two sessions that have used sequence number 1.
+        They were last used 50 and 70 minutes ago. Then n1 is elected
+    when: a client sends a duplicate in the first session, duplicates in the second, and a new message in
+        the first
+    expect: the stored response; expired after a short while; and 6
+    why: clients retry with the new leader, which may be a different implementation
+    """
+    recent, idle = b"r" * 16, b"i" * 16
+    keys = {
+        b"a" + COUNTER.encode(): counter(stamp(1, 1), 5),
+        b"s" + recent: pack(["", 1, now_ms() - 50 * MINUTE_MS]),
+        b"s" + idle: pack(["", 1, now_ms() - 70 * MINUTE_MS]),
+        b"p" + recent + (1).to_bytes(8): pack([[1, "ok", pack("stored")]]),
+    }
+    _, client = await succeed(env, keys)
+    await Session(client, recent).expect(ok("stored"), item(1, ["add", 5]))
+    end = time.monotonic() + env.timeout
+    while (got := await Session(client, idle).ask(item(1, ["add", 1]))) == OUTDATED and time.monotonic() < end:
+        await client.value("$sleep", 0.05)
+    expect_response(got, EXPIRED, "a duplicate in a session that was not used for 70 minutes")
+    await Session(client, recent).expect(ok(6), item(2, ["add", 1]))
+
+
+def timer(number: int, due: int, value: list[object]) -> dict[bytes, bytes]:
+    """The keys of a timer of the counter that runs once (REPLICA-6)."""
+    place = due.to_bytes(8) + stamp(1, number)
+    address = COUNTER.encode()
+    fields = [pack(value), None, "o", 0, stamp(1, number)]
+    return {b"t" + address + b"\0" + place: pack(fields), b"d" + place + address: b""}
+
+
+def stored(number: int, value: object) -> dict[bytes, bytes]:
+    """The key of a message in the outbox. Its id is its stamp (REPLICA-6)."""
+    key = f"o{COUNTER}\0$counter/sender\0".encode() + stamp(1, number)
+    return {key: (1000).to_bytes(8) + pack([pack(value), None, stamp(1, number), None])}
+
+
+async def observe(client: Client, known: bytes | None, query: Sequence[object] = GET) -> tuple[bytes, Any]:
+    """Waits until the actor has another version than the known one. Returns that version and the reply."""
+    end = time.monotonic() + client.peer.timeout
+    response = Response("unchanged")
+    while response.status == "unchanged" and time.monotonic() < end:
+        response = await client.request("observe", *query, known)
+    match response.status == "ok" and response.value:
+        case [bytes(version), bytes(data)] if version != known:
+            return version, value_in(data)
+        case _:
+            raise ExpectationFailed(
+                "ok with a different version and a reply (REPLICA-11)", response_text(*response)
+            )
+
+
+@case("Q-75", "REPLICA-14", "REPLICA-12", "REPLICA-6", capabilities=CAPS)
+async def new_leader_runs_timers_and_the_outbox(env: CaseEnv) -> None:
+    """A leader runs each due timer and each stored message once. One that fails becomes a dead letter.
+
+    given: n2 has written a counter with a due timer that adds 1, and one for tomorrow. The outbox has three
+        messages for it: add 10, fail, and add 100. Then n1 is elected
+    when: a client observes the counter, and then asks for the outbox
+    expect: the value reaches 111. No message waits, and there is one timer and one dead letter
+    why: an actor's outgoing messages and timers must survive a leader change
+    """
+    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
+    keys |= timer(2, 2000, ["add", 1]) | timer(3, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1000])
+    keys |= stored(4, ["add", 10]) | stored(5, ["fail"]) | stored(6, ["add", 100])
+    _, client = await succeed(env, keys)
+    version, value = await observe(client, None)
+    while value < 111:
+        version, value = await observe(client, version)
+    await expect_count(client, 111)
+    match outbox := await client.value("$replicas", {"op": "outbox"}):
+        case {"waiting": 0, "timers": 1, "dead": 1}:
+            pass
+        case _:
+            raise ExpectationFailed("an outbox with waiting 0, timers 1 and dead 1", repr(outbox))
+
+
+@case("Q-93", "REPAIR-1", "REPAIR-4", level=Level.STRICT, capabilities=CAPS)
+async def operator_sets_and_deletes_an_actor(env: CaseEnv) -> None:
+    """An operator can set an attribute, and can delete an actor along with its timers.
+
+    given: n2 has written a counter with a timer for tomorrow. Then n1 is elected
+    when: a client sets its value to a str, and to 7. Then it deletes all counters
+    expect: a refusal; the old value 0, and then 7; one deleted actor, the value 0, and no timer
+    why: an operator repairs a cluster with the same command, whichever implementation leads
+    """
+    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
+    _, client = await succeed(env, keys | timer(2, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1]))
+    request = {"op": "set", "actor": COUNTER, "attribute": "value", "force": False}
+    for value, answer in (("7", {"refusal": "type"}), (7, {"readable": True})):
+        (await client.ask("$replicas", request | {"value": pack(value)})).expect(
+            value=answer | {"old": pack(0)}
+        )
+    await expect_count(client, 7)
+    deletion = {"op": "delete", "name": "$counter", "prefix": "", "start": b""}
+    (await client.ask("$replicas", deletion)).expect(value={"done": 1, "next": None})
+    await expect_count(client, 0)
+    match outbox := await client.value("$replicas", {"op": "outbox"}):
+        case {"timers": 0}:
+            pass
+        case _:
+            raise ExpectationFailed("an outbox with timers 0", repr(outbox))
+
+
+@case("Q-76", "REPLICA-15", level=Level.STRICT, capabilities=CAPS)
+async def due_timers_come_before_a_message(env: CaseEnv) -> None:
+    """A leader runs an actor's due timers before a client's message.
+
+    given: n2 has written a session, and a counter with 2,000 due timers that add 1. Then n1 is elected
+    when: a client adds 1 immediately
+    expect: 2,001
+    why: for example, an expired seat hold must be released before the next reservation is handled
+    """
+    session = b"s" * 16
+    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"s" + session: pack(["", 0, now_ms()])}
+    for number in range(2000):
+        keys |= timer(100 + number, 2000, ["add", 1])
+    _, client = await succeed(env, keys)
+    await Session(client, session).expect(ok(2001), item(1, ["add", 1]))
+
+
+@case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=CAPS)
+async def leader_without_the_class_fails_the_message(env: CaseEnv) -> None:
+    """An invalid address is rejected; a message to an unknown actor type fails and uses its sequence number.
+
+    given: n1 leads a single-node cluster, and has no class with the name event
+    when: a client sends to three addresses that no actor can have. With the same sequence number, it sends
+        a message to an event, and then to a counter. It sends the first as a query, too
+    expect: invalid three times, and then failed with $ActorNotFoundError three times
+    why: an address with a zero byte would name the keys of another actor
+    """
+    _, client = await alone(env)
+    session = await open_session(client)
+    for address in ("$counter/", "$counter/\0", "event/" + "é" * 125):
+        await session.expect("invalid", item(1, ["add", 1], to=address))
+    for address in ("event/x", COUNTER):
+        await session.expect(failed("$ActorNotFoundError"), item(1, ["add", 1], to=address))
+    got = await client.request("query", "event/x", COUNTER_QUERY, None)
+    expect_response(got, failed("$ActorNotFoundError"), "the query")
+
+
+@case("Q-54", "REPLICA-11", capabilities=(*CAPS, "introspect"))
+async def query_waits_for_a_read_index(env: CaseEnv) -> None:
+    """A query waits for a read index, and appends nothing.
+
+    given: n1 is the leader
+    when: a client sends a query while n2 and n3 do not answer. Then they answer again
+    expect: no response at first; then 0, and no new entry
+    why: a leader that is cut off would answer from an old state
+    """
+    scripted, n2, _ = await lead(env)
+    client = await serve(scripted)
+    last = (await scripted.status())["last_log_index"]
+    for peer in scripted.peers:
+        peer.acks_heartbeats = False
+    [id] = client.send_requests("query", GET)
+    await client.connection.ping()
+    n2.requests.skip()
+    await n2.requests.receive("APPEND_ENTRIES_REQ")
+    await client.expect_no_response(id)
+    acknowledge_all(scripted)
+    for peer in scripted.peers:
+        peer.acks_heartbeats = True
+    expect_response(await client.response(id), ok(0), "the query")
+    await scripted.expect_status(last_log_index=last)
+
+
+@case("Q-78", "REPLICA-11", "REPLICA-4", "REPLICA-13", harm=Harm.PROTOCOL, capabilities=CAPS)
+async def observer_sees_each_new_version(env: CaseEnv) -> None:
+    """An observer is notified when the actor's version changes, and any node can ask that actor.
+
+    given: n1 leads a single-node cluster
+    when: a client observes a counter that does not exist. Another client looks it up, and twice adds 1 by an
+        ASK_REQ. Then the first lists the keys, and sends add as a query
+    expect: no version and 0; replicated true; 1 and 2 for both clients, with increasing versions; the key
+        a; and a failure
+    why: clients can observe an actor without polling, and nodes without sessions can still call it
+    """
+    scripted, client = await alone(env)
+    other = await scripted.client()
+    version, value = await observe(client, None)
+    if (version, value) != (b"", 0):
+        raise ExpectationFailed("an empty version and 0", f"{revision_text(version)} and {value!r}")
+    other.connection.send(message("LOOKUP_REQ", COUNTER, id=1))
+    (await other.connection.receive("LOOKUP_RES")).expect(found=True, replicated=True)
+    for count in (1, 2):
+        [id] = client.send_requests("observe", [*GET, version])
+        await client.connection.ping()
+        (await other.ask(COUNTER, ["add", 1])).expect(value=count)
+        first = await client.response(id)
+        later, value = await observe(client, version)
+        if first.status != "unchanged":
+            first = first._replace(data=shortest(first.data))
+            expect_response(first, ok([later, pack(count)]), "the observer that has waited")
+        if later <= version or value != count:
+            wanted = f"{count} and a version above {revision_text(version)}"
+            raise ExpectationFailed(wanted, f"{value!r} and {revision_text(later)}")
+        version = later
+    request = {"op": "keys", "name": "$counter", "prefix": "", "after": None}
+    (await client.ask("$replicas", request)).expect(value={"keys": ["a"]})
+    expect_response(await client.request("query", COUNTER, pack(["add", 1]), None), "failed", "add as a query")

@@ -1,0 +1,1 @@
+"""The cases of the group `robustness`, whose ids start with X."""

@@ -1,0 +1,1 @@
+"""The cases of the group `security`, whose ids start with T."""

@@ -1,0 +1,297 @@
+"""Cases for TLS: a node refuses peers without TLS, a valid certificate or a role (T-04 … T-06, T-12 … T-16)."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from typing import Final
+
+from conformance.case import Harm, Level, case
+from conformance.cases.common.jobs import QUEUE, STAMP
+from conformance.cases.common.leases import LEASE, NEXT_BOOT_ID, expect_renewal, expect_token, take
+from conformance.cases.common.sessions import (
+    EXPIRED,
+    SESSIONS_MAX,
+    Session,
+    expect_response,
+    failed,
+    item,
+    ok,
+    open_session,
+    open_sessions,
+)
+from conformance.cases.common.steps import expect_follower, expect_refused, wait_for_leadership
+from conformance.harness.connection import Connection
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.credentials import Credentials, certificate, environment
+from conformance.harness.peer.peer import HandshakeError, Peer
+from conformance.harness.peer.scripted_cluster import EAGER_MS, ScriptedCluster
+from conformance.outcome import ExpectationFailed
+from conformance.wire.describe import summary
+from conformance.wire.message import message
+from conformance.wire.value import pack
+
+BAD: Final = ("wrong-authority", "expired", "not-yet-valid")
+"""Certificates for n3 that a node must reject."""
+
+
+async def secured(env: CaseEnv, *, check_node_id: bool = False) -> ScriptedCluster:
+    """n1 has a certificate and follows n2 in term 1. All connections use TLS, in both directions."""
+    scripted = await env.scripted(environment=environment("n1", check_node_id=check_node_id))
+    for peer in scripted.peers:
+        peer.credentials = Credentials(peer.node_id)
+    await scripted.meet(back=True)
+    await scripted.form(scripted.peers[0])
+    return scripted
+
+
+async def expect_no_access(scripted: ScriptedCluster, peer: Peer) -> None:
+    """The peer sends a correct hello and AppendEntries of term 9. The node must close without an answer."""
+    beat = message("APPEND_ENTRIES_REQ", peer.node_id, seq=1, **peer.append(9, (1, 1)).fields)
+    try:
+        connection = await peer.connect(scripted.node.address, scripted.node.node_id)
+    except HandshakeError:  # up to TLS 1.2 the handshake itself fails
+        pass
+    else:
+        connection.send(peer.hello(), beat)
+        await connection.expect_closed(f"the connection of {peer.node_id} to be closed")
+        for received in connection.inbox.all:
+            raise received.failure("no frame before the connection is closed", summary(received.message))
+    await expect_follower(scripted)
+
+
+def expect_certificate(connection: Connection, way: str) -> None:
+    """Raises `ExpectationFailed` unless the node showed its own certificate on this connection."""
+    if connection.certificate != certificate("n1"):
+        shown = "no certificate" if connection.certificate is None else "another certificate"
+        raise ExpectationFailed(f"n1 to show its own certificate to {way}", shown)
+
+
+@case("T-04", "LAUNCH-7", harm=Harm.SECURITY, capabilities=("tls",))
+async def plain_text_is_refused(env: CaseEnv) -> None:
+    """A node configured for TLS closes plaintext connections, even if their frames are valid.
+
+    given: n1 has a certificate and follows n2 in term 1. All connections use TLS
+    when: n3 connects without TLS, sends a hello, and sends AppendEntries for term 9
+    expect: n1 closes the connection without a frame. It has shown its certificate to n2, and still follows n2
+    why: a port that also accepts plain text has no protection
+    """
+    scripted = await secured(env)
+    n2, n3 = scripted.peers
+    expect_certificate(n2.raft, "a peer that dials it")
+    n3.credentials = None
+    await expect_no_access(scripted, n3)
+
+
+@case("T-05", "LAUNCH-7", harm=Harm.SECURITY, capabilities=("mtls",))
+async def missing_or_invalid_certificates_are_refused(env: CaseEnv) -> None:
+    """A node rejects peers whose certificate is missing or invalid.
+
+    given: n1 has a certificate and follows n2 in term 1
+    when: n3 connects with no certificate, one from a different CA with the same name, an expired one, and
+        one that is not yet valid. Each time it sends a hello and AppendEntries for term 9. Finally it
+        connects with a valid certificate
+    expect: the handshake fails or n1 closes the connection, without a frame; n1 still follows n2. With the
+        valid certificate, n1 answers with a hello. n1 also shows its certificate to peers that it dials
+    why: otherwise any process that reaches the port can use every actor and depose every leader
+    hint: check both ends of a certificate's validity period
+    """
+    scripted = await secured(env)
+    n2, n3 = scripted.peers
+    expect_certificate(
+        next(connection for connection in n2.connections if connection is not n2.raft), "a peer that it dials"
+    )
+    for name in (None, *BAD):
+        env.note(f"n3 shows {name or 'no certificate'}")
+        n3.credentials = Credentials(name)
+        await expect_no_access(scripted, n3)
+    n3.credentials = Credentials("n3")
+    await n3.dial(scripted.node.address, "n1")
+    await scripted.fence(n3)
+
+
+@case("T-06", "HELLO-9", level=Level.STRICT, harm=Harm.SECURITY, capabilities=("mtls",))
+async def certificate_must_match_the_node_id(env: CaseEnv) -> None:
+    """With node id verification enabled, a node rejects a hello whose node id is not in the certificate.
+
+    given: n1 checks node ids and follows n2 in term 1
+    when: n3 connects with n2's certificate. Then n1 hears of n4 and dials it; n4 presents n3's certificate
+    expect: n1 closes both connections with nothing but an ERROR, and still follows n2. n3 is accepted with its
+        own certificate
+    why: otherwise any member can impersonate any other
+    """
+    scripted = await secured(env, check_node_id=True)
+    n2, n3 = scripted.peers
+    n3.credentials = Credentials("n2")
+    await expect_refused(scripted, n3, n3.hello())
+    n4 = env.peer("n4")
+    n4.credentials = Credentials("n3")
+    n2.raft.send(n2.peers(("n4", await n4.listen())))
+    await n4.dialled("any")
+    await n4.connections[0].expect_closed("the connection to n4 to be closed")
+    for received in n4.requests.all:
+        if received.kind != "ERROR":
+            raise received.failure("nothing, or an ERROR, after n4's hello", summary(received.message))
+    await expect_follower(scripted)
+    n3.credentials = Credentials("n3")
+    await n3.dial(scripted.node.address, "n1")
+    await scripted.fence(n3)
+
+
+@case("T-12", "LAUNCH-7", harm=Harm.SECURITY, capabilities=("tls",))
+async def nothing_is_sent_to_an_invalid_server(env: CaseEnv) -> None:
+    """A node sends nothing to a server with an invalid certificate.
+
+    given: n1 has a certificate and follows n2 in term 1
+    when: n2 tells n1 about three nodes whose certificates are from a different CA, expired, or not yet
+        valid
+    expect: n1 dials them and stops during the handshake; it still follows n2
+    why: an attacker who redirects an address would read everything that is meant for that node
+    """
+    scripted = await secured(env)
+    n2, _ = scripted.peers
+    told: dict[str, socket.socket] = {}
+    for name in BAD:
+        listening = env.closing.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listening.setblocking(False)
+        told[name] = listening
+    addresses = [f"127.0.0.1:{listening.getsockname()[1]}" for listening in told.values()]
+    n2.raft.send(n2.peers(*((f"n{number}", address) for number, address in enumerate(addresses, 4))))
+    await asyncio.gather(*(_offer(env, name, listening) for name, listening in told.items()))
+    await expect_follower(scripted)
+
+
+async def _offer(env: CaseEnv, name: str, listening: socket.socket) -> None:
+    """Accepts the node's connection with this certificate; raises `ExpectationFailed` if the handshake
+    succeeds."""
+    loop = asyncio.get_running_loop()
+    protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader())
+    expected = f"n1 to dial the server with the certificate {name}, and to stop during the handshake"
+    try:
+        async with asyncio.timeout(env.timeout):
+            connection, _ = await loop.sock_accept(listening)
+            tls = Credentials(name).listening()
+            transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=tls)
+    except TimeoutError:
+        raise ExpectationFailed(expected, f"no connection for {env.timeout:.1f} s") from None
+    except (ssl.SSLError, ConnectionError):
+        return
+    transport.close()
+    raise ExpectationFailed(expected, "a complete handshake")
+
+
+@case("T-13", "HELLO-14", "HELLO-15", harm=Harm.SECURITY, capabilities=("mtls", "roles"))
+async def a_client_cannot_act_as_a_member(env: CaseEnv) -> None:
+    """A client certificate does not authorize member hellos, Raft frames or membership changes.
+
+    given: n1 has a certificate and follows n2 in term 1
+    when: n4 presents a client certificate and sends a hello as a member. Then it connects as a non-member,
+        sends AppendEntries for term 9, and asks $cluster for a membership change
+    expect: n1 refuses the first hello. It answers the frame with FRAME_NOT_PERMITTED and the ask with
+        NOT_PERMITTED, and still follows n2
+    why: otherwise every web worker can take over the cluster
+    """
+    scripted = await secured(env)
+    n4 = env.peer("n4")
+    n4.credentials = Credentials("client")
+    await expect_refused(scripted, n4, n4.hello(), code="CERTIFICATE_MISMATCH")
+    connection = await n4.connect(scripted.node.address, "n1")
+    connection.send(n4.hello("actor", member=False))
+    await connection.receive("PEER_LIST.hello")
+    connection.send(message("APPEND_ENTRIES_REQ", "n4", seq=1, **n4.append(9, (1, 1)).fields))
+    (await connection.receive("ERROR")).expect(code="FRAME_NOT_PERMITTED")
+    connection.send(message("ASK_REQ", "$cluster", id=1, message={"op": "change", "remove": ["n2"]}))
+    (await connection.receive("ASK_RES")).expect(code="NOT_PERMITTED")
+    await expect_follower(scripted)
+
+
+async def _clients_of_one(env: CaseEnv, *certificates: str) -> list[Client]:
+    """Starts n1 with a certificate as the leader of a cluster of one. Returns a client for each certificate."""
+    launch = env.launch(size=1, election_ms=round(env.scaled(EAGER_MS)))
+    scripted = await env.scripted(1, launch=launch, environment=environment("n1"))
+    clients: list[Client] = []
+    for number, name in enumerate(certificates, 1):
+        peer = env.peer(f"client-{number}", size=1, member=False)
+        peer.credentials = Credentials(name)
+        clients.append(Client(peer, await peer.dial(scripted.node.address, "n1", "actor")))
+    await wait_for_leadership(clients[0])
+    return clients
+
+
+OWNERS: Final = ("mtls", "roles", "replicas")
+
+
+@case("T-14", "SESSION-1", "SESSION-4", harm=Harm.SECURITY, capabilities=OWNERS)
+async def session_belongs_to_its_owner(env: CaseEnv) -> None:
+    """Only the identity (name and role) that opened a session can use or close it.
+
+    given: n1 leads a single-node cluster. The member n3 has a session, and has added 5
+    when: the client n3 and the member n2 send a duplicate in that session, and close it. The client opens
+        1,024 sessions. Then the member n3 sends the duplicate on another connection
+    expect: expired for both, and the client's first session is evicted. The member receives 5
+    why: a client could read another client's replies, or make the outcome of its requests unknown
+    """
+    owner, again, client, member = await _clients_of_one(env, "n3", "n3", "client", "n2")
+    session = await open_session(owner)
+    add = item(1, ["add", 5])
+    await session.expect(ok(5), add)
+    for other in (client, member):
+        await Session(other, session.id).expect(EXPIRED, add)
+        await Session(other, session.id).close()
+    first = await open_session(client)
+    await client.value("$sleep", 0.01)  # the time of the store has only milliseconds
+    await open_sessions(client, SESSIONS_MAX - 1)
+    await first.expect(EXPIRED, add)
+    await Session(again, session.id).expect(ok(5), add)
+
+
+@case("T-15", "LEASE-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
+async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
+    """A client cannot renew, release or inherit another owner's lease, or acquire one reserved for members.
+
+    given: n1 leads a single-node cluster, and the member n3 holds a lease
+    when: the client n3, knowing the holder's token and storage id, tries to renew the lease, release it,
+        and acquire it as the next boot. Both try to acquire a lease whose name starts with $. The client
+        sends a forward request, and asks n1 to acquire that lease in n1's own session
+    expect: false, false and 0. Only the member gets the other lease. Then invalid, and NOT_PERMITTED
+    why: a client could stop a singleton permanently, or let it run twice
+    """
+    member, client = await _clients_of_one(env, "n3", "client")
+    own, other = await open_session(member), await open_session(client)
+    token = await expect_token(own, 1, take(), above=0)
+    await expect_renewal(client, token, succeeds=False)
+    await other.expect(ok(False), item(1, ["release", token], to=LEASE))
+    await other.expect(ok(0), item(2, take(token, boot=NEXT_BOOT_ID), to=LEASE))
+    await expect_renewal(member, token, succeeds=True)
+    await other.expect("failed", item(3, take(), to="$lease/$job"))
+    await expect_token(own, 2, take(), above=token, to="$lease/$job")
+    expect_response(await client.request("forward", LEASE, pack(["look"]), None), "invalid", "forward")
+    (await client.ask("$lease/$other", take())).expect(code="NOT_PERMITTED")
+
+
+@case("T-16", "JOB-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
+async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
+    """A peer with the client role can neither claim jobs nor report their results.
+
+    given: n1 leads a single-node cluster
+    when: the member n3 and the client n3 each send take, report, heartbeat and progress in a session. The
+        client also sends a heartbeat without one, and asks n1 to send take in n1's own session
+    expect: ok for the member; $NotPermittedError each time, and NOT_PERMITTED for the client
+    why: a client could read pending payments, or mark them as paid
+    """
+    member, client = await _clients_of_one(env, "n3", "client")
+    own, other = await open_session(member), await open_session(client)
+    steps: tuple[tuple[list[object], object], ...] = (
+        (["take", 1], []),
+        (["report", STAMP, 1, "done", pack(None)], None),
+        (["heartbeat", [STAMP, 1]], [[STAMP, 1]]),
+        (["progress", [STAMP, 1, pack(1)]], []),
+    )
+    for serial, (sent, reply) in enumerate(steps, 1):
+        await own.expect(ok(reply), item(serial, sent, to=QUEUE))
+        await other.expect(failed("$NotPermittedError"), item(serial, sent, to=QUEUE))
+    response = await client.request("heartbeat", QUEUE, pack(["heartbeat", [STAMP, 1]]))
+    expect_response(response, failed("$NotPermittedError"), "heartbeat")
+    (await client.ask(QUEUE, ["take", 1])).expect(code="NOT_PERMITTED")

@@ -1,0 +1,1 @@
+"""The cases of the group `services`, whose ids start with K."""

@@ -1,0 +1,1 @@
+"""The cases of the group `snapshot`, whose ids start with S."""

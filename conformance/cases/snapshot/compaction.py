@@ -1,0 +1,280 @@
+"""Cases for log compaction: what a node still knows afterwards, and how its followers catch up (Raft §7)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from zlib import crc32
+
+from conformance.case import Harm, Level, case
+from conformance.cases.common.compaction import check_chunk, compacted_leader, next_chunk, take_snapshot
+from conformance.cases.common.leaders import cut_requests
+from conformance.cases.common.snapshots import install
+from conformance.cases.common.steps import INSPECTION, append_with, follow_n2, put
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
+from conformance.harness.timeout import input_timeout
+from conformance.outcome import ExpectationFailed
+from conformance.wire.message import Entry
+from conformance.wire.value import pack
+
+
+@case("S-15", "SNAP-9", "SNAP-4", harm=Harm.DURABILITY, capabilities=INSPECTION)
+async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
+    """A server keeps the newer snapshot if it installs one while still saving an older one of its own.
+
+    given: n1, a follower, has applied entry 2, which has a value of 4 MiB
+    when: it is told to compact its log, and n2 immediately sends a small snapshot up to (20, 1). Then n1
+        restarts
+    expect: snapshot_index 20, before and after the restart
+    why: the entries between an older snapshot and the log no longer exist (hashicorp/raft issue 248)
+    """
+    scripted, n2, _ = await follow_n2(env, [Entry(1, "command", command(value=bytes(4 << 20)))], commit=2)
+    await scripted.applied(2)
+    client = await scripted.client()
+    own = client.send_ask("$raft", {"op": "snapshot"})
+    await client.connection.ping()
+    await install(scripted, n2, (20, 1))
+    await client.connection.receive("ASK_RES", id=own)
+    await scripted.applied(20)
+    await scripted.expect_status(snapshot_index=20)
+    await scripted.restart()
+    await scripted.expect_status(snapshot_index=20)
+
+
+@case("S-10", "SNAP-8", "FORM-6", "SNAP-2", harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
+    """If a follower's next entry was compacted, the leader sends its snapshot and then the later entries.
+
+    given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
+    when: n2 refuses AppendEntries with conflict_index 2, and accepts the snapshot
+    expect: INSTALL_SNAPSHOT_REQ up to 5 with the member list, the cluster id and the right size and checksum;
+        then AppendEntries after 5
+    why: otherwise n2 never catches up
+    """
+    scripted, client = await compacted_leader(env)
+    n2, n3 = scripted.peers
+    n2.acks_heartbeats = False
+    n2.requests.skip()  # they are answered
+    data = await take_snapshot(scripted, n2, 5)
+    if data != pack([[f"k{index}", index] for index in range(2, 6)]):
+        raise ExpectationFailed("a snapshot of k2 … k5 in the form of KV-5", data[:80].hex())
+    n2.stored, n2.acks_heartbeats = 5, True
+    received = await n2.requests.receive("APPEND_ENTRIES_REQ", prev_log_index=5)
+    received.expect(prev_log_term=scripted.term)
+    await put(scripted, client, n3, 6)
+    n2.acknowledge(await append_with(scripted, n2, 6))
+
+
+@case("S-57", "SNAP-8", "TERM-1", harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def leader_stays_a_leader_during_a_transfer(env: CaseEnv) -> None:
+    """A leader continues its heartbeats while it sends a snapshot, and steps down for a higher term.
+
+    given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
+    when: n2 gets the first INSTALL_SNAPSHOT_REQ. After three heartbeats, it answers with term 50
+    expect: the heartbeats; then PRE_VOTE_REQUEST in term 50
+    why: without heartbeats, n2 deposes the leader that is helping it catch up. Ignoring the higher term
+        leaves two leaders
+    """
+    scripted, _ = await compacted_leader(env)
+    n2, _ = scripted.peers
+    n2.acks_heartbeats = False
+    n2.requests.skip()  # they are answered
+    received = await next_chunk(n2)
+    for _ in range(3):
+        await n2.requests.receive("APPEND_ENTRIES_REQ")
+    n2.answer(received, term=50, last_included_index=5, offset=0, installed=False)
+    await n2.requests.receive("PRE_VOTE_REQUEST", term=50)
+
+
+@case("S-53", "SNAP-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def leader_asks_for_the_missing_part(env: CaseEnv) -> None:
+    """A leader asks for the resume offset before sending a large snapshot, and again after reconnecting.
+
+    given: n1 leads and has compacted three values of 600,000 bytes. n2 has only entry 1
+    when: n2 asks for an offset in the middle, drops the connection at the first chunk, and refuses the next
+        AppendEntries
+    expect: each time an empty chunk at offset 0. Before the cut, a chunk at the offset that n2 asked for; after
+        it, the same snapshot
+    why: a large snapshot would never arrive over a slow link
+    """
+    scripted, _ = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
+    n2.acks_heartbeats = False
+    n2.requests.skip()
+    question = await next_chunk(n2)
+    question.expect(offset=0, data=b"")
+    n2.answer(question, last_included_index=4, offset=1_000_000, installed=False)
+    received = await n2.requests.receive("INSTALL_SNAPSHOT_REQ")
+    check_chunk(scripted, received, 4)
+    received.expect(offset=1_000_000)
+    cut_requests(n2)
+    again = await next_chunk(n2)
+    again.expect(offset=0, data=b"", checksum=question["checksum"])
+
+
+@case("S-64", "SNAP-8", "SNAP-2", "SNAP-3", harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def lost_chunks_are_sent_again(env: CaseEnv) -> None:
+    """A leader resends a chunk if it gets no response, or if the follower asks to start over.
+
+    given: n1 leads and has compacted three values of 600,000 bytes. n2 has only entry 1
+    when: n2 does not answer the first INSTALL_SNAPSHOT_REQ. It answers the second one with the offset
+        1,000,000, and the chunk there with the offset 0
+    expect: a second request at offset 0; one at offset 1,000,000; then one at offset 0
+    why: n2 discards a damaged snapshot, and would never get another one
+    """
+    scripted, _ = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
+    n2.acks_heartbeats = False
+    n2.requests.skip()
+    await next_chunk(n2)
+    n2.acks_heartbeats = True
+    for offset, wanted in ((0, 1_000_000), (1_000_000, 0)):
+        received = await n2.requests.receive("INSTALL_SNAPSHOT_REQ", offset=offset)
+        n2.answer(received, last_included_index=4, offset=wanted, installed=False)
+    await n2.requests.receive("INSTALL_SNAPSHOT_REQ", offset=0)
+
+
+@case("S-73", "SNAP-8", "LEADER-7", harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def transfer_completes_after_a_reconnect(env: CaseEnv) -> None:
+    """A leader completes a snapshot transfer that a lost connection interrupted.
+
+    given: n1 leads and has compacted three values of 600,000 bytes. n2 has entry 1 and part of the snapshot
+    when: the connection is reset while the next chunk is in flight. n2 keeps its part
+    expect: the whole snapshot, whether n1 resumes the transfer or restarts it; then the next entry
+    why: otherwise one lost connection leaves n2 behind for as long as n1 leads
+    """
+    scripted, client = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
+    receiver = SnapshotReceiver(scripted, n2, last=4)
+    await receiver.receive_part()
+    cut_requests(n2)
+    await receiver.receive_rest()
+    await receiver.expect_next_entry(client)
+
+
+@case("S-74", "SNAP-8", "LEADER-7", harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def transfer_completes_after_the_follower_lost_its_part(env: CaseEnv) -> None:
+    """A leader completes a snapshot transfer to a follower that restarted and lost the chunks it had.
+
+    given: n1 leads and has compacted three values of 600,000 bytes. n2 has entry 1 and part of the snapshot
+    when: n2 restarts while the next chunk is in flight. It has lost its part, and asks for offset 0
+    expect: the whole snapshot, whether or not n1 first tries to resume the transfer; then the next entry
+    why: chunks need not be durable, so a leader that insists on its old offset never finishes
+    """
+    scripted, client = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
+    scripted.announce()
+    receiver = SnapshotReceiver(scripted, n2, last=4)
+    await receiver.receive_part()
+    await receiver.restart()
+    await receiver.receive_rest()
+    await receiver.expect_next_entry(client)
+
+
+class SnapshotReceiver:
+    """A scripted follower that needs the snapshot up to index `last`, and requires the leader to make progress.
+
+    The leader may send chunks of any size at any offset. Only new bytes restart the timeout.
+    """
+
+    def __init__(self, scripted: ScriptedCluster, peer: Peer, *, last: int) -> None:
+        self._scripted = scripted
+        self._peer = peer
+        self._last = last
+        self._data = b""
+        peer.acks_heartbeats = False
+        peer.requests.skip()
+
+    async def receive_part(self) -> None:
+        """Store the first chunk, and leave the second one unanswered."""
+        self._store(await self._next_new_chunk())
+        await self._next_new_chunk()
+
+    async def restart(self) -> None:
+        """Reconnect with a new boot id, and without the chunks received so far."""
+        self._data = b""
+        await self._peer.restart()
+        await self._scripted.meet(self._peer, back=True)
+
+    async def receive_rest(self) -> None:
+        """Store chunks until the snapshot is installed."""
+        while self._peer.stored < self._last:
+            self._store(await self._next_new_chunk())
+
+    async def expect_next_entry(self, client: Client) -> None:
+        """Submit a command, and require the leader to replicate it to this follower."""
+        client.send_ask("$kv", {"op": "put", "key": "after", "value": 1})
+        await self._answer_until(
+            f"entry {self._last + 1}, which follows the installed snapshot",
+            lambda request: request.get("prev_log_index") == self._last and bool(request["entries"]),
+        )
+
+    async def _next_new_chunk(self) -> Received:
+        return await self._answer_until(
+            f"the snapshot's chunk at offset {len(self._data):,}",
+            lambda request: request.get("offset") == len(self._data) and bool(request["data"]),
+        )
+
+    def _store(self, chunk: Received) -> None:
+        check_chunk(self._scripted, chunk, self._last)
+        self._data += chunk["data"]
+        if chunk["done"]:
+            if crc32(self._data) != chunk["checksum"]:
+                raise chunk.failure("the checksum of the sent data", str(chunk["checksum"]), "checksum")
+            self._peer.stored = self._last
+        self._answer(chunk)
+
+    async def _answer_until(self, wanted: str, is_wanted: Callable[[Received], bool]) -> Received:
+        peer = self._peer
+        try:
+            async with input_timeout(peer.timeout):
+                while True:
+                    request = await peer.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
+                    if is_wanted(request):
+                        return request
+                    self._answer(request)
+        except TimeoutError:
+            raise ExpectationFailed(
+                f"{peer.node_id} to receive {wanted}", f"not within {peer.timeout:.1f} s", seconds=peer.timeout
+            ) from None
+
+    def _answer(self, request: Received) -> None:
+        """Respond with what this follower has, without storing anything."""
+        peer = self._peer
+        if request.kind == "INSTALL_SNAPSHOT_REQ":
+            is_installed = peer.stored >= self._last
+            peer.answer(request, last_included_index=self._last, offset=len(self._data), installed=is_installed)
+        elif request["prev_log_index"] > peer.stored:
+            peer.answer(request, success=False, match_index=0, conflict_index=peer.stored + 1)
+        else:
+            end = request["prev_log_index"] + len(request["entries"])
+            peer.answer(request, success=True, match_index=min(peer.stored, end))
+
+
+@case("S-54", "SNAP-13", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=INSPECTION)
+async def kept_entries_are_sent_instead_of_a_snapshot(env: CaseEnv) -> None:
+    """A leader sends entries rather than a snapshot if it still has all those the follower is missing.
+
+    given: n1 is the leader, keeps 100 entries, and has a snapshot of the entries up to 5. n2 has only entry
+        1
+    when: n2 refuses AppendEntries with conflict_index 2
+    expect: AppendEntries with entries from 2 on, and no snapshot
+    why: otherwise even a short outage would require transferring the entire state
+    """
+    election = round(LEADER_MS * env.settings.scale)
+    launch = replace(env.launch(election_ms=election), kept_entries=100)
+    scripted, _ = await compacted_leader(env, launch=launch)
+    n2, _ = scripted.peers
+    n2.acks_heartbeats = False
+    n2.requests.skip()
+    while True:
+        received = await n2.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
+        if received.kind == "INSTALL_SNAPSHOT_REQ":
+            raise received.failure("the entries from 2 on, which n1 keeps", "a snapshot")
+        if received["prev_log_index"] == 1 and received["entries"]:
+            return
+        n2.answer(received, success=False, match_index=0, conflict_index=2)

@@ -1,0 +1,1 @@
+"""The cases of the group `store`, whose ids start with V."""
