@@ -62,7 +62,7 @@ class CollectFiles(BuildHookInterface[Any]):
                 name = file.relative_to(checkout).as_posix()
                 if file.is_dir() or name.startswith(OMITTED) or self.build_config.path_is_excluded(name):
                     continue
-                original = file.resolve()  # console.py links to the library, which the sdist lacks
+                original = file
                 if directory == "conformance" and file.suffix == ".md":
                     original = self._copy_with_package_links(file, name)
                 build_data["force_include"][str(original)] = f"{target}/{file.relative_to(source).as_posix()}"

@@ -3,8 +3,8 @@
 An output stream may have a limited encoding, be closed or full, or lose its reader. None of these should
 crash a program with a traceback.
 
-The library and the suite do not import each other, so `conformance/console.py` is a symbolic link to this file.
-It must import only the standard library.
+The library and the suite do not import each other, so `spec/generate.py` copies `casty/cli/console.py` to
+`conformance/console.py`. This module must therefore import only the standard library.
 """
 
 from __future__ import annotations

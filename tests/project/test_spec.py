@@ -90,6 +90,7 @@ def copy_of_spec(folder: Path) -> Path:
     for name in set(sources) - {"pitfalls.md"}:
         shutil.copy(SPEC / name, ensured(folder / "spec"))
     shutil.copy(SPEC.parent / "casty" / "base" / "_protocol.py", ensured(folder / "casty" / "base"))
+    shutil.copy(SPEC.parent / "casty" / "cli" / "console.py", ensured(folder / "casty" / "cli"))
     for name in ("pitfalls.toml", "leader.md"):
         shutil.copy(DOCS / "internals" / name, ensured(folder / "casty" / "docs" / "internals"))
     shutil.copy(SPEC.parent / "tools" / "wire_dump" / "casty.lua", ensured(folder / "tools" / "wire_dump"))
