@@ -10,11 +10,11 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from conformance.harness.workload.generator import Load, run_workload
+from conformance.harness.workload.session_client import is_replicated
 from conformance.history import Result, Verdict, check, write_history
 from conformance.history.operation import Operation
 from conformance.history.page import page
-from conformance.history.session_client import is_replicated
-from conformance.history.workload import Load, run_workload
 from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.trace.store import Trace
 

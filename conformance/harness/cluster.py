@@ -18,9 +18,9 @@ from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.proxy.faults import Drop, Fault
 from conformance.harness.proxy.network import Network
+from conformance.harness.workload.generator import Load
+from conformance.harness.workload.session_client import SessionClient
 from conformance.history.operation import Operation
-from conformance.history.session_client import SessionClient
-from conformance.history.workload import Load
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Marked
 from conformance.trace.store import Trace

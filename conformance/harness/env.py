@@ -19,7 +19,7 @@ from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.harness.proxy.network import Network
 from conformance.harness.setup import LAUNCH, Setup
-from conformance.suite.settings import Settings
+from conformance.settings import Settings
 from conformance.trace.record import Marked
 from conformance.trace.store import Trace
 

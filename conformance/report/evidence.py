@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from conformance import artifacts
 from conformance.harness.node.process import last_words
 from conformance.outcome import State
 from conformance.report.html import text
-from conformance.suite import artifacts
 from conformance.trace.picture import svg
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.timeline import build_timeline

@@ -12,8 +12,8 @@ from conformance.case import Case
 from conformance.report.page import page
 from conformance.report.results import badge, results
 from conformance.report.text import nearby
-from conformance.suite.executor import Exit, Run
-from conformance.suite.settings import Settings
+from conformance.run_result import Exit, Run
+from conformance.settings import Settings
 
 NAMES: Final = {"report": "report.html", "results": "results.json", "junit": "junit.xml", "badge": "badge.json"}
 

@@ -15,8 +15,8 @@ from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import GROUPS, Case
 from conformance.outcome import State
 from conformance.report.safety import Assessment, assess
-from conformance.suite.executor import Exit, Run
-from conformance.suite.settings import Settings
+from conformance.run_result import Exit, Run
+from conformance.settings import Settings
 
 FORMAT: Final = 1
 VERDICTS: Final = {

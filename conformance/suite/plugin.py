@@ -16,14 +16,15 @@ from zlib import crc32
 
 import pytest
 
-from conformance.case import Case, Layer, load
+from conformance.case import Case, Layer
+from conformance.cases import load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
 from conformance.outcome import HarnessError, Outcome, State
 from conformance.report.text import failure
+from conformance.settings import Settings
 from conformance.suite import interruption
 from conformance.suite.runner import may_fork, new_outcome, run_case
-from conformance.suite.settings import Settings
 
 PROPERTY: Final = "conformance"
 """The user property that carries an outcome from a worker to the main process."""

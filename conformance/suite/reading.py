@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from conformance._rules import RULES
-from conformance.case import Level, load
+from conformance.case import Level
+from conformance.cases import load
 
 FILE_NAME: Final = "reading.md"
 CORE, SHOULD, UNCHECKED, BACKGROUND = "core", "SHOULD", "unchecked", "background"

@@ -22,14 +22,14 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Final
 
-from conformance.case import load
+from conformance import artifacts
+from conformance.artifacts import ArtifactError, read_case
+from conformance.cases import load
 from conformance.harness.node.contract import Launch
 from conformance.harness.node.node import Node
 from conformance.harness.replayer import Pairing, Step, decoded, differences, replay
 from conformance.model.search import PLAN_FILE
-from conformance.suite import artifacts
-from conformance.suite.artifacts import ArtifactError, read_case
-from conformance.suite.executor import Exit
+from conformance.run_result import Exit
 from conformance.suite.run import RunOptions, run_suite, say
 from conformance.trace.record import Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Trace

@@ -12,6 +12,7 @@ from collections.abc import Generator
 from random import Random
 from typing import Final
 
+from conformance import artifacts
 from conformance._rules import RULES
 from conformance.case import Case, Layer, Level
 from conformance.harness import process_reaper as reaper
@@ -28,10 +29,10 @@ from conformance.outcome import (
     State,
     Unsupported,
 )
-from conformance.store.sandbox import run_in_sandbox
-from conformance.suite import artifacts, interruption
+from conformance.settings import Settings
+from conformance.suite import interruption
 from conformance.suite.blame import blame
-from conformance.suite.settings import Settings
+from conformance.suite.sandbox import run_in_sandbox
 from conformance.suite.watchdog import Watchdog
 from conformance.trace.excerpt import last_messages
 from conformance.trace.record import Sent

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from conformance._rules import RULES
-from conformance.case import load
+from conformance.cases import load
 
 FILE: Final = Path(__file__).parent.with_name("RULES.md")
 UNTESTABLE: Final = Path(__file__).parent.with_name("untestable.toml")

@@ -16,11 +16,12 @@ from uuid import uuid4
 
 import pytest
 
-from conformance.case import Case, load
+from conformance.case import Case
+from conformance.cases import load
 from conformance.harness.env import CaseEnv
 from conformance.outcome import Outcome
+from conformance.settings import Settings
 from conformance.suite.runner import run_case
-from conformance.suite.settings import Settings
 
 VARIABLE = "CONFORMANCE_TEST"
 """The environment variable that tags every process started by a test, so that leaks can be found."""

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from casty.cli.node.services import CAPABILITIES
-from conformance.case import CATALOGUE, Case, Layer, Level, load
+from conformance.case import CATALOGUE, Case, Layer, Level
+from conformance.cases import load
 from conformance.harness.vectors import vectors
 from conformance.outcome import State
 from conformance.report.text import failure

@@ -10,8 +10,8 @@ import pytest
 
 from conformance.harness.clients import Clients, expect_kept, expect_linearizable, run_clients
 from conformance.harness.observer import LeaderTerm, TraceObserver
+from conformance.harness.workload.generator import Load
 from conformance.history.operation import Operation, read_history
-from conformance.history.workload import Load
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Fate, Marked, Sent
 from conformance.trace.store import Trace

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from conformance._protocol import TIMEOUT_NOW
-from conformance.case import CaseFunction, load
+from conformance.case import CaseFunction
+from conformance.cases import load
 from conformance.cases.common.steps import expect_no_victory, follow_n2
 from conformance.harness import cluster as cluster_module
 from conformance.harness.connection import Received

@@ -15,7 +15,8 @@ from typing import Any, Final
 
 import pytest
 
-from conformance.case import Layer, load
+from conformance.case import Layer
+from conformance.cases import load
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess

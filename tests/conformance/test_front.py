@@ -10,15 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from conformance.case import Level, load
+from conformance.case import Level
+from conformance.cases import load
 from conformance.cli import main
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State
-from conformance.suite.executor import Exit, Run
+from conformance.run_result import Exit, Run
+from conformance.settings import Settings
 from conformance.suite.run import lock_output, verdict
 from conformance.suite.selection import SelectionError, select
-from conformance.suite.settings import Settings
 from conformance.trace.invariants import INVARIANTS
 from tests.conformance.nodes import ignore_lag, play
 

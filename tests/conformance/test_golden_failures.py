@@ -16,7 +16,7 @@ from typing import Final
 
 import pytest
 
-from conformance.case import load
+from conformance.cases import load
 from conformance.outcome import Outcome
 from conformance.report.text import failure
 from conformance.suite.runner import run_case

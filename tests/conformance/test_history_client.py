@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from conformance.history.client import Client, read_answer
+from conformance.harness.workload.client import Client, read_answer
+from conformance.harness.workload.generator import CLIENTS_MAX, Load, run_workload
 from conformance.history.operation import Operation, request_of
 from conformance.history.plan import MIXES, Keys, Plan
-from conformance.history.workload import CLIENTS_MAX, Load, run_workload
 from conformance.wire.frame import FrameReader
 from conformance.wire.message import Message, decode, encode, message
 from tests.support import run

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance.case import load
+from conformance.cases import load
 from conformance.harness.env import CaseEnv
 from conformance.suite.runner import run_case
 from tests.conformance.nodes import casty, settings_for

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance.case import load
+from conformance.cases import load
 from conformance.harness.env import CaseEnv
 from conformance.harness.observer import RAFT
 from conformance.harness.proxy.faults import Delay, Drop, Duplicate, Fault

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from conformance.case import load
+from conformance.cases import load
 from conformance.cases.common.steps import lead
 from conformance.harness.clients import expect_kept, expect_linearizable
 from conformance.harness.env import CaseEnv

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 import conformance
 from casty.cli.node.services import CAPABILITIES
-from conformance.case import load
+from conformance.cases import load
 from conformance.cases.model.scenarios import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
 from conformance.model.basics import Log, Violation, is_quorum, merged
 from conformance.model.leader import Leadership

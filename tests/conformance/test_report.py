@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from conformance.case import load
+from conformance.cases import load
 from conformance.cli import main
 from conformance.outcome import ExpectationFailed, Outcome, State
 from conformance.report import results as results_module

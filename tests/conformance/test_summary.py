@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from conformance._rules import RULES
-from conformance.case import load
+from conformance.cases import load
 from conformance.harness import setup
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, Outcome, SetupStep, State
@@ -20,7 +20,7 @@ from conformance.report.console import Console
 from conformance.report.page import page
 from conformance.report.results import results
 from conformance.report.safety import NOT_TESTED, PROPERTIES, assess
-from conformance.suite.executor import Exit, Run
+from conformance.run_result import Exit, Run
 from conformance.trace.invariants import INVARIANTS
 from conformance.trace.record import Marked
 from tests.conformance.nodes import ignore_lag, play, settings_for

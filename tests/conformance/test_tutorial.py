@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from conformance._protocol import TYPE_NAMES
-from conformance.case import load
+from conformance.cases import load
 from conformance.suite.selection import select
 from conformance.wire.message import Server, decode, encode, encode_configuration, message
 from tests.conformance.nodes import RunResult, case_runner, conformance_run

@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from conformance.case import load
+from conformance import artifacts
+from conformance.cases import load
 from conformance.harness.connection import Inbox
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, State, blaming
-from conformance.suite import artifacts, watchdog
+from conformance.suite import watchdog
 from conformance.trace.excerpt import folded
 from conformance.trace.record import Record
 from conformance.wire.message import encode, message

@@ -34,13 +34,14 @@ from pathlib import Path
 
 from casty.cli.console import program
 from casty.cli.node.services import CAPABILITIES
-from conformance.case import Case, Layer, load
+from conformance.case import Case, Layer
+from conformance.cases import load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
 from conformance.outcome import HarnessError, Outcome, State
+from conformance.settings import Settings
 from conformance.suite.probe import REFERENCE_PRELOAD, time_scale
 from conformance.suite.runner import run_case
-from conformance.suite.settings import Settings
 from tests.mutants.edits import LIBRARY
 from tests.mutants.sample import rotation_of, spread
 from tests.mutants.table import SUITE, Mutant, broken_rules

@@ -8,7 +8,7 @@ import pytest
 
 from conformance.case import Case
 from conformance.outcome import Outcome, State
-from conformance.suite.settings import Settings
+from conformance.settings import Settings
 from tests.mutants.__main__ import Result, run
 from tests.mutants.edits import Edit
 from tests.mutants.table import Mutant

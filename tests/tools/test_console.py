@@ -23,7 +23,7 @@ SOURCE_DIRECTORIES = ("casty", "conformance", "tools", "spec")
 EXEMPT_PROGRAMS = {
     "conformance/harness/process_reaper.py": "writes nothing",
     "conformance/harness/node/fork_loop.py": "runs in the Python of the node, which may lack this project",
-    "conformance/store/init.py": "only the suite reads its output",
+    "conformance/suite/sandbox_init.py": "only the suite reads its output",
     "conformance/store/seccomp.py": "writes nothing, and imports nothing of this project",
     "conformance/fake_nodes.py": "its nodes break the rules on purpose",
     "casty/__main__.py": "calls casty.cli.main",

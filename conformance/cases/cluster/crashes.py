@@ -17,7 +17,7 @@ from conformance.cases.common.steps import INSPECTION, under_load
 from conformance.harness.clients import EXACT, LOAD
 from conformance.harness.env import CLUSTER_MS, CaseEnv
 from conformance.harness.proxy.faults import Drop, Fault
-from conformance.history.client import Client as Hand
+from conformance.harness.workload.client import Client as Hand
 from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed, Skip
 

@@ -18,7 +18,7 @@ from conformance.harness.cluster import Cluster
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import files
 from conformance.harness.proxy.faults import Fault, Throttle
-from conformance.history.client import Client as Hand
+from conformance.harness.workload.client import Client as Hand
 from conformance.outcome import ExpectationFailed
 
 

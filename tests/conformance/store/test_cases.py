@@ -14,14 +14,14 @@ from typing import Final
 
 import pytest
 
-from conformance.case import load
+from conformance.cases import load
 from conformance.harness.node import prerequisites
 from conformance.outcome import State
 from conformance.report.text import failure
+from conformance.settings import Settings
 from conformance.store.node import LOG_BYTES_MAX
 from conformance.suite.run import RunOptions, run_suite
 from conformance.suite.runner import run_case, run_here
-from conformance.suite.settings import Settings
 from tests.conformance.nodes import conformance_run, leaked_processes, marked, suite, until
 from tests.support import ROOT
 

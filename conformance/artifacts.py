@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from conformance.case import Case
 from conformance.outcome import Outcome
-from conformance.suite.settings import Settings
+from conformance.settings import Settings
 from conformance.trace.pcap import write_capture
 from conformance.trace.picture import page
 from conformance.trace.record import Marked, Record

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from conformance.harness.peer.client import COUNTER_QUERY, Response
 from conformance.harness.peer.client import Client as ActorClient
-from conformance.history.client import RETRY_SECONDS, Client
+from conformance.harness.workload.client import RETRY_SECONDS, Client
 from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed
 from conformance.wire.value import pack

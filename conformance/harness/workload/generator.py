@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
+from conformance.harness.workload.session_client import REPLICATED, SessionClient
 from conformance.history.operation import Operation
 from conformance.history.plan import MIXES, Keys, Plan
-from conformance.history.session_client import REPLICATED, SessionClient
 
 CLIENTS_MAX = 6
 """The time of the check grows exponentially with the number of overlapping operations."""

@@ -7,9 +7,9 @@ import os
 import sys
 import threading
 
-from conformance.case import load
+from conformance.cases import load
+from conformance.settings import Settings
 from conformance.suite.runner import run_here
-from conformance.suite.settings import Settings
 
 
 def _end_with_input() -> None:

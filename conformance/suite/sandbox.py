@@ -13,10 +13,10 @@ from typing import Final
 
 from conformance.harness.node.prerequisites import UNSHARE
 from conformance.outcome import Outcome, State
+from conformance.settings import Settings
 from conformance.suite import interruption
-from conformance.suite.settings import Settings
 
-_MODULE: Final = "conformance.store.init"
+_MODULE: Final = "conformance.suite.sandbox_init"
 
 
 def run_in_sandbox(settings: Settings, outcome: Outcome) -> Outcome:
