@@ -153,6 +153,19 @@ def test_voter_may_grant_only_one_candidate_per_term(
     expect(script, broken, "n3")
 
 
+@table("marked broken", {"before the vote": ("before", None), "after the vote": ("after", "W2")})
+def test_rewinding_mark_voids_only_later_votes(marked: str, broken: str | None) -> None:
+    script = formed(3)
+    if marked == "before":
+        script.mark("n3", "rewinding", "")
+    script.grant(script.ask_vote("n1", "n3", 2, (1, 1)))
+    if marked == "after":
+        script.mark("n3", "rewinding", "")
+    script.restart("n3")
+    script.grant(script.ask_vote("n2", "n3", 2, (1, 1)))
+    expect(script, broken, "n3")
+
+
 @breaks("W2", "n1")
 def test_candidate_voting_for_a_rival_in_the_same_term_is_a_violation(script: Script) -> None:
     script.ask_vote("n1", "n2", 2, (1, 1))

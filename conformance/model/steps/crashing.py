@@ -17,6 +17,7 @@ from conformance.model.plan import Dice
 from conformance.model.steps import following
 from conformance.model.trial import Trial, judging
 from conformance.outcome import ExpectationFailed, Unsupported
+from conformance.trace.record import Marked
 from conformance.wire.message import Entry, Message, message
 from conformance.wire.value import pack
 
@@ -76,13 +77,28 @@ async def start(trial: Trial, rule: str, *, is_hasty: bool = False, told: int = 
     await trial.fence()
 
 
+def _announce_rewind(trial: Trial) -> None:
+    """Mark in the trace that the node's messages count as never sent, from now until it is killed.
+
+    A step that undoes a write first waits for the response, which proves that the write is complete. In the
+    crash that the step simulates, the node never got as far as responding, so the invariants must not hold it
+    to that response.
+    """
+    trace = trial.stage.env.trace
+    text = "the suite may undo its next writes, so its messages count as never sent until it restarts"
+    trace.append(Marked(trace.now(), trial.server.me.node_id, "rewinding", text))
+
+
 async def _interrupt(trial: Trial, dice: Dice, peer: Peer, request: Message) -> str:
     """The node ends while it handles this request, and starts again. Returns the rule for what survives."""
-    promised, sent = trial.promised, trial.post(peer, request)
+    is_traced = bool(trial.stage.node.under)
+    if is_traced:
+        _announce_rewind(trial)
+    promised = trial.promised
+    sent = trial.post(peer, request)
     trial.tell(f"{peer.node_id} gets no answer to", sent.request)
-    if (
-        trial.stage.node.under
-    ):  # the trace then has each sync of the request, and the power fails at any of them
+    if is_traced:
+        # Once the node has responded, strace has recorded every sync, and the power can fail at any of them.
         await trial.answer_to(sent)
         trial.promised = promised
     else:
@@ -216,6 +232,7 @@ async def tear(trial: Trial, dice: Dice) -> None:
     await trial.inspect()
     old, folder = trial.server.log, trial.stage.node.launch.data_dir
     before = _contents(folder)
+    _announce_rewind(trial)
     reign.log += (Entry(reign.term, "command", pack({"op": "get", "key": "torn " * 300})),)
     await following.catch_up(trial, peer, reign)
     await kill(trial, dice)

@@ -28,7 +28,12 @@ invariant therefore reports nothing if its proof could be wrong:
 The checker reads these marks of the suite: `scripted` (the suite plays this node; comes before its first
 frame), `tampered` (the suite changed this node's data directory, so its earlier promises are void) and `digest`
 (see W11). In the detail of a frame, `malformed` means that the frame breaks its schema on purpose. In the
-detail of a hello, `scripted` means that the suite plays its sender."""
+detail of a hello, `scripted` means that the suite plays its sender.
+
+The mark `rewinding` announces that the suite will kill a node and restore its disk to a state that it had at or
+after the mark. The Raft messages that this process sends after the mark therefore count as never sent. Its
+earlier promises, and those of its next process, still bind the node.
+"""
 
 from __future__ import annotations
 

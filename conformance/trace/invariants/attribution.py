@@ -130,6 +130,8 @@ class Attribution:
         self.scripted: set[str] = set()
         self.tampered: dict[str, int] = {}
         self._connections: OrderedDict[int, _Connection] = OrderedDict()
+        self._rewound_boots: dict[str, set[bytes]] = {}
+        """For each node with a `rewinding` mark, the boot ids whose further messages count as never sent."""
 
     def is_honest(self, nodes: set[str]) -> bool:
         """Whether all are nodes under test with intact disks."""
@@ -147,6 +149,9 @@ class Attribution:
                 self.scripted.add(node)
             case Marked(node=str(node), event="tampered"):
                 self.tampered[node] = self.tampered.get(node, 0) + 1
+            case Marked(node=str(node), event="rewinding"):
+                parties = (connection.parties.get(node) for connection in self._connections.values())
+                self._rewound_boots[node] = {party.boot for party in parties if party is not None}
             case Opened() | Raw() | Marked():
                 pass
         return None
@@ -176,6 +181,8 @@ class Attribution:
             self.complete = False  # a message whose sender or receiver is unknown
             return None
         sender = self._end_of(connection, record.source)
+        if sender.boot in self._rewound_boots.get(sender.node, ()):
+            return None
         receiver = self._end_of(connection, record.target)
         if sender.server is None or receiver.server is None:
             self.complete = False
