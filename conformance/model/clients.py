@@ -83,7 +83,8 @@ def _check_read(server: RaftServer, ask: Ask, read: Read, answer: dict[str, Any]
     index = answer["index"]
     require(read.is_confirmed, "READ-2", "no answer before a quorum has answered a later request")
     require(server.commit_max >= ask.leadership.first, "READ-1", "no answer before its no-op is committed")
-    low, high = read.index_min, server.commit_max
+    low = max(read.index_min, ask.leadership.first)
+    high = server.commit_max
     require(low <= index <= high, "READ-1", f"an index from {low} to {high}")
     if ask.actor == "$kv":
         value = Machine(server.log[:index]).values.get(ask.request["key"])

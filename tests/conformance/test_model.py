@@ -22,12 +22,14 @@ from casty.cli.node.services import CAPABILITIES
 from conformance.cases import load
 from conformance.cases.model.scenarios import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
 from conformance.model.basics import Log, Violation, is_quorum, merged
+from conformance.model.clients import Ask, check_answer
 from conformance.model.leader import Leadership
 from conformance.model.machine import Machine
 from conformance.model.plan import HEAVY, SEQUELS, Dice, Plan, Step, draw, shrink
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
-from conformance.model.steps import KINDS
+from conformance.model.steps import KINDS, Kind
+from conformance.model.trial import Trial
 from conformance.outcome import State
 from conformance.suite.runner import run_case
 from conformance.wire.batch import Batch, stamp
@@ -128,6 +130,19 @@ def test_a_leader_needs_three_of_four_voters_for_commits_and_reads() -> None:
     assert read.is_confirmed
 
 
+@pytest.mark.parametrize(("index", "rule"), [(1, "READ-1"), (2, "READ-1"), (3, ""), (4, "READ-1")])
+def test_read_index_of_a_new_leader_covers_its_first_entry(index: int, rule: str) -> None:
+    """[READ-1] A read that arrives before the leader's first commit must not get the old commit index."""
+    server = replace(follower(1), votes={N1, N2, N3}, commit=1, commit_max=1)
+    leadership = Leadership(server)
+    ask = Ask("$log", {"op": "read"}, leadership, len(server.log), leadership.on_read(server.commit))
+    entries = {"prev_log_index": 2, "prev_log_term": 1, "entries": log_of(2), "leader_commit": 1}
+    leadership.check_append(message("append", "n1", **entries))
+    for voter in (N2, N3):
+        leadership.on_answer(voter, 1, 3)
+    assert broken(lambda: check_answer(server, ask, {"index": index})) == rule
+
+
 def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
     batch = Entry(1, "command", Batch(b"", stamp(1, 1), 5, [], {b"z": b"1"}).encode())
     put = Entry(1, "command", pack({"op": "put", "key": "a", "value": 1}))
@@ -218,3 +233,25 @@ def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(
     settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
     outcome = run_case(load()["Z-04"], settings)
     assert outcome.state is State.PASS, outcome
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.needs("strace")
+@pytest.mark.parametrize("kind", ["cut_vote", "cut_append", "cut_snapshot", "tear"])
+def test_node_is_not_blamed_for_writes_that_the_suite_undid(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[PERSIST-5] [PERSIST-7] A correct node breaks no invariant after the suite rewinds its disk."""
+
+    async def fail(trial: Trial, dice: Dice) -> None:
+        raise Violation("PREVOTE-2", "a failure, so that the trace of this trial is checked")
+
+    monkeypatch.setitem(KINDS, "fail", Kind(fail))
+    command = sys.executable, "-m", "casty", "node"
+    for seed in range(3):  # The seed selects how much of the write is undone.
+        steps = (Step(kind, 1), Step("fail", 2))
+        plan = Plan(seed=seed, peers=2, is_traced=kind != "tear", steps=steps)
+        settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
+        outcome = run_case(load()["Z-04"], settings)
+        assert (outcome.state, outcome.rules, outcome.invariants) == (State.FAIL, ["PREVOTE-2"], []), outcome

@@ -10,7 +10,7 @@ from conformance.cases.common.steps import acknowledge_all, expect_kv, follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import LEADER_MS, command
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_writer import is_dict
 
@@ -80,6 +80,41 @@ async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
     answer = await client.kv_answer(read)
     if not answer["ok"] or answer["value"] != 2:
         raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
+
+
+@case("Q-29", "READ-1", capabilities=CAPS)
+async def new_leader_gives_no_stale_read_index(env: CaseEnv) -> None:
+    """A read that waits for a new leader's first commit gets a read index that includes that commit.
+
+    given: n1 follows n2 and has a put at index 2, which it does not know to be committed. Then n1 is elected
+    when: a client asks `$log` for a read index. n2 and n3 answer all heartbeats, and only later acknowledge
+        n1's first entry, at index 3
+    expect: no read index before they do, and then the index 3. n1 may instead reject the request
+    why: n2 may have committed the put and answered its client. A follower that read at n1's old commit index
+        would miss that write
+    """
+    scripted, _, _ = await follow_n2(env, [Entry(1, "command", command("put", "k2", value=2))])
+    first_requests = await scripted.make_leader()
+    client = await scripted.client()
+    read = client.send_ask("$log", {"op": "read"})
+    for _ in range(3):
+        for peer in scripted.peers:
+            received = await peer.requests.receive("APPEND_ENTRIES_REQ")
+            await received.connection.ping(1)
+    await client.value("$echo", None)
+    is_early = any(each.kind == "ASK_RES" and each["id"] == read for each in client.connection.inbox.all)
+    acknowledge_all(scripted)
+    await scripted.commit(first_requests)
+    response = await client.connection.receive("ASK_RES", id=read)
+    if response.get("code") is not None:
+        raise Unsupported("the node has no actor $log, which READ-5 only recommends")
+    answer = response.get("value")
+    if not is_dict(answer) or "index" not in answer:
+        await _expect_of_log(client, "read", index=3)
+    elif is_early:
+        raise ExpectationFailed("no read index before entry 3 is committed", repr(answer))
+    elif answer["index"] != 3:
+        raise ExpectationFailed("the read index 3, which is the leader's first entry", repr(answer))
 
 
 @case("Q-22", "READ-3", "READ-2", capabilities=CAPS, takes=6)
