@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any, Final, Self, TypedDict, cast
 
+from conformance._protocol import PING, REPLIES, RESPONSES
 from conformance.harness.timeout import input_timeout
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Closed, Opened, Raw, Sent
@@ -33,6 +34,7 @@ _ENDS: Final = {
 }
 HARMLESS: Final = frozenset({"PING", "PEER_LIST.peers", "PEER_LIST.hello", "HEARTBEAT"})
 """Kinds that can arrive at any time and answer no request."""
+_RESPONSE_TYPES: Final = frozenset({*REPLIES.values(), RESPONSES}) - {PING}
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +146,20 @@ class Inbox:
         except TimeoutError:
             got = f"nothing more on {self.name} for {bound:.1f} s"
             raise self._failure(wanted, got, last, seconds=bound) from None
+
+    async def receive_pong(self, id: int) -> None:
+        """Wait for the pong with this id, and keep the responses that precede it for later calls of `receive`.
+
+        A node may answer a request before or after a later ping, so a case must not depend on that order.
+
+        Raises:
+            ExpectationFailed: The pong did not arrive in time, or the connection closed.
+        """
+        already_skipped = len(self._passed)
+        await self.receive("PING", id=id, pong=True)
+        skipped = self._passed[already_skipped:]
+        self._passed[already_skipped:] = [each for each in skipped if each.frame.type not in _RESPONSE_TYPES]
+        self._waiting.extendleft(each for each in reversed(skipped) if each.frame.type in _RESPONSE_TYPES)
 
     def expect_none(self, *kinds: str, **fields: Any) -> None:
         """Raises `ExpectationFailed` if such a message has come since the last `skip`, unless `receive`
@@ -276,7 +292,7 @@ class Connection:
         """Sends a ping and waits for the answer: then the node has read everything sent before (PEER-8)."""
         self.send(message("PING", self.peer, id=id, pong=False))
         try:
-            await self.inbox.receive("PING", id=id, pong=True)
+            await self.inbox.receive_pong(id)
         except ExpectationFailed as failure:
             failure.expected = "the connection to stay open, and a PING on it to be answered"
             raise

@@ -1,4 +1,4 @@
-"""The requests that a scripted peer answers without involving its case."""
+"""Tests of which messages a scripted peer handles itself, and which it leaves to its case."""
 
 from __future__ import annotations
 
@@ -31,3 +31,22 @@ async def test_peer_answers_the_compatibility_check_and_leaves_other_requests_to
     finally:
         await node.close()
         await peer.close()
+
+
+@pytest.mark.real_time
+async def test_responses_that_arrive_before_a_pong_can_still_be_received() -> None:
+    """[MSG-3] A node may answer a request before it answers a later ping."""
+    client = Peer("client", size=3, trace=Trace(), rng=Random(1), timeout=5)
+    node = Peer("n1", size=3, trace=Trace(), rng=Random(2), timeout=5)
+    try:
+        connection = await client.dial(await node.listen(), "n1", lane="actor")
+        for id in (1, 2):
+            node.connections[0].send(message("ASK_RES", "", id=id, value=None))
+        await connection.ping()
+        await connection.ping()
+
+        assert [(await connection.receive("ASK_RES"))["id"] for _ in range(2)] == [1, 2]
+        connection.inbox.expect_none("ASK_RES")
+    finally:
+        await client.close()
+        await node.close()
