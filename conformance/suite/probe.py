@@ -19,6 +19,7 @@ from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.contract import Description, Launch, read_description
 from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess
+from conformance.harness.node.stderr import excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
 
 INVENTED: Final = "no-such-capability"
@@ -138,8 +139,7 @@ class _Answer(NamedTuple):
 
     @property
     def last_words(self) -> str:
-        lines = self.err.strip().splitlines()
-        return f"; its last output: {lines[-1][:200]}" if lines else ""
+        return last_output_clause(excerpt(self.err.strip(), 1))
 
 
 def _filled(command: Sequence[str]) -> list[str]:

@@ -46,6 +46,19 @@ def test_mismatch_of_long_strings_is_shown_from_near_the_first_difference() -> N
     [
         ("panic: index out of range [5]", ["", "goroutine 1 [running]:", "main.vote()", "\t/raft.go:12"]),
         ("TypeError: x is not a function", ["    at vote (raft.mjs:12:9)", "    at run (node.mjs:3:1)"]),
+        ("AssertionError [ERR_ASSERTION]: terms differ", ["", "1 !== 2", "    at vote (raft.mjs:12:9)"]),
+        ("node.rb:90:in `term_at': undefined method `[]' (NoMethodError)", ["\tfrom node.rb:70:in `serve'"]),
+        ("node.rb:90:in 'Log#at': no entry (KeyError)", ["Did you mean? 1", "\tfrom node.rb:70:in 'serve'"]),
+        ("thread 'main' panicked at src/raft.rs:12:5:", ["no entry", "stack backtrace:", "   0: raft::vote"]),
+        ('Exception in thread "main" Oops', ["\tat A.b(A.java:1)", "Caused by: Bad", "\tat A.c(A.java:2)"]),
+        ("java.lang.IllegalStateException: no entry", ["\tat Raft.vote(Raft.java:12)"]),
+        ("Unhandled exception. System.Exception: no entry", ["   at Raft.Vote() in Raft.cs:line 12"]),
+        ("** (KeyError) key :term not found", ["    (raft 0.1.0) lib/raft.ex:12: Raft.vote/1"]),
+        ("PHP Fatal error:  Uncaught Exception: no entry", ["Stack trace:", "#0 raft.php(12): vote()"]),
+        ("lua: raft.lua:12: no entry", ["stack traceback:", "\t[C]: in function 'error'"]),
+        ("node: no entry", ["CallStack (from HasCallStack):", "  error, called at Raft.hs:12:5 in main:Raft"]),
+        ("terminate called after throwing an instance of 'std::out_of_range'", ["  what():  no entry"]),
+        ("an error in an unknown language", ["  at vote", "  at serve"]),
     ],
 )
 def test_crash_excerpt_starts_at_the_top_of_the_stack_trace(
@@ -56,3 +69,16 @@ def test_crash_excerpt_starts_at_the_top_of_the_stack_trace(
     assert last_words(file, 3) == [begin, *stack, *["\tmore of the stack"] * 50][:6]
     file.write_text("one\ntwo\nthree\nValueError: four")
     assert last_words(file, 2) == ["three", "ValueError: four"]
+
+
+def test_crash_excerpt_includes_the_start_of_a_long_python_error(tmp_path: Path) -> None:
+    file = tmp_path / "stderr.txt"
+    traceback = ["Traceback (most recent call last):", '  File "node.py", line 1', "    vote()"]
+    file.write_text("\n".join([*traceback, "raft.Invalid: 9 fields", *["  a field"] * 9]))
+    assert last_words(file, 1) == ["raft.Invalid: 9 fields", "  a field"]
+
+
+def test_earlier_backtrace_does_not_hide_the_last_line(tmp_path: Path) -> None:
+    file = tmp_path / "stderr.txt"
+    file.write_text("\n".join(["Error: reset", *["    at read (net.js:1:1)"] * 9, "log.bin is corrupt"]))
+    assert last_words(file, 1) == ["Error: reset", "    at read (net.js:1:1)", "log.bin is corrupt"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import re
 import signal
 import sys
 from collections.abc import Mapping, Sequence
@@ -15,11 +14,13 @@ from typing import BinaryIO, Final, Self
 from conformance.harness.node.contract import Description, read_ready
 from conformance.harness.node.fork_server import ForkedProcess, ForkServer
 from conformance.harness.node.pipes import Pipes
+from conformance.harness.node.stderr import excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
 
 type Process = asyncio.subprocess.Process | ForkedProcess
 
 _UNKNOWN_STATUS: Final = 255
+_EXCERPT_BYTES_MAX: Final = 1 << 20
 STDOUT_MAX: Final = 65536
 """The most bytes of standard output that are kept."""
 
@@ -121,12 +122,6 @@ class NodeProcess:
             self.printed = (self.printed + data)[:STDOUT_MAX]
 
 
-_CRASH: Final = re.compile(
-    r"^(panic: |fatal error: |thread '.*' panicked|Exception in thread|\w*Error: .*\n +at )", re.MULTILINE
-)
-"""How the report of a crash begins in Go, Rust, Java and JavaScript. In Python, the error comes last."""
-
-
 async def _execute(command: Sequence[str], environment: Mapping[str, str], streams: Sequence[int]) -> Process:
     stdin, stdout, stderr = streams
     try:
@@ -143,14 +138,13 @@ def _opened(errors: Path) -> BinaryIO:
 
 
 def last_words(errors: Path, lines: int = 8) -> list[str]:
-    """The last lines of a file, or twice as many from the beginning of a crash, because Go, Java and others
-    list the whole stack after it. Reads only the end of the file."""
+    """Return the last lines of the log file `errors`, extended to include the latest error message.
+
+    Only the last `_EXCERPT_BYTES_MAX` bytes are searched. The result is empty if the file cannot be read.
+    """
     with contextlib.suppress(OSError), errors.open("rb") as file:
-        file.seek(max(0, errors.stat().st_size - 65536))
-        text = file.read().decode(errors="replace")
-        crashes = [crash.start() for crash in _CRASH.finditer(text)]
-        from_crash = text[crashes[-1] :].splitlines() if crashes else []
-        return from_crash[: 2 * lines] if len(from_crash) > lines else text.splitlines()[-lines:]
+        file.seek(max(0, errors.stat().st_size - _EXCERPT_BYTES_MAX))
+        return excerpt(file.read().decode(errors="replace"), lines)
     return []
 
 
@@ -190,8 +184,7 @@ async def _true_status(pid: int, status: int) -> int:
 
 
 def _said(errors: Path) -> str:
-    words = last_words(errors, 1)
-    return f"; its last output: {words[0][:200]}" if words else ""
+    return last_output_clause(last_words(errors, 1))
 
 
 async def _end_group(process: Process) -> bool:

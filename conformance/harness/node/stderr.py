@@ -1,0 +1,84 @@
+"""Selects the lines of a process's standard error that explain why it failed.
+
+The last lines are not enough, because most languages print the error first and the backtrace after it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+_CRASH_HEADER: Final = re.compile(
+    r"""
+    panic:[ ] | thread[ ]\d+[ ]panic:[ ]              # Go, Zig
+    | (PHP[ ]|\S+:\d+:[ ])? [Ff]atal[ ]error[:.]      # Go, OCaml, PHP, Swift, .NET
+    | thread[ ]'.*'[ ].*panicked                      # Rust
+    | Exception[ ]in[ ]thread                         # the JVM
+    | Unhandled[ ][Ee]xception                        # .NET, Crystal, Dart
+    | \S.*:\d+:in[ ][`']                              # Ruby
+    | \*\*[ ]\(                                       # Elixir
+    | terminate[ ]called | ==\d+==[ ]?ERROR           # C++, sanitizers
+    | \w*(Error|Exception)([ ]\[\w+\])?:[ ]           # JavaScript
+    """,
+    re.VERBOSE,
+)
+"""The first line of a crash report, in languages whose error message may span several lines."""
+_STACK_FRAME: Final = re.compile(r"\s+(at |from |in |File \"|\[C\]|\d+: |\S+:\d+: |\S+, called at )|\s*#\d+ ")
+"""A line of a backtrace. Go's must not match: each follows an unindented line that would pass for an error."""
+_BACKTRACE_LABEL: Final = re.compile(r"(stack ?(back)?trace(back)?|backtrace|callstack)\b.*:$", re.IGNORECASE)
+"""A line that separates an error message from its backtrace."""
+_PYTHON_HEADER: Final = "Traceback (most recent call last):"
+
+
+def excerpt(output: str, lines: int) -> list[str]:
+    """Return the last `lines` lines of `output`, or a longer excerpt if those would omit the latest error.
+
+    The longer excerpt has up to `2 * lines` lines from the start of the error message. They are followed by
+    those of the last `lines` lines that are not indented, since the process may have continued after the error.
+    """
+    all_lines = output.splitlines()
+    start = _find_last_error(all_lines)
+    if start is None or start >= len(all_lines) - lines:
+        return all_lines[-lines:]
+    end = start + 2 * lines
+    later = [line for line in all_lines[end:][-lines:] if _is_unindented(line)]
+    return all_lines[start:end] + later
+
+
+def last_output_clause(lines: Sequence[str]) -> str:
+    """Format an excerpt as a clause to append to a failure message. Return "" if the excerpt is blank."""
+    shown = [line.strip()[:200] for line in lines if line.strip()]
+    return f"; its last output: {' | '.join(shown)}" if shown else ""
+
+
+def _find_last_error(lines: Sequence[str]) -> int | None:
+    """Return the index of the line at which the last error message begins, or None if there is none."""
+    start = None
+    is_in_message = False
+    is_in_python_traceback = False
+    for index, line in enumerate(lines):
+        if line == _PYTHON_HEADER:
+            is_in_python_traceback = True
+        elif is_in_python_traceback:
+            if _is_unindented(line):  # Python prints the error after the frames
+                start = index
+                is_in_python_traceback = False
+        elif _CRASH_HEADER.match(line):
+            start = index
+            is_in_message = True
+        elif _STACK_FRAME.match(line) and index > 0:
+            previous = lines[index - 1]
+            if not is_in_message and _is_error_line(previous):
+                start = max(0, index - 2) if _BACKTRACE_LABEL.match(previous) else index - 1
+            is_in_message = False
+    return start
+
+
+def _is_error_line(line: str) -> bool:
+    """Return whether a line that precedes a stack frame starts a new report, rather than continuing one."""
+    return _is_unindented(line) and not _STACK_FRAME.match(line) and not line.startswith("Caused by")
+
+
+def _is_unindented(line: str) -> bool:
+    return bool(line[:1].strip())
