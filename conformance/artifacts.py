@@ -1,11 +1,11 @@
-"""The artifacts of a case: a folder to investigate a failure and to run the case again.
+"""Writes and reads the artifacts of a case: the files needed to investigate a failure and to rerun it.
 
-case.json            the case, the settings of the run, the outcome
-repro.sh             runs the case again
-wire.jsonl           every frame and every event, in order, up to 64 MiB (also wire.pcap, for Wireshark)
-picture.html         the last messages between the nodes, drawn
+case.json            the case, the settings of the run and the outcome
+repro.sh             a script that reruns the case
+wire.jsonl           every frame and event in order, up to 64 MiB (also as wire.pcap, for Wireshark)
+picture.html         a sequence diagram of the last messages between the nodes
 nodes/*/             config.json, argv.txt, stderr.txt and the data directory of each node
-timeline.html        the history of the clients, where the case has one
+timeline.html        the history of client operations, if the case records one
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from conformance.trace.timeline import build_timeline
 FORMAT: Final = 1
 CASE_FILE: Final = "case.json"
 TRACE_BYTES_MAX: Final = 64 << 20
-"""wire.jsonl ends with the record that exceeds this size."""
+"""The size limit of wire.jsonl. The record that exceeds it is the last one written."""
 DRAWN_MAX: Final = 2_000
-"""The most records in the picture."""
+"""The maximum number of trace records in picture.html."""
 
 
 def name_of(case_id: str, repeat: int, settings: Settings) -> str:
-    """The name of the folder in `cases`: the id, with a number if cases are repeated."""
+    """Return the name of a case's artifact directory: `E-06`, or `E-06.2` if cases are repeated."""
     return case_id if settings.repeat == 1 else f"{case_id}.{repeat}"
 
 
 def begin(folder: Path, case: Case, settings: Settings, repeat: int) -> None:
-    """Writes what is known before the case runs, so that an interrupted case can run again."""
+    """Write case.json and repro.sh before a case starts, so that even an interrupted case can be rerun."""
     _write_case(folder, case, settings, repeat, None)
     script = folder / "repro.sh"
     script.write_text(
@@ -55,7 +55,7 @@ def begin(folder: Path, case: Case, settings: Settings, repeat: int) -> None:
 
 
 def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace: Trace) -> None:
-    """Adds the outcome, the trace as pcap, and the picture."""
+    """Complete a case's artifacts with its outcome, the nodes' command lines, the pcap file and the diagram."""
     _write_case(folder, case, settings, outcome.repeat, outcome)
     for record in trace:
         if isinstance(record, Marked) and record.event == "start" and record.node is not None:
@@ -71,11 +71,11 @@ def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace
 
 
 class ArtifactError(ValueError):
-    """The folder holds no case that can run again."""
+    """An artifact directory is missing, is invalid or cannot be replayed."""
 
 
-class Kept(NamedTuple):
-    """A kept case and its settings."""
+class SavedCase(NamedTuple):
+    """The content of case.json: everything needed to rerun a saved case."""
 
     case: str
     settings: Settings
@@ -83,17 +83,22 @@ class Kept(NamedTuple):
     directory: str
     """The working directory of the run. Relative paths in the command refer to it."""
     outcome: dict[str, Any] | None
-    """None if the case was interrupted."""
+    """The outcome as returned by `Outcome.as_dict`, or None if the case was interrupted."""
 
 
-def read_case(folder: Path) -> Kept:
-    """Reads the folder of a kept case. Raises `ArtifactError` if it is no such folder."""
+def read_case(folder: Path) -> SavedCase:
+    """Read a saved case from its artifact directory, or from the path of its case.json.
+
+    Raises:
+        ArtifactError: The file is missing or invalid.
+    """
     path = folder / CASE_FILE if folder.is_dir() else folder
     try:
         given: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
         settings = Settings.from_dict(given["settings"])
-        id, directory = str(given["case"]["id"]), str(given["directory"])
-        return Kept(id, settings, int(given["repeat"]), directory, given["outcome"])
+        id = str(given["case"]["id"])
+        directory = str(given["directory"])
+        return SavedCase(id, settings, int(given["repeat"]), directory, given["outcome"])
     except OSError as error:
         raise ArtifactError(f"{path}: {error.strerror}; pass the artifact directory of a saved case") from None
     except (ValueError, KeyError, TypeError) as error:
@@ -101,7 +106,7 @@ def read_case(folder: Path) -> Kept:
 
 
 def records(folder: Path) -> Iterator[Record]:
-    """The kept trace, up to the first unreadable record."""
+    """Yield the trace records saved in an artifact directory, stopping at the first unreadable one."""
     with contextlib.suppress(OSError, TraceError):
         yield from read_trace(folder / "wire.jsonl")
 

@@ -22,18 +22,19 @@ from conformance.wire.message import Message, PayloadError, decode, encode, mess
 type Handler = Callable[[socket.socket], None]
 type Decision = Callable[[Message], bool]
 
-STORE, BOOT = os.urandom(16), os.urandom(16)
+STORE = os.urandom(16)
+BOOT = os.urandom(16)
 NODE_ID: Final = os.environ.get("CF_NODE_ID", "n1")
 VOTES: Final[dict[int, str]] = {}
 
 
 def always_grants() -> None:
-    """Grants every vote and accepts all entries."""
+    """Run a node that grants every vote and accepts all entries."""
     run(follower())
 
 
 def always_agrees() -> None:
-    """Accepts all entries, also without the entry before them. Votes for the first candidate of each term."""
+    """Run a node that votes once per term, but accepts entries without checking the previous entry."""
 
     def votes(request: Message) -> bool:
         if request.kind == "PRE_VOTE_REQUEST":
@@ -44,7 +45,7 @@ def always_agrees() -> None:
 
 
 def accept_and_close() -> None:
-    """Closes each connection at once."""
+    """Run a node that closes each connection immediately."""
 
     def close(connection: socket.socket) -> None:
         connection.shutdown(socket.SHUT_WR)
@@ -55,12 +56,12 @@ def accept_and_close() -> None:
 
 
 def deaf() -> None:
-    """Accepts connections, but never reads or writes."""
+    """Run a node that accepts connections, but never reads or writes."""
     run(lambda _: _sleep())
 
 
 def echo_all() -> None:
-    """Sends back all bytes that it receives."""
+    """Run a node that sends back all the bytes that it receives."""
 
     def echo(connection: socket.socket) -> None:
         while data := connection.recv(65536):
@@ -70,7 +71,7 @@ def echo_all() -> None:
 
 
 def speaks_garbage() -> None:
-    """Sends bytes that are no frames."""
+    """Run a node that answers each connection with an HTTP error instead of frames."""
 
     def babble(connection: socket.socket) -> None:
         connection.sendall(b"HTTP/1.1 400 Bad Request\r\nServer: \x1b[31mnobody\x1b[0m\r\n\r\n" * 4)
@@ -81,26 +82,26 @@ def speaks_garbage() -> None:
 
 
 def exits_at_once() -> None:
-    """Ends before it is ready."""
+    """Exit with status 3 before printing the READY line."""
     print("cannot do this today", file=sys.stderr)
     sys.exit(3)
 
 
 def never_ready() -> None:
-    """Starts, but never prints READY."""
+    """Run a node that never prints the READY line."""
     print("thinking about it", file=sys.stderr, flush=True)
     wait_for_end()
 
 
 def two_ready_lines() -> None:
-    """Prints READY twice."""
+    """Run a node that prints the READY line twice."""
     print_ready(server := listen(follower()))
     print_ready(server)
     wait_for_end()
 
 
 def floods_stdout() -> None:
-    """Prints without end after READY."""
+    """Run a node that writes to standard output endlessly after the READY line."""
 
     def flood() -> None:
         while True:
@@ -112,7 +113,7 @@ def floods_stdout() -> None:
 
 
 def ignores_sigterm() -> None:
-    """Ends neither with SIGTERM nor with the end of its standard input."""
+    """Run a node that exits neither on SIGTERM nor when its standard input is closed."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     print_ready(listen(follower()))
@@ -120,18 +121,18 @@ def ignores_sigterm() -> None:
 
 
 def leaves_a_child() -> None:
-    """Starts a process that outlives it, in its own session and with all inherited pipes."""
+    """Run a node whose child process outlives it, in a session of its own and holding the inherited pipes."""
     subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(600)"], start_new_session=True)
     run(follower())
 
 
 def dishonest() -> None:
-    """Does not refuse unknown capabilities."""
+    """Run a node that starts even when it is asked for a capability that it lacks."""
     run(follower())
 
 
 def undescribed() -> None:
-    """Does not answer `--describe` with a JSON object."""
+    """Stand for a node that answers `--describe` with a usage text instead of JSON. See `main`."""
 
 
 NODES: Final = {
@@ -144,7 +145,7 @@ NODES: Final = {
 
 
 def main(name: str) -> None:
-    """Starts a node. Describes it instead, or refuses unknown capabilities, as LAUNCH-5 says."""
+    """Run the fake node `name`, after handling `--describe` and unknown capabilities (LAUNCH-5)."""
     if name not in NODES:
         sys.exit(f"there is no fake node {name!r}")
     if name == "undescribed":
@@ -163,13 +164,13 @@ def description() -> dict[str, object]:
 
 
 def run(handler: Handler) -> None:
-    """A whole node that treats each connection with `handler`."""
+    """Listen, print the READY line, and serve each connection with `handler` until told to exit."""
     print_ready(listen(handler))
     wait_for_end()
 
 
 def listen(handler: Handler) -> socket.socket:
-    """Calls `handler` for each new connection, in a thread that ends with the process."""
+    """Return a listening socket whose connections are each served by `handler` in a daemon thread."""
     server = socket.create_server(("127.0.0.1", 0))
 
     def accept() -> None:
@@ -194,7 +195,7 @@ def print_ready(server: socket.socket) -> None:
 
 
 def wait_for_end() -> None:
-    """Ends the process with SIGTERM or the end of its standard input (LAUNCH-4)."""
+    """Block until SIGTERM arrives or standard input is closed, and then exit with status 0 (LAUNCH-4)."""
 
     def end(number: int, frame: object) -> None:
         os._exit(0)
@@ -210,7 +211,10 @@ def _sleep() -> None:
 
 
 def follower(votes: Decision = lambda _: True) -> Handler:
-    """A minimal follower: it answers hellos, pings, vote requests and AppendEntries, and stores nothing."""
+    """Return a connection handler that acts as a follower without any storage.
+
+    It answers hellos, pings, vote requests and AppendEntries. `votes` decides whether to grant a vote request.
+    """
 
     def talk(connection: socket.socket) -> None:
         reader = FrameReader()

@@ -13,28 +13,28 @@ from conformance.wire.frame import Frame
 
 
 class State(StrEnum):
-    """The state of one case after a run."""
+    """The verdict on one case."""
 
     PASS = "PASS"
     FAIL = "FAIL"
     NONSTRICT = "NONSTRICT"
-    """It broke a SHOULD rule: it still conforms."""
+    """The node broke a SHOULD rule, so it still conforms."""
     UNSUPPORTED = "UNSUPPORTED"
     """The node does not declare the capability, or the suite cannot observe what the node does."""
     SKIP = "SKIP"
-    """This machine lacks a tool or a right that the case needs."""
+    """This machine lacks a program or a privilege that the case needs."""
     XFAIL = "XFAIL"
-    """It failed, as the baseline expects."""
+    """The case failed, and the baseline (`--expect`) lists it as an expected failure."""
     XPASS = "XPASS"
-    """It passed, but the baseline expects a failure: the baseline is out of date."""
+    """The case passed although the baseline expects it to fail, so the baseline is out of date."""
     INCONCLUSIVE = "INCONCLUSIVE"
     """No failure was found, but a check could not be completed."""
     HARNESS_ERROR = "HARNESS-ERROR"
-    """An error of the suite or of this machine: the case says nothing about the node."""
+    """The suite or this machine malfunctioned, so the case says nothing about the node."""
 
     @property
     def has_evidence(self) -> bool:
-        """Whether the artifacts are kept."""
+        """Whether a case that ends in this state keeps its artifacts even without `--keep`."""
         return self in _REMARKABLE
 
 
@@ -44,9 +44,9 @@ _REMARKABLE: Final = (
 
 
 _ALIKE_MIN: Final = 40
-"""How many equal characters are shown before the first difference of two long texts."""
+"""The number of equal characters shown before the first difference between two long texts."""
 TEXT_MAX = 1000
-"""The most characters that a failure shows of what was expected, and of what came."""
+"""The maximum number of characters that a failure shows of the expected and of the actual behavior."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +60,21 @@ class SetupStep:
 class ExpectationFailed(AssertionError):
     """The node did not do what the case expects.
 
-    `frame` and its bytes from `start` to `end` show the failure, if a frame does. `seconds` is the time limit
-    that ended, if the node was too late. `is_cut_off`: the node closed the connection on which the case waited.
-    `rules` are the rules that it certainly breaks, and `candidates` those that may have caused it. Without
-    both, `conformance.suite.blame` decides. `is_safety_violation` marks behavior that is wrong under any
-    timing, which fails the case even if the suite stalled.
+    If neither `rules` nor `candidates` is given, `conformance.suite.blame` derives them.
+
+    Args:
+        expected: What should have happened, as a noun phrase that follows "expected".
+        got: What happened instead.
+        frame: The frame that shows the failure, if there is one.
+        start: The offset of the first offending byte in that frame.
+        end: The offset after the last offending byte.
+        seconds: The time limit that expired, if the node was too late.
+        rules: The ids of the rules that the node certainly broke.
+        candidates: The ids of the rules whose violation could explain the failure.
+        is_safety_violation: Whether the behavior is wrong under any timing, even if the suite stalled.
+
+    Attributes:
+        is_cut_off: Whether the node closed the connection on which the case was waiting.
     """
 
     def __init__(
@@ -95,14 +105,14 @@ class ExpectationFailed(AssertionError):
         self.candidates = candidates
         self.is_cut_off = False
         self.setup_step: SetupStep | None = None
-        """The step that failed, if the case was still in its setup."""
+        """The setup step that failed, or None if the case had completed its setup."""
         self.steps: list[str] = []
-        """What led to the failure, if the case can say that better than the last messages."""
+        """The events that led to the failure. If empty, the report shows the last messages instead."""
 
 
 @contextmanager
 def blaming(*rules: str) -> Generator[None]:
-    """A failure in the block breaks these rules, and not those of the case."""
+    """Attribute an `ExpectationFailed` raised in the block to `rules`, unless it already names its own."""
     try:
         yield
     except ExpectationFailed as failure:
@@ -111,7 +121,7 @@ def blaming(*rules: str) -> Generator[None]:
 
 
 def _from_the_difference(one: str, other: str) -> tuple[str, str]:
-    """Both texts without their common beginning, except for some characters before the difference."""
+    """Cut the common prefix off two texts, keeping a little context before their first difference."""
     pairs = enumerate(zip(one, other, strict=False))
     alike = next((at for at, (a, b) in pairs if a != b), min(len(one), len(other))) - _ALIKE_MIN
     if alike <= 0:
@@ -121,7 +131,7 @@ def _from_the_difference(one: str, other: str) -> tuple[str, str]:
 
 
 def _without_middle(text: str) -> str:
-    """The text, without its middle if it is very long, such as a value of a megabyte."""
+    """Shorten a text of more than `TEXT_MAX` characters by replacing its middle with an ellipsis."""
     if len(text) <= TEXT_MAX:
         return text
     half = TEXT_MAX // 2
@@ -129,23 +139,23 @@ def _without_middle(text: str) -> str:
 
 
 class Skip(Exception):
-    """This machine lacks what the case needs. The text is the reason."""
+    """This machine lacks something that the case needs. The message says what."""
 
 
 class Unsupported(Exception):
-    """The suite cannot observe this node as the case needs. The text says why."""
+    """The suite cannot observe this node in the way that the case needs. The message says why."""
 
 
 class Inconclusive(Exception):
-    """A check reached its limit without a result. The text is the reason."""
+    """A check could not reach a verdict, for example because it ran out of time. The message says why."""
 
 
 class Stalled(Inconclusive):
-    """A trial of the model failed after a stall of the suite, and its rerun had no result either."""
+    """A `model` trial failed while the suite itself was stalled, and its rerun gave no verdict either."""
 
 
 class HarnessError(Exception):
-    """An error of the suite or of this machine, not of the node."""
+    """The suite or this machine malfunctioned. The node is not at fault."""
 
 
 @dataclass(slots=True)
@@ -160,31 +170,31 @@ class Outcome:
     expected: str = ""
     got: str = ""
     reason: str = ""
-    """Why the case was skipped, was inconclusive or ended with an error of the harness."""
+    """Why the case was skipped, was inconclusive or ended with a harness error."""
     hexdump: str = ""
-    """The bytes that show the failure, marked with carets."""
+    """A hex dump of the offending frame, with carets under the offending bytes."""
     frame: str = ""
-    """The number, direction and size of that frame."""
+    """The number, direction and size of the offending frame, as text."""
     record: int = -1
     """The index of the trace record that shows the failure; -1 if no record does."""
     seen: int = 0
     """The number of trace records when the case ended. Later records belong to the cleanup."""
     start: int = 0
     end: int = 0
-    """The marked bytes of that frame; no bytes if both are 0."""
+    """With `start`, the range of offending bytes in the offending frame. Both are 0 if there is none."""
     artifacts: str = ""
-    """The folder with the artifacts; empty if they were not kept."""
+    """The path of the artifact directory, or an empty string if the artifacts were not kept."""
     notes: list[str] = field(default_factory=list)
     stalled: bool = False
     """Whether the case is INCONCLUSIVE because the suite stalled."""
     reruns: list[str] = field(default_factory=list)
-    """Why the case, or a trial of the model, was rerun: the stall and the result that was discarded."""
+    """For each rerun of the case or of a `model` trial, the stall that caused it and the discarded result."""
     steps: list[str] = field(default_factory=list)
     """The last messages before the failure, oldest first."""
     rules: list[str] = field(default_factory=list)
-    """The rules that a check has found broken."""
+    """The ids of the rules that the node was shown to break."""
     candidates: list[str] = field(default_factory=list)
-    """Rules that no check has tested alone. A fault in any of them would look the same."""
+    """The ids of rules whose violation could explain the failure, although no check tested them directly."""
     invariant: str = ""
     """The first invariant that the trace breaks, if any."""
     invariants: list[str] = field(default_factory=list)
@@ -193,12 +203,12 @@ class Outcome:
     """The name of the setup step that failed; empty if the case got past its setup."""
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields as JSON values, for `results.json` and for workers that report to the main process."""
+        """Return the fields as JSON values, for `results.json` and for reports from workers."""
         return {name: getattr(self, name) for name in self.__slots__} | {"state": self.state.value}
 
     @classmethod
     def from_dict(cls, fields: dict[str, Any]) -> Outcome:
-        """The reverse of `as_dict`."""
+        """Create an outcome from the output of `as_dict`, ignoring unknown keys."""
         known = {name: value for name, value in fields.items() if name in cls.__slots__}
         given: dict[str, Any] = {**known, "state": State(fields["state"])}
         return cls(**given)

@@ -24,31 +24,40 @@ class Exit(IntEnum):
 
 
 def failing(*, strict: bool) -> set[State]:
-    """The states that fail a run."""
+    """Return the case states that make a run fail. NONSTRICT is among them only with `--strict`."""
     return {State.FAIL, State.XPASS, *([State.NONSTRICT] if strict else [])}
 
 
 @dataclass(slots=True)
 class Run:
-    """The results of a run."""
+    """The outcomes of all cases in one run of the suite, and how the run ended."""
 
     outcomes: list[Outcome] = field(default_factory=list[Outcome])
     seconds: float = 0.0
     interrupted: bool = False
     is_stopped: bool = False
-    """Whether a failure has ended the run early (`--fail-fast`)."""
+    """Whether `--fail-fast` stopped the run at its first failure."""
     trouble: list[str] = field(default_factory=list[str])
-    """Errors outside of a case, such as a crashed worker."""
+    """Messages about errors outside any case, such as a crashed worker process."""
 
     def unplayed(self, may_skip: Collection[str] | None) -> list[Outcome]:
-        """The outcomes of cases that did not run and are not in `may_skip`. None allows all."""
+        """Return the outcomes of skipped or unsupported cases that were required to run.
+
+        Args:
+            may_skip: The ids of the cases that need not run, or None if any case may be skipped.
+        """
         if may_skip is None:
             return []
         return [each for each in self.outcomes if each.state in _UNPLAYED and each.case not in may_skip]
 
     def status(self, selected: int, *, strict: bool, may_skip: Collection[str] | None = None) -> Exit:
-        """The exit status: the worst outcome decides. A selected case without an outcome is an error of the
-        harness."""
+        """Return the exit status of the run, which its worst outcome determines.
+
+        Args:
+            selected: The number of outcomes expected. A missing outcome is a harness error.
+            strict: Whether a broken SHOULD rule fails the run.
+            may_skip: The ids of the cases that need not run, or None if any case may be skipped.
+        """
         states = {outcome.state for outcome in self.outcomes}
         if self.interrupted:
             return Exit.INTERRUPTED

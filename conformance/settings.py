@@ -1,4 +1,4 @@
-"""The settings of a run, which the main process writes to a file for its workers."""
+"""The settings of a run. The main process writes them to a file, from which its workers read them."""
 
 from __future__ import annotations
 
@@ -17,52 +17,59 @@ class Settings:
     """The command under test, and the options that cases need."""
 
     command: tuple[str, ...]
-    """May contain the placeholders of the launch contract."""
+    """The command line under test. It may contain the placeholders of spec/launch.md, such as `{config}`."""
     impl: str = ""
     caps: frozenset[str] = frozenset()
     """The capabilities that the implementation declares with `--describe`."""
     seed: str = "0"
     scale: float = 1.0
-    """How much slower this machine is than an ordinary one. All time limits are multiplied by it."""
+    """The factor for all time limits: how many times slower this machine is than a typical one."""
     out: Path = Path("conformance-results")
     keep: bool = False
     """Whether to keep the artifacts of passed cases, too."""
     repeat: int = 1
-    """How often each case runs."""
+    """How many times each case runs."""
     first_repeat: int = 0
-    """The number of the first repetition, on which the random seed depends."""
+    """The number of the first repetition. Each repetition derives its random seed from its number."""
     expected_failures: dict[str, str]
     """The baseline: ids of cases that are expected to fail, with the reasons."""
     reference: tuple[str, ...] = ()
     """The command of another implementation, for mixed clusters."""
     preload: tuple[str, ...] = ()
-    """Modules that a fork server imports for a node in Python; empty for no fork server."""
+    """The modules that a fork server imports to start Python nodes faster. Empty disables the fork server."""
     selection: tuple[str, ...] = ()
-    """The words of the command line that selected the cases; empty for all cases."""
+    """The command-line arguments that selected the cases. Empty if all cases run."""
     model_seconds: float = MODEL_SECONDS
-    """Each case of the group `model` plays as many steps as an ordinary machine does in this time."""
+    """The step budget of each `model` case, given as the seconds that a typical machine needs for
+    those steps.
+    """
     model_plan: str = ""
-    """A plan in JSON that a case of the group `model` plays instead of searching."""
+    """A saved trial, in JSON, that a `model` case replays instead of generating random trials."""
     mixed_seconds: float = MIXED_SECONDS
-    """How long the case `mixed` plays, at least."""
+    """The minimum duration of the store case `mixed`, in seconds."""
     mixed_nodes: int = 3
     mixed_schedule: str = ""
-    """The text of a schedule that `mixed` plays instead of drawing one."""
+    """The text of a fault schedule that the store case `mixed` runs instead of a random one."""
 
     @property
     def model_limit(self) -> float:
-        """The seconds after which a case of the group `model` gives up. It then has no result."""
+        """The number of seconds after which a `model` case gives up without a verdict."""
         return (120 + 5 * self.model_seconds) * self.scale
 
     def as_dict(self) -> dict[str, Any]:
-        """The settings as JSON values."""
+        """Return the settings as a dict of JSON values."""
         plain = {"command": [*self.command], "reference": [*self.reference], "caps": sorted(self.caps)}
         plain |= {"preload": [*self.preload], "selection": [*self.selection]}
         return asdict(self) | plain | {"out": str(self.out)}
 
     @classmethod
     def from_dict(cls, given: Mapping[str, Any]) -> Self:
-        """The reverse of `as_dict`. Raises `KeyError` or `TypeError` for invalid input."""
+        """Create settings from the output of `as_dict`, ignoring unknown keys.
+
+        Raises:
+            KeyError: A required setting is missing.
+            TypeError: A required setting is missing or has the wrong type.
+        """
         known = {field.name for field in fields(cls)}
         exact: dict[str, Any] = {
             "command": tuple(given["command"]),
@@ -75,10 +82,10 @@ class Settings:
         return cls(**{name: value for name, value in given.items() if name in known} | exact)
 
     def write(self, path: Path) -> None:
-        """Writes the settings as JSON."""
+        """Write the settings to `path` as JSON."""
         path.write_text(json.dumps(self.as_dict(), indent=1) + "\n", encoding="utf-8")
 
     @classmethod
     def read(cls, path: Path) -> Self:
-        """The reverse of `write`."""
+        """Read settings from a JSON file that `write` created."""
         return cls.from_dict(json.loads(path.read_text(encoding="utf-8")))

@@ -46,11 +46,11 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
 def from_suite(root: Path) -> Iterator[tuple[Path, str]]:
     """Yields the table of rules and cases, and the reading list.
 
-    Raises `ValueError` if a rule has neither a case nor an excuse.
+    Raises `ValueError` if a rule has no case and is not listed as untestable.
     """
     from conformance.suite import reading, traceability  # imports `_rules.py`, which must be up to date
 
-    if problems := traceability.complaints():
+    if problems := traceability.coverage_problems():
         raise ValueError("\n".join(problems))
     yield root / "conformance" / traceability.FILE.name, traceability.document()
     yield root / "spec" / reading.FILE_NAME, reading.document(root / "spec")

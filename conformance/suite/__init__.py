@@ -1,1 +1,1 @@
-"""How a run is selected, executed, stored and reported."""
+"""Selects cases, runs them in parallel under pytest, and turns their results into verdicts."""

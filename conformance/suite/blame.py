@@ -1,14 +1,15 @@
 """Attributes a failure to rules. A rule is reported as broken only if a check tested it directly.
 
-A step that many cases share cites the rule that it waits for, but that says little about the cause: a node that
-counts the wrong voters fails in the step "ask for votes", and one that has lost an entry in the step "start".
-So only these test a rule:
+A step that many cases share cites the rule that it waits for, but that says little about the cause. A node that
+counts the wrong voters fails in the step "ask for votes", and one that has lost an entry fails in the step
+"start". Only three kinds of check therefore test a rule directly:
 
-1. An invariant.
-2. A check of the case itself that names the rule.
-3. A setup step that names the rule and has seen something wrong. Silence may have any cause.
+1. An invariant of the trace.
+2. A check in the case itself that names the rule.
+3. A setup step that names the rule and observed wrong behavior. A timeout does not count: it may have any
+cause.
 
-Any other failure has only candidates: the rules of its step and, once the setup is over, those of its case.
+Any other failure gets only candidate rules: those of its step and, once the setup is over, those of its case.
 """
 
 from __future__ import annotations
@@ -25,36 +26,39 @@ from conformance.outcome import ExpectationFailed
 
 _CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
 _SHARED: Final = ("conformance.harness.", "conformance.cases.common.steps")
-"""The modules with shared steps."""
+"""The prefixes of the modules whose steps are shared by many cases."""
 _DECIDED_BY: Final = {
     protocol.PRE_VOTE_RESPONSE: ("PREVOTE-2",),
     protocol.VOTE_RESPONSE: ("VOTE-2", "VOTE-3"),
     protocol.APPEND_ENTRIES_RES: ("APPEND-2", "APPEND-7"),
 }
-"""The rules that decide what these answers say. They are candidates in a case about other families of rules."""
+"""The rules that determine the content of each type of response.
+
+If such a response is wrong in a case about a different family of rules, these rules become candidates.
+"""
 
 
 class Blame(NamedTuple):
-    """The rules that a failure breaks. If it has none, the rules that could have caused it, the likeliest
-    first."""
+    """The rules that a failure certainly breaks, or else the candidate rules, likeliest first."""
 
     rules: list[str]
     candidates: list[str]
 
 
 def cited(text: str) -> list[str]:
-    """The rules that a text names, in their order."""
+    """Return the ids of the specification's rules that `text` mentions, in order and without duplicates."""
     return [id for id in dict.fromkeys(_CITED.findall(text)) if id in RULES]
 
 
 def blame(case: Case, failure: ExpectationFailed) -> Blame:
-    """Attributes a failure of the case to rules."""
-    about, named = case.rules, cited(failure.expected)
+    """Return the rules that a failure of `case` breaks, or the candidates if no check tested one directly."""
+    case_rules = case.rules
+    named = cited(failure.expected)
     if failure.candidates and not failure.rules:
         return Blame([], [*dict.fromkeys(failure.candidates)])
     if failure.setup_step is not None and not failure.rules:
-        is_silence = bool(failure.seconds) or failure.is_cut_off
-        if named and not is_silence:
+        is_timeout_or_close = bool(failure.seconds) or failure.is_cut_off
+        if named and not is_timeout_or_close:
             return Blame(named, [])
         return Blame([], [*dict.fromkeys([*named, *failure.setup_step.rules])])
     if failure.rules or (named and not _is_shared(case, failure)):
@@ -62,22 +66,27 @@ def blame(case: Case, failure: ExpectationFailed) -> Blame:
     step = [*named]
     if failure.frame is not None and failure.end > failure.start:
         step += [
-            id for id in _DECIDED_BY.get(failure.frame.type, ()) if _families([id]).isdisjoint(_families(about))
+            id
+            for id in _DECIDED_BY.get(failure.frame.type, ())
+            if _families([id]).isdisjoint(_families(case_rules))
         ]
-    return Blame([], [*dict.fromkeys([*about, *step])])
+    return Blame([], [*dict.fromkeys([*case_rules, *step])])
 
 
 def _is_shared(case: Case, failure: ExpectationFailed) -> bool:
-    """Whether a shared step has failed. A helper of cases is one if it cites only other rules."""
+    """Return whether the failure was raised by a shared step rather than by a check of the case itself.
+
+    A helper function under `cases/` counts as a shared step if its message cites none of the case's rules.
+    """
     first = failure.__context__
     if isinstance(first, ExpectationFailed) and cited(first.expected) == cited(failure.expected):
-        return _is_shared(case, first)  # the case has only added words to it
+        return _is_shared(case, first)  # the case only re-raised it with more context
     frames = [frame for frame, _ in traceback.walk_tb(failure.__traceback__)]
     if not frames or frames[-1].f_code.co_name == case.run.__name__:
         return False
     module: str = frames[-1].f_globals["__name__"]
-    is_foreign = set(cited(failure.expected)).isdisjoint(case.rules)
-    return module.startswith(_SHARED) or (module.startswith("conformance.cases.") and is_foreign)
+    cites_only_other_rules = set(cited(failure.expected)).isdisjoint(case.rules)
+    return module.startswith(_SHARED) or (module.startswith("conformance.cases.") and cites_only_other_rules)
 
 
 def _families(rules: Iterable[str]) -> set[str]:

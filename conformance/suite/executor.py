@@ -23,21 +23,21 @@ from conformance.settings import Settings
 from conformance.suite.plugin import CATALOGUE_FILE, WORKER_SUFFIX, outcome_of
 
 PACKAGES: Final = {"xdist": "pytest-xdist", "pytest_timeout": "pytest-timeout"}
-"""Packages that must be installed besides pytest, by the name of their module."""
+"""The pytest plugins that must be installed: the package name of each, by module name."""
 
 
 class ProgressListener(Protocol):
-    """Receives the progress of a run."""
+    """An object that is notified as cases start and finish, such as the console report."""
 
     def started(self, case_id: str) -> None:
-        """A case has started."""
+        """Report that a case has started."""
 
     def show(self, outcome: Outcome) -> None:
-        """A case has ended."""
+        """Report the outcome of a finished case."""
 
 
 def missing_packages() -> list[str]:
-    """Required packages that are not installed."""
+    """Return the names of the required pytest plugins that are not installed."""
     missing: list[str] = []
     for module, package in PACKAGES.items():
         try:
@@ -56,10 +56,17 @@ def run_cases(
     listener: ProgressListener,
     stop_at: Collection[State] = (),
 ) -> Run:
-    """Runs the cases, `workers` at a time, and reports each to the listener. No process survives the run.
+    """Run cases in parallel and return their outcomes. No process started by a case survives the call.
 
-    SIGTERM and SIGHUP interrupt the run like SIGINT: the outcomes so far are kept. An outcome with a state in
-    `stop_at` ends the run in the same way, but the run has a verdict.
+    SIGTERM and SIGHUP interrupt the run just like SIGINT, and the outcomes collected so far are returned.
+
+    Args:
+        settings: The command under test and the options of the run.
+        cases: The cases to run.
+        workers: The number of cases that run at the same time.
+        junit: Where to write a JUnit XML report, or None for no report.
+        listener: The object to notify when a case starts or finishes.
+        stop_at: The states that stop the run early. Unlike an interrupted run, it still gets a verdict.
     """
     work = settings.out / ".work"
     shutil.rmtree(work, ignore_errors=True)
@@ -89,7 +96,7 @@ def run_cases(
 
 
 def _arguments(work: Path, workers: int, junit: Path | None) -> list[str]:
-    """The arguments for pytest, which ignore the user's configuration and plugins."""
+    """Return pytest's command-line arguments, which isolate it from the user's configuration and plugins."""
     arguments = [
         str(CATALOGUE_FILE),
         f"--rootdir={work}",
@@ -145,7 +152,7 @@ def _interruptible() -> Generator[None, None, None]:
 
 
 class _Listener:
-    """Replaces pytest's terminal reporter in the main process."""
+    """A pytest plugin that collects outcomes in the main process, in place of pytest's terminal reporter."""
 
     def __init__(self, run: Run, work: Path, listener: ProgressListener, stop_at: Collection[State]) -> None:
         self._run = run
@@ -174,7 +181,7 @@ class _Listener:
             self._run.trouble.append(f"{_case_of(report.nodeid)}: {lines[-1][:300]}")
 
     def pytest_runtest_logfinish(self) -> None:
-        """Stops the run like SIGINT. pytest's `--exitfirst` would wait for the other workers."""
+        """Interrupt pytest if a failure stops the run, because `--exitfirst` waits for other workers."""
         if self._run.is_stopped:
             pytest.exit("a case has failed", pytest.ExitCode.INTERRUPTED)
 
@@ -183,12 +190,12 @@ class _Listener:
             self._run.trouble.append(report.longreprtext.strip()[-2000:])
 
     def pytest_keyboard_interrupt(self) -> None:
-        """Tells the workers to end their current case and to start no other."""
+        """Send SIGINT to each worker, which then cancels its current case and starts no other."""
         for file in self._work.glob(f"*{WORKER_SUFFIX}"):
             with contextlib.suppress(OSError, ValueError):
                 os.kill(int(file.stem), signal.SIGINT)
 
 
 def _case_of(nodeid: str) -> str:
-    """The id of the case, from the name of the pytest item."""
+    """Extract the case id from a pytest node id, such as `election::E-06.2`."""
     return nodeid.rpartition("::")[2].partition(".")[0]

@@ -1,7 +1,7 @@
-"""Handles SIGINT during a case: cancels the case, and raises KeyboardInterrupt only after the cleanup.
+"""Handles SIGINT during a case by cancelling the case, and raising KeyboardInterrupt after its cleanup.
 
-Python's own handler raises KeyboardInterrupt at any point. While an event loop closes or an object is
-deleted, the exception would be lost or leave something open.
+Python's default handler raises KeyboardInterrupt at an arbitrary point. If that happens while an event loop
+closes or an object is finalized, the exception is lost or a resource stays open.
 """
 
 from __future__ import annotations
@@ -16,50 +16,54 @@ from typing import Any
 
 @dataclass(slots=True)
 class _State:
-    """Whether SIGINT has come, and how to cancel the running case."""
+    """Whether this process has received SIGINT, and the function that cancels the running case."""
 
-    came: bool = False
-    end_play: Callable[[], object] | None = None
+    was_interrupted: bool = False
+    cancel_case: Callable[[], object] | None = None
 
 
 _state = _State()
 
 
-def note(*_: object) -> None:
-    """The signal handler. After a signal between two cases, the next one does not start."""
-    if not _state.came:
-        _state.came = True
-        if _state.end_play is not None:
-            _state.end_play()
+def on_sigint(*_: object) -> None:
+    """Handle SIGINT by cancelling the running case. If none is running, the next case will not start."""
+    if not _state.was_interrupted:
+        _state.was_interrupted = True
+        if _state.cancel_case is not None:
+            _state.cancel_case()
 
 
-def run(play: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`, but SIGINT cancels the coroutine. Raises KeyboardInterrupt after it has ended, also
-    if the signal came before the start."""
+def run(coroutine: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine like `asyncio.run`, but cancel it on SIGINT.
+
+    Raises:
+        KeyboardInterrupt: SIGINT arrived before or during the call. The coroutine has finished its cleanup.
+    """
     if threading.current_thread() is not threading.main_thread():
-        asyncio.run(play)  # only the main thread can handle signals
+        asyncio.run(coroutine)  # only the main thread can handle signals
         return
-    before = signal.signal(signal.SIGINT, note)
+    before = signal.signal(signal.SIGINT, on_sigint)
     try:
-        asyncio.run(_cancelled_by_note(play))
+        asyncio.run(_run_cancellable(coroutine))
     except asyncio.CancelledError:
-        if not _state.came:
+        if not _state.was_interrupted:
             raise
     finally:
         signal.signal(signal.SIGINT, before)
-    if _state.came:
-        _state.came = before == note  # a worker stays interrupted
+    if _state.was_interrupted:
+        _state.was_interrupted = before == on_sigint  # a worker stays interrupted
         raise KeyboardInterrupt
 
 
-async def _cancelled_by_note(play: Coroutine[Any, Any, None]) -> None:
-    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+async def _run_cancellable(coroutine: Coroutine[Any, Any, None]) -> None:
+    task = asyncio.current_task()
+    loop = asyncio.get_running_loop()
     assert task is not None, "run is what awaits this"
-    _state.end_play = lambda: loop.call_soon_threadsafe(task.cancel)
+    _state.cancel_case = lambda: loop.call_soon_threadsafe(task.cancel)
     try:
-        if _state.came:
-            play.close()
+        if _state.was_interrupted:
+            coroutine.close()
         else:
-            await play
+            await coroutine
     finally:
-        _state.end_play = None
+        _state.cancel_case = None

@@ -27,48 +27,53 @@ from conformance.suite import interruption
 from conformance.suite.runner import may_fork, new_outcome, run_case
 
 PROPERTY: Final = "conformance"
-"""The user property that carries an outcome from a worker to the main process."""
+"""The name of the pytest user property that carries an outcome from a worker to the main process."""
 WORKER_SUFFIX: Final = ".worker"
-"""The suffix of files next to the settings, which are named after the process ids of the workers."""
+"""Each worker creates the file `PID.worker` next to the settings, so that the main process can signal it."""
 CATALOGUE_FILE: Final = Path(__file__).parent.with_name("case.py")
-"""The file that pytest collects: it stands for all cases."""
+"""The file that pytest is told to collect. `pytest_collect_file` replaces it with the selected cases."""
 
 CLEANUP_SECONDS: Final = 30.0
 
 _SETTINGS: Final = pytest.StashKey[Settings]()
 _FORK_SERVER: Final = pytest.StashKey[ForkServer | None]()
 _FAILED: Final = (State.FAIL, State.XPASS, State.INCONCLUSIVE, State.HARNESS_ERROR)
-"""Tools that read JUnit show a run as green if its cases have passed or were skipped."""
+"""The states reported to pytest as failures, so that JUnit tools never show a run without a verdict
+as green.
+"""
 _SKIPPED: Final = (State.SKIP, State.UNSUPPORTED, State.XFAIL)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Adds the options that the main process sets."""
+    """Add the options through which the main process passes the settings and the selected cases."""
     group = parser.getgroup("conformance")
     group.addoption("--conformance-settings", metavar="FILE", help="the settings of `conformance run`")
     group.addoption("--conformance-cases", metavar="FILE", help="the ids of the cases, one per line")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Reads the settings. A worker also leaves a file with its process id, so that it can be interrupted."""
+    """Read the settings. In a worker, also install the SIGINT handler and publish the process id."""
     if path := config.getoption("--conformance-settings"):
         config.stash[_SETTINGS] = Settings.read(Path(path))
         if hasattr(config, "workerinput"):
             os.setpgid(0, 0)  # the terminal sends SIGINT to the main process, which forwards it once
-            signal.signal(signal.SIGINT, interruption.note)
+            signal.signal(signal.SIGINT, interruption.on_sigint)
             Path(path).with_name(f"{os.getpid()}{WORKER_SUFFIX}").touch()
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """A worker keeps what it has loaded until it ends, so the garbage collector need not search that."""
+    """Exclude the objects that a worker has loaded from garbage collection, since they live until it exits."""
     if hasattr(session.config, "workerinput"):
         gc.freeze()
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_timeout_set_timer(settings: Any) -> bool:
-    """The handler of pytest-timeout needs the terminal reporter, which a run does not have. This timer also
-    repeats, because the event loop may swallow the exception, and the cleanup may hang, too."""
+    """Start a timer that fails a case whose event loop hangs.
+
+    This replaces the timer of pytest-timeout, which needs the terminal reporter. It also fires repeatedly,
+    because the event loop may swallow the exception, and the cleanup may hang too.
+    """
     signal.signal(signal.SIGALRM, _give_up)
     signal.setitimer(signal.ITIMER_REAL, settings.timeout, CLEANUP_SECONDS)
     return True
@@ -80,20 +85,20 @@ def _give_up(*_: object) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_timeout_cancel_timer() -> bool:
-    """Ends that timer."""
+    """Cancel the timer that `pytest_timeout_set_timer` started."""
     signal.setitimer(signal.ITIMER_REAL, 0)
     return True
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Collector | None:
-    """Collects the catalogue instead of the module that defines it."""
+    """Return the collector of the selected cases when pytest reaches `CATALOGUE_FILE`."""
     if file_path == CATALOGUE_FILE and _SETTINGS in parent.config.stash:
         return Catalogue.from_parent(parent, path=file_path)  # pyright: ignore[reportUnknownMemberType]
     return None
 
 
 class Catalogue(pytest.File):
-    """The selected cases with their repetitions. Long cases come first."""
+    """A pytest collector that yields one item for each repetition of each selected case, long cases first."""
 
     def collect(self) -> Iterator[CaseItem]:
         settings = self.config.stash[_SETTINGS]
@@ -112,13 +117,15 @@ class Catalogue(pytest.File):
 
 
 def _long_first(case: Case) -> tuple[bool, float, float, int]:
-    """The order of a run. A long case at the end would leave the other workers idle. The other cases are mixed,
-    because those of one group all wait, or all need the CPU."""
+    """Return the sort key that schedules long cases first, so that no worker idles at the end of a run.
+
+    Cases of equal length are shuffled, because the cases of one group tend to all wait or all need the CPU.
+    """
     return case.layer is Layer.SCRIPTED, -case.takes, -case.seconds, crc32(case.id.encode())
 
 
 class CaseItem(pytest.Item):
-    """One run of one case."""
+    """A pytest item that runs one repetition of one case."""
 
     def __init__(self, *, case: Case, repeat: int, **rest: Any) -> None:
         super().__init__(**rest)  # pyright: ignore[reportUnknownMemberType] -- pytest leaves its keywords untyped
@@ -132,13 +139,16 @@ class CaseItem(pytest.Item):
             self.extra_keyword_matches.add(mark)
 
     def runtest(self) -> None:
-        """Runs the case. Raises an exception that makes pytest count it as failed or skipped."""
-        settings, began = self.config.stash[_SETTINGS], time.monotonic()
+        """Run the case, attach its outcome to the report, and tell pytest whether it failed or was skipped."""
+        settings = self.config.stash[_SETTINGS]
+        began = time.monotonic()
         try:
             outcome = run_case(self.case, settings, self.repeat, self._fork_server())
-        except pytest.fail.Exception as error:  # of the timer
-            outcome, place = new_outcome(self.case, settings, self.repeat), extract_tb(error.__traceback__)
-            outcome.state, outcome.seconds = State.INCONCLUSIVE, time.monotonic() - began
+        except pytest.fail.Exception as error:  # raised by the timer
+            outcome = new_outcome(self.case, settings, self.repeat)
+            place = extract_tb(error.__traceback__)
+            outcome.state = State.INCONCLUSIVE
+            outcome.seconds = time.monotonic() - began
             outcome.reason = (
                 f"the case did not finish within {outcome.seconds:.0f} s, because the suite was blocked"
             )
@@ -151,32 +161,32 @@ class CaseItem(pytest.Item):
             raise NotPassed(outcome)
 
     def _fork_server(self) -> ForkServer | None:
-        """The server of this worker, which the first case starts. Without one, cases only take longer."""
+        """Return this worker's fork server, starting it on first use, or None if the case cannot use one."""
         stash = self.config.stash
         settings = stash[_SETTINGS]
         if not settings.preload or not may_fork(self.case):
             return None
         if _FORK_SERVER not in stash:
             stash[_FORK_SERVER] = None
-            with contextlib.suppress(HarnessError):  # the main process has checked the modules
+            with contextlib.suppress(HarnessError):  # without a server, cases only take longer
                 server = ForkServer(settings.command, settings.preload, READY_SECONDS * settings.scale)
                 stash[_FORK_SERVER] = server
                 self.config.add_cleanup(server.close)
         return stash[_FORK_SERVER]
 
     def repr_failure(self, excinfo: pytest.ExceptionInfo[BaseException], style: Any = None) -> Any:
-        """The text of a failure as on the console. pytest formats other exceptions."""
+        """Format a failed case as the console report does. Leave other exceptions to pytest."""
         if isinstance(excinfo.value, NotPassed):
             return failure(self.case, excinfo.value.outcome)
         return super().repr_failure(excinfo, style)
 
     def reportinfo(self) -> tuple[Path, int | None, str]:
-        """The file and the title."""
+        """Return the location and title that pytest shows for this item."""
         return self.path, None, f"{self.case.id} {self.case.title}"
 
 
 class NotPassed(Exception):
-    """Tells pytest that a case failed; carries its outcome."""
+    """The exception that makes pytest count a case as failed. It carries the case's outcome."""
 
     def __init__(self, outcome: Outcome) -> None:
         super().__init__(outcome.case)
@@ -184,7 +194,7 @@ class NotPassed(Exception):
 
 
 def outcome_of(report: pytest.TestReport) -> Outcome | None:
-    """The outcome in a report; None for reports of set-up, tear-down or a crashed worker."""
+    """Return the outcome attached to a pytest report, or None for setup, teardown or a crashed worker."""
     if report.when != "call":
         return None
     for name, value in report.user_properties:

@@ -22,12 +22,12 @@ from conformance.harness.node.process import NodeProcess
 from conformance.harness.node.stderr import excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
 
-INVENTED: Final = "no-such-capability"
+INVENTED_CAPABILITY: Final = "no-such-capability"
 UNSUPPORTED_STATUS: Final = 127
 REFERENCE_PRELOAD: Final = ("casty.cli.node.preload",)
 _SECONDS: Final = 10.0
 _OUTPUT_MAX: Final = 65536
-_LOOK_SECONDS: Final = 0.02
+_POLL_SECONDS: Final = 0.02
 
 
 class CommandError(ValueError):
@@ -35,7 +35,7 @@ class CommandError(ValueError):
 
 
 def check_program(word: str) -> None:
-    """Raises `CommandError` if the first word of a command names no executable program."""
+    """Raise `CommandError`, with advice, unless `word` names an executable program."""
     if shutil.which(word) is not None:
         return
     path = Path(word)
@@ -51,33 +51,40 @@ def check_program(word: str) -> None:
 
 
 def describe(command: Sequence[str], scale: float) -> Description:
-    """The output of the command with `--describe`.
+    """Run the node's command with `--describe`, and return the name and capabilities that it declares.
 
-    Raises `CommandError` if there is no such program. Raises `ExpectationFailed` if the output is invalid, or
-    if the node accepts an invented capability, because its declaration is then unreliable.
+    Args:
+        command: The command line under test.
+        scale: The factor for time limits.
+
+    Raises:
+        CommandError: The program does not exist or cannot be started.
+        ExpectationFailed: The output is invalid, or the node accepts an invented capability (LAUNCH-5).
     """
     check_program(command[0])
-    answer = _run([*_filled(command), "--describe"], (), scale)
+    answer = _run([*_with_placeholders_filled(command), "--describe"], (), scale)
     if answer.status != 0:
         raise ExpectationFailed(
-            "--describe to exit with status 0 (LAUNCH-5)", f"{answer.how}{answer.last_words}"
+            "--describe to exit with status 0 (LAUNCH-5)", f"{answer.ending}{answer.last_output}"
         )
     try:
         described = read_description(answer.out)
     except ExpectationFailed as failure:
         raise ExpectationFailed(f"--describe to print {failure.expected} (LAUNCH-5)", failure.got) from None
-    answer = _run(_filled(command), (INVENTED,), scale)
+    answer = _run(_with_placeholders_filled(command), (INVENTED_CAPABILITY,), scale)
     if answer.status != UNSUPPORTED_STATUS:
-        expected = f"status 127 when asked for the capability {INVENTED!r} (LAUNCH-5)"
+        expected = f"status 127 when asked for the capability {INVENTED_CAPABILITY!r} (LAUNCH-5)"
         raise ExpectationFailed(
-            expected, f"{answer.how}: what it declares cannot be relied on{answer.last_words}"
+            expected, f"{answer.ending}: what it declares cannot be relied on{answer.last_output}"
         )
     return described
 
 
 async def start(command: Sequence[str], scale: float) -> None:
-    """Starts a node once and ends it. Raises `ExpectationFailed` if it prints no READY line; otherwise each
-    case would wait for that.
+    """Start one node and stop it again, so that a node that cannot start does not time out in every case.
+
+    Raises:
+        ExpectationFailed: The node printed no valid READY line.
     """
     with tempfile.TemporaryDirectory(prefix="conformance-", ignore_cleanup_errors=True) as folder:
         launch = Launch(node_id="n1", data_dir=str(Path(folder) / "data"))
@@ -93,10 +100,16 @@ async def start(command: Sequence[str], scale: float) -> None:
 
 
 def preload(command: Sequence[str], option: str | None, scale: float) -> tuple[str, ...]:
-    """The modules that the option `--preload` names. Raises `CommandError` if no fork server can import them.
+    """Return the modules that a fork server should import, after checking that it can.
 
-    Without the option, the suite knows the modules of `casty node`. It uses them on Linux only, because some
-    system libraries of macOS do not work in a forked process.
+    Args:
+        command: The command line under test.
+        option: The value of `--preload`. None selects the modules of `casty node`, if that is the command.
+            This default applies only on Linux, because some macOS system libraries break after a fork.
+        scale: The factor for time limits.
+
+    Raises:
+        CommandError: The program does not exist, or the modules named by `option` cannot be imported.
     """
     if option is not None:
         modules = tuple(option.replace(",", " ").split())
@@ -117,40 +130,42 @@ def preload(command: Sequence[str], option: str | None, scale: float) -> tuple[s
 
 
 def time_scale() -> float:
-    """How much slower this machine starts Python than an ordinary one: from 1 to 8."""
+    """Measure how many times slower this machine starts Python than a typical one, from 1 to 8."""
     began = time.monotonic()
     for _ in range(3):
         subprocess.run([sys.executable, "-S", "-c", "pass"], check=False)
     return min(8.0, max(1.0, (time.monotonic() - began) / 3 / 0.05))
 
 
-class _Answer(NamedTuple):
+class _ProcessResult(NamedTuple):
     status: int | None
-    """None if it did not end in time."""
+    """The exit status, or None if the process did not exit in time."""
     seconds: float
     out: str
     err: str
 
     @property
-    def how(self) -> str:
+    def ending(self) -> str:
         if self.status is None:
             return f"no exit within {self.seconds:.1f} s"
         return f"status {self.status}" if self.status >= 0 else f"termination by signal {-self.status}"
 
     @property
-    def last_words(self) -> str:
+    def last_output(self) -> str:
         return last_output_clause(excerpt(self.err.strip(), 1))
 
 
-def _filled(command: Sequence[str]) -> list[str]:
+def _with_placeholders_filled(command: Sequence[str]) -> list[str]:
     return Launch(node_id="n1", data_dir=str(Path(tempfile.gettempdir()) / "conformance-none")).command(
         command, Path(os.devnull)
     )
 
 
-def _run(command: Sequence[str], caps: tuple[str, ...], scale: float) -> _Answer:
-    """Runs a command until it ends by itself and collects the beginning of its output. Then kills its process
-    group."""
+def _run(command: Sequence[str], caps: tuple[str, ...], scale: float) -> _ProcessResult:
+    """Run a node's command with the required capabilities `caps`, and return its exit status and output.
+
+    The process group is killed afterwards, or when the time limit expires.
+    """
     with tempfile.TemporaryDirectory(prefix="conformance-", ignore_cleanup_errors=True) as folder:
         launch = Launch(node_id="n1", data_dir=folder, caps=caps)
         config = Path(folder) / "config.json"
@@ -172,34 +187,39 @@ def _run(command: Sequence[str], caps: tuple[str, ...], scale: float) -> _Answer
         assert process.stderr is not None
         try:
             with process.stdin, process.stdout, process.stderr:
-                return _listen(process, process.stdout, process.stderr, _SECONDS * scale)
+                return _collect_output(process, process.stdout, process.stderr, _SECONDS * scale)
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
 
 
-def _listen(process: subprocess.Popen[bytes], out: IO[bytes], err: IO[bytes], seconds: float) -> _Answer:
-    """Reads both pipes until the process ends. Does not wait for other processes that inherited them."""
-    said = {out: b"", err: b""}
+def _collect_output(
+    process: subprocess.Popen[bytes], out: IO[bytes], err: IO[bytes], seconds: float
+) -> _ProcessResult:
+    """Collect the start of a process's stdout and stderr until it exits or `seconds` have passed.
+
+    Child processes that inherited the pipes are not waited for.
+    """
+    output = {out: b"", err: b""}
     deadline = time.monotonic() + seconds
     with selectors.DefaultSelector() as selector:
-        for pipe in said:
+        for pipe in output:
             os.set_blocking(pipe.fileno(), False)
             selector.register(pipe, selectors.EVENT_READ)
         while True:
             status = process.poll()
-            ready = selector.select(0 if status is not None else _LOOK_SECONDS) if selector.get_map() else []
+            ready = selector.select(0 if status is not None else _POLL_SECONDS) if selector.get_map() else []
             for key, _ in ready:
                 pipe = out if key.fileobj is out else err
                 data = os.read(pipe.fileno(), _OUTPUT_MAX)
                 if not data:
                     selector.unregister(pipe)
-                said[pipe] = (said[pipe] + data)[:_OUTPUT_MAX]
+                output[pipe] = (output[pipe] + data)[:_OUTPUT_MAX]
             is_late = time.monotonic() > deadline
             if is_late or (status is not None and not ready):
-                texts = (text.decode(errors="replace") for text in said.values())
-                return _Answer(status, seconds, *texts)
+                texts = (text.decode(errors="replace") for text in output.values())
+                return _ProcessResult(status, seconds, *texts)
             if not selector.get_map():
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(_LOOK_SECONDS)
+                    process.wait(_POLL_SECONDS)

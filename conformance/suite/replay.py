@@ -37,13 +37,20 @@ from conformance.wire.describe import summary
 from conformance.wire.frame import Frame
 
 ANSWER_SECONDS: Final = 2.0
-"""How long to wait for an answer, on a machine of ordinary speed."""
+"""How long a replay waits for each response on a typical machine, in seconds."""
 
 
 def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
-    """Runs the case that `folder` keeps, with `command` instead of its own if given; returns the exit status.
+    """Rerun a saved case with its original seed and settings, and return the exit status.
 
-    Raises `ArtifactError` if the folder holds no case, and `CommandError` if the program does not exist.
+    Args:
+        folder: The artifact directory of the case.
+        command: The command to test. If empty, the saved command runs in its original working directory.
+        out: The directory for the new reports and artifacts.
+
+    Raises:
+        ArtifactError: `folder` holds no case that can be rerun, or lies inside `out`.
+        CommandError: The program does not exist.
     """
     kept = read_case(folder)
     catalogue = load()
@@ -69,15 +76,23 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
     )
     status, run = run_suite(settings, [catalogue[kept.case]], RunOptions(is_verbose=True))
     if run is not None and run.outcomes and kept.outcome is not None:
-        state, before = run.outcomes[0].state, kept.outcome["state"]
+        state = run.outcomes[0].state
+        before = kept.outcome["state"]
         say(f"{kept.case} is {state}{', as before' if state == before else f'; it was {before} before'}")
     return status
 
 
 def replay_node(folder: Path, node: str, command: tuple[str, ...]) -> Iterator[str]:
-    """Sends a fresh node what `node` was sent, and yields lines that compare the answers.
+    """Send a fresh node the frames that a recorded node received, and return lines that compare the responses.
 
-    Raises the errors of `rerun_case`, and `ExpectationFailed` if the node does not start.
+    Args:
+        folder: The artifact directory of the case.
+        node: The id of the recorded node, such as "n1".
+        command: The command that starts the fresh node. If empty, the saved command is used.
+
+    Raises:
+        ArtifactError: `folder` holds no usable recording of that node.
+        ExpectationFailed: The fresh node does not start.
     """
     kept = read_case(folder)
     steps = read_steps(list(artifacts.records(folder)), node)
@@ -99,7 +114,11 @@ def replay_node(folder: Path, node: str, command: tuple[str, ...]) -> Iterator[s
 
 
 def read_steps(records: Sequence[Record], node: str) -> list[Step]:
-    """What the node was sent in its first life. Raises `ArtifactError` if that is nothing."""
+    """Return the input that `node` received on inbound connections before it first exited, with its responses.
+
+    Raises:
+        ArtifactError: The trace contains no such input.
+    """
     steps: list[Step] = []
     pairing = Pairing()
     opened = [record for record in records if isinstance(record, Opened)]
@@ -120,7 +139,8 @@ def read_steps(records: Sequence[Record], node: str) -> list[Step]:
             message = decoded(record.frame)
             if message is not None and message.kind == "PING":
                 continue
-            step.data, step.frame = record.frame.encode(), record.frame
+            step.data = record.frame.encode()
+            step.frame = record.frame
         steps.append(step)
         pairing.add_step(step)
     if not steps:

@@ -42,14 +42,20 @@ from conformance.wire.describe import hexdump, tree
 from conformance.wire.frame import Frame
 
 STRAY_SECONDS: Final = 1.0
-"""How long child processes of a node may outlive it."""
+"""How many seconds the child processes of a node may outlive it before they count as left behind."""
 
 
 def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkServer | None = None) -> Outcome:
-    """Runs a case against the command in the settings. Errors of the node are in the outcome, not raised.
+    """Run one case and return its outcome. A misbehaving node shows in the outcome and raises nothing.
 
-    The fork server makes the first process of the case, if `may_fork` allows it. If the case fails after
-    the suite stalled, it is rerun once. The model reruns only the affected trial, and does so itself.
+    If the case fails after the suite itself stalled, it is rerun once. A `model` case instead reruns only the
+    affected trial.
+
+    Args:
+        case: The case to run.
+        settings: The command under test and the options of the run.
+        repeat: The number of this repetition, which is part of the random seed.
+        fork_server: A server that starts the case's first process faster, if `may_fork` allows it.
     """
     outcome = _run_once(case, settings, repeat, fork_server)
     if outcome.stalled and not outcome.reruns:
@@ -63,10 +69,12 @@ def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServ
     outcome = new_outcome(case, settings, repeat)
     undeclared = case.capabilities - settings.caps
     if undeclared:
-        outcome.state, outcome.reason = State.UNSUPPORTED, f"not declared: {', '.join(sorted(undeclared))}"
+        outcome.state = State.UNSUPPORTED
+        outcome.reason = f"not declared: {', '.join(sorted(undeclared))}"
         return outcome
     if reason := missing(case.tools):
-        outcome.state, outcome.reason = State.SKIP, reason
+        outcome.state = State.SKIP
+        outcome.reason = reason
         return outcome
     if case.profile == "store":
         return run_in_sandbox(settings, outcome)
@@ -74,13 +82,17 @@ def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServ
 
 
 def new_outcome(case: Case, settings: Settings, repeat: int) -> Outcome:
-    """That of a case before its run: PASS."""
+    """Return the initial outcome of a case: its random seed, and the state PASS until a check fails."""
     return Outcome(case.id, State.PASS, 0.0, f"{settings.seed}/{case.id}/{repeat}", repeat)
 
 
 def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServer | None = None) -> Outcome:
-    """Runs a case once, in this process. The node and this machine have what it needs."""
-    began, outcome = time.monotonic(), new_outcome(case, settings, repeat)
+    """Run a case once in this process, and keep its artifacts if needed.
+
+    The caller must have checked that the node and this machine have what the case requires.
+    """
+    began = time.monotonic()
+    outcome = new_outcome(case, settings, repeat)
     folder = settings.out / "cases" / artifacts.name_of(case.id, repeat, settings)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
@@ -100,13 +112,19 @@ def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServe
 
 
 def may_fork(case: Case) -> bool:
-    """False for cases about clusters, disks or the start itself: all their nodes start as users start them."""
+    """Return whether the case may start its node through a fork server.
+
+    Cases about clusters, disks or startup may not, because they need nodes that start as they do in production.
+    """
     return case.layer is Layer.SCRIPTED and case.group != "launch"
 
 
 @contextlib.contextmanager
 def _marked(outcome: Outcome) -> Generator[str, None, None]:
-    """Marks all processes that start during the block."""
+    """Tag all processes started in the block with an environment variable, and yield the tag.
+
+    The tag identifies processes that a node leaves behind.
+    """
     outer = os.environ.get(reaper.MARK)
     mark = f"{outer or os.urandom(8).hex()}/{outcome.case}/{outcome.repeat}"
     os.environ[reaper.MARK] = mark
@@ -133,11 +151,14 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         failure = error
         _fail(case, outcome, env, failure)
     except Skip as reason:
-        outcome.state, outcome.reason = State.SKIP, str(reason)
+        outcome.state = State.SKIP
+        outcome.reason = str(reason)
     except Unsupported as reason:
-        outcome.state, outcome.reason = State.UNSUPPORTED, str(reason)
+        outcome.state = State.UNSUPPORTED
+        outcome.reason = str(reason)
     except Inconclusive as reason:
-        outcome.state, outcome.reason = State.INCONCLUSIVE, str(reason)
+        outcome.state = State.INCONCLUSIVE
+        outcome.reason = str(reason)
         outcome.stalled = isinstance(reason, Stalled)
     except Exception as error:
         if isinstance(error, TimeoutError) and limit.expired() and case.profile == "store":
@@ -166,7 +187,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
 
 
 def _apply_stall(outcome: Outcome, stall: str) -> None:
-    """Makes the outcome INCONCLUSIVE if the suite stalled. The evidence is kept, but no rule is blamed."""
+    """Turn a failure into INCONCLUSIVE if `stall` describes a stall of the suite. No rule is blamed then."""
     if not stall:
         return
     result = outcome.reason or f"expected {outcome.expected}, got {outcome.got}"
@@ -180,8 +201,7 @@ def _apply_stall(outcome: Outcome, stall: str) -> None:
 
 
 async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
-    """Kills processes that the nodes left behind outside of their groups, unless they end soon by
-    themselves."""
+    """Kill the processes that outlived their nodes by `STRAY_SECONDS`, and return a message for each."""
     server = env.fork_server
     marks, but = ([mark], None) if server is None else ([mark, server.mark], server.pid)
     if not any(reaper.marked(*marks, but=but)):
@@ -194,7 +214,7 @@ async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
 
 
 def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, strays: list[str]) -> None:
-    """Checks the invariants for the whole trace, and how the processes ended."""
+    """Add the trace's invariant violations and any unclean process exits to a finished case's outcome."""
     found = watchdog.finish()
     broken = [each for each in found if not each.harness]
     remarks = [f"{node.node_id}: {remark}" for node in env.nodes for remark in node.remarks] + strays
@@ -214,16 +234,19 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
         _fail(case, outcome, env, ExpectationFailed(expected, first.text, frame=frame, rules=first.rules))
         broken = broken[1:]
     elif outcome.state is State.PASS and watchdog.unfinished:
-        outcome.state, outcome.reason = State.INCONCLUSIVE, watchdog.unfinished
+        outcome.state = State.INCONCLUSIVE
+        outcome.reason = watchdog.unfinished
     elif outcome.state is State.PASS and remarks:
         expected = "every process to exit cleanly (LAUNCH-2, LAUNCH-4)"
         _fail(case, outcome, env, ExpectationFailed(expected, remarks.pop(0)))
         outcome.steps.clear()  # they were right
     elif outcome.state is State.PASS and (reason := env.missing_evidence()):
-        outcome.state, outcome.reason = State.INCONCLUSIVE, reason
+        outcome.state = State.INCONCLUSIVE
+        outcome.reason = reason
     outcome.notes += [f"{each.invariant}: {each.text}" for each in broken[:5]] + remarks
     if own := next((each for each in found if each.harness), None):
-        outcome.state, outcome.reason = State.HARNESS_ERROR, f"{own.invariant}: {own.text}"
+        outcome.state = State.HARNESS_ERROR
+        outcome.reason = f"{own.invariant}: {own.text}"
     if outcome.state is State.FAIL:
         outcome.notes += describe_snapshot_loops(env.trace, {node.node_id for node in env.nodes})
         for node in env.nodes:
@@ -232,22 +255,30 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
 
 
 def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) -> None:
-    """Applies the level of the case and the baseline to the outcome. Invariants hold at every level."""
+    """Downgrade a broken SHOULD rule to NONSTRICT, and apply the baseline's expected failures (XFAIL, XPASS).
+
+    A broken invariant is never downgraded to NONSTRICT.
+    """
     is_should = case.profile == "store" and {RULES[id].level for id in outcome.rules} == {"SHOULD"}
     if outcome.state is State.FAIL and (case.level is Level.STRICT or is_should) and not outcome.invariant:
         outcome.state = State.NONSTRICT
     if case.id in settings.expected_failures:
         reason = settings.expected_failures[case.id]
         if outcome.state in (State.FAIL, State.NONSTRICT):
-            outcome.state, outcome.reason = State.XFAIL, reason
+            outcome.state = State.XFAIL
+            outcome.reason = reason
         elif outcome.state is State.PASS:
-            outcome.state, outcome.reason = State.XPASS, f"the baseline expects this case to fail: {reason}"
+            outcome.state = State.XPASS
+            outcome.reason = f"the baseline expects this case to fail: {reason}"
 
 
 def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed) -> None:
-    """Records a failure in the outcome, with the rules it breaks and the frames that show it."""
-    trace, nodes = env.trace, {node.node_id for node in env.nodes}
-    outcome.state, outcome.expected, outcome.got = State.FAIL, failure.expected, failure.got
+    """Record a failure in the outcome, with the rules that it breaks and the frames that show it."""
+    trace = env.trace
+    nodes = {node.node_id for node in env.nodes}
+    outcome.state = State.FAIL
+    outcome.expected = failure.expected
+    outcome.got = failure.got
     failure.setup_step = failure.setup_step or env.setup.interrupted
     if failure.setup_step is not None:
         outcome.setup_step = failure.setup_step.name
@@ -260,7 +291,8 @@ def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed
         return
     outcome.frame = _where(trace, outcome.record, failure.frame)
     if failure.end > failure.start:
-        outcome.start, outcome.end = failure.start, failure.end
+        outcome.start = failure.start
+        outcome.end = failure.end
         outcome.frame += f", byte 0x{failure.start:02x}"
         label = _label(failure.frame, failure.start, failure.end)
         outcome.hexdump = hexdump(failure.frame.encode(), failure.start, failure.end, label)
@@ -278,7 +310,7 @@ def _where(trace: Trace, number: int, frame: Frame) -> str:
 
 
 def _label(frame: Frame, start: int, end: int) -> str:
-    """The name of the field with exactly these bytes, if any."""
+    """Return the path of the field that occupies exactly these bytes of the frame, or an empty string."""
     return next((line.path for line in tree(frame) if (line.start, line.end) == (start, end)), "")
 
 
@@ -293,5 +325,5 @@ def _blame_harness(outcome: Outcome, error: Exception) -> None:
 
 
 def choose_seed() -> str:
-    """A random seed for a run without one."""
+    """Return a random seed, for a run that was started without `--seed`."""
     return f"{Random().getrandbits(32):x}"

@@ -20,19 +20,22 @@ _MODULE: Final = "conformance.suite.sandbox_init"
 
 
 def run_in_sandbox(settings: Settings, outcome: Outcome) -> Outcome:
-    """Runs the case of `outcome`. If the sandbox gives no result, `outcome` becomes an error of the harness."""
-    order = {"case": outcome.case, "settings": settings.as_dict(), "repeat": outcome.repeat}
-    printed: list[bytes] = []
-    interruption.run(_communicate(json.dumps(order), printed))
+    """Run the case that `outcome` names in new namespaces, and return its real outcome.
+
+    If the sandbox exits without a result, return `outcome` marked as a harness error.
+    """
+    request = {"case": outcome.case, "settings": settings.as_dict(), "repeat": outcome.repeat}
+    output: list[bytes] = []
+    interruption.run(_communicate(json.dumps(request), output))
     try:
-        return Outcome.from_dict(json.loads(printed[0]))
+        return Outcome.from_dict(json.loads(output[0]))
     except ValueError:
         outcome.state = State.HARNESS_ERROR
-        outcome.reason = f"the sandbox exited: {printed[1].decode(errors='replace').strip()[-1000:]}"
+        outcome.reason = f"the sandbox exited: {output[1].decode(errors='replace').strip()[-1000:]}"
         return outcome
 
 
-async def _communicate(order: str, printed: list[bytes]) -> None:
+async def _communicate(request: str, output: list[bytes]) -> None:
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         *UNSHARE,
@@ -46,9 +49,9 @@ async def _communicate(order: str, printed: list[bytes]) -> None:
         process_group=0,
     )
     assert process.stdin is not None and process.stdout is not None and process.stderr is not None
-    process.stdin.write(f"{order}\n".encode())  # a long schedule does not fit into an argument
+    process.stdin.write(f"{request}\n".encode())  # a long schedule does not fit into an argument
     try:
-        printed += await asyncio.gather(process.stdout.read(), process.stderr.read())
+        output += await asyncio.gather(process.stdout.read(), process.stderr.read())
     finally:
         process.stdin.close()
         await process.wait()

@@ -12,13 +12,13 @@ from conformance.settings import Settings
 from conformance.suite.runner import run_here
 
 
-def _end_with_input() -> None:
+def _exit_on_eof() -> None:
     os.read(0, 1)
     os._exit(1)
 
 
 if __name__ == "__main__":
-    given = json.loads(sys.stdin.readline())
-    threading.Thread(target=_end_with_input, daemon=True).start()
-    found = run_here(load()[given["case"]], Settings.from_dict(given["settings"]), given["repeat"])
-    sys.stdout.write(json.dumps(found.as_dict()))
+    request = json.loads(sys.stdin.readline())
+    threading.Thread(target=_exit_on_eof, daemon=True).start()
+    outcome = run_here(load()[request["case"]], Settings.from_dict(request["settings"]), request["repeat"])
+    sys.stdout.write(json.dumps(outcome.as_dict()))

@@ -9,7 +9,7 @@ from conformance.case import Case, Level
 
 
 class SelectionError(ValueError):
-    """A pattern matches no case, or no case is left."""
+    """A pattern matches no case, or the filters leave no case to run."""
 
 
 def select(
@@ -21,17 +21,25 @@ def select(
     nightly: bool = False,
     profile: str = "protocol",
 ) -> list[Case]:
-    """The cases that match one of the patterns, or all cases. A pattern is an id, a pattern of ids, a group,
-    a rule or a tag.
+    """Return the cases that the command line selects.
 
-    Cases with the tag `nightly` need the option `nightly` or their id. Raises `SelectionError` if a pattern
-    matches no case, or if no case is left.
+    Args:
+        cases: All known cases.
+        patterns: Case ids, globs of ids, groups, rule ids or tags. A case must match one, unless there are
+        none.
+        layers: The layers to include. Empty includes all.
+        level: "core" for only the MUST rules, or "strict" to include the SHOULD rules.
+        nightly: Whether to include long cases. One that is named by its id is always included.
+        profile: The profile whose cases are considered.
+
+    Raises:
+        SelectionError: A pattern matches no case, or no case is left.
     """
-    every = list(cases)
-    cases = [case for case in every if case.profile == profile]
+    all_cases = list(cases)
+    cases = [case for case in all_cases if case.profile == profile]
     for pattern in patterns:
-        if not any(_fits(case, pattern) for case in cases):
-            if other := next((case.profile for case in every if _fits(case, pattern)), None):
+        if not any(_matches(case, pattern) for case in cases):
+            if other := next((case.profile for case in all_cases if _matches(case, pattern)), None):
                 raise SelectionError(f"{pattern!r} needs --profile {other}")
             if profile == "store":
                 names = ", ".join(tag for case in cases for tag in case.tags)
@@ -44,22 +52,22 @@ def select(
     chosen = [
         case
         for case in cases
-        if (not patterns or any(_fits(case, pattern) for pattern in patterns))
+        if (not patterns or any(_matches(case, pattern) for pattern in patterns))
         and (not layers or case.layer in layers)
         and (level == "strict" or case.level is Level.CORE)
         and ("nightly" not in case.tags or nightly or case.id in patterns)
     ]
     if not chosen:
-        fits = select(cases, patterns, nightly=True, profile=profile)
-        asleep = [case.id for case in fits if "nightly" in case.tags]
-        if not nightly and len(asleep) == len(fits):
+        matching = select(cases, patterns, nightly=True, profile=profile)
+        nightly_ids = [case.id for case in matching if "nightly" in case.tags]
+        if not nightly and len(nightly_ids) == len(matching):
             raise SelectionError(
-                f"no cases selected: {' '.join(asleep)} only run with --nightly or by their ids"
+                f"no cases selected: {' '.join(nightly_ids)} only run with --nightly or by their ids"
             )
         raise SelectionError("no cases selected: no matching case has this layer and level")
     return chosen
 
 
-def _fits(case: Case, pattern: str) -> bool:
+def _matches(case: Case, pattern: str) -> bool:
     names = {case.group, *case.rules, *case.tags}
     return fnmatchcase(case.id, pattern) or pattern.replace(" ", "-") in names

@@ -1,4 +1,4 @@
-"""`Watchdog` checks a case while it runs, so that no node can delay the verdict or fill the disk."""
+"""Checks a case's trace while the case runs, so that no node can delay the verdict or fill the disk."""
 
 from __future__ import annotations
 
@@ -15,33 +15,36 @@ from conformance.trace.invariants import Checker, Violation
 
 TICK_SECONDS: Final = 0.02
 SLICE_SECONDS: Final = 0.005
-"""The check of the trace takes about this much of each tick, so that it does not delay the case."""
+"""The time spent checking the trace in each tick. It is short so that checking does not delay the case."""
 PAUSE_FACTOR: Final = 4
 """After each slice, checking pauses for this many times as long as the slice took.
 
 A large frame overruns its slice. Without the pause, a node that sends many of them would stall the suite,
 and its failure would become INCONCLUSIVE."""
 GRACE_SECONDS: Final = 1.0
-"""After a violation, the case has this long to fail by itself. Its own failure explains more."""
+"""How long a case may continue after an invariant is broken. Its own failure is usually more informative."""
 CHECK_SECONDS: Final = 30.0
-"""The time limit for the records that are not checked when the case ends, on a machine of ordinary speed."""
+"""The time limit for checking the rest of the trace after a case has ended, on a typical machine."""
 RECORDS_PER_SECOND: Final = 2_000
-"""A case may have this many records for each second of its time limit."""
+"""The maximum number of trace records for each second of a case's time limit."""
 FRAME_BYTES_MAX: Final = 1 << 30
-"""The most bytes in the frames of one case, which stay in memory."""
+"""The maximum total size of the frames of one case, all of which stay in memory."""
 LOG_BYTES_MAX: Final = 8 << 20
-"""A longer standard error of a node loses its middle."""
+"""The size above which the middle of a node's stderr file is removed."""
 LOG_END_BYTES: Final = 1 << 20
-"""This much of the beginning and of the end stays."""
+"""The number of bytes kept at each end of an oversized stderr file."""
 
 
 class Watchdog:
-    """Ends a case if its trace breaks an invariant or grows too large, and shortens the logs of its nodes."""
+    """A monitor that aborts a case whose trace breaks an invariant or grows too large.
+
+    It also limits the size of the nodes' stderr files.
+    """
 
     def __init__(self, env: CaseEnv, seconds: float) -> None:
-        """`seconds` is the time limit of the case."""
+        """Prepare to monitor the case that runs in `env`, whose time limit is `seconds`."""
         self.unfinished = ""
-        """Why the case or the check of its trace was given up; empty if both were finished."""
+        """Why the case or the check of its trace was aborted, or an empty string if both completed."""
         self._env = env
         self._records_max = RECORDS_PER_SECOND * max(60.0, seconds)
         self._checker = Checker()
@@ -50,7 +53,7 @@ class Watchdog:
 
     @contextlib.asynccontextmanager
     async def watching(self) -> AsyncGenerator[None]:
-        """Watches during the block. If it must end the block, it cancels it without an error."""
+        """Monitor the case during the block. An abort cancels the block without raising an exception."""
         end = asyncio.timeout(None)
         try:
             async with end:
@@ -59,13 +62,13 @@ class Watchdog:
                     yield
                 finally:
                     if not task.cancel():
-                        task.result()  # an error of the checker is one of the suite
+                        task.result()  # re-raise a bug in the checker as a harness error
         except TimeoutError:
             if not end.expired():
                 raise
 
     def finish(self) -> list[Violation]:
-        """Checks the rest of the trace, and returns all violations. Call it when the nodes have ended."""
+        """Check the rest of the trace, and return all violations. Call this after the nodes have exited."""
         self._shorten_logs()
         seconds = self._env.scaled(GRACE_SECONDS if self._checker.violations else CHECK_SECONDS)
         self._check(seconds)
@@ -74,7 +77,8 @@ class Watchdog:
         return self._checker.violations
 
     async def _watch(self, end: asyncio.Timeout) -> None:
-        trace, loop = self._env.trace, asyncio.get_running_loop()
+        trace = self._env.trace
+        loop = asyncio.get_running_loop()
         while len(trace) <= self._records_max and trace.frame_bytes <= FRAME_BYTES_MAX:
             await asyncio.sleep(TICK_SECONDS)
             self._shorten_logs()
@@ -95,7 +99,8 @@ class Watchdog:
         self._paused_until = end + PAUSE_FACTOR * (end - start)
 
     def _check(self, seconds: float) -> None:
-        trace, deadline = self._env.trace, monotonic() + seconds
+        trace = self._env.trace
+        deadline = monotonic() + seconds
         while self._checked < len(trace) and monotonic() < deadline:
             self._checker.feed(trace[self._checked])
             self._checked += 1
@@ -106,7 +111,7 @@ class Watchdog:
 
 
 def _shorten(log: Path) -> None:
-    """Removes the middle of a long log. The node appends to the file, so it continues at the new end."""
+    """Remove the middle of an oversized log file, to which a node may still be appending."""
     with contextlib.suppress(OSError):
         if log.stat().st_size <= LOG_BYTES_MAX:
             return

@@ -11,7 +11,7 @@ from conformance.suite import traceability
 
 
 def test_every_must_rule_has_a_case_or_is_listed_as_untestable() -> None:
-    assert traceability.complaints() == []
+    assert traceability.coverage_problems() == []
 
 
 def test_uncovered_rules_and_stale_untestable_entries_are_reported(
@@ -22,9 +22,9 @@ def test_uncovered_rules_and_stale_untestable_entries_are_reported(
     monkeypatch.setattr(traceability, "UNTESTABLE", excuses)
     cases: dict[str, list[str]] = traceability.checked_by() | {"VOTE-3": []}
     monkeypatch.setattr(traceability, "checked_by", lambda: cases)
-    said = "\n".join(traceability.complaints())
+    said = "\n".join(traceability.coverage_problems())
     assert "VOTE-3 is a MUST without a case: A voter denies" in said
-    assert "excuses VOTE-2, which E-01, " in said
+    assert "lists VOTE-2 as untestable, but E-01, " in said
     assert "lists VOTE-99, which is not a rule" in said
 
 

@@ -23,7 +23,7 @@ def test_every_testable_must_rule_is_violated_by_some_mutant() -> None:
         for rule in RULES.values()
         if rule.level == "MUST" and not rule.place.startswith("spec/store.md")
     }
-    musts -= traceability.excuses().keys()
+    musts -= traceability.untestable_reasons().keys()
     assert musts and musts <= {rule for mutant in HARMFUL for rule in broken_rules(mutant, cases)}
 
 
