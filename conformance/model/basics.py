@@ -16,7 +16,10 @@ class Violation(Exception):
 
     def __init__(self, rule: str, expected: str, *, field: str = "", got: str = "") -> None:
         super().__init__(f"{rule}: expected {expected}")
-        self.rule, self.expected, self.field, self.got = rule, expected, field, got
+        self.rule = rule
+        self.expected = expected
+        self.field = field
+        self.got = got
 
 
 def require(holds: object, rule: str, expected: str, field: str = "") -> None:
@@ -38,21 +41,21 @@ def term_at(log: Log, index: int) -> int | None:
     return log[index - 1].term if index else 0
 
 
-def last_of(log: Log) -> tuple[int, int]:
+def last_term_and_index(log: Log) -> tuple[int, int]:
     """Term and index of the last entry. The log with the greater pair is more up to date (VOTE-3)."""
     return log[-1].term if log else 0, len(log)
 
 
-def shared(one: Log, other: Log) -> int:
+def common_prefix(one: Log, other: Log) -> int:
     """The last index up to which two logs are equal."""
     pairs = enumerate(zip(one, other, strict=False))
     return next((index for index, (a, b) in pairs if a.term != b.term), min(len(one), len(other)))
 
 
-def merged(log: Log, prev: int, entries: Log) -> Log:
+def merge_entries(log: Log, prev: int, entries: Log) -> Log:
     """The log after it has accepted entries. Without a conflict, nothing is removed (APPEND-3, APPEND-4)."""
     offered = log[:prev] + entries
-    return log if shared(log, offered) == len(offered) else offered
+    return log if common_prefix(log, offered) == len(offered) else offered
 
 
 def configuration_index(log: Log) -> int:
@@ -68,14 +71,14 @@ def configuration(log: Log) -> Configuration:
 _decoded = lru_cache(maxsize=256)(decode_configuration)
 
 
-def deciding(members: Configuration) -> set[Server]:
+def voting_servers(members: Configuration) -> set[Server]:
     """The servers whose votes and acknowledgements count."""
     return {*members.voters, *members.outgoing}
 
 
-def listed(members: Configuration) -> set[Server]:
+def all_servers(members: Configuration) -> set[Server]:
     """The servers that get the log."""
-    return {*deciding(members), *members.learners, *members.newcomers}
+    return {*voting_servers(members), *members.learners, *members.newcomers}
 
 
 def is_quorum(members: Configuration, servers: Collection[Server]) -> bool:
@@ -84,12 +87,12 @@ def is_quorum(members: Configuration, servers: Collection[Server]) -> bool:
     return all(2 * sum(server in servers for server in group) > len(group) for group in groups)
 
 
-def names(servers: Collection[Server]) -> str:
+def format_servers(servers: Collection[Server]) -> str:
     """The node ids, for people."""
     return "{" + " ".join(sorted(server.node_id for server in servers)) + "}"
 
 
-def described(members: Configuration) -> str:
+def format_members(members: Configuration) -> str:
     """The lists that are not empty, for people."""
     lists = {name: getattr(members, name) for name in ("voters", "outgoing", "learners", "newcomers")}
-    return ", ".join(f"{name} {names(servers)}" for name, servers in lists.items() if servers)
+    return ", ".join(f"{name} {format_servers(servers)}" for name, servers in lists.items() if servers)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from conformance.model.basics import Log, configuration, listed, require, require_equal
+from conformance.model.basics import Log, all_servers, configuration, require, require_equal
 from conformance.model.leader import Leadership, Read
-from conformance.model.machine import Machine, read_command
+from conformance.model.machine import StateMachine, read_command
 from conformance.model.server import RaftServer
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_writer import is_dict
@@ -16,7 +16,7 @@ _NO_EFFECT = ("not_leader", "overloaded", "bad_request")
 
 
 @dataclass(slots=True)
-class Ask:
+class ClientRequest:
     """A request of a client."""
 
     actor: str
@@ -32,7 +32,7 @@ class Ask:
     @property
     def has_succeeded(self) -> bool:
         """Whether it has an answer that is no refusal."""
-        return self.answer is not None and ("index" in self.answer or _says_changed(self, self.answer))
+        return self.answer is not None and ("index" in self.answer or _reports_change_done(self, self.answer))
 
     @property
     def is_command(self) -> bool:
@@ -51,18 +51,18 @@ class Ask:
         return any(map(self.is_in, log[self.after :]))
 
 
-def is_ahead(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> bool:
+def is_ahead_of_model(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> bool:
     """Whether a leader's answer may depend on entries that no peer has seen. The only voter needs none."""
-    if _says_changed(ask, answer):
-        return configuration(server.log).voters == (server.me,) and not _is_changed(server, ask)
+    if _reports_change_done(ask, answer):
+        return configuration(server.log).voters == (server.me,) and not _is_change_committed(server, ask)
     return bool(answer.get("index", 0) > len(server.log))
 
 
-def check_answer(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
+def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> None:
     """Checks the answer to a client, unless it `is_ahead`."""
     if ask.actor == "$cluster":
-        if _says_changed(ask, answer):
-            is_right = _is_changed(server, ask)
+        if _reports_change_done(ask, answer):
+            is_right = _is_change_committed(server, ask)
             require(is_right, "MEMBERS-7", "done only when a new entry with these members is committed")
             server.events.append("change done")
     elif "index" not in answer:
@@ -78,7 +78,7 @@ def check_answer(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
         _check_command(server, ask, answer)
 
 
-def _check_read(server: RaftServer, ask: Ask, read: Read, answer: dict[str, Any]) -> None:
+def _check_read(server: RaftServer, ask: ClientRequest, read: Read, answer: dict[str, Any]) -> None:
     assert ask.leadership is not None, "only a leader to serve reads"
     index = answer["index"]
     require(read.is_confirmed, "READ-2", "no answer before a quorum has answered a later request")
@@ -87,12 +87,12 @@ def _check_read(server: RaftServer, ask: Ask, read: Read, answer: dict[str, Any]
     high = server.commit_max
     require(low <= index <= high, "READ-1", f"an index from {low} to {high}")
     if ask.actor == "$kv":
-        value = Machine(server.log[:index]).values.get(ask.request["key"])
+        value = StateMachine(server.log[:index]).values.get(ask.request["key"])
         require_equal(answer.get("value"), value, "READ-1", f"the value at index {index}")
     server.events.append("read")
 
 
-def _check_command(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
+def _check_command(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> None:
     index: int = answer["index"]
     if ask.leadership is not None and ask.leadership.term == server.term and server.role == "leader":
         ask.leadership.check_commit(index)
@@ -100,16 +100,16 @@ def _check_command(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None
     entry = server.log[index - 1]
     require(ask.is_in(entry), "COMMIT-4", f"no success, because entry {index} holds another command")
     require_equal(answer.get("term"), entry.term, "KV-2", f"the term of entry {index}")
-    result = Machine(server.log[:index]).result
+    result = StateMachine(server.log[:index]).result
     require_equal(answer.get("value"), result, "COMMIT-3", f"the result of entry {index}")
     server.events.append("command answered")
 
 
-def _says_changed(ask: Ask, answer: dict[str, Any]) -> bool:
+def _reports_change_done(ask: ClientRequest, answer: dict[str, Any]) -> bool:
     return ask.request["op"] == "change" and answer.get("result") == "done"
 
 
-def _is_changed(server: RaftServer, ask: Ask) -> bool:
+def _is_change_committed(server: RaftServer, ask: ClientRequest) -> bool:
     """A change is done when its last entry is committed (MEMBERS-7)."""
     request = ask.request
     for index in range(ask.after + 1, server.commit_max + 1):
@@ -119,7 +119,7 @@ def _is_changed(server: RaftServer, ask: Ask) -> bool:
             and not members.outgoing
             and {*request["add"]} <= {each.node_id for each in members.voters}
             and {*request["learn"]} <= {each.node_id for each in members.learners}
-            and {*request["remove"]}.isdisjoint(each.node_id for each in listed(members))
+            and {*request["remove"]}.isdisjoint(each.node_id for each in all_servers(members))
         ):
             return True
     return False

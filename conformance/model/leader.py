@@ -13,17 +13,17 @@ from zlib import crc32
 
 from conformance._protocol import BATCH_BYTES_MAX
 from conformance.model.basics import (
+    all_servers,
     configuration,
     configuration_index,
-    deciding,
-    described,
+    format_members,
+    format_servers,
     is_quorum,
-    listed,
-    names,
     require,
     term_at,
+    voting_servers,
 )
-from conformance.model.machine import Machine
+from conformance.model.machine import StateMachine
 from conformance.model.server import RaftServer
 from conformance.wire.message import Configuration, Entry, Message, Server, decode_configuration
 
@@ -43,7 +43,7 @@ class Leadership:
     """One term in which the node leads."""
 
     def __init__(self, server: RaftServer) -> None:
-        server.leads()
+        server.on_elected()
         self.server = server
         self.term = server.term
         self.first = len(server.log) + 1
@@ -58,7 +58,7 @@ class Leadership:
         """The commit index that each follower knows."""
         self.removed: dict[Server, int] = {}
         """The servers that it has removed, with the index of that entry."""
-        self.void: dict[Server, tuple[str, int]] = {}
+        self.invalid_acks: dict[Server, tuple[str, int]] = {}
         """Answers that must not count: the rule that says so, and the index that they claim."""
         self.reads: list[Read] = []
         self.is_asked_to_change = False
@@ -110,18 +110,21 @@ class Leadership:
             members = configuration(server.log)
             have = {server.me, *(each for each, match in self.match.items() if match >= index)}
             rule = "MEMBERS-3" if members.outgoing or server.me not in members.voters else "COMMIT-1"
-            for follower, (void_by, claimed) in self.void.items():
+            for follower, (ignoring_rule, claimed) in self.invalid_acks.items():
                 if claimed >= index and is_quorum(members, {follower, *have}):
-                    rule = void_by
-            why = f"only {names(have)} have it, of {described(members)}"
+                    rule = ignoring_rule
+            why = f"only {format_servers(have)} have it, of {format_members(members)}"
             if index < self.first:
-                rule, why = "COMMIT-1", "it is from an earlier term"
+                rule = "COMMIT-1"
+                why = "it is from an earlier term"
             require(False, rule, f"entry {index} not to be committed, because {why}", field)
         server.commit = max(server.commit, index)
 
     def check_append(self, request: Message) -> None:
         """Its AppendEntries. The model must know the log up to `prev_log_index`."""
-        server, prev, entries = self.server, request["prev_log_index"], request["entries"]
+        server = self.server
+        prev = request["prev_log_index"]
+        entries = request["entries"]
         term = term_at(server.log, prev)
         require(request["prev_log_term"] == term, "LEADER-3", f"term {term} at index {prev}", "prev_log_term")
         size = sum(len(entry.data) for entry in entries)
@@ -139,66 +142,81 @@ class Leadership:
         require(index > self.first or entry.kind == "noop", "LEADER-2", f"a no-op at {index}", "entries")
         require(self.successor is None, "TRANSFER-1", "no new entry during a leadership transfer", "entries")
         if entry.kind == "members":
-            old, new = configuration(server.log), decode_configuration(entry.data)
-            self._check_step(old, new)
-            self.removed |= dict.fromkeys(listed(old) - listed(new), index)
+            old = configuration(server.log)
+            new = decode_configuration(entry.data)
+            self._check_configuration_change(old, new)
+            self.removed |= dict.fromkeys(all_servers(old) - all_servers(new), index)
             server.events.append("joint configuration begun" if new.outgoing else "members changed")
         server.log += (entry,)
         self._advance()
 
-    def _check_step(self, old: Configuration, new: Configuration) -> None:
+    def _check_configuration_change(self, old: Configuration, new: Configuration) -> None:
         """One step of a change of the members."""
-        server, at = self.server, configuration_index(self.server.log)
+        server = self.server
+        at = configuration_index(self.server.log)
         require(at <= server.commit_max, "MEMBERS-7", f"no configuration before entry {at} is committed")
         require(new.cluster_id == old.cluster_id, "MEMBERS-1", "the id of its cluster")
         if old.outgoing:
             is_second = (new.voters, new.outgoing) == (old.voters, ())
-            require(is_second, "MEMBERS-8", f"the voters {names(old.voters)} alone after {described(old)}")
+            require(
+                is_second,
+                "MEMBERS-8",
+                f"the voters {format_servers(old.voters)} alone after {format_members(old)}",
+            )
             return
         if old.newcomers and new == old._replace(newcomers=()):
             return  # MEMBERS-9: it gives them up
-        require(self.is_asked_to_change, "MEMBERS-9", f"no change of {described(old)} without a request")
+        require(self.is_asked_to_change, "MEMBERS-9", f"no change of {format_members(old)} without a request")
         require(server.commit_max >= self.first, "MEMBERS-7", "no change before its no-op is committed")
         if new.voters != old.voters:
-            require(new.outgoing == old.voters, "MEMBERS-8", f"{names(old.voters)} as the outgoing servers")
+            require(
+                new.outgoing == old.voters, "MEMBERS-8", f"{format_servers(old.voters)} as the outgoing servers"
+            )
             for added in set(new.voters) - {*old.voters, *old.learners, server.me}:
                 is_ready = added in old.newcomers and self.match[added] >= at
                 require(is_ready, "MEMBERS-9", f"{added.node_id} to acknowledge first that it is a newcomer")
 
     def check_chunk(self, request: Message, part: bytes) -> None:
         """Its InstallSnapshot. `part` is what the follower has of this snapshot, with this chunk."""
-        server, index = self.server, request["last_included_index"]
+        server = self.server
+        index = request["last_included_index"]
         covered = server.log[:index]
         require(index <= server.commit_max, "SNAP-9", "a snapshot of committed entries", "last_included_index")
         term = covered[-1].term
         require(request["last_included_term"] == term, "SNAP-9", f"term {term}", "last_included_term")
-        require(tuple(request["members"]) == server.origin, "FORM-6", f"the origin {names(server.origin)}")
+        require(
+            tuple(request["members"]) == server.origin, "FORM-6", f"the origin {format_servers(server.origin)}"
+        )
         members = configuration(covered)
         is_right = decode_configuration(request["configuration"]) == members
-        require(is_right, "MEMBERS-2", f"the configuration at {index}: {described(members)}", "configuration")
+        require(
+            is_right, "MEMBERS-2", f"the configuration at {index}: {format_members(members)}", "configuration"
+        )
         is_last = request["offset"] + len(request["data"]) >= request["size"]
         require(is_last or not request["done"], "SNAP-8", "done only in the last chunk", "done")
         if request["done"] and len(part) >= request["size"]:
             is_whole = (len(part), crc32(part)) == (request["size"], request["checksum"])
             require(is_whole, "SNAP-3", "the size and the checksum of its data", "checksum")
-            Machine(covered).check_snapshot(part)
+            StateMachine(covered).check_snapshot(part)
             server.events.append("snapshot sent")
 
     def receivers(self) -> set[Server]:
         """The servers that must get the log (MEMBERS-6)."""
         members = configuration(self.server.log)
-        return listed(members) if self.server.commit else deciding(members)
+        return all_servers(members) if self.server.commit else voting_servers(members)
 
     @property
     def is_removed(self) -> bool:
         """Whether it may know that it has no vote any more (MEMBERS-10)."""
         server = self.server
-        members, at = configuration(server.log), configuration_index(server.log)
+        members = configuration(server.log)
+        at = configuration_index(server.log)
         return server.me not in members.voters and not members.outgoing and at <= server.commit_max
 
     def check_timeout_now(self, to: Server) -> None:
         """It hands its leadership over (TRANSFER-1)."""
-        server, last = self.server, len(self.server.log)
+        server = self.server
+        last = len(self.server.log)
         require(self.is_asked_to_transfer or self.is_removed, "MEMBERS-10", "no TIMEOUT_NOW yet")
         members = configuration(server.log)
         require(to in members.voters + members.outgoing, "TRANSFER-1", "TIMEOUT_NOW only for a voter")

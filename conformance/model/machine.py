@@ -20,7 +20,7 @@ def read_command(data: bytes) -> Any:
         raise Violation("KV-4", "a command that every member can read", got=str(error)) from None
 
 
-class Machine:
+class StateMachine:
     """The state after a log."""
 
     def __init__(self, log: Log) -> None:

@@ -14,51 +14,101 @@ from hashlib import blake2b
 from random import Random
 from typing import Final, NamedTuple, Self
 
-TASTES: Final = (0.15, 1.0, 1.0, 3.0)
+WEIGHT_FACTORS: Final = (0.15, 1.0, 1.0, 3.0)
 """Each trial multiplies each weight by one of these (swarm testing), so that rare events sometimes coincide."""
 STEPS_MAX: Final = 160
-RESTARTING: Final = frozenset(
-    {"restart", "crash", "timeout", "straw_poll", "check_quorum", "interrupt_snapshot"}
+RESTARTING_KINDS: Final = frozenset(
+    {"restart", "crash", "election_timeout", "respond_to_pre_votes", "check_quorum", "interrupt_snapshot"}
 )
 """The kinds of steps that may end the first process."""
-FLOODS: Final = ("flood", "flood_bytes")
-HEAVY: Final = (*FLOODS, "interrupt_snapshot")
+INFLIGHT_LIMIT_KINDS: Final = ("exceed_inflight_requests", "exceed_inflight_bytes")
+EXPENSIVE_KINDS: Final = (*INFLIGHT_LIMIT_KINDS, "interrupt_snapshot")
 """These kinds make each later step slow, so only their sequel follows them."""
 
-SEQUELS: Final[Mapping[str, Sequence[str]]] = {
-    "flurry": ("restart", "restart", "restart rival", ""),
-    "tear": ("replicate restart", "overthrow restart"),
-    "replicate": ("compact restart challenge", "compact restart ballot", *[""] * 10),
-    "overthrow": ("challenge", "ballot", "restart challenge", "minority", "", ""),
+FOLLOW_UPS: Final[Mapping[str, Sequence[str]]] = {
+    "burst_of_requests": ("restart", "restart", "restart request_competing_vote", ""),
+    "tear_last_write": ("replicate restart", "overwrite_uncommitted restart"),
+    "replicate": (
+        "compact restart probe_election_restriction",
+        "compact restart respond_to_candidate",
+        *[""] * 10,
+    ),
+    "overwrite_uncommitted": (
+        "probe_election_restriction",
+        "respond_to_candidate",
+        "restart probe_election_restriction",
+        "minority_responds",
+        "",
+        "",
+    ),
     "compact": (
-        "restart challenge",
-        "reconfigure restart ballot",
-        "challenge",
+        "restart probe_election_restriction",
+        "reconfigure restart respond_to_candidate",
+        "probe_election_restriction",
         "append",
-        "contradict",
+        "overwrite_committed_entry",
         *[""] * 6,
     ),
-    "snapshot": ("restart challenge", "challenge", "ballot", *[""] * 9),
-    "reconfigure": (
-        "ballot",
-        "overthrow ballot",
-        "restart ballot",
-        "compact restart ballot",
-        "compact quorum",
-        "reconfigure supplant ballot",
+    "snapshot": (
+        "restart probe_election_restriction",
+        "probe_election_restriction",
+        "respond_to_candidate",
+        *[""] * 9,
     ),
-    "restart": ("rival", "challenge", "ballot", "append", ""),
-    "backlog": ("minority overthrow minority", "minority overthrow minority", "quorum", "overthrow"),
-    "read": ("minority", "answer", "", ""),
-    "command": ("minority", "", ""),
-    "change": ("minority", "quorum", "answer", "read minority", "command answer answer", ""),
-    "quorum": ("change read minority", "", "", "", ""),
-    "void_answer": ("minority", "", ""),
-    "straggle": ("higher_term", "higher_term", "reconnect", ""),
-    "transfer": ("recover", "quorum recover", "higher_term recover", "endure", ""),
-    **dict.fromkeys(FLOODS, ("endure", "compact", "higher_term", "transfer", "restart", "", "", "")),
-    "timeout": ("rival usurp", "usurp rival", "late", "stray_timeout_now", "endure", ""),
-    "straw_poll": ("rival", "usurp", "pre_vote", "endure", ""),
+    "reconfigure": (
+        "respond_to_candidate",
+        "overwrite_uncommitted respond_to_candidate",
+        "restart respond_to_candidate",
+        "compact restart respond_to_candidate",
+        "compact quorum_responds",
+        "reconfigure overwrite_with_snapshot respond_to_candidate",
+    ),
+    "restart": ("request_competing_vote", "probe_election_restriction", "respond_to_candidate", "append", ""),
+    "several_commands": (
+        "minority_responds overwrite_uncommitted minority_responds",
+        "minority_responds overwrite_uncommitted minority_responds",
+        "quorum_responds",
+        "overwrite_uncommitted",
+    ),
+    "read": ("minority_responds", "follower_responds", "", ""),
+    "command": ("minority_responds", "", ""),
+    "change_members": (
+        "minority_responds",
+        "quorum_responds",
+        "follower_responds",
+        "read minority_responds",
+        "command follower_responds follower_responds",
+        "",
+    ),
+    "quorum_responds": ("change_members read minority_responds", "", "", "", ""),
+    "invalid_acknowledgment": ("minority_responds", "", ""),
+    "slow_follower": ("higher_term", "higher_term", "reconnect", ""),
+    "transfer_leadership": (
+        "recover",
+        "quorum_responds recover",
+        "higher_term recover",
+        "serve_with_bare_quorum",
+        "",
+    ),
+    **dict.fromkeys(
+        INFLIGHT_LIMIT_KINDS,
+        ("serve_with_bare_quorum", "compact", "higher_term", "transfer_leadership", "restart", "", "", ""),
+    ),
+    "election_timeout": (
+        "request_competing_vote append_from_second_leader",
+        "append_from_second_leader request_competing_vote",
+        "resend_old_request",
+        "stray_timeout_now",
+        "serve_with_bare_quorum",
+        "",
+    ),
+    "respond_to_pre_votes": (
+        "request_competing_vote",
+        "append_from_second_leader",
+        "pre_vote",
+        "serve_with_bare_quorum",
+        "",
+    ),
 }
 """One of these sequences follows a step. They are the events that show what a node has got wrong in it."""
 
@@ -105,15 +155,15 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Dice:
+class Choices:
     """The choices of one step. Each depends on its name, and not on earlier choices."""
 
     seed: int
     step: str
 
-    def part(self, name: object) -> Dice:
+    def part(self, name: object) -> Choices:
         """Independent choices with the same tastes."""
-        return Dice(self.seed, f"{self.step}/{name}")
+        return Choices(self.seed, f"{self.step}/{name}")
 
     def fraction(self, name: str) -> float:
         """From 0 to below 1."""
@@ -131,23 +181,25 @@ class Dice:
 
     def shuffled[T](self, name: str, items: Iterable[T]) -> list[T]:
         """The items in some order. They must come in the same order in each trial."""
-        return [item for _, item in sorted(enumerate(items), key=lambda it: self.fraction(f"{name}{it[0]}"))]
+        return [
+            item for _, item in sorted(enumerate(items), key=lambda each: self.fraction(f"{name}{each[0]}"))
+        ]
 
     def chance(self, name: str, usual: float) -> bool:
         """True with about this probability, by the taste of the trial."""
-        return self.fraction(name) < min(0.9, usual * self._taste(name))
+        return self.fraction(name) < min(0.9, usual * self._weight_factor(name))
 
     def weighted(self, name: str, /, **weights: float) -> str:
         """One of the keywords, by its weight and the taste of the trial."""
-        tasted = {option: weight * self._taste(option) for option, weight in weights.items()}
-        left = self.fraction(name) * sum(tasted.values())
-        for option, weight in tasted.items():
+        scaled = {option: weight * self._weight_factor(option) for option, weight in weights.items()}
+        left = self.fraction(name) * sum(scaled.values())
+        for option, weight in scaled.items():
             if (left := left - weight) < 0:
                 return option
-        return max(tasted, key=tasted.__getitem__)
+        return max(scaled, key=scaled.__getitem__)
 
-    def _taste(self, name: str) -> float:
-        return Dice(self.seed, "tastes").pick(name, *TASTES)
+    def _weight_factor(self, name: str) -> float:
+        return Choices(self.seed, "tastes").pick(name, *WEIGHT_FACTORS)
 
 
 def draw(
@@ -162,16 +214,19 @@ def draw(
 
     It ends with a check of progress.
     """
-    seed, phases, steps = rng.getrandbits(32), list(phases), list[Step]()
+    seed = rng.getrandbits(32)
+    phases = list(phases)
+    steps = list[Step]()
     while len(steps) < STEPS_MAX:
         for weights, usual in phases:
             for _ in range(round(usual * rng.choice((0, 0.3, 1, 1, 2)))):
-                kind = Dice(seed, str(len(steps))).weighted("kind", **weights)
-                sequel = rng.choice(SEQUELS.get(kind, [""])).split()
-                steps += [Step(each, rng.getrandbits(32)) for each in (kind, *sequel)]
-                if kind in HEAVY:
+                kind = Choices(seed, str(len(steps))).weighted("kind", **weights)
+                follow_up = rng.choice(FOLLOW_UPS.get(kind, [""])).split()
+                steps += [Step(each, rng.getrandbits(32)) for each in (kind, *follow_up)]
+                if kind in EXPENSIVE_KINDS:
                     length = min(length, len(steps) + 1)
-    may_be_alone, is_traced = rng.random() < 0.15, may_trace and rng.random() < 0.15
+    may_be_alone = rng.random() < 0.15
+    is_traced = may_trace and rng.random() < 0.15
     return Plan(
         seed=seed,
         peers=rng.choice((1, 2, 2, 3, 3, 3, 4, 4, 5, 6)),
@@ -185,12 +240,12 @@ def draw(
     )
 
 
-def with_outage(rng: Random, plan: Plan, cut: str) -> Plan:
+def with_power_cut(rng: Random, plan: Plan, cut: str) -> Plan:
     """A short plan on a slow disk, in which the power fails during a step of the kind `cut`.
 
     Only the first process is traced, because a trace must begin with an empty directory.
     """
-    before = [step for step in plan.steps if step.kind not in RESTARTING][: rng.choice((0, 3, 8, 20))]
+    before = [step for step in plan.steps if step.kind not in RESTARTING_KINDS][: rng.choice((0, 3, 8, 20))]
     steps = (*before, Step(cut, rng.getrandbits(32)), *plan.steps[-4:])
     plan = replace(plan, steps=steps, is_traced=True, sync_ms=rng.choice((15, 40)), is_large=False)
     return replace(plan, may_be_alone=True, snapshot_every=0) if rng.random() < 0.5 else plan
@@ -205,22 +260,23 @@ async def shrink(
     steps alone are tried first. Then halves are left out, quarters, and finally single steps.
     """
 
-    async def keeps(smaller: Plan) -> bool:
+    async def still_fails(smaller: Plan) -> bool:
         nonlocal plan
         failed = await attempt(smaller) if smaller != plan and has_time() else None
         plan = failed or plan
         return failed is not None
 
-    await keeps(replace(plan, is_traced=False, is_large=False, snapshot_every=0, kept_entries=0))
+    await still_fails(replace(plan, is_traced=False, is_large=False, snapshot_every=0, kept_entries=0))
     length = 2
-    while length < len(plan.steps) and not await keeps(replace(plan, steps=plan.steps[-length:])):
+    while length < len(plan.steps) and not await still_fails(replace(plan, steps=plan.steps[-length:])):
         length *= 2
     size = max(1, len(plan.steps) // 2)
     while has_time():
-        before, start = plan, 0
+        before = plan
+        start = 0
         while start < len(plan.steps) - 1 and has_time():
             end = min(start + size, len(plan.steps) - 1)
-            if not await keeps(replace(plan, steps=plan.steps[:start] + plan.steps[end:])):
+            if not await still_fails(replace(plan, steps=plan.steps[:start] + plan.steps[end:])):
                 start = end
         if size == 1 and plan == before:
             break

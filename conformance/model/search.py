@@ -13,11 +13,11 @@ from typing import Final
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.prerequisites import missing
 from conformance.model.basics import Violation
-from conformance.model.plan import Dice, Plan, Weights, draw, shrink, with_outage
-from conformance.model.stage import Stage
-from conformance.model.steps import EVIDENCE, KINDS, following
-from conformance.model.trial import Abandoned, Story, Trial
-from conformance.model.world import large_entries
+from conformance.model.cluster import TrialCluster
+from conformance.model.cluster_history import large_entries
+from conformance.model.plan import Choices, Plan, Weights, draw, shrink, with_power_cut
+from conformance.model.steps import KINDS, REQUIRED_EVENTS, following
+from conformance.model.trial import Transcript, Trial, TrialAbandoned
 from conformance.outcome import ExpectationFailed, Inconclusive, Stalled
 from conformance.trace.excerpt import folded
 from conformance.trace.invariants import Checker
@@ -28,12 +28,12 @@ from conformance.wire.message import Message, decode, encode
 PLAN_FILE: Final = "plan.json"
 SHRINK_SECONDS: Final = 25.0
 """The longest search for a smaller plan, on a machine of ordinary speed."""
-IMPATIENT_SECONDS: Final = 1.0
+SHRINK_TIMEOUT_SECONDS: Final = 1.0
 """The time limit of a wait while a plan is shrunk. The result must fail with the full limit, too."""
 REPLAYS: Final = 5
 """How many times a saved plan is tried, because the timing of a node varies."""
-STORY_MAX: Final = 40
-STEPS_FOR_AN_OUTAGE: Final = 100
+TRANSCRIPT_LINES_MAX: Final = 40
+STEPS_PER_POWER_CUT: Final = 100
 """A short trial with slow syncs and a power cut is due after so many steps."""
 
 
@@ -44,7 +44,7 @@ class Result:
     plan: Plan
     """The steps that were run."""
     env: CaseEnv
-    story: Story = field(default_factory=list[tuple[str, Message | None]])
+    transcript: Transcript = field(default_factory=list[tuple[str, Message | None]])
     events: list[str] = field(default_factory=list[str])
     reached: set[str] = field(default_factory=set[str])
     """The kinds of the steps that have done what they are for."""
@@ -57,7 +57,8 @@ class Search:
     """The trials of one case."""
 
     def __init__(self, env: CaseEnv) -> None:
-        self._env, self._began = env, time.monotonic()
+        self._env = env
+        self._began = time.monotonic()
         self._trials = self._steps = 0
         self._events = Counter[str]()
         self._after: defaultdict[str, set[str]] = defaultdict(set)
@@ -71,49 +72,51 @@ class Search:
         `cuts` are the kinds of steps in which the power fails, if this machine allows that.
         Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if the time ends before that.
         """
-        env, settings = self._env, self._env.settings
+        env = self._env
+        settings = self._env.settings
         env.lag.stop()  # each trial has its own meter, since a stall cannot affect the nodes of later trials
         if settings.model_plan:
             for _ in range(REPLAYS):
-                self._report(await self._decided(Plan.from_json(settings.model_plan)))
+                self._report(await self._run_with_retry(Plan.from_json(settings.model_plan)))
             return
         allowed = {name for name, kind in KINDS.items() if settings.caps.issuperset(kind.needs)}
         phases = [({kind: weights[kind] for kind in weights if kind in allowed}, n) for weights, n in phases]
-        obstacle = missing(frozenset({"strace"}))
-        cuts = () if obstacle else [kind for kind in cuts if kind in allowed]
+        missing_tool = missing(frozenset({"strace"}))
+        cuts = () if missing_tool else [kind for kind in cuts if kind in allowed]
         budget = round(pace * settings.model_seconds)
         unreached = {kind for weights, _ in phases for kind in weights} | {*cuts}
-        outages = 0
+        power_cuts = 0
         while self._steps < budget or unreached:
             if not self._has_time():
                 kinds = f", but none of the kinds {', '.join(sorted(unreached))}" * bool(unreached)
                 progress = f"{self._steps:,} of {budget:,} steps were run in {settings.model_limit:.0f} s"
                 raise Inconclusive(f"{progress}{kinds}; is the machine busy? Try --scale")
-            is_due = outages < self._steps // STEPS_FOR_AN_OUTAGE and self._steps < budget
+            is_due = power_cuts < self._steps // STEPS_PER_POWER_CUT and self._steps < budget
             if due := sorted(unreached.intersection(cuts)) or (cuts if is_due else ()):
                 plan = draw(env.rng, phases, batches=batches, may_trace=True)
-                plan, outages = with_outage(env.rng, plan, due[outages % len(due)]), outages + 1
+                plan = with_power_cut(env.rng, plan, due[power_cuts % len(due)])
+                power_cuts = power_cuts + 1
             elif self._steps < budget:
                 plan = draw(
-                    env.rng, phases, batches=batches, may_trace=not obstacle, length=budget - self._steps
+                    env.rng, phases, batches=batches, may_trace=not missing_tool, length=budget - self._steps
                 )
             else:
                 rest = [(dict.fromkeys(sorted(unreached), 1.0), 4), *((weights, 1) for weights, _ in phases)]
                 plan = draw(env.rng, rest, batches=batches, may_trace=False, length=8 + 2 * len(unreached))
-            result = await self._decided(plan)
+            result = await self._run_with_retry(plan)
             self._count(result)
             unreached -= result.reached
             if result.failure is not None:
                 env.notes.append(
                     f"found after {time.monotonic() - self._began:.1f} s and {self._steps:,} steps"
                 )
-                self._report(await self._smallest(result))
-        env.notes += self._coverage(time.monotonic() - self._began, obstacle)
+                self._report(await self._shrink(result))
+        env.notes += self._coverage(time.monotonic() - self._began, missing_tool)
 
     def _has_time(self) -> bool:
         return time.monotonic() < self._began + self._env.settings.model_limit
 
-    async def _decided(self, plan: Plan) -> Result:
+    async def _run_with_retry(self, plan: Plan) -> Result:
         """Runs a trial, and reruns it once if it fails after the suite stalled.
 
         Another plan is no substitute: this one may be the only one in which the node hangs.
@@ -133,22 +136,24 @@ class Search:
         return second
 
     async def _run_trial(
-        self, plan: Plan, patience: float, has_time: Callable[[], bool] = lambda: True
+        self, plan: Plan, timeout_seconds: float, has_time: Callable[[], bool] = lambda: True
     ) -> Result:
         """Runs one trial with a new node."""
-        outer, self._trials = self._env, self._trials + 1
+        outer = self._env
+        self._trials = self._trials + 1
         folder = outer.folder / "trials" / str(self._trials)
         folder.mkdir(parents=True)
         env = CaseEnv(outer.settings, Trace(), folder, str(plan.seed), outer.fork_server)
-        result, steps_run = Result(plan, env), 0
+        result = Result(plan, env)
+        steps_run = 0
         with env.lag.measuring():
             try:
-                trial = await _begin(Stage(env, plan), plan, patience, result)
+                trial = await _start_trial(TrialCluster(env, plan), plan, timeout_seconds, result)
                 for step in plan.steps:
                     if not has_time():
                         break
                     steps_run += 1
-                    if await _take(trial, step.kind, Dice(plan.seed, str(step.number))):
+                    if await _run_step(trial, step.kind, Choices(plan.seed, str(step.number))):
                         result.reached.add(step.kind)
                 await trial.finish()
                 await trial.inspect()
@@ -159,7 +164,7 @@ class Search:
                 )
             except ExpectationFailed as failure:
                 result.failure = failure
-            except Abandoned:
+            except TrialAbandoned:
                 result.events.append("trial abandoned")
             finally:
                 await env.close()
@@ -173,8 +178,9 @@ class Search:
         result.plan = replace(plan, steps=plan.steps[:steps_run])
         return result
 
-    async def _smallest(self, found: Result) -> Result:
-        env, best = self._env, found
+    async def _shrink(self, found: Result) -> Result:
+        env = self._env
+        best = found
         end = time.monotonic() + env.scaled(SHRINK_SECONDS)
 
         def has_time() -> bool:
@@ -183,7 +189,7 @@ class Search:
         async def attempt(plan: Plan) -> Plan | None:
             nonlocal best
             assert found.failure is not None
-            result = await self._run_trial(plan, env.scaled(IMPATIENT_SECONDS), has_time)
+            result = await self._run_trial(plan, env.scaled(SHRINK_TIMEOUT_SECONDS), has_time)
             if result.failure is None or (result.failure.seconds and not found.failure.seconds):
                 return None
             best = result
@@ -209,10 +215,14 @@ class Search:
             env.nodes.append(node)
         for record in result.env.trace:
             env.trace.append(record)
-        story = [f"{text} {summary(decode(encode(about)))}" if about else text for text, about in result.story]
-        story = folded(story)
-        cut = [f"… {len(story) - STORY_MAX} earlier events"] * (len(story) > STORY_MAX)
-        result.failure.steps = cut + story[-STORY_MAX:]
+        transcript = [
+            f"{text} {summary(decode(encode(about)))}" if about else text for text, about in result.transcript
+        ]
+        transcript = folded(transcript)
+        cut = [f"… {len(transcript) - TRANSCRIPT_LINES_MAX} earlier events"] * (
+            len(transcript) > TRANSCRIPT_LINES_MAX
+        )
+        result.failure.steps = cut + transcript[-TRANSCRIPT_LINES_MAX:]
         result.failure.seconds = 0.0  # a timeout in a trial does not make the case's own rules suspects
         raise result.failure
 
@@ -224,11 +234,11 @@ class Search:
         for event, after in pairwise(events):
             self._after[event].add(after)
 
-    def _coverage(self, seconds: float, obstacle: str) -> list[str]:
+    def _coverage(self, seconds: float, missing_tool: str) -> list[str]:
         """A summary, then each event with those that came directly after it."""
         pairs = sum(map(len, self._after.values()))
         cuts = self._events["power cut"]
-        why = obstacle or "strace does not show how the node writes"
+        why = missing_tool or "strace does not show how the node writes"
         disk = f"power cuts: {cuts}" if cuts else f"NO slow syncs or power cuts were tested: {why}"
         return [
             f"{self._steps:,} steps in {self._trials} trials, {self._steps / seconds:.0f} per second;"
@@ -248,26 +258,35 @@ def _breaks_invariant(trace: Trace) -> bool:
     return any(not violation.harness for violation in checker.violations)
 
 
-async def _begin(stage: Stage, plan: Plan, patience: float, result: Result) -> Trial:
+async def _start_trial(cluster: TrialCluster, plan: Plan, timeout_seconds: float, result: Result) -> Trial:
     """The node becomes a member, and gets a configuration with the witness."""
-    first, has_voted = await stage.begin()
-    trial = Trial(stage, plan, first, patience)
-    result.story, result.events = trial.story, trial.server.events
-    server, leader, reign = trial.server, trial.peers[0], trial.world.reigns[0]
+    first, has_voted = await cluster.begin()
+    trial = Trial(cluster, plan, first, timeout_seconds)
+    result.transcript = trial.transcript
+    result.events = trial.server.events
+    server = trial.server
+    leader = trial.peers[0]
+    leader_term = trial.history.leader_terms[0]
     if has_voted:
-        server.term, server.voted_for, server.leader, server.log = 1, leader.server, leader.server, (first,)
-    reign.log += (trial.world.members(Dice(plan.seed, "first"), 1, [peer.server for peer in trial.peers]),)
+        server.term = 1
+        server.voted_for = leader.server
+        server.leader = leader.server
+        server.log = (first,)
+    leader_term.log += (
+        trial.history.members(Choices(plan.seed, "first"), 1, [peer.server for peer in trial.peers]),
+    )
     if plan.is_large:
-        reign.log += large_entries(reign.term)
-    trial.world.commit(reign, len(reign.log))
-    await following.catch_up(trial, leader, reign)
+        leader_term.log += large_entries(leader_term.term)
+    trial.history.commit(leader_term, len(leader_term.log))
+    await following.catch_up(trial, leader, leader_term)
     await trial.fence()
     return trial
 
 
-async def _take(trial: Trial, name: str, dice: Dice) -> bool:
+async def _run_step(trial: Trial, name: str, choices: Choices) -> bool:
     """Returns whether the step has done what its kind is for."""
-    kind, events = KINDS[name], trial.server.events
+    kind = KINDS[name]
+    events = trial.server.events
     if trial.in_flight and not kind.may_burst:
         await trial.finish()
         await trial.inspect()
@@ -275,6 +294,8 @@ async def _take(trial: Trial, name: str, dice: Dice) -> bool:
         return False
     trial.read_arrivals()
     before = len(events)
-    await kind.run(trial, dice)
+    await kind.run(trial, choices)
     await trial.inspect()
-    return name not in EVIDENCE or any(event.startswith(EVIDENCE[name]) for event in events[before:])
+    return name not in REQUIRED_EVENTS or any(
+        event.startswith(REQUIRED_EVENTS[name]) for event in events[before:]
+    )

@@ -12,16 +12,16 @@ from zlib import crc32
 
 from conformance.model.basics import (
     Log,
+    common_prefix,
     configuration,
-    deciding,
-    described,
+    format_members,
+    format_servers,
     is_quorum,
-    last_of,
-    merged,
-    names,
+    last_term_and_index,
+    merge_entries,
     require,
-    shared,
     term_at,
+    voting_servers,
 )
 from conformance.wire.message import Message, Server
 
@@ -30,7 +30,7 @@ _SNAPSHOT_FIELDS = ("last_included_index", "last_included_term", "configuration"
 
 
 @dataclass(slots=True)
-class Causes:
+class LastRules:
     """The rules that last decided about each part of the state. A difference there breaks that rule."""
 
     term: str = "TERM-1"
@@ -64,7 +64,7 @@ class RaftServer:
     """The parts of snapshots that the node may have."""
     receiving: object = None
     """The snapshot whose part it must still have."""
-    causes: Causes = field(default_factory=Causes)
+    last_rules: LastRules = field(default_factory=LastRules)
     events: list[str] = field(default_factory=list[str])
     """What has happened, for the report."""
 
@@ -75,72 +75,94 @@ class RaftServer:
         if term > self.term:
             if self.role != "follower":
                 self.events.append(f"{self.role} deposed")
-            self.term, self.voted_for, self.votes, self.causes.term = term, None, set(), "TERM-1"
+            self.term = term
+            self.voted_for = None
+            self.votes = set()
+            self.last_rules.term = "TERM-1"
             self._forget_term()
 
     def restart(self, rule: str) -> None:
         """Term, vote and log survive (PERSIST-1). The commit index may start again."""
         self._forget_term()
         self.commit = 0
-        self.causes = Causes(term=rule, log=rule, commit="COMMIT-3")
+        self.last_rules = LastRules(term=rule, log=rule, commit="COMMIT-3")
 
     def _forget_term(self) -> None:
-        self.role, self.leader, self.receiving = "follower", None, None
-        self.pre_vote_round, self.may_start_election = None, False
+        self.role = "follower"
+        self.leader = None
+        self.receiving = None
+        self.pre_vote_round = None
+        self.may_start_election = False
 
     def _check_term(self, request: Message, answer: Message) -> None:
-        rule = "TERM-2" if request["term"] < self.term else self.causes.term
-        rule = "PERSIST-1" if self.causes.term == "PERSIST-1" else rule
+        rule = "TERM-2" if request["term"] < self.term else self.last_rules.term
+        rule = "PERSIST-1" if self.last_rules.term == "PERSIST-1" else rule
         require(answer["term"] == self.term, rule, f"an answer in term {self.term}", "term")
         require(answer["request_term"] == request["term"], "TERM-3", "the term of the request", "request_term")
 
     # The follower
 
-    def _follows(self, sender: Server, request: Message, answer: Message, yes: str, stale_rule: str) -> bool:
+    def _accept_leader(
+        self, sender: Server, request: Message, answer: Message, success_field: str, stale_rule: str
+    ) -> bool:
         """Whether the sender leads the current term. If not, the field `yes` of the answer must be false."""
         self.see_term(request["term"])
         if request["term"] < self.term:
-            require(not answer[yes], stale_rule, f"a refusal, because its term is {self.term}", yes)
-            self.causes.log = self.causes.commit = stale_rule
+            require(
+                not answer[success_field],
+                stale_rule,
+                f"a refusal, because its term is {self.term}",
+                success_field,
+            )
+            self.last_rules.log = self.last_rules.commit = stale_rule
             self.events.append("old leader refused")
         elif self.leader not in (None, sender):
-            require(not answer[yes], "APPEND-10", "a refusal, because the term has another leader", yes)
-            self.causes.log = self.causes.commit = "APPEND-10"
+            require(
+                not answer[success_field],
+                "APPEND-10",
+                "a refusal, because the term has another leader",
+                success_field,
+            )
+            self.last_rules.log = self.last_rules.commit = "APPEND-10"
             self.events.append("second leader refused")
         else:
-            self.role, self.leader = "follower", sender  # VOTE-7
+            self.role = "follower"  # VOTE-7
+            self.leader = sender
         self._check_term(request, answer)
         return (request["term"], sender) == (self.term, self.leader)
 
     def on_append(self, sender: Server, request: Message, answer: Message) -> None:
         """AppendEntries. `answer` is the last one, if there are two (APPEND-8)."""
-        if not self._follows(sender, request, answer, "success", "APPEND-1"):
+        if not self._accept_leader(sender, request, answer, "success", "APPEND-1"):
             return
-        prev, entries = request["prev_log_index"], tuple(request["entries"])
+        prev = request["prev_log_index"]
+        entries = tuple(request["entries"])
         if term_at(self.log, prev) != request["prev_log_term"]:
             self._check_refusal(prev, answer)
             return
-        log, end = merged(self.log, prev, entries), prev + len(entries)
-        kept = shared(self.log, log)
+        log = merge_entries(self.log, prev, entries)
+        end = prev + len(entries)
+        kept = common_prefix(self.log, log)
         if kept < self.commit:
             self._check_refusal(kept + 1, answer)
             return
-        rule = "APPEND-2" if self.causes.log not in ("PERSIST-1", "PERSIST-7") else self.causes.log
+        rule = "APPEND-2" if self.last_rules.log not in ("PERSIST-1", "PERSIST-7") else self.last_rules.log
         require(answer["success"], rule, f"success, because its log has entry {prev}", "success")
         require(answer["match_index"] == end, "APPEND-7", f"match_index {end}", "match_index")
         if log != self.log:
             self.events.append("entries replaced" if kept < len(self.log) else "entries appended")
             self.receiving = None
-        self.causes.log = "APPEND-4" if kept == len(self.log) < len(log) else "APPEND-3"
+        self.last_rules.log = "APPEND-4" if kept == len(self.log) < len(log) else "APPEND-3"
         self.log = log
         self._commit(min(request["leader_commit"], end), "APPEND-5")
 
     def _check_refusal(self, index: int, answer: Message) -> None:
         """The logs differ at this index."""
-        rule = self.causes.log = self.causes.commit = "APPEND-6" if index <= self.commit else "APPEND-2"
+        rule = self.last_rules.log = self.last_rules.commit = "APPEND-6" if index <= self.commit else "APPEND-2"
         require(not answer["success"], rule, f"a refusal, because the logs differ at index {index}", "success")
         self.events.append("committed entry defended" if index <= self.commit else "entries refused")
-        hint, term = answer.get("conflict_index"), term_at(self.log, index)
+        hint = answer.get("conflict_index")
+        term = term_at(self.log, index)
         if hint is None or index <= self.commit_max:
             return  # hints are optional
         if term is None:
@@ -150,17 +172,19 @@ class RaftServer:
             require(is_right, rule, f"hints that lead to the entries of term {term}", "conflict_index")
 
     def _commit(self, index: int, rule: str) -> None:
-        self.commit, self.commit_max = max(self.commit, index), max(self.commit_max, index)
-        self.causes.commit = rule
+        self.commit = max(self.commit, index)
+        self.commit_max = max(self.commit_max, index)
+        self.last_rules.commit = rule
 
     def on_chunk(self, sender: Server, request: Message, answer: Message, covered: Log) -> None:
         """InstallSnapshot. `covered` are the entries that the snapshot replaces."""
-        if not self._follows(sender, request, answer, "installed", "SNAP-1"):
+        if not self._accept_leader(sender, request, answer, "installed", "SNAP-1"):
             return
         index = len(covered)
         if index <= self.commit or (index <= self.commit_max and answer["installed"]):
             require(answer["installed"], "SNAP-7", f"installed, because {index} is committed", "installed")
-            self.causes.log, self.receiving = "SNAP-7", None
+            self.last_rules.log = "SNAP-7"
+            self.receiving = None
             self._commit(index, "SNAP-7")
             self.events.append("old snapshot")
         elif self._assemble(request, answer):
@@ -169,13 +193,13 @@ class RaftServer:
     def install(self, covered: Log) -> None:
         """Install a complete snapshot of the entries in `covered` (SNAP-5, SNAP-6)."""
         if term_at(self.log, len(covered)) == covered[-1].term:
-            self.causes.log = "SNAP-5"
+            self.last_rules.log = "SNAP-5"
             self.events.append("snapshot of known entries")
         else:
             self.log = covered
-            self.causes.log = "SNAP-6"
+            self.last_rules.log = "SNAP-6"
             self.events.append("snapshot installed")
-        self._commit(len(covered), self.causes.log)
+        self._commit(len(covered), self.last_rules.log)
 
     def _assemble(self, request: Message, answer: Message) -> bool:
         """Returns whether this chunk completes its snapshot."""
@@ -185,39 +209,40 @@ class RaftServer:
             parts.append(b"")  # it may start again, and SNAP-12 is only a SHOULD
         choices = [_with_chunk(part, request) for part in parts]
         got = None if answer["installed"] else answer["offset"]
-        fitting = [(part, rule) for part, rule in choices if (part if part is None else len(part)) == got]
-        part, rule = (fitting or choices)[0]
+        matching = [(part, rule) for part, rule in choices if (part if part is None else len(part)) == got]
+        part, rule = (matching or choices)[0]
         wanted = "installed" if part is None else f"not installed, and offset {len(part)}"
-        require(fitting, rule, wanted, "installed" if None in (part, got) else "offset")
-        self.chunks[snapshot], self.receiving = part or b"", snapshot
+        require(matching, rule, wanted, "installed" if None in (part, got) else "offset")
+        self.chunks[snapshot] = part or b""
+        self.receiving = snapshot
         if part is not None:
-            self.causes.log = self.causes.commit = rule
+            self.last_rules.log = self.last_rules.commit = rule
             self.events.append("bad snapshot" if rule == "SNAP-3" else "chunk")
         return part is None
 
     # The voter
 
-    def _objection(self, request: Message) -> tuple[str, str] | None:
+    def _denial_reason(self, request: Message) -> tuple[str, str] | None:
         """The rule and the reason against a vote or a pre-vote."""
         if request["term"] < self.term:
             return "VOTE-1", f"its term is {self.term}"
         if tuple(request["members"]) != self.origin:
             return "MEMBERS-4", "the member list differs from its initial configuration"
-        if (request["last_log_term"], request["last_log_index"]) < last_of(self.log):
+        if (request["last_log_term"], request["last_log_index"]) < last_term_and_index(self.log):
             return "VOTE-3", f"its last entry is {len(self.log)} of term {self.log[-1].term}"
         return None
 
     def on_vote_request(self, sender: Server, request: Message, answer: Message) -> None:
         """RequestVote."""
         self.see_term(request["term"])
-        objection = self._objection(request)
-        if objection is None and self.voted_for not in (None, sender):
-            objection = "VOTE-2", "it has voted for another server in this term"
-        if objection is None and self.leader not in (None, sender):
-            objection = "VOTE-5", "it knows the leader of this term"
+        denial = self._denial_reason(request)
+        if denial is None and self.voted_for not in (None, sender):
+            denial = "VOTE-2", "it has voted for another server in this term"
+        if denial is None and self.leader not in (None, sender):
+            denial = "VOTE-5", "it knows the leader of this term"
         self._check_term(request, answer)
-        if objection is not None:
-            rule, reason = objection
+        if denial is not None:
+            rule, reason = denial
             require(not answer["vote_granted"], rule, f"a denial, because {reason}", "vote_granted")
             self.events.append(f"vote denied by {rule}")
             return
@@ -225,18 +250,15 @@ class RaftServer:
         require(
             answer["vote_granted"], rule, "the vote to be granted, because no rule forbids it", "vote_granted"
         )
-        self.voted_for, self.causes.term = sender, "VOTE-2"
+        self.voted_for = sender
+        self.last_rules.term = "VOTE-2"
         self.events.append("vote granted")
 
     def on_pre_vote_request(self, request: Message, answer: Message, *, hears_leader: bool | None) -> None:
         """A pre-vote changes nothing (PREVOTE-1). `hears_leader` is None if the clocks do not decide it."""
-        objection = self._objection(request)
+        denial = self._denial_reason(request)
         reason = (
-            objection[1]
-            if objection
-            else "it is the leader or has recently heard from one"
-            if hears_leader
-            else ""
+            denial[1] if denial else "it is the leader or has recently heard from one" if hears_leader else ""
         )
         is_granted = answer["vote_granted"]
         if reason:
@@ -249,14 +271,14 @@ class RaftServer:
                 "vote_granted",
             )
         require(is_granted or answer["term"] == self.term, "PREVOTE-3", f"its term, {self.term}", "term")
-        self.causes.term = "PREVOTE-1"
+        self.last_rules.term = "PREVOTE-1"
         self.events.append("pre-vote granted" if is_granted else "pre-vote denied")
 
     # The candidate
 
     def may_campaign(self) -> bool | None:
         """MEMBERS-5. None if that depends on a commit index that is not known."""
-        if self.me in deciding(configuration(self.log)) or len(self.log) > self.commit_max:
+        if self.me in voting_servers(configuration(self.log)) or len(self.log) > self.commit_max:
             return True
         return None if len(self.log) > self.commit else False
 
@@ -264,59 +286,68 @@ class RaftServer:
         """Only the leader of its term can make it campaign without a pre-vote (TRANSFER-2)."""
         is_of_leader = (term, sender) == (self.term, self.leader)
         self.may_start_election |= is_of_leader and self.may_campaign() is not False
-        self.causes.campaign = "MEMBERS-5" if is_of_leader else "TRANSFER-2"
+        self.last_rules.campaign = "MEMBERS-5" if is_of_leader else "TRANSFER-2"
 
-    def asks_for_pre_votes(self, seq: int) -> None:
+    def on_pre_vote_round(self, seq: int) -> None:
         """Its election timer has fired in the current term."""
         if seq != self.pre_vote_round:
-            self.role, self.pre_vote_round, self.pre_votes = "follower", seq, {self.me}
+            self.role = "follower"
+            self.pre_vote_round = seq
+            self.pre_votes = {self.me}
 
     def on_pre_vote(self, sender: Server, seq: int) -> None:
         """A grant counts only for the current round (PREVOTE-1)."""
-        self.causes.campaign = "PREVOTE-1"
+        self.last_rules.campaign = "PREVOTE-1"
         if seq == self.pre_vote_round:
             self.pre_votes.add(sender)
             self.may_start_election |= is_quorum(configuration(self.log), self.pre_votes)
 
-    def campaigns(self, term: int) -> None:
+    def on_campaign(self, term: int) -> None:
         """The node shows a term that no other server has told it."""
-        require(self.may_start_election, self.causes.campaign, f"no election, and term {self.term}", "term")
+        require(self.may_start_election, self.last_rules.campaign, f"no election, and term {self.term}", "term")
         require(term == self.term + 1, "ELECT-3", f"an election in term {self.term + 1}", "term")
         self.see_term(term)
-        self.role, self.voted_for, self.votes = "candidate", self.me, {self.me}
-        self.causes.term, self.causes.victory = "ELECT-3", "VOTE-6"
+        self.role = "candidate"
+        self.voted_for = self.me
+        self.votes = {self.me}
+        self.last_rules.term = "ELECT-3"
+        self.last_rules.victory = "VOTE-6"
         self.events.append("campaign")
 
     def check_candidacy(self, request: Message) -> None:
         """Its request for a vote or a pre-vote."""
-        term, index = last_of(self.log)
+        term, index = last_term_and_index(self.log)
         require(request["last_log_index"] == index, "ELECT-3", f"its last index, {index}", "last_log_index")
         require(request["last_log_term"] == term, "ELECT-3", f"its last term, {term}", "last_log_term")
-        require(tuple(request["members"]) == self.origin, "MEMBERS-4", f"its origin, {names(self.origin)}")
+        require(
+            tuple(request["members"]) == self.origin, "MEMBERS-4", f"its origin, {format_servers(self.origin)}"
+        )
         require(not request["formation"], "FORM-3", "no formation, because it is a member", "formation")
 
     def on_vote(self, sender: Server) -> None:
         """A grant for its open request. Each server counts once (VOTE-6)."""
         members = configuration(self.log)
         if self.role != "candidate":
-            self.causes.victory = "VOTE-7"
+            self.last_rules.victory = "VOTE-7"
             return
         self.votes.add(sender)
         is_plain = not members.outgoing and self.votes <= set(members.voters)
-        self.causes.victory = "VOTE-6" if is_plain else "MEMBERS-3"
+        self.last_rules.victory = "VOTE-6" if is_plain else "MEMBERS-3"
 
     @property
     def has_won(self) -> bool:
         """Whether a quorum has voted for it in this term."""
         return bool(self.votes) and is_quorum(configuration(self.log), self.votes)
 
-    def leads(self) -> None:
+    def on_elected(self) -> None:
         """The node acts as the leader of its term."""
-        members = described(configuration(self.log))
-        expected = f"no leadership with the votes {names(self.votes)} of {members}"
-        require(self.has_won and self.leader is None, self.causes.victory, expected)
-        self.role, self.leader = "leader", self.me
-        self.causes.log, self.causes.commit = "LEADER-3", "COMMIT-1"
+        members = format_members(configuration(self.log))
+        expected = f"no leadership with the votes {format_servers(self.votes)} of {members}"
+        require(self.has_won and self.leader is None, self.last_rules.victory, expected)
+        self.role = "leader"
+        self.leader = self.me
+        self.last_rules.log = "LEADER-3"
+        self.last_rules.commit = "COMMIT-1"
         self.events.append("elected in a joint configuration" if "outgoing" in members else "elected")
 
 

@@ -20,32 +20,32 @@ from conformance.harness.connection import Connection, Received
 from conformance.harness.node.power_cut import moment
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import Log, Violation, configuration, configuration_index, require, require_equal
-from conformance.model.clients import Ask, check_answer, is_ahead
+from conformance.model.clients import ClientRequest, check_answer, is_ahead_of_model
+from conformance.model.cluster import TrialCluster
+from conformance.model.cluster_history import OBSERVER, ClusterHistory
 from conformance.model.leader import Leadership
-from conformance.model.machine import Machine
-from conformance.model.plan import Dice, Plan
+from conformance.model.machine import StateMachine
+from conformance.model.plan import Choices, Plan
 from conformance.model.server import RaftServer
-from conformance.model.stage import Stage
-from conformance.model.world import WITNESS, World
 from conformance.outcome import ExpectationFailed, blaming
 from conformance.wire.describe import said, summary
 from conformance.wire.message import Entry, Message, Server, decode_configuration, message
 
 POLL_SECONDS: Final = 0.02
-_ANSWERS: Final = ("VOTE_RESPONSE", "PRE_VOTE_RESPONSE", "APPEND_ENTRIES_RES", "INSTALL_SNAPSHOT_RES")
-_OF_LEADERS: Final = ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
+_RESPONSES: Final = ("VOTE_RESPONSE", "PRE_VOTE_RESPONSE", "APPEND_ENTRIES_RES", "INSTALL_SNAPSHOT_RES")
+_LEADER_REQUESTS: Final = ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
 
-type Story = list[tuple[str, Message | None]]
-type Debt = tuple[str, str] | None
+type Transcript = list[tuple[str, Message | None]]
+type PendingResponse = tuple[str, str] | None
 """The rule by which the node still owes something, and what that is."""
 
 
-class Abandoned(Exception):
+class TrialAbandoned(Exception):
     """The model cannot know the state of the node any more. The trial ends without a failure."""
 
 
 @dataclass(slots=True)
-class Sent:
+class SentRequest:
     """A request to the node."""
 
     peer: Peer
@@ -60,7 +60,8 @@ class Sent:
     @property
     def is_answered(self) -> bool:
         """Whether the last answer has come (APPEND-8)."""
-        answer, request = self.answer, self.request
+        answer = self.answer
+        request = self.request
         if answer is None or not answer.get("success"):
             return answer is not None
         end = request["prev_log_index"] + len(request["entries"])
@@ -85,55 +86,68 @@ class Follower:
 class Trial:
     """The node, the model of it, and the world around it."""
 
-    def __init__(self, stage: Stage, plan: Plan, first: Entry, patience: float) -> None:
-        self.stage, self.plan, self.patience = stage, plan, patience
-        self.caps = stage.env.settings.caps
-        self.witness = stage.peers[WITNESS]
-        self.peers = [peer for peer in stage.peers.values() if peer is not self.witness]
-        self.server = RaftServer(stage.cluster.server, decode_configuration(first.data).voters)
-        self.world = World(plan, self.server.me, self.witness.server, first, has_store="replicas" in self.caps)
-        self.story: Story = []
+    def __init__(self, cluster: TrialCluster, plan: Plan, first: Entry, timeout_seconds: float) -> None:
+        self.cluster = cluster
+        self.plan = plan
+        self.timeout_seconds = timeout_seconds
+        self.caps = cluster.env.settings.caps
+        self.observer = cluster.peers[OBSERVER]
+        self.peers = [peer for peer in cluster.peers.values() if peer is not self.observer]
+        self.server = RaftServer(cluster.scripted.server, decode_configuration(first.data).voters)
+        self.history = ClusterHistory(
+            plan, self.server.me, self.observer.server, first, has_store="replicas" in self.caps
+        )
+        self.transcript: Transcript = []
         """What the steps did, for people."""
-        self.in_flight: list[Sent] = []
-        self.history: list[Sent] = []
+        self.in_flight: list[SentRequest] = []
+        self.past_requests: list[SentRequest] = []
         """Requests that may come once more."""
         self.compacted = 0
         """No snapshot that a step has caused ends after this index."""
-        self.promised = 0
+        self.durable_point = 0
         """The moment in the trace of system calls of the last `promise`."""
         self.leadership: Leadership | None = None
         """That of the current term and boot, also after the node has stepped down."""
         self.followers: dict[Server, Follower] = {}
-        self.asked: list[tuple[Received, float]] = []
+        self.node_requests: list[tuple[Received, float]] = []
         """The Raft requests of this boot, with the time of their arrival."""
-        self.asks: dict[int, Ask] = {}
+        self.asks: dict[int, ClientRequest] = {}
         self.heard = self.timer = (0.0, 0.0)
         """Between these times the node last heard its leader, and last restarted its election timer."""
         self.has_lost_leader = False
         """Whether a leader has closed its connections during this boot of the node."""
         self.reconnections = Counter[str]()
         self._ids = count(100)
-        self._sent: dict[int, Sent] = {}
+        self._sent: dict[int, SentRequest] = {}
         self._replies: dict[int, Received] = {}
-        self._early: list[Received] = []
+        self._out_of_order: list[Received] = []
         """Requests of the leader that continue entries which the model has not seen yet."""
         self._seqs = set[int]()
         self._inspected: object = None
         self._uninspected: list[tuple[str, str]] = []
         """For each request since the last inspection, the rules that decided about log and commit index."""
-        self._unsure: list[Ask] = []
+        self._unknown_outcome: list[ClientRequest] = []
         """Asks that ended without an outcome. Their entries may be in the node's log, and in no request."""
 
-    def tell(self, text: str, about: Message | None = None) -> None:
+    def record(self, text: str, about: Message | None = None) -> None:
         """Adds a sentence to the story. It ends with the message, if there is one."""
-        self.story.append((text, about))
+        self.transcript.append((text, about))
 
-    def forget_boot(self, rule: str) -> None:
+    def on_killed(self, rule: str) -> None:
         """The node was killed."""
         self.server.restart(rule)
         self.has_lost_leader = False
-        self.leadership, self._inspected, self.timer = None, None, (0.0, 0.0)
-        for each in (self.asked, self.asks, self.in_flight, self.reconnections, self._early, self._seqs):
+        self.leadership = None
+        self._inspected = None
+        self.timer = (0.0, 0.0)
+        for each in (
+            self.node_requests,
+            self.asks,
+            self.in_flight,
+            self.reconnections,
+            self._out_of_order,
+            self._seqs,
+        ):
             each.clear()
 
     def allow_fast_failover(self) -> None:
@@ -154,21 +168,22 @@ class Trial:
 
     def read_arrivals(self) -> None:
         """Gives everything that has arrived to the model."""
-        queue = self.stage.arrivals.queue
+        queue = self.cluster.arrivals.queue
         while queue:
             received, at = queue.popleft()
-            if self.stage.is_ours(received.connection):
-                with judging(received):
+            if self.cluster.is_current(received.connection):
+                with checking(received):
                     self._read(received, at)
         for id in [id for id in self.asks if id in self._replies]:
-            with judging(self._replies[id]):
+            with checking(self._replies[id]):
                 answer = self._value(id)
-                server, ask = self.server, self.asks[id]
-                if not is_ahead(server, ask, answer):
+                server = self.server
+                ask = self.asks[id]
+                if not is_ahead_of_model(server, ask, answer):
                     self._read_reply(self.asks.pop(id), answer)
                 elif server.role != "leader":
                     if ask.leadership is not None and configuration(server.log).voters == (server.me,):
-                        raise Abandoned  # it was deposed before a peer saw what it had committed alone
+                        raise TrialAbandoned  # it was deposed before a peer saw what it had committed alone
                     self._read_reply(self.asks.pop(id), answer)
 
     def _read(self, received: Received, at: float) -> None:
@@ -179,31 +194,32 @@ class Trial:
             self._replies[received["id"]] = received
         elif kind == "ERROR":
             require(received["code"] != "STALE_DATA", "LEADER-10", "no STALE_DATA, because no data was lost")
-        elif kind in _ANSWERS:
+        elif kind in _RESPONSES:
             sent = self._sent.get(received["seq"])
             require(sent, "TERM-3", "the seq of a request", "seq")
             if sent is not None and not sent.is_answered:
                 sent.answer = received
-                self.promise()
-        elif kind in (*_OF_LEADERS, "VOTE_REQUEST", "PRE_VOTE_REQUEST", "TIMEOUT_NOW"):
-            self.asked.append((received, at))
+                self.record_durable_point()
+        elif kind in (*_LEADER_REQUESTS, "VOTE_REQUEST", "PRE_VOTE_REQUEST", "TIMEOUT_NOW"):
+            self.node_requests.append((received, at))
             self._read_request(received)
 
-    def promise(self) -> None:
+    def record_durable_point(self) -> None:
         """The model relies on what the node has said so far. So the power can fail only later."""
-        self.promised = moment(self.stage.calls) if self.stage.node.under else 0
+        self.durable_point = moment(self.cluster.calls) if self.cluster.node.under else 0
 
     def _read_request(self, received: Received) -> None:
-        server, kind = self.server, received.kind
+        server = self.server
+        kind = received.kind
         if kind == "PRE_VOTE_REQUEST":
-            may_time_out = self.stage.is_hasty or self.has_lost_leader
+            may_time_out = self.cluster.has_short_timeout or self.has_lost_leader
             require(may_time_out, "ELECT-1", "no pre-vote before the election timeout")
             if received["term"] == server.term and received["seq"] not in self._seqs:
                 self._seqs.add(received["seq"])
-                server.asks_for_pre_votes(received["seq"])
+                server.on_pre_vote_round(received["seq"])
             return
         if received["term"] > server.term:
-            self._campaigns(received["term"])
+            self._on_campaign(received["term"])
         if received["term"] < server.term:
             return
         if kind == "VOTE_REQUEST":
@@ -211,66 +227,69 @@ class Trial:
                 server.check_candidacy(received.message)
             return
         if self.leadership is None:
-            self.leadership, self.followers = Leadership(server), {}
+            self.leadership = Leadership(server)
+            self.followers = {}
             for ask in self.asks.values():
                 if ask.read is not None and not ask.read.is_confirmed:  # the node may ask again (READ-3)
-                    ask.leadership, ask.read = self.leadership, self.leadership.on_read(ask.read.index_min)
+                    ask.leadership = self.leadership
+                    ask.read = self.leadership.on_read(ask.read.index_min)
         if kind != "TIMEOUT_NOW":
             require(received["seq"] not in self._seqs, "LEADER-8", "a new seq", "seq")
             self._seqs.add(received["seq"])
-            if self.sender(received) is self.witness and received.get("prev_log_index", 0) > len(server.log):
-                self.witness.answer(received, success=False, match_index=0, conflict_index=len(server.log) + 1)
+            if self.sender(received) is self.observer and received.get("prev_log_index", 0) > len(server.log):
+                self.observer.answer(received, success=False, match_index=0, conflict_index=len(server.log) + 1)
             else:
-                self._early.append(received)
-                self._read_early(self.leadership)
-        elif not self.stage.is_hasty:  # otherwise the transfer may have ended already
+                self._out_of_order.append(received)
+                self._read_in_order(self.leadership)
+        elif not self.cluster.has_short_timeout:  # otherwise the transfer may have ended already
             self.leadership.check_timeout_now(self.sender(received).server)
 
-    def _campaigns(self, term: int) -> None:
-        self.server.campaigns(term)
+    def _on_campaign(self, term: int) -> None:
+        self.server.on_campaign(term)
         self.leadership = None
 
-    def _read_early(self, leadership: Leadership) -> None:
+    def _read_in_order(self, leadership: Leadership) -> None:
         def is_due(received: Received) -> bool:
             begin = received.get("prev_log_index", received.get("last_included_index"))
             return bool(begin <= len(self.server.log))
 
-        while (received := next(filter(is_due, self._early), None)) is not None:
-            self._early.remove(received)
+        while (received := next(filter(is_due, self._out_of_order), None)) is not None:
+            self._out_of_order.remove(received)
             peer = self.sender(received)
             follower = self.follower(peer)
             leadership.requests += 1
             follower.requests += 1
             if received.kind == "APPEND_ENTRIES_REQ":
-                with judging(received):
+                with checking(received):
                     leadership.check_append(received.message)
                 follower.sent = max(follower.sent, received["prev_log_index"] + len(received["entries"]))
-            if peer is self.witness and received.kind == "APPEND_ENTRIES_REQ":
+            if peer is self.observer and received.kind == "APPEND_ENTRIES_REQ":
                 peer.acknowledge(received)
-            elif peer is self.witness:
+            elif peer is self.observer:
                 index = received["last_included_index"]
                 peer.answer(received, last_included_index=index, offset=received["size"], installed=True)
             else:
                 follower.open.append((leadership.requests, received))
 
-    def _read_reply(self, ask: Ask, answer: dict[str, Any]) -> None:
+    def _read_reply(self, ask: ClientRequest, answer: dict[str, Any]) -> None:
         check_answer(self.server, ask, answer)
-        ask.answer, leadership = answer, ask.leadership
+        ask.answer = answer
+        leadership = ask.leadership
         if answer.get("code") == "uncertain" or answer.get("result") == "uncertain":
-            self._unsure.append(ask)
+            self._unknown_outcome.append(ask)
         if leadership is None or leadership is not self.leadership or leadership.is_asked_to_transfer:
             return
         if ask.read is not None and not self.may_step_down:
             return  # it may give up a read that has waited long
         if answer.get("code") == "not_leader" and self.server.role == "leader" and not self.in_flight:
-            self.steps_down()
+            self.on_step_down()
 
     def _value(self, id: int) -> Any:
         reply = self._replies[id]
         require(reply.get("code") is None, "KV-1", "a reply of the actor", "code")
         return reply.get("value")
 
-    def steps_down(self) -> None:
+    def on_step_down(self) -> None:
         """The node no longer leads, although its term is the same."""
         require(
             self.may_step_down,
@@ -283,83 +302,90 @@ class Trial:
     @property
     def may_step_down(self) -> bool:
         """Whether the leader may give up at any moment (LEADER-4, MEMBERS-10)."""
-        return self.stage.is_hasty or (self.leadership is not None and self.leadership.is_removed)
+        return self.cluster.has_short_timeout or (self.leadership is not None and self.leadership.is_removed)
 
     def sender(self, received: Received) -> Peer:
         """The peer that got this message."""
-        return self.stage.peers[received.connection.peer]
+        return self.cluster.peers[received.connection.peer]
 
     def follower(self, peer: Peer) -> Follower:
         """At first it has the node's log, a part of it, or that of an earlier leader."""
         assert self.leadership is not None, "the node leads"
         if peer.server not in self.followers:
-            dice = Dice(self.plan.seed, peer.node_id)
+            choices = Choices(self.plan.seed, peer.node_id)
             own = self.server.log[: self.leadership.first - 1]
-            logs = [reign.log for reign in self.world.reigns[-3:] if reign.term < self.leadership.term]
-            log = dice.pick("log", own, own, own, own[:-1], own[:-3], own[:1], (), *logs)
+            logs = [
+                leader_term.log
+                for leader_term in self.history.leader_terms[-3:]
+                if leader_term.term < self.leadership.term
+            ]
+            log = choices.pick("log", own, own, own, own[:-1], own[:-3], own[:1], (), *logs)
             self.followers[peer.server] = Follower(log)
         return self.followers[peer.server]
 
     # Waiting
 
-    async def until(self, debt: Callable[[], Debt]) -> None:
+    async def wait_until(self, pending: Callable[[], PendingResponse]) -> None:
         """Reads messages until the node owes nothing. Raises `ExpectationFailed` after the time limit."""
         began = time.monotonic()
         self.read_arrivals()
-        while (owed := debt()) is not None:
-            await self.wait_for(owed, began)
+        while (awaited := pending()) is not None:
+            await self.wait_for(awaited, began)
 
-    async def wait_for(self, owed: tuple[str, str], began: float) -> None:
+    async def wait_for(self, awaited: tuple[str, str], began: float) -> None:
         """Waits a moment for what the node owes since `began`. Raises `ExpectationFailed` if it is too late."""
-        (rule, expected), limit = owed, self.patience
+        rule, expected = awaited
+        limit = self.timeout_seconds
         # Silence tests no rule: a stopped timer causes it, too, or a request that is not repeated.
         others = ["LEADER-1", "LEADER-7"] if self.server.role == "leader" else ["ELECT-1"]
         others += ["MEMBERS-2"] * rule.startswith("MEMBERS")  # the node may have another configuration
         rules = tuple(dict.fromkeys([rule, *others]))
-        if not self.stage.node.runs:
-            got = f"the node exited with status {self.stage.node.process.status}"
+        if not self.cluster.node.runs:
+            got = f"the node exited with status {self.cluster.node.process.status}"
             raise ExpectationFailed(expected, got, candidates=rules)
         if time.monotonic() > began + limit:
-            self.stage.env.lag.checkpoint()  # the time may have passed since this task last yielded
+            self.cluster.env.lag.checkpoint()  # the time may have passed since this task last yielded
             raise ExpectationFailed(expected, f"not within {limit:.1f} s", seconds=limit, candidates=rules)
-        await self.stage.wait(POLL_SECONDS)
+        await self.cluster.wait(POLL_SECONDS)
         self.read_arrivals()
 
-    async def linger(self, seconds: float, is_done: Callable[[], object] = lambda: False) -> None:
+    async def read_for(self, seconds: float, is_done: Callable[[], object] = lambda: False) -> None:
         """Reads messages for at most this time. No failure follows from its end."""
         end = time.monotonic() + seconds
         self.read_arrivals()
         while not is_done() and (left := end - time.monotonic()) > 0:
-            await self.stage.wait(left)
+            await self.cluster.wait(left)
             self.read_arrivals()
 
     # Requests to the node
 
-    def post(self, peer: Peer, request: Message, via: Connection | None = None, covered: Log = ()) -> Sent:
+    def post(
+        self, peer: Peer, request: Message, via: Connection | None = None, covered: Log = ()
+    ) -> SentRequest:
         """Sends a Raft request. The model does not judge its answer."""
         seq = next(self._ids)
         request = message(request.kind, peer.node_id, **{**request.fields, "seq": seq})
-        self._sent[seq] = Sent(peer, request, covered, pre_vote_round=self.server.pre_vote_round)
+        self._sent[seq] = SentRequest(peer, request, covered, pre_vote_round=self.server.pre_vote_round)
         (via or peer.raft).send(request)
         return self._sent[seq]
 
-    async def answer_to(self, sent: Sent) -> Received:
+    async def response_to(self, sent: SentRequest) -> Received:
         """The last answer to a request."""
 
-        def debt() -> Debt:
+        def pending() -> PendingResponse:
             if sent.answer is None:
                 return "TERM-2", f"an answer to {sent.request.kind} seq={sent.request['seq']}"
             rule = "TERM-1" if sent.answer["term"] < sent.request["term"] else "APPEND-7"
             return None if sent.is_answered else (rule, f"a full answer to seq={sent.request['seq']}")
 
-        await self.until(debt)
+        await self.wait_until(pending)
         assert sent.answer is not None
         return sent.answer
 
-    def send(self, peer: Peer, request: Message, covered: Log = ()) -> Sent:
+    def send(self, peer: Peer, request: Message, covered: Log = ()) -> SentRequest:
         """Sends a Raft request, which `finish` judges. All requests in flight must be of one peer."""
         sent = self.post(peer, request, covered=covered)
-        self.tell(f"{peer.node_id} sends{' at once' * bool(self.in_flight)}", sent.request)
+        self.record(f"{peer.node_id} sends{' at once' * bool(self.in_flight)}", sent.request)
         self.server.events += ["burst"] * bool(self.in_flight)
         self.in_flight.append(sent)
         return sent
@@ -371,26 +397,29 @@ class Trial:
             term = max(self.server.term, sent.request["term"])
             is_overtaken = any(later.covered or _deposes(later.request, term) for later in self.in_flight[1:])
             if is_overtaken:  # responses have the order of their requests (PERSIST-2)
-                await self.answer_to(self.post_fence(sent.peer.raft))
-            answer = sent.answer if is_overtaken and sent.answer else await self.answer_to(sent)
+                await self.response_to(self.post_fence(sent.peer.raft))
+            answer = sent.answer if is_overtaken and sent.answer else await self.response_to(sent)
             fields = dict(answer.message.fields)
             if is_overtaken and answer.get("success"):  # a later request may have removed some (APPEND-7)
                 end = sent.request["prev_log_index"] + len(sent.request["entries"])
                 fields["match_index"] = max(end, answer["match_index"])
             if is_overtaken:  # it may have left in a later term
                 fields["term"] = min(term, answer["term"])
-            with judging(answer):
-                self._judge(sent, message(answer.kind, answer.message.name, **fields))
-            self._uninspected.append((self.server.causes.log, self.server.causes.commit))
+            with checking(answer):
+                self._check_response(sent, message(answer.kind, answer.message.name, **fields))
+            self._uninspected.append((self.server.last_rules.log, self.server.last_rules.commit))
             del self.in_flight[0]
 
-    def post_fence(self, via: Connection) -> Sent:
+    def post_fence(self, via: Connection) -> SentRequest:
         """Sends a request of term 0. Its denial shows the term, and promises all earlier writes."""
-        request = self.witness.request_vote(0, (0, 0), self.server.origin)
-        return self.post(self.stage.peers[via.peer], request, via)
+        request = self.observer.request_vote(0, (0, 0), self.server.origin)
+        return self.post(self.cluster.peers[via.peer], request, via)
 
-    def _judge(self, sent: Sent, answer: Message) -> None:
-        server, request, sender, now = self.server, sent.request, sent.peer.server, time.monotonic()
+    def _check_response(self, sent: SentRequest, answer: Message) -> None:
+        server = self.server
+        request = sent.request
+        sender = sent.peer.server
+        now = time.monotonic()
         if request.kind == "PRE_VOTE_REQUEST":
             server.on_pre_vote_request(request, answer, hears_leader=self._hears_leader(sent.at, now))
         elif request.kind == "VOTE_REQUEST":
@@ -413,43 +442,52 @@ class Trial:
         self.server.see_term(term)
         if self.leadership is not None and self.leadership.term < term:
             self.leadership = None
-            self._early.clear()
+            self._out_of_order.clear()
 
-    def _hears_leader(self, asked: float, answered: float) -> bool | None:
+    def _hears_leader(self, sent_at: float, answered: float) -> bool | None:
         """PREVOTE-2. The node measured some time between the shortest and the longest that is possible."""
-        server, election = self.server, self.stage.election_seconds
+        server = self.server
+        election = self.cluster.election_seconds
         if server.leader == server.me:
             return None if self.may_step_down else True
-        if server.leader is None or asked - self.heard[1] > 1.2 * election:
+        if server.leader is None or sent_at - self.heard[1] > 1.2 * election:
             return False
         return True if answered - self.heard[0] < 0.8 * election else None
 
     async def fence(self, *connections: Connection) -> None:
         """Returns when the node has handled all that was sent on these connections, by default on those that it
         has dialled. The fence is a request of term 0, and its denial shows the term (TERM-2)."""
-        server, stage = self.server, self.stage
-        fences = [*map(self.post_fence, dict.fromkeys(connections or map(stage.way_to, stage.peers.values())))]
+        server = self.server
+        cluster = self.cluster
+        fences = [
+            *map(
+                self.post_fence,
+                dict.fromkeys(connections or map(cluster.connection_to, cluster.peers.values())),
+            )
+        ]
         term = server.term
         for sent in fences:
-            answer = await self.answer_to(sent)
-            with judging(answer):
+            answer = await self.response_to(sent)
+            with checking(answer):
                 require(not answer["vote_granted"], "VOTE-1", "a denial in term 0", "vote_granted")
-                require(answer["term"] >= term, server.causes.term, f"term {term}", "term")
+                require(answer["term"] >= term, server.last_rules.term, f"term {term}", "term")
                 if answer["term"] > server.term:
-                    self._campaigns(answer["term"])
+                    self._on_campaign(answer["term"])
 
     def ask(self, actor: str, request: dict[str, Any]) -> int:
         """Sends an ask, and returns its id."""
         id = next(self._ids)
-        self.witness.raft.send(message("ASK_REQ", actor, id=id, message=request))
+        self.observer.raft.send(message("ASK_REQ", actor, id=id, message=request))
         return id
 
     async def introspect(self, *requests: dict[str, Any]) -> list[Received]:
         """The replies of `$raft`."""
         ids = [self.ask("$raft", request) for request in requests]
-        await self.until(lambda: None if self._replies.keys() >= {*ids} else ("KV-3", "a reply from $raft"))
+        await self.wait_until(
+            lambda: None if self._replies.keys() >= {*ids} else ("KV-3", "a reply from $raft")
+        )
         for id in ids:
-            with judging(self._replies[id]):
+            with checking(self._replies[id]):
                 self._value(id)
         return [self._replies.pop(id) for id in ids]
 
@@ -460,29 +498,31 @@ class Trial:
         log = self.server.log
         members = configuration(log)
         is_due = (members.outgoing or members.newcomers) and configuration_index(log) <= self.server.commit_max
-        asks = [*self.asks.values(), *self._unsure]
+        asks = [*self.asks.values(), *self._unknown_outcome]
         waiting = [ask for ask in asks if ask.read is None and ask.leadership is self.leadership]
-        return bool(is_due or self._early) or not all(ask.is_appended(log) for ask in waiting)
+        return bool(is_due or self._out_of_order) or not all(ask.is_appended(log) for ask in waiting)
 
-    async def calm_down(self) -> None:
+    async def settle_log(self) -> None:
         """Makes sure that the model knows the whole log, so that another leader can follow.
 
         A leader that may still append is deposed. Raises `Abandoned` if it has entries that no peer has seen.
         """
-        leadership, server, witness = self.leadership, self.server, self.witness
+        leadership = self.leadership
+        server = self.server
+        observer = self.observer
         if leadership is None or any(_deposes(sent.request, leadership.term) for sent in self.in_flight):
             return
         await self.finish()
         if self.may_append():
-            sent = self.send(witness, witness.request_vote(server.term + 1, (1, 1), server.origin))
-            await self.answer_to(sent)
-            await self.answer_to(self.post_fence(self.stage.way_to(witness)))
+            sent = self.send(observer, observer.request_vote(server.term + 1, (1, 1), server.origin))
+            await self.response_to(sent)
+            await self.response_to(self.post_fence(self.cluster.connection_to(observer)))
             await self.finish()
             last = len(server.log), server.log[-1].term
-            probe = self.post(witness, witness.request_vote(server.term, last, server.origin, pre=True))
-            if not (await self.answer_to(probe))["vote_granted"]:
-                raise Abandoned
-        self.world.record_leadership(leadership.term, server.log, server.commit_max)
+            probe = self.post(observer, observer.request_vote(server.term, last, server.origin, pre=True))
+            if not (await self.response_to(probe))["vote_granted"]:
+                raise TrialAbandoned
+        self.history.record_leadership(leadership.term, server.log, server.commit_max)
 
     async def inspect(self) -> None:
         """Compares what `$raft` shows with the model (KV-3)."""
@@ -491,66 +531,76 @@ class Trial:
         try:
             await self._compare()
         except ExpectationFailed as failure:
-            for causes in zip(*self._uninspected, strict=True):
-                if len({*causes}) > 1 and {*causes} & {*failure.rules}:  # any of these requests may be at fault
-                    failure.rules, failure.candidates = (), tuple(dict.fromkeys(causes))
+            for last_rules in zip(*self._uninspected, strict=True):
+                if len({*last_rules}) > 1 and {*last_rules} & {
+                    *failure.rules
+                }:  # any of these requests may be at fault
+                    failure.rules = ()
+                    failure.candidates = tuple(dict.fromkeys(last_rules))
             raise
         self._uninspected.clear()
 
     async def _compare(self) -> None:
-        server, began = self.server, time.monotonic()
+        server = self.server
+        began = time.monotonic()
         while True:
-            term, commit = server.term, server.commit
+            term = server.term
+            commit = server.commit
             (status,) = await self.introspect({"op": "status"})
-            with judging(status):
-                owed = self._check_status(status["value"], commit) if term == server.term else None
-            if owed is None:
+            with checking(status):
+                awaited = self._check_status(status["value"], commit) if term == server.term else None
+            if awaited is None:
                 break
-            await self.wait_for(owed, began)
+            await self.wait_for(awaited, began)
         if self._inspected != (server.log, server.commit) and self.leadership is None and not server.has_won:
             self._inspected = server.log, server.commit
             log, digest = await self.introspect(
                 {"op": "log", "from": 1, "to": len(server.log)}, {"op": "digest"}
             )
-            with judging(log):
+            with checking(log):
                 self._check_log(log["value"])
-            with judging(digest):
+            with checking(digest):
                 self._check_digest(digest["value"])
 
-    def _check_status(self, status: dict[str, Any], commit_min: int) -> Debt:
-        server, causes, commit = self.server, self.server.causes, status["commit_index"]
+    def _check_status(self, status: dict[str, Any], commit_min: int) -> PendingResponse:
+        server = self.server
+        last_rules = self.server.last_rules
+        commit = status["commit_index"]
         if status["term"] > server.term:
-            self._campaigns(status["term"])
-        require_equal(status["term"], server.term, causes.term, "its term")
+            self._on_campaign(status["term"])
+        require_equal(status["term"], server.term, last_rules.term, "its term")
         vote = status["voted_for"] and Server(*status["voted_for"])
-        require_equal(_name(vote), _name(server.voted_for), causes.term, f"its vote in term {server.term}")
+        require_equal(_name(vote), _name(server.voted_for), last_rules.term, f"its vote in term {server.term}")
         if self.leadership is not None:
             if status["role"] == "follower" and server.role == "leader":
-                self.steps_down()
+                self.on_step_down()
             if status["last_log_index"] > len(server.log):
                 return None  # the entries are on their way
             self.leadership.check_commit(commit)
         elif server.has_won and server.leader is None:
             return None  # it may lead at any moment
         elif status["role"] == "leader":
-            server.leads()
+            server.on_elected()
         else:
             last = status["last_log_index"], status["last_log_term"]
-            require_equal(last, (len(server.log), server.log[-1].term), causes.log, "its last (index, term)")
+            require_equal(
+                last, (len(server.log), server.log[-1].term), last_rules.log, "its last (index, term)"
+            )
             require(
-                commit <= server.commit_max, causes.commit, f"a commit index of {server.commit_max} at most"
+                commit <= server.commit_max, last_rules.commit, f"a commit index of {server.commit_max} at most"
             )
             server.commit = max(server.commit, commit)
         require(status["last_applied"] <= server.commit_max, "COMMIT-3", "only committed entries to be applied")
         require(status["snapshot_index"] <= server.commit_max, "SNAP-9", "only applied entries to be compacted")
         if commit < commit_min:
-            return causes.commit, f"the commit index {commit_min}, not {commit}"
+            return last_rules.commit, f"the commit index {commit_min}, not {commit}"
         return (
             None if status["last_applied"] >= commit_min else ("COMMIT-3", f"entry {commit_min} to be applied")
         )
 
     def _check_log(self, rows: list[list[Any]]) -> None:
-        server, rule = self.server, self.server.causes.log
+        server = self.server
+        rule = self.server.last_rules.log
         require(len(rows) >= len(server.log) - server.commit_max, rule, "all entries after the commit index")
         for row, index in zip(reversed(rows), range(len(server.log), 0, -1), strict=False):
             term, kind, data = server.log[index - 1]
@@ -558,10 +608,11 @@ class Trial:
             require_equal(list(row), wanted, rule, "index, term and hash of an entry")
 
     def _check_digest(self, digest: dict[str, Any]) -> None:
-        server, applied = self.server, digest["last_applied"]
+        server = self.server
+        applied = digest["last_applied"]
         require(applied <= server.commit_max, "COMMIT-3", "only committed entries to be applied")
-        state = Machine(server.log[:applied])
-        rule = server.causes.commit if server.causes.commit.startswith("SNAP") else "COMMIT-3"
+        state = StateMachine(server.log[:applied])
+        rule = server.last_rules.commit if server.last_rules.commit.startswith("SNAP") else "COMMIT-3"
         expected = f"the digest of {said(state.values)} after entry {applied}"
         require(digest["sha256"] == sha256(state.dictionary()).hexdigest(), rule, expected)
 
@@ -575,7 +626,7 @@ def _name(server: Server | None) -> str | None:
 
 
 @contextlib.contextmanager
-def judging(received: Received) -> Generator[None]:
+def checking(received: Received) -> Generator[None]:
     """Turns a `Violation` into a failure that shows this message."""
     try:
         yield

@@ -18,9 +18,9 @@ from conformance.harness.clients import expect_kept, expect_linearizable
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.node import Node
 from conformance.model.basics import Violation
+from conformance.model.cluster import TrialCluster
 from conformance.model.plan import draw
-from conformance.model.stage import Stage
-from conformance.model.trial import Abandoned
+from conformance.model.trial import TrialAbandoned
 from conformance.outcome import ExpectationFailed, State
 from conformance.report.console import Console
 from conformance.report.evidence import Evidence
@@ -80,14 +80,14 @@ def test_a_failure_after_a_stall_is_rerun_once(
         if "fail" in events:
             raise ExpectationFailed("a result", "NOT_LEADER")
 
-    async def trial(stage: Stage) -> None:
-        (stage.env.folder / "nodes").mkdir(exist_ok=True)
-        await run(stage.env)
-        raise Abandoned
+    async def trial(cluster: TrialCluster) -> None:
+        (cluster.env.folder / "nodes").mkdir(exist_ok=True)
+        await run(cluster.env)
+        raise TrialAbandoned
 
     case = load()[id]
     if case.group == "model":
-        monkeypatch.setattr(Stage, "begin", trial)
+        monkeypatch.setattr(TrialCluster, "begin", trial)
         monkeypatch.setattr(CaseEnv, "add_peer", lambda *_: None)  # the conflict is between real nodes
         monkeypatch.setattr("conformance.model.search.REPLAYS", 1)
         outcome = play(case.run, tmp_path, case, model_plan=any_plan())
@@ -206,12 +206,12 @@ def test_a_wrong_history_fails_despite_a_stall(mistake: str, clock: Clock, tmp_p
 def test_a_message_that_the_model_forbids_fails_despite_a_stall(
     clock: Clock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def trial(stage: Stage) -> None:
-        (stage.env.folder / "nodes").mkdir(exist_ok=True)
+    async def trial(cluster: TrialCluster) -> None:
+        (cluster.env.folder / "nodes").mkdir(exist_ok=True)
         await clock.stall(60)
         raise Violation("VOTE-3", "a denial", got="a vote")
 
-    monkeypatch.setattr(Stage, "begin", trial)
+    monkeypatch.setattr(TrialCluster, "begin", trial)
     case = load()["Z-01"]
     outcome = play(case.run, tmp_path, case, model_plan=any_plan())
     assert (outcome.state, outcome.reruns) == (State.FAIL, [])

@@ -21,11 +21,11 @@ import conformance
 from casty.cli.node.services import CAPABILITIES
 from conformance.cases import load
 from conformance.cases.model.scenarios import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
-from conformance.model.basics import Log, Violation, is_quorum, merged
-from conformance.model.clients import Ask, check_answer
+from conformance.model.basics import Log, Violation, is_quorum, merge_entries
+from conformance.model.clients import ClientRequest, check_answer
 from conformance.model.leader import Leadership
-from conformance.model.machine import Machine
-from conformance.model.plan import HEAVY, SEQUELS, Dice, Plan, Step, draw, shrink
+from conformance.model.machine import StateMachine
+from conformance.model.plan import EXPENSIVE_KINDS, FOLLOW_UPS, Choices, Plan, Step, draw, shrink
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
 from conformance.model.steps import KINDS, Kind
@@ -71,8 +71,8 @@ def test_of_two_halves_of_a_cluster_at_most_one_is_a_quorum(voters: set[Server],
 
 
 def test_entries_are_removed_only_by_a_conflict() -> None:
-    assert merged(log_of(1, 1, 1), 1, log_of(1)) == log_of(1, 1, 1)
-    assert merged(log_of(1, 1, 1, 1), 1, log_of(1, 2)) == log_of(1, 1, 2)
+    assert merge_entries(log_of(1, 1, 1), 1, log_of(1)) == log_of(1, 1, 1)
+    assert merge_entries(log_of(1, 1, 1, 1), 1, log_of(1, 2)) == log_of(1, 1, 2)
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_read_index_of_a_new_leader_covers_its_first_entry(index: int, rule: str
     """[READ-1] A read that arrives before the leader's first commit must not get the old commit index."""
     server = replace(follower(1), votes={N1, N2, N3}, commit=1, commit_max=1)
     leadership = Leadership(server)
-    ask = Ask("$log", {"op": "read"}, leadership, len(server.log), leadership.on_read(server.commit))
+    ask = ClientRequest("$log", {"op": "read"}, leadership, len(server.log), leadership.on_read(server.commit))
     entries = {"prev_log_index": 2, "prev_log_term": 1, "entries": log_of(2), "leader_commit": 1}
     leadership.check_append(message("append", "n1", **entries))
     for voter in (N2, N3):
@@ -146,22 +146,28 @@ def test_read_index_of_a_new_leader_covers_its_first_entry(index: int, rule: str
 def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
     batch = Entry(1, "command", Batch(b"", stamp(1, 1), 5, [], {b"z": b"1"}).encode())
     put = Entry(1, "command", pack({"op": "put", "key": "a", "value": 1}))
-    state = Machine((batch, put))
+    state = StateMachine((batch, put))
     assert broken(lambda: state.check_snapshot(state.snapshot())) == ""
     assert broken(lambda: state.check_snapshot(state.snapshot()[:12])) == "REQUEST-5"
-    assert broken(lambda: state.check_snapshot(Machine((put,)).snapshot())) == "REPLICA-3"
-    assert broken(lambda: state.check_snapshot(Machine((batch,)).snapshot())) == "KV-5"
+    assert broken(lambda: state.check_snapshot(StateMachine((put,)).snapshot())) == "REPLICA-3"
+    assert broken(lambda: state.check_snapshot(StateMachine((batch,)).snapshot())) == "KV-5"
 
 
 def test_each_choice_depends_on_the_seed() -> None:
-    assert {Dice(seed, "stage").pick("is founder", True, False) for seed in range(20)} == {True, False}
+    assert {Choices(seed, "stage").pick("is founder", True, False) for seed in range(20)} == {True, False}
 
 
 def test_every_kind_of_step_is_drawn() -> None:
-    rare = {"cut_append", "cut_command", "cut_snapshot", "cut_vote", *HEAVY}
+    rare = {
+        "power_cut_during_append",
+        "power_cut_after_commit",
+        "power_cut_during_snapshot",
+        "power_cut_during_vote",
+        *EXPENSIVE_KINDS,
+    }
     assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() | rare == KINDS.keys()
     assert {
-        kind for sequels in SEQUELS.values() for sequel in sequels for kind in sequel.split()
+        kind for follow_ups in FOLLOW_UPS.values() for follow_up in follow_ups for kind in follow_up.split()
     } <= KINDS.keys()
 
 
@@ -208,12 +214,12 @@ def test_model_finds_shrinks_and_replays_a_planted_bug(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("seed", "peers", "batches", "kinds", "numbers"),
     [
-        (2, 4, 4, "cut_command " + "command compact " * 4 + "recover", range(10)),
+        (2, 4, 4, "power_cut_after_commit " + "command compact " * 4 + "recover", range(10)),
         (
             2386599159,
             2,
             2,
-            "append cut_append reconnect command append",
+            "append power_cut_during_append reconnect command append",
             (1173401111, 132811220, 777946767, 3192722116, 638732186),
         ),
     ],
@@ -238,20 +244,22 @@ def test_the_only_voter_may_commit_an_entry_that_no_peer_has_seen(
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.needs("strace")
-@pytest.mark.parametrize("kind", ["cut_vote", "cut_append", "cut_snapshot", "tear"])
+@pytest.mark.parametrize(
+    "kind", ["power_cut_during_vote", "power_cut_during_append", "power_cut_during_snapshot", "tear_last_write"]
+)
 def test_node_is_not_blamed_for_writes_that_the_suite_undid(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[PERSIST-5] [PERSIST-7] A correct node breaks no invariant after the suite rewinds its disk."""
 
-    async def fail(trial: Trial, dice: Dice) -> None:
+    async def fail(trial: Trial, choices: Choices) -> None:
         raise Violation("PREVOTE-2", "a failure, so that the trace of this trial is checked")
 
     monkeypatch.setitem(KINDS, "fail", Kind(fail))
     command = sys.executable, "-m", "casty", "node"
     for seed in range(3):  # The seed selects how much of the write is undone.
         steps = (Step(kind, 1), Step("fail", 2))
-        plan = Plan(seed=seed, peers=2, is_traced=kind != "tear", steps=steps)
+        plan = Plan(seed=seed, peers=2, is_traced=kind != "tear_last_write", steps=steps)
         settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
         outcome = run_case(load()["Z-04"], settings)
         assert (outcome.state, outcome.rules, outcome.invariants) == (State.FAIL, ["PREVOTE-2"], []), outcome

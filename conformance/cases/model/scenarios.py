@@ -10,30 +10,82 @@ from typing import Final
 
 from conformance.case import case
 from conformance.harness.env import CaseEnv
-from conformance.model.plan import FLOODS
+from conformance.model.plan import INFLIGHT_LIMIT_KINDS
 from conformance.model.search import Search
 
 SECONDS: Final = 150.0
 """The time limit beside that of the search: the last wait, shrinking, and the last trial."""
 
 FOLLOWING: Final = {
-    "append": 10, "replicate": 2.5, "snapshot": 3, "vote": 4, "pre_vote": 1.5, "rival": 1.5, "late": 2,
-    "compact": 1.5, "usurp": 0.5, "contradict": 0.7, "stray_timeout_now": 0.6, "misdirected": 0.3,
-    "higher_term": 0.4, "restart": 0.5, "crash": 0.15, "tear": 0.4, "reconnect": 0.1, "flurry": 2,
-    "overthrow": 1, "challenge": 0.5, "reconfigure": 0.6, "supplant": 0.3,
-}  # fmt: skip
+    "append": 10,
+    "replicate": 2.5,
+    "snapshot": 3,
+    "vote": 4,
+    "pre_vote": 1.5,
+    "request_competing_vote": 1.5,
+    "resend_old_request": 2,
+    "compact": 1.5,
+    "append_from_second_leader": 0.5,
+    "overwrite_committed_entry": 0.7,
+    "stray_timeout_now": 0.6,
+    "ask_non_leader": 0.3,
+    "higher_term": 0.4,
+    "restart": 0.5,
+    "crash": 0.15,
+    "tear_last_write": 0.4,
+    "reconnect": 0.1,
+    "burst_of_requests": 2,
+    "overwrite_uncommitted": 1,
+    "probe_election_restriction": 0.5,
+    "reconfigure": 0.6,
+    "overwrite_with_snapshot": 0.3,
+}
 CAMPAIGNING: Final = {
-    "campaign": 2, "ballot": 5, "rival": 1, "vote": 0.7, "append": 1, "late": 0.5, "higher_term": 0.5,
-    "pre_vote": 0.5, "stray_timeout_now": 0.3, "misdirected": 0.2, "restart": 0.3, "reconfigure": 1.5,
+    "campaign": 2,
+    "respond_to_candidate": 5,
+    "request_competing_vote": 1,
+    "vote": 0.7,
+    "append": 1,
+    "resend_old_request": 0.5,
+    "higher_term": 0.5,
+    "pre_vote": 0.5,
+    "stray_timeout_now": 0.3,
+    "ask_non_leader": 0.2,
+    "restart": 0.3,
+    "reconfigure": 1.5,
     "split_vote": 1,
-}  # fmt: skip
+}
 LEADING: Final = {
-    "answer": 6, "minority": 3, "quorum": 3, "void_answer": 1.5, "command": 3.5, "read": 3.5,
-    "change": 1.5, "transfer": 0.25, "compact": 1, "heartbeat": 0.3, "reconnect": 0.3, "pre_vote": 0.3,
-    "rival": 0.2, "usurp": 0.2, "late": 0.3, "higher_term": 0.3, "restart": 0.1, "backlog": 1.2,
-    "straggle": 0.8, "recover": 0.4, "endure": 0.4,
-}  # fmt: skip
-TIMERS: Final = {"timeout": 6, "straw_poll": 5, "check_quorum": 1.5, "ballot": 1, "pre_vote": 2, "rival": 1}
+    "follower_responds": 6,
+    "minority_responds": 3,
+    "quorum_responds": 3,
+    "invalid_acknowledgment": 1.5,
+    "command": 3.5,
+    "read": 3.5,
+    "change_members": 1.5,
+    "transfer_leadership": 0.25,
+    "compact": 1,
+    "heartbeat": 0.3,
+    "reconnect": 0.3,
+    "pre_vote": 0.3,
+    "request_competing_vote": 0.2,
+    "append_from_second_leader": 0.2,
+    "resend_old_request": 0.3,
+    "higher_term": 0.3,
+    "restart": 0.1,
+    "several_commands": 1.2,
+    "slow_follower": 0.8,
+    "recover": 0.4,
+    "serve_with_bare_quorum": 0.4,
+}
+TIMERS: Final = {
+    "election_timeout": 6,
+    "respond_to_pre_votes": 5,
+    "check_quorum": 1.5,
+    "respond_to_candidate": 1,
+    "pre_vote": 2,
+    "request_competing_vote": 1,
+}
 
 
 @case("Z-01", "APPEND-3", "APPEND-5", "VOTE-3", "SNAP-2", "PERSIST-1", seconds=SECONDS, takes=60)
@@ -46,7 +98,10 @@ async def mostly_a_follower(env: CaseEnv) -> None:
     why: most bugs appear only after a particular sequence of ordinary events
     """
     await Search(env).run(
-        [(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)], cuts=("cut_append", "cut_vote"), batches=2, pace=30
+        [(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)],
+        cuts=("power_cut_during_append", "power_cut_during_vote"),
+        batches=2,
+        pace=30,
     )
 
 
@@ -70,9 +125,9 @@ async def mostly_a_leader(env: CaseEnv) -> None:
     expect: every request and client response matches conformance/model/leader.py and clients.py
     why: most bugs appear only after a particular sequence of ordinary events
     """
-    leading = LEADING | dict.fromkeys(FLOODS, 0.15)
+    leading = LEADING | dict.fromkeys(INFLIGHT_LIMIT_KINDS, 0.15)
     await Search(env).run(
-        [(FOLLOWING, 5), (CAMPAIGNING, 2), (leading, 16)], cuts=("cut_command",), batches=1, pace=20
+        [(FOLLOWING, 5), (CAMPAIGNING, 2), (leading, 16)], cuts=("power_cut_after_commit",), batches=1, pace=20
     )
 
 
@@ -87,7 +142,10 @@ async def mostly_a_candidate(env: CaseEnv) -> None:
     why: most bugs appear only after a particular sequence of ordinary events
     """
     await Search(env).run(
-        [(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)], cuts=("cut_vote",), batches=1, pace=8
+        [(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)],
+        cuts=("power_cut_during_vote",),
+        batches=1,
+        pace=8,
     )
 
 
@@ -102,7 +160,10 @@ async def mostly_a_state_machine(env: CaseEnv) -> None:
     why: most bugs appear only after a particular sequence of ordinary events
     """
     following = FOLLOWING | {"replicate": 18, "append": 4, "compact": 4, "restart": 1.5}
-    leading = LEADING | {"quorum": 10, "command": 9, "compact": 4, "interrupt_snapshot": 0.4}
+    leading = LEADING | {"quorum_responds": 10, "command": 9, "compact": 4, "interrupt_snapshot": 0.4}
     await Search(env).run(
-        [(following, 14), (leading, 9)], cuts=("cut_command", "cut_snapshot"), batches=4, pace=20
+        [(following, 14), (leading, 9)],
+        cuts=("power_cut_after_commit", "power_cut_during_snapshot"),
+        batches=4,
+        pace=20,
     )

@@ -11,68 +11,69 @@ from zlib import crc32
 from conformance.harness.node.disk import SECTOR, files, has_io_uring, torn
 from conformance.harness.node.power_cut import complete, power_cuts, restore
 from conformance.harness.peer.peer import Peer
-from conformance.model.basics import Log, merged, require, shared
-from conformance.model.machine import Machine
-from conformance.model.plan import Dice
+from conformance.model.basics import Log, common_prefix, merge_entries, require
+from conformance.model.machine import StateMachine
+from conformance.model.plan import Choices
 from conformance.model.steps import following
-from conformance.model.trial import Trial, judging
+from conformance.model.trial import Trial, checking
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.trace.record import Marked
 from conformance.wire.message import Entry, Message, message
 from conformance.wire.value import pack
 
-REFUSED = "exit status 78"
+REFUSED_TO_START = "exit status 78"
 RESENDS_MAX = 3
 """Requests to finish a transfer: one learns the offset, one finds the kept part torn, one starts over."""
 
 
-async def compact(trial: Trial, dice: Dice) -> None:
+async def compact(trial: Trial, choices: Choices) -> None:
     """The node takes a snapshot."""
     if trial.plan.may_be_alone and trial.leadership is not None and trial.may_append():
         return  # the only voter may commit and discard an entry before the model has seen it
-    trial.tell("the node is told to compact its log")
+    trial.record("the node is told to compact its log")
     await trial.introspect({"op": "snapshot"})
     server = trial.server
-    trial.compacted, server.causes.log, server.receiving = (
-        max(trial.compacted, server.commit_max),
-        "SNAP-9",
-        None,
-    )
+    trial.compacted = max(trial.compacted, server.commit_max)
+    server.last_rules.log = "SNAP-9"
+    server.receiving = None
     server.events.append("log fully compacted" if server.commit == len(server.log) else "log compacted")
 
 
-async def kill(trial: Trial, dice: Dice) -> str:
+async def kill(trial: Trial, choices: Choices) -> str:
     """Kills the node. If it is traced, the power fails. Returns the rule for what survives."""
-    stage, node = trial.stage, trial.stage.node
-    pid, is_traced = node.process.pid, bool(node.under)
+    cluster = trial.cluster
+    node = trial.cluster.node
+    pid = node.process.pid
+    is_traced = bool(node.under)
     has_ring = is_traced and has_io_uring(node)
     await node.kill()
-    rule, folder = "PERSIST-1", Path(node.launch.data_dir)
+    rule = "PERSIST-1"
+    folder = Path(node.launch.data_dir)
     if is_traced:
-        await complete(stage.calls, pid)
+        await complete(cluster.calls, pid)
         with contextlib.suppress(Unsupported):
-            cuts = power_cuts(stage.calls, folder)
+            cuts = power_cuts(cluster.calls, folder)
             contents = (content or b"" for cut in cuts for content in cut.remains.values())
-            if not has_ring or any(stage.cluster.cluster_id in content for content in contents):
-                cuts = [cut for cut in cuts if cut.until >= trial.promised]
-                cut = dice.pick("cut", *cuts, *cuts[:-1], *cuts[1:-1] * 6)  # most often between two syncs
+            if not has_ring or any(cluster.scripted.cluster_id in content for content in contents):
+                cuts = [cut for cut in cuts if cut.until >= trial.durable_point]
+                cut = choices.pick("cut", *cuts, *cuts[:-1], *cuts[1:-1] * 6)  # most often between two syncs
                 shutil.rmtree(folder)
                 restore(cut.remains, folder)
                 rule = "PERSIST-7"
-    trial.tell("the node is killed" if rule == "PERSIST-1" else "the power fails")
+    trial.record("the node is killed" if rule == "PERSIST-1" else "the power fails")
     trial.server.events.append("kill" if rule == "PERSIST-1" else "power cut")
-    trial.forget_boot(rule)
+    trial.on_killed(rule)
     return rule
 
 
-async def start(trial: Trial, rule: str, *, is_hasty: bool = False, told: int = 0) -> None:
+async def start(trial: Trial, rule: str, *, has_short_timeout: bool = False, told: int = 0) -> None:
     """Starts the killed node. It may have stored the term `told`, or not."""
     try:
-        await trial.stage.start_again(is_hasty=is_hasty)
+        await trial.cluster.restart_node(has_short_timeout=has_short_timeout)
     except ExpectationFailed as failure:
-        failure.rules = (rule,) if not trial.stage.node.runs else failure.rules
+        failure.rules = (rule,) if not trial.cluster.node.runs else failure.rules
         raise
-    if told and (await trial.answer_to(trial.post_fence(trial.witness.raft)))["term"] == told:
+    if told and (await trial.response_to(trial.post_fence(trial.observer.raft)))["term"] == told:
         trial.see_term(told)
     await trial.fence()
 
@@ -84,84 +85,88 @@ def _announce_rewind(trial: Trial) -> None:
     crash that the step simulates, the node never got as far as responding, so the invariants must not hold it
     to that response.
     """
-    trace = trial.stage.env.trace
+    trace = trial.cluster.env.trace
     text = "the suite may undo its next writes, so its messages count as never sent until it restarts"
     trace.append(Marked(trace.now(), trial.server.me.node_id, "rewinding", text))
 
 
-async def _interrupt(trial: Trial, dice: Dice, peer: Peer, request: Message) -> str:
+async def _crash_during(trial: Trial, choices: Choices, peer: Peer, request: Message) -> str:
     """The node ends while it handles this request, and starts again. Returns the rule for what survives."""
-    is_traced = bool(trial.stage.node.under)
+    is_traced = bool(trial.cluster.node.under)
     if is_traced:
         _announce_rewind(trial)
-    promised = trial.promised
+    durable_point = trial.durable_point
     sent = trial.post(peer, request)
-    trial.tell(f"{peer.node_id} gets no answer to", sent.request)
+    trial.record(f"{peer.node_id} gets no answer to", sent.request)
     if is_traced:
         # Once the node has responded, strace has recorded every sync, and the power can fail at any of them.
-        await trial.answer_to(sent)
-        trial.promised = promised
+        await trial.response_to(sent)
+        trial.durable_point = durable_point
     else:
-        await asyncio.sleep(dice.pick("seconds", 0, 0.001, 0.002))
-    rule = await kill(trial, dice)
+        await asyncio.sleep(choices.pick("seconds", 0, 0.001, 0.002))
+    rule = await kill(trial, choices)
     await start(trial, rule, told=request["term"])
     return rule
 
 
-async def restart(trial: Trial, dice: Dice, *, is_hasty: bool = False) -> None:
+async def restart(trial: Trial, choices: Choices, *, has_short_timeout: bool = False) -> None:
     """The node is killed when it has answered everything, and starts again."""
-    await trial.calm_down()
+    await trial.settle_log()
     if trial.leadership is not None or trial.server.role == "candidate":
-        await trial.fence(trial.witness.raft)  # the answer promises all that it has written (PERSIST-2)
-    await start(trial, await kill(trial, dice), is_hasty=is_hasty)
-    if is_hasty:
-        trial.tell(f"its election timeout is {trial.stage.election_seconds} s now")
+        await trial.fence(trial.observer.raft)  # the answer promises all that it has written (PERSIST-2)
+    await start(trial, await kill(trial, choices), has_short_timeout=has_short_timeout)
+    if has_short_timeout:
+        trial.record(f"its election timeout is {trial.cluster.election_seconds} s now")
 
 
-async def restart_hasty(trial: Trial, dice: Dice) -> None:
+async def restart_with_short_timeout(trial: Trial, choices: Choices) -> None:
     """The node starts again with a short election timeout."""
-    await restart(trial, dice, is_hasty=not trial.plan.may_be_alone)
+    await restart(trial, choices, has_short_timeout=not trial.plan.may_be_alone)
 
 
-async def crash(trial: Trial, dice: Dice) -> None:
+async def crash(trial: Trial, choices: Choices) -> None:
     """The node is killed while it stores entries."""
-    peer, reign = await following.leader(trial, dice, change=0.5)
-    following.grow(trial, dice, reign)
+    peer, leader_term = await following.leader(trial, choices, change=0.5)
+    following.extend_log(trial, choices, leader_term)
     may_campaign = trial.server.role != "follower" or trial.server.may_start_election
-    if may_campaign or dice.chance("knows the term", 0.5):
-        await hear(trial, peer, reign.term)
-    old, prev = trial.server.log, shared(reign.log, trial.server.log)
-    request = following.entries_request(peer, reign, prev, 99)
-    rule = await _interrupt(trial, dice, peer, request)
-    await hear(trial, peer, reign.term)
-    await find_log(trial, peer, old, merged(old, prev, tuple(request["entries"])), rule)
-    known = min(reign.commit, shared(reign.log, trial.server.log))  # it may have taken a snapshot of it
+    if may_campaign or choices.chance("knows the term", 0.5):
+        await send_heartbeat(trial, peer, leader_term.term)
+    old = trial.server.log
+    prev = common_prefix(leader_term.log, trial.server.log)
+    request = following.entries_request(peer, leader_term, prev, 99)
+    rule = await _crash_during(trial, choices, peer, request)
+    await send_heartbeat(trial, peer, leader_term.term)
+    await find_log(trial, peer, old, merge_entries(old, prev, tuple(request["entries"])), rule)
+    known = min(
+        leader_term.commit, common_prefix(leader_term.log, trial.server.log)
+    )  # it may have taken a snapshot of it
     trial.server.commit_max = max(trial.server.commit_max, known)
 
 
-async def hear(trial: Trial, peer: Peer, term: int) -> None:
+async def send_heartbeat(trial: Trial, peer: Peer, term: int) -> None:
     """The node follows this leader."""
     trial.send(peer, peer.append(term, (0, 0)))
     await trial.finish()
 
 
-async def cut_append(trial: Trial, dice: Dice) -> None:
+async def power_cut_during_append(trial: Trial, choices: Choices) -> None:
     """The power fails at some sync while the node stores entries."""
-    if trial.stage.node.under:
-        await crash(trial, dice)
+    if trial.cluster.node.under:
+        await crash(trial, choices)
         trial.server.events.append("outage of a follower")
 
 
-async def cut_vote(trial: Trial, dice: Dice) -> None:
+async def power_cut_during_vote(trial: Trial, choices: Choices) -> None:
     """The power fails at some sync between two votes. Term and vote change together (PERSIST-1)."""
-    if not trial.stage.node.under:
+    if not trial.cluster.node.under:
         return
-    await trial.calm_down()
-    server, (first, second, *_) = trial.server, dice.shuffled("candidates", trial.stage.peers.values())
+    await trial.settle_log()
+    server = trial.server
+    first, second, *_ = choices.shuffled("candidates", trial.cluster.peers.values())
     last = len(server.log), server.log[-1].term
     trial.send(first, first.request_vote(server.term + 1, last, server.origin))
     await trial.finish()
-    await _interrupt(trial, dice, second, second.request_vote(server.term + 1, last, server.origin))
+    await _crash_during(trial, choices, second, second.request_vote(server.term + 1, last, server.origin))
     trial.send(second, second.request_vote(server.term, last, server.origin))
     try:
         await trial.finish()
@@ -171,23 +176,25 @@ async def cut_vote(trial: Trial, dice: Dice) -> None:
     server.events.append("outage of a voter")
 
 
-async def cut_snapshot(trial: Trial, dice: Dice) -> None:
+async def power_cut_during_snapshot(trial: Trial, choices: Choices) -> None:
     """Cut the power while the node receives or installs a snapshot, and then complete the transfer.
 
     The node must restart with either the snapshot or the entries that it acknowledged (PERSIST-7).
     """
-    if not trial.stage.node.under:
+    if not trial.cluster.node.under:
         return
     server = trial.server
-    peer, reign = await following.leader(trial, dice, change=0.5)
-    await hear(trial, peer, reign.term)
-    following.grow(trial, dice, reign)
+    peer, leader_term = await following.leader(trial, choices, change=0.5)
+    await send_heartbeat(trial, peer, leader_term.term)
+    following.extend_log(trial, choices, leader_term)
     # The node lacks this entry, so the snapshot has to replace its log (SNAP-6).
-    reign.log += (Entry(reign.term, "command", pack(trial.world.operation(dice, is_unique=True))),)
-    trial.world.commit(reign, len(reign.log))
-    covered = reign.log
-    data = Machine(covered).snapshot()
-    fields = following.snapshot_fields(trial, reign.term, covered) | {
+    leader_term.log += (
+        Entry(leader_term.term, "command", pack(trial.history.operation(choices, is_unique=True))),
+    )
+    trial.history.commit(leader_term, len(leader_term.log))
+    covered = leader_term.log
+    data = StateMachine(covered).snapshot()
+    fields = following.snapshot_fields(trial, leader_term.term, covered) | {
         "size": len(data),
         "checksum": crc32(data),
     }
@@ -199,62 +206,64 @@ async def cut_snapshot(trial: Trial, dice: Dice) -> None:
     half = len(data) // 2
     trial.send(peer, chunk(0, half), covered)
     await trial.finish()
-    sent = len(data) - dice.pick("unsent bytes", 0, 0, 0, 1)
-    rule = await _interrupt(trial, dice, peer, chunk(half, sent))
-    await hear(trial, peer, reign.term)
+    sent = len(data) - choices.pick("unsent bytes", 0, 0, 0, 1)
+    rule = await _crash_during(trial, choices, peer, chunk(half, sent))
+    await send_heartbeat(trial, peer, leader_term.term)
     await find_log(trial, peer, server.log, covered, rule)
 
     # Any prefix of the data may have survived, so the model cannot predict the offset that the node wants.
-    offset = dice.pick("resume at", 0, half)
+    offset = choices.pick("resume at", 0, half)
     for attempt in range(1, RESENDS_MAX + 1):
         resent = trial.post(peer, chunk(offset, len(data)))
-        trial.tell(f"{peer.node_id} continues the transfer with", resent.request)
-        answer = await trial.answer_to(resent)
+        trial.record(f"{peer.node_id} continues the transfer with", resent.request)
+        answer = await trial.response_to(resent)
         if answer["installed"]:
             break
         offset = answer["offset"]
-        with judging(answer):
+        with checking(answer):
             require(offset <= sent, "SNAP-2", f"an offset within the {sent} bytes that were sent", "offset")
             require(attempt < RESENDS_MAX, "SNAP-2", "the resent snapshot to be installed", "installed")
     server.install(covered)
-    reign.log += (Entry(reign.term, "noop", b""),)
+    leader_term.log += (Entry(leader_term.term, "noop", b""),)
     await trial.inspect()
-    await following.catch_up(trial, peer, reign)
+    await following.catch_up(trial, peer, leader_term)
     server.events.append("outage during a snapshot transfer")
 
 
-async def tear(trial: Trial, dice: Dice) -> None:
+async def tear_last_write(trial: Trial, choices: Choices) -> None:
     """The last write is torn (PERSIST-5). The leader has not got its acknowledgement."""
-    if trial.plan.snapshot_every or trial.stage.node.under:
+    if trial.plan.snapshot_every or trial.cluster.node.under:
         return  # other writes may be under way
-    peer, reign = await following.leader(trial, dice)
-    await following.catch_up(trial, peer, reign)
+    peer, leader_term = await following.leader(trial, choices)
+    await following.catch_up(trial, peer, leader_term)
     await trial.inspect()
-    old, folder = trial.server.log, trial.stage.node.launch.data_dir
-    before = _contents(folder)
+    old = trial.server.log
+    folder = trial.cluster.node.launch.data_dir
+    before = _read_files(folder)
     _announce_rewind(trial)
-    reign.log += (Entry(reign.term, "command", pack({"op": "get", "key": "torn " * 300})),)
-    await following.catch_up(trial, peer, reign)
-    await kill(trial, dice)
-    after, undone = _contents(folder), dice.pick("undone", 1, 60, SECTOR, SECTOR, SECTOR)
+    leader_term.log += (Entry(leader_term.term, "command", pack({"op": "get", "key": "torn " * 300})),)
+    await following.catch_up(trial, peer, leader_term)
+    await kill(trial, choices)
+    after = _read_files(folder)
+    undone = choices.pick("undone", 1, 60, SECTOR, SECTOR, SECTOR)
     changed = [file for file in before.keys() & after.keys() if before[file] != after[file]]
     for file in changed:
         file[0].write_bytes(torn(before[file], after[file], undone))
-    trial.tell(f"the last {undone} bytes of its last write are lost")
+    trial.record(f"the last {undone} bytes of its last write are lost")
     try:
         await start(trial, "PERSIST-5")
     except ExpectationFailed as failure:
-        if REFUSED not in failure.got:
+        if REFUSED_TO_START not in failure.got:
             raise
         for file in changed:  # it may take this for damage
             file[0].write_bytes(after[file])
-        trial.tell("the node refuses to start, so the lost bytes are restored")
+        trial.record("the node refuses to start, so the lost bytes are restored")
         await start(trial, "PERSIST-1")
     trial.server.events.append("torn write")
-    await find_log(trial, peer, old, reign.log, "PERSIST-5")
+    await find_log(trial, peer, old, leader_term.log, "PERSIST-5")
 
 
-def _contents(folder: str) -> dict[tuple[Path, int], bytes]:
+def _read_files(folder: str) -> dict[tuple[Path, int], bytes]:
     """By path and inode, because a renamed file is complete or missing, but never torn."""
     found: dict[tuple[Path, int], bytes] = {}
     for path in files(folder):
@@ -268,15 +277,16 @@ async def find_log(trial: Trial, peer: Peer, old: Log, new: Log, rule: str) -> N
 
     It must have all that both share.
     """
-    server, same = trial.server, shared(old, new)
+    server = trial.server
+    same = common_prefix(old, new)
     logs = [log[:end] for log in (new, old) for end in range(len(log), same, -1)]
     for log in [*logs, old[:same]]:
         probe = peer.append(server.term, (len(log), log[-1].term))
-        if (answer := await trial.answer_to(trial.post(peer, probe)))["success"]:
+        if (answer := await trial.response_to(trial.post(peer, probe)))["success"]:
             server.log = log
-            trial.tell(f"it has the log up to entry {len(log)} of term {log[-1].term}")
+            trial.record(f"it has the log up to entry {len(log)} of term {log[-1].term}")
             trial.send(peer, probe)
             await trial.finish()
             return
-        with judging(answer):
+        with checking(answer):
             require(len(log) > same, rule, f"entry {same}, which the node had acknowledged", "success")

@@ -9,11 +9,11 @@ from zlib import crc32
 
 from conformance._protocol import CHUNK_BYTES_MAX
 from conformance.harness.peer.peer import Peer
-from conformance.model.basics import Log, configuration_index, last_of, shared, term_at
-from conformance.model.machine import Machine
-from conformance.model.plan import Dice
+from conformance.model.basics import Log, common_prefix, configuration_index, last_term_and_index, term_at
+from conformance.model.cluster_history import LeaderTerm
+from conformance.model.machine import StateMachine
+from conformance.model.plan import Choices
 from conformance.model.trial import Trial
-from conformance.model.world import Reign
 from conformance.wire.message import Entry, Message, message
 
 
@@ -23,105 +23,125 @@ def _term(trial: Trial) -> int:
     return max([trial.server.term, *told])
 
 
-def speaker(trial: Trial, dice: Dice) -> Peer:
+def choose_sender(trial: Trial, choices: Choices) -> Peer:
     """Any peer. Only requests on one connection have an order, so a burst stays with its peer."""
-    return trial.in_flight[0].peer if trial.in_flight else dice.pick("speaker", *trial.peers)
+    return trial.in_flight[0].peer if trial.in_flight else choices.pick("speaker", *trial.peers)
 
 
-async def leader(trial: Trial, dice: Dice, *, change: float = 0.0) -> tuple[Peer, Reign]:
+async def leader(trial: Trial, choices: Choices, *, change: float = 0.0) -> tuple[Peer, LeaderTerm]:
     """A leader that the node accepts: the present one, or a new one. `change` is the chance of a new one."""
-    await trial.calm_down()
-    server, world, reign = trial.server, trial.world, trial.world.reigns[-1]
-    peer: Peer | None = trial.stage.peers.get(reign.leader)
-    if peer is not None and reign.term == _term(trial) and not dice.chance("new leader", change):
+    await trial.settle_log()
+    server = trial.server
+    history = trial.history
+    leader_term = trial.history.leader_terms[-1]
+    peer: Peer | None = trial.cluster.peers.get(leader_term.leader)
+    if peer is not None and leader_term.term == _term(trial) and not choices.chance("new leader", change):
         if trial.in_flight and trial.in_flight[0].peer is not peer:
             await trial.finish()
-        if server.term < reign.term or server.leader in (None, peer.server):
-            return peer, reign
-    peer, term = speaker(trial, dice), _term(trial)
-    is_open = reign.term < term and not (server.has_won and term == server.term)
-    term += dice.pick("term", 0, 0, 1) if is_open else dice.pick("term", 1, 1, 2)
-    return peer, world.elect(dice, term, peer.node_id, world.some_log(dice, server.log))
+        if server.term < leader_term.term or server.leader in (None, peer.server):
+            return peer, leader_term
+    peer = choose_sender(trial, choices)
+    term = _term(trial)
+    is_open = leader_term.term < term and not (server.has_won and term == server.term)
+    term += choices.pick("term", 0, 0, 1) if is_open else choices.pick("term", 1, 1, 2)
+    return peer, history.elect(choices, term, peer.node_id, history.choose_electable_log(choices, server.log))
 
 
-def grow(trial: Trial, dice: Dice, reign: Reign) -> None:
+def extend_log(trial: Trial, choices: Choices, leader_term: LeaderTerm) -> None:
     """The leader appends some entries, and perhaps commits."""
     peers = [peer.server for peer in trial.peers]
-    for number in range(dice.pick("new entries", 0, 1, 1, 2, 3)):
-        reign.log += (trial.world.entry(dice.part(number), reign, peers, batches=trial.plan.batches),)
-    own = next(index for index, entry in enumerate(reign.log, 1) if entry.term == reign.term)
-    if dice.chance("commit", 0.3):
-        trial.world.commit(reign, max(own, len(reign.log) - dice.pick("uncommitted", 0, 0, 1, 2)))
+    for number in range(choices.pick("new entries", 0, 1, 1, 2, 3)):
+        leader_term.log += (
+            trial.history.entry(choices.part(number), leader_term, peers, batches=trial.plan.batches),
+        )
+    own = next(index for index, entry in enumerate(leader_term.log, 1) if entry.term == leader_term.term)
+    if choices.chance("commit", 0.3):
+        trial.history.commit(
+            leader_term, max(own, len(leader_term.log) - choices.pick("uncommitted", 0, 0, 1, 2))
+        )
 
 
-def entries_request(peer: Peer, reign: Reign, prev: int, count: int) -> Message:
+def entries_request(peer: Peer, leader_term: LeaderTerm, prev: int, count: int) -> Message:
     """The leader's AppendEntries with at most `count` entries."""
-    entries = reign.log[prev : prev + count]
+    entries = leader_term.log[prev : prev + count]
     while len(entries) > 1 and sum(len(entry.data) + 64 for entry in entries) > CHUNK_BYTES_MAX:
         entries = entries[:-1]
-    reign.sent = prev + len(entries)
-    return peer.append(reign.term, (prev, term_at(reign.log, prev) or 0), entries, commit=reign.commit)
+    leader_term.sent = prev + len(entries)
+    return peer.append(
+        leader_term.term, (prev, term_at(leader_term.log, prev) or 0), entries, commit=leader_term.commit
+    )
 
 
-async def catch_up(trial: Trial, peer: Peer, reign: Reign) -> None:
+async def catch_up(trial: Trial, peer: Peer, leader_term: LeaderTerm) -> None:
     """The node gets the whole log of this leader."""
     await trial.finish()
     while True:
-        trial.send(peer, entries_request(peer, reign, shared(reign.log, trial.server.log), len(reign.log)))
+        trial.send(
+            peer,
+            entries_request(
+                peer, leader_term, common_prefix(leader_term.log, trial.server.log), len(leader_term.log)
+            ),
+        )
         await trial.finish()
-        if reign.sent == len(reign.log):
+        if leader_term.sent == len(leader_term.log):
             return
 
 
-async def _send(trial: Trial, dice: Dice, peer: Peer, request: Message, covered: Log = ()) -> None:
+async def _send(trial: Trial, choices: Choices, peer: Peer, request: Message, covered: Log = ()) -> None:
     """Sends a request. In a burst, the next one follows before the answer, and meets the node's writes."""
-    trial.history.append(trial.send(peer, request, covered))
-    if not dice.chance("burst", 0.3):
+    trial.past_requests.append(trial.send(peer, request, covered))
+    if not choices.chance("burst", 0.3):
         await trial.finish()
-    elif dice.chance("gap", 0.4):
-        await asyncio.sleep(dice.pick("gap seconds", 0, 0, 0.001))
+    elif choices.chance("gap", 0.4):
+        await asyncio.sleep(choices.pick("gap seconds", 0, 0, 0.001))
 
 
-async def append(trial: Trial, dice: Dice) -> None:
+async def append(trial: Trial, choices: Choices) -> None:
     """A leader sends entries: where the logs part, before that, or after it."""
-    peer, reign = await leader(trial, dice, change=0.25)
-    grow(trial, dice, reign)
-    same, last = shared(reign.log, trial.server.log), len(reign.log)
-    near = [same, same, same, same - 1, same - dice.number("back", 2, 5), same + 1]
-    prev = dice.pick("prev", *near, last, reign.sent if trial.in_flight else same, dice.number("any", 0, last))
-    count = dice.pick("count", 0, 1, 1, 2, 3, 99, 99, 99)
-    await _send(trial, dice, peer, entries_request(peer, reign, max(0, min(prev, last)), count))
+    peer, leader_term = await leader(trial, choices, change=0.25)
+    extend_log(trial, choices, leader_term)
+    same = common_prefix(leader_term.log, trial.server.log)
+    last = len(leader_term.log)
+    near = [same, same, same, same - 1, same - choices.number("back", 2, 5), same + 1]
+    prev = choices.pick(
+        "prev", *near, last, leader_term.sent if trial.in_flight else same, choices.number("any", 0, last)
+    )
+    count = choices.pick("count", 0, 1, 1, 2, 3, 99, 99, 99)
+    await _send(trial, choices, peer, entries_request(peer, leader_term, max(0, min(prev, last)), count))
 
 
-async def probe(trial: Trial, dice: Dice) -> None:
+async def probe(trial: Trial, choices: Choices) -> None:
     """A leader asks for an entry that the node lacks."""
-    peer, reign = await leader(trial, dice)
-    while shared(reign.log, trial.server.log) == len(reign.log):
-        reign.log += (Entry(reign.term, "noop", b""),)
-    await _send(trial, dice, peer, entries_request(peer, reign, len(reign.log), 0))
+    peer, leader_term = await leader(trial, choices)
+    while common_prefix(leader_term.log, trial.server.log) == len(leader_term.log):
+        leader_term.log += (Entry(leader_term.term, "noop", b""),)
+    await _send(trial, choices, peer, entries_request(peer, leader_term, len(leader_term.log), 0))
 
 
-async def replicate(trial: Trial, dice: Dice) -> None:
+async def replicate(trial: Trial, choices: Choices) -> None:
     """A leader brings the node up to date, and often commits all of it."""
-    peer, reign = await leader(trial, dice, change=0.1)
-    grow(trial, dice, reign)
-    if dice.chance("commit all", 0.6):
-        trial.world.commit(reign, len(reign.log))
-    await catch_up(trial, peer, reign)
+    peer, leader_term = await leader(trial, choices, change=0.1)
+    extend_log(trial, choices, leader_term)
+    if choices.chance("commit all", 0.6):
+        trial.history.commit(leader_term, len(leader_term.log))
+    await catch_up(trial, peer, leader_term)
 
 
-async def reconfigure(trial: Trial, dice: Dice) -> None:
+async def reconfigure(trial: Trial, choices: Choices) -> None:
     """A leader sends another configuration, which is not committed."""
-    peer, reign = await leader(trial, dice)
-    reign.log += (trial.world.members(dice, reign.term, [each.server for each in trial.peers]),)
-    await catch_up(trial, peer, reign)
+    peer, leader_term = await leader(trial, choices)
+    leader_term.log += (
+        trial.history.members(choices, leader_term.term, [each.server for each in trial.peers]),
+    )
+    await catch_up(trial, peer, leader_term)
 
 
-async def overthrow(trial: Trial, dice: Dice) -> None:
+async def overwrite_uncommitted(trial: Trial, choices: Choices) -> None:
     """A leader with the shortest possible log replaces all that is not committed."""
-    await trial.calm_down()
-    peer, world = speaker(trial, dice), trial.world
-    await catch_up(trial, peer, world.elect(dice, trial.server.term + 1, peer.node_id, world.committed))
+    await trial.settle_log()
+    peer = choose_sender(trial, choices)
+    history = trial.history
+    await catch_up(trial, peer, history.elect(choices, trial.server.term + 1, peer.node_id, history.committed))
 
 
 def snapshot_fields(trial: Trial, term: int, covered: Log) -> dict[str, Any]:
@@ -135,21 +155,22 @@ def snapshot_fields(trial: Trial, term: int, covered: Log) -> dict[str, Any]:
     }
 
 
-async def snapshot(trial: Trial, dice: Dice) -> None:
+async def snapshot(trial: Trial, choices: Choices) -> None:
     """A leader sends some chunks of a snapshot. A few are out of order, or belong to a damaged snapshot."""
-    peer, reign = await leader(trial, dice, change=0.15)
-    if not reign.snapshot or dice.chance("other snapshot", 0.2):
-        grow(trial, dice, reign)
-        if dice.chance("snapshot of new entries", 0.7):
-            trial.world.commit(reign, len(reign.log))
-        reign.snapshot, reign.offset = max(2, reign.commit - dice.pick("older", 0, 0, 0, 1, 2, 4)), 0
-    covered = reign.log[: reign.snapshot]
-    data = Machine(covered).snapshot()
-    fields = snapshot_fields(trial, reign.term, covered)
-    for number in range(dice.pick("chunks", 1, 2, 4, 4)):
-        each = dice.part(number)
+    peer, leader_term = await leader(trial, choices, change=0.15)
+    if not leader_term.snapshot or choices.chance("other snapshot", 0.2):
+        extend_log(trial, choices, leader_term)
+        if choices.chance("snapshot of new entries", 0.7):
+            trial.history.commit(leader_term, len(leader_term.log))
+        leader_term.snapshot = max(2, leader_term.commit - choices.pick("older", 0, 0, 0, 1, 2, 4))
+        leader_term.offset = 0
+    covered = leader_term.log[: leader_term.snapshot]
+    data = StateMachine(covered).snapshot()
+    fields = snapshot_fields(trial, leader_term.term, covered)
+    for number in range(choices.pick("chunks", 1, 2, 4, 4)):
+        each = choices.part(number)
         flaw = each.weighted("flaw", none=12, offset=2, checksum=1, size=0.5, data=0.5, end=0.5)
-        offset = reign.offset
+        offset = leader_term.offset
         if flaw == "offset":
             offset = each.pick("offset", 0, offset + 1, offset // 2, len(data) // 2) % len(data)
         length = min(CHUNK_BYTES_MAX, each.pick("length", len(data), len(data), len(data) // 2 + 1, 5, 0))
@@ -162,110 +183,123 @@ async def snapshot(trial: Trial, dice: Dice) -> None:
         chunk = {"offset": offset, "data": part, "done": is_last or flaw == "end"}
         request = message("INSTALL_SNAPSHOT_REQ", peer.node_id, **fields, **whole, **chunk)
         await _send(trial, each, peer, request, covered)
-        answer = None if trial.in_flight else trial.history[-1].answer
-        reign.offset = (offset + len(part) if answer is None else answer["offset"]) % len(data)
+        answer = None if trial.in_flight else trial.past_requests[-1].answer
+        leader_term.offset = (offset + len(part) if answer is None else answer["offset"]) % len(data)
         if is_last if answer is None else answer["installed"]:
-            reign.snapshot = 0
+            leader_term.snapshot = 0
             return
 
 
-async def supplant(trial: Trial, dice: Dice) -> None:
+async def overwrite_with_snapshot(trial: Trial, choices: Choices) -> None:
     """A leader with the shortest possible log replaces all that is not committed, by a snapshot."""
-    await trial.calm_down()
-    peer, world = speaker(trial, dice), trial.world
-    reign = world.elect(dice, trial.server.term + 1, peer.node_id, world.committed)
-    trial.send(peer, peer.append(reign.term, (0, 0)))
+    await trial.settle_log()
+    peer = choose_sender(trial, choices)
+    history = trial.history
+    leader_term = history.elect(choices, trial.server.term + 1, peer.node_id, history.committed)
+    trial.send(peer, peer.append(leader_term.term, (0, 0)))
     await trial.finish()
-    world.commit(reign, len(reign.log))
-    reign.snapshot, reign.offset = len(reign.log), 0
-    await snapshot(trial, dice)
+    history.commit(leader_term, len(leader_term.log))
+    leader_term.snapshot = len(leader_term.log)
+    leader_term.offset = 0
+    await snapshot(trial, choices)
 
 
-def vote_request(trial: Trial, dice: Dice, peer: Peer, *, pre: bool) -> Message:
+def vote_request(trial: Trial, choices: Choices, peer: Peer, *, pre: bool) -> Message:
     """A candidate whose log is about as up to date as the node's, or as the node's once was."""
     server = trial.server
-    term = max(1, _term(trial) + dice.pick("term", -1, 0, 0, 0, 1, 1, 1, 2))
-    last_term, index = last_of(dice.pick("like", server.log, server.log, trial.world.reigns[-1].log))
-    last_term = max(1, min(term, last_term + dice.pick("last term", -2, -1, -1, 0, 0, 0, 0, 1)))
-    index = max(1, index + dice.pick("last index", -3, -1, -1, 0, 0, 0, 1, 5))
-    origin = (trial.witness.server,) if dice.chance("other origin", 0.04) else server.origin
+    term = max(1, _term(trial) + choices.pick("term", -1, 0, 0, 0, 1, 1, 1, 2))
+    last_term, index = last_term_and_index(
+        choices.pick("like", server.log, server.log, trial.history.leader_terms[-1].log)
+    )
+    last_term = max(1, min(term, last_term + choices.pick("last term", -2, -1, -1, 0, 0, 0, 0, 1)))
+    index = max(1, index + choices.pick("last index", -3, -1, -1, 0, 0, 0, 1, 5))
+    origin = (trial.observer.server,) if choices.chance("other origin", 0.04) else server.origin
     return peer.request_vote(term, (index, last_term), origin, pre=pre)
 
 
-async def vote(trial: Trial, dice: Dice) -> None:
+async def vote(trial: Trial, choices: Choices) -> None:
     """A candidate asks for the node's vote."""
-    await trial.calm_down()
-    peer = speaker(trial, dice)
-    await _send(trial, dice, peer, vote_request(trial, dice, peer, pre=False))
+    await trial.settle_log()
+    peer = choose_sender(trial, choices)
+    await _send(trial, choices, peer, vote_request(trial, choices, peer, pre=False))
 
 
-async def pre_vote(trial: Trial, dice: Dice) -> None:
+async def pre_vote(trial: Trial, choices: Choices) -> None:
     """A server asks for the node's pre-vote."""
-    peer = speaker(trial, dice)
-    await _send(trial, dice, peer, vote_request(trial, dice, peer, pre=True))
+    peer = choose_sender(trial, choices)
+    await _send(trial, choices, peer, vote_request(trial, choices, peer, pre=True))
 
 
-async def flurry(trial: Trial, dice: Dice) -> None:
+async def burst_of_requests(trial: Trial, choices: Choices) -> None:
     """One server sends entries and asks for votes so fast that the node's writes meet."""
-    for number in range(dice.pick("requests", 2, 3, 4)):
-        each = dice.part(number)
-        peer, reign = await leader(trial, each, change=0.5)
-        if each.fraction("is a candidate") < 0.4 and reign.term == _term(trial):
-            request = peer.request_vote(reign.term + 1, (len(reign.log) + 9, reign.term), trial.server.origin)
+    for number in range(choices.pick("requests", 2, 3, 4)):
+        each = choices.part(number)
+        peer, leader_term = await leader(trial, each, change=0.5)
+        if each.fraction("is a candidate") < 0.4 and leader_term.term == _term(trial):
+            request = peer.request_vote(
+                leader_term.term + 1, (len(leader_term.log) + 9, leader_term.term), trial.server.origin
+            )
         else:
-            grow(trial, each, reign)
-            request = entries_request(peer, reign, shared(reign.log, trial.server.log), 99)
+            extend_log(trial, each, leader_term)
+            request = entries_request(peer, leader_term, common_prefix(leader_term.log, trial.server.log), 99)
         trial.send(peer, request)
         time.sleep(each.pick("gap", 0, 0.0001, 0.0003, 0.001))  # noqa: ASYNC251 -- the loop cannot wait so briefly
 
 
-async def challenge(trial: Trial, dice: Dice) -> None:
+async def probe_election_restriction(trial: Trial, choices: Choices) -> None:
     """In a new term, a candidate shows logs that are just too old, and then one that is just good enough."""
-    await trial.calm_down()
-    peer, server = speaker(trial, dice), trial.server
-    term, (last_term, index) = server.term + 1, last_of(server.log)
+    await trial.settle_log()
+    peer = choose_sender(trial, choices)
+    server = trial.server
+    term = server.term + 1
+    last_term, index = last_term_and_index(server.log)
     for last in ((index + 9, last_term - 1), (index - 1, last_term), (index, last_term)):
         trial.send(peer, peer.request_vote(term, last, server.origin))
     await trial.finish()
 
 
-async def rival(trial: Trial, dice: Dice) -> None:
+async def request_competing_vote(trial: Trial, choices: Choices) -> None:
     """A candidate with the best log asks in the node's term, in which it may have voted already."""
-    peer, server = dice.pick("rival", *trial.peers), trial.server
+    peer = choices.pick("rival", *trial.peers)
+    server = trial.server
     trial.send(peer, peer.request_vote(server.term, (len(server.log) + 1, server.term), server.origin))
     await trial.finish()
 
 
-async def late(trial: Trial, dice: Dice) -> None:
+async def resend_old_request(trial: Trial, choices: Choices) -> None:
     """An earlier request comes once more."""
-    if trial.history:
-        sent = trial.history[-min(len(trial.history), dice.pick("age", 1, 2, 3, 5, 8, 20))]
+    if trial.past_requests:
+        sent = trial.past_requests[-min(len(trial.past_requests), choices.pick("age", 1, 2, 3, 5, 8, 20))]
         if trial.in_flight and trial.in_flight[0].peer is not sent.peer:
             await trial.finish()
         trial.server.events.append("late request")
-        await _send(trial, dice, sent.peer, sent.request, sent.covered)
+        await _send(trial, choices, sent.peer, sent.request, sent.covered)
 
 
-async def usurp(trial: Trial, dice: Dice) -> None:
+async def append_from_second_leader(trial: Trial, choices: Choices) -> None:
     """A second leader of the term sends an entry (APPEND-10)."""
     server = trial.server
     others = [peer for peer in trial.peers if peer.server != server.leader]
     if server.leader is not None and others:
-        peer, last = dice.pick("usurper", *others), (len(server.log), server.log[-1].term)
+        peer = choices.pick("usurper", *others)
+        last = (len(server.log), server.log[-1].term)
         trial.send(peer, peer.append(server.term, last, [Entry(server.term, "noop", b"")], commit=last[0] + 1))
         await trial.finish()
 
 
-async def contradict(trial: Trial, dice: Dice) -> None:
+async def overwrite_committed_entry(trial: Trial, choices: Choices) -> None:
     """A broken leader contradicts a committed entry whose term the node still knows (APPEND-6)."""
-    peer, reign = await leader(trial, dice, change=0.5)
+    peer, leader_term = await leader(trial, choices, change=0.5)
     server = trial.server
-    await catch_up(trial, peer, reign)
+    await catch_up(trial, peer, leader_term)
     for index in dict.fromkeys((server.commit, server.commit - 1, trial.compacted)):
         is_known = max(2, trial.compacted) <= index <= server.commit and not trial.plan.snapshot_every
-        if is_known and server.log[index - 1].term < reign.term:
-            forged = Reign(
-                reign.term, peer.node_id, (*server.log[: index - 1], Entry(reign.term, "noop", b"")), 0
+        if is_known and server.log[index - 1].term < leader_term.term:
+            forged = LeaderTerm(
+                leader_term.term,
+                peer.node_id,
+                (*server.log[: index - 1], Entry(leader_term.term, "noop", b"")),
+                0,
             )
             for prev in range(max(index - 1, trial.compacted), index + 1):
                 trial.send(peer, entries_request(peer, forged, prev, 1))

@@ -14,20 +14,20 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.node.power_cut import tracing
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
-from conformance.model.plan import Dice, Plan
-from conformance.model.world import WITNESS
+from conformance.model.cluster_history import OBSERVER
+from conformance.model.plan import Choices, Plan
 from conformance.wire.message import Entry, Message, encode_configuration, message
 from conformance.wire.value import pack
 
-PATIENT_MS: Final = 3_600_000
+LONG_ELECTION_MS: Final = 3_600_000
 """The usual election timeout. The node then does only what a step makes it do."""
-HASTY_MS: Final = 160
+SHORT_ELECTION_MS: Final = 160
 """The short election timeout, on a machine of ordinary speed."""
 HEARTBEAT_MS: Final = 70
 """Some steps wait for a heartbeat, but each one costs CPU time."""
 
 
-class Member(Peer):
+class PeerWithoutBatches(Peer):
     """A peer that tells that it applies no batches, so the node appends none (REQUEST-6)."""
 
     def peers(self, *known: tuple[str, str]) -> Message:
@@ -40,18 +40,18 @@ class _Arrivals(Inbox):
     def __init__(self) -> None:
         super().__init__("the connections of the peers", 0.0)
         self.queue = deque[tuple[Received, float]]()
-        self.came = asyncio.Event()
+        self.has_arrivals = asyncio.Event()
 
     def put(self, received: Received) -> None:
         self.queue.append((received, time.monotonic()))
-        self.came.set()
+        self.has_arrivals.set()
 
     def take(self, received: Received) -> bool:
         self.put(received)
         return True
 
 
-class Stage:
+class TrialCluster:
     """The node n1, the peers n2, n3 … and the witness."""
 
     def __init__(self, env: CaseEnv, plan: Plan) -> None:
@@ -59,16 +59,17 @@ class Stage:
         self.arrivals = _Arrivals()
         self.calls = env.folder / "calls.txt"
         """The system calls of the first process, if it is traced."""
-        dice = Dice(plan.seed, "stage")
-        self._founders = dice.number("founders", 1, plan.peers)
-        self._is_founder = dice.fraction("is founder") < 0.7
-        size = self._founders + self._is_founder
+        choices = Choices(plan.seed, "stage")
+        self._founder_count = choices.number("founders", 1, plan.peers)
+        self._is_founder = choices.fraction("is founder") < 0.7
+        size = self._founder_count + self._is_founder
         heartbeat_ms = round(env.scaled(HEARTBEAT_MS))
-        launch = env.launch(size=max(2, size), election_ms=PATIENT_MS, heartbeat_ms=heartbeat_ms)
+        launch = env.launch(size=max(2, size), election_ms=LONG_ELECTION_MS, heartbeat_ms=heartbeat_ms)
         launch = replace(launch, snapshot_every=plan.snapshot_every, kept_entries=plan.kept_entries)
-        ids = [*(f"n{number + 2}" for number in range(plan.peers)), WITNESS]
+        ids = [*(f"n{number + 2}" for number in range(plan.peers)), OBSERVER]
         self.peers = {
-            id: Member(id, size=launch.n, trace=env.trace, rng=env.rng, timeout=env.timeout) for id in ids
+            id: PeerWithoutBatches(id, size=launch.n, trace=env.trace, rng=env.rng, timeout=env.timeout)
+            for id in ids
         }
         for peer in self.peers.values():
             env.add_peer(peer)
@@ -77,9 +78,9 @@ class Stage:
             launch, under=tracing(self.calls, env.scaled(plan.sync_ms / 1000)) if plan.is_traced else ()
         )
         self.node.fork_server_for_restarts = env.fork_server
-        founders = [*self.peers.values()][: self._founders]
-        self.cluster = ScriptedCluster(self.node, founders, env.trace, env.rng, env.timeout, setup=env.setup)
-        self.cluster.cluster_id = env.rng.randbytes(16)  # a node of another case may dial a port of ours
+        founders = [*self.peers.values()][: self._founder_count]
+        self.scripted = ScriptedCluster(self.node, founders, env.trace, env.rng, env.timeout, setup=env.setup)
+        self.scripted.cluster_id = env.rng.randbytes(16)  # a node of another case may dial a port of ours
 
     @property
     def election_seconds(self) -> float:
@@ -87,30 +88,31 @@ class Stage:
         return self.node.launch.election_ms / 1000
 
     @property
-    def is_hasty(self) -> bool:
+    def has_short_timeout(self) -> bool:
         """Whether its timers may fire."""
-        return self.node.launch.election_ms != PATIENT_MS
+        return self.node.launch.election_ms != LONG_ELECTION_MS
 
     async def begin(self) -> tuple[Entry, bool]:
         """Starts the node. Returns entry 1, which n2 wrote in term 1, and whether the node has voted for n2."""
-        cluster = self.cluster
+        scripted = self.scripted
         await self.node.start()
         if self._is_founder:
-            await cluster.follow(cluster.peers[0])
-            cluster.announce()
-            first = cluster.first_entry
+            await scripted.follow(scripted.peers[0])
+            scripted.announce()
+            first = scripted.first_entry
         else:
-            origin = [peer.server for peer in cluster.peers]
-            first = Entry(1, "members", encode_configuration(cluster.cluster_id, origin))
-        await cluster.join(*(peer for peer in self.peers.values() if not peer.connections))
+            origin = [peer.server for peer in scripted.peers]
+            first = Entry(1, "members", encode_configuration(scripted.cluster_id, origin))
+        await scripted.join(*(peer for peer in self.peers.values() if not peer.connections))
         await self._listen(*self.peers.values())
         return first, self._is_founder
 
-    async def start_again(self, *, is_hasty: bool) -> None:
+    async def restart_node(self, *, has_short_timeout: bool) -> None:
         """Starts the killed node, and connects all peers."""
-        election_ms = round(self.env.scaled(HASTY_MS)) if is_hasty else PATIENT_MS
-        self.node.launch, self.node.under = replace(self.node.launch, election_ms=election_ms), ()
-        await self.cluster.rejoin(*self.peers.values())
+        election_ms = round(self.env.scaled(SHORT_ELECTION_MS)) if has_short_timeout else LONG_ELECTION_MS
+        self.node.launch = replace(self.node.launch, election_ms=election_ms)
+        self.node.under = ()
+        await self.scripted.rejoin(*self.peers.values())
         await self._listen(*self.peers.values())
 
     async def reconnect(self, peer: Peer, loss: str) -> None:
@@ -121,7 +123,7 @@ class Stage:
             peer.boot_id = boot_id
         elif loss == "disk":
             peer.store_id = self.env.rng.randbytes(16)
-        await self.cluster.meet(peer)
+        await self.scripted.meet(peer)
         await self._listen(peer)
 
     async def _listen(self, *peers: Peer) -> None:
@@ -133,20 +135,22 @@ class Stage:
         for peer in peers:
             await peer.dialled()
 
-    def is_ours(self, connection: Connection) -> bool:
+    def is_current(self, connection: Connection) -> bool:
         """Whether this is a connection between the running node and a running peer."""
         is_node = connection.hello is not None and connection.hello["store_id"] == self.node.store_id
         return is_node and connection in self.peers[connection.peer].connections
 
-    def way_to(self, peer: Peer) -> Connection:
+    def connection_to(self, peer: Peer) -> Connection:
         """The connection on which the node sends its requests to this peer."""
-        dialled = (it for it in reversed(peer.connections) if it is not peer.raft and it.lane != "actor")
-        return next((it for it in dialled if self.is_ours(it) and not it.closed.is_set()), peer.raft)
+        dialled = (
+            each for each in reversed(peer.connections) if each is not peer.raft and each.lane != "actor"
+        )
+        return next((each for each in dialled if self.is_current(each) and not each.closed.is_set()), peer.raft)
 
     async def wait(self, seconds: float) -> None:
         """Returns when a message is in the queue, or after this time."""
         if not self.arrivals.queue:
-            self.arrivals.came.clear()
+            self.arrivals.has_arrivals.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await self.arrivals.came.wait()
+                    await self.arrivals.has_arrivals.wait()

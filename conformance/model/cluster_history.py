@@ -1,0 +1,151 @@
+"""The rest of the cluster: leaders that Raft could have elected, with their logs.
+
+Each term has at most one leader, and its log only grows. Each new leader has all committed entries. After them
+it may have any part of any earlier log, so logs fork.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from conformance.model.basics import Log, configuration
+from conformance.model.machine import StateMachine
+from conformance.model.plan import Choices, Plan
+from conformance.wire.batch import Batch, stamp
+from conformance.wire.message import Entry, Server, encode_configuration
+from conformance.wire.value import pack
+
+OBSERVER: Final = "n9"
+"""A learner in every configuration. It acknowledges everything at once, so the suite sees a leader's log."""
+KEYS: Final = ("a", "b", "text")
+STORE_KEYS: Final = (b"z", b"z\0", b"za", b"zb", b"z\xff")
+"""In rising order. No leader gives them a meaning (REPLICA-6)."""
+
+
+def large_entries(term: int) -> Log:
+    """Return commands that make the state too large for a single snapshot chunk."""
+    commands = ({"op": "put", "key": f"{number}", "value": bytes(400_000)} for number in range(3))
+    return tuple(Entry(term, "command", pack(command)) for command in commands)
+
+
+@dataclass(slots=True)
+class LeaderTerm:
+    """The leader of one term."""
+
+    term: int
+    leader: str
+    log: Log
+    commit: int
+    sent: int = 0
+    """The end of its last AppendEntries."""
+    snapshot: int = 0
+    """The last index of the snapshot that it is sending; 0 for none."""
+    offset: int = 0
+
+
+class ClusterHistory:
+    """All leaders so far, and what they have committed."""
+
+    def __init__(self, plan: Plan, me: Server, observer: Server, first: Entry, *, has_store: bool) -> None:
+        self.committed: Log = (first,)
+        self.leader_terms = [LeaderTerm(1, "n2", self.committed, 1)]
+        self._plan = plan
+        self._me = me
+        self._observer = observer
+        self._has_store = has_store
+        self._operations = 0
+
+    def choose_electable_log(self, choices: Choices, own: Log) -> Log:
+        """The log of a server that could be elected. `own` is that of the node."""
+        logs = [own, *(leader_term.log for leader_term in reversed(self.leader_terms[-4:]))]
+        matching = [log for log in logs if self.is_complete(log)]
+        log = choices.pick("log", *matching or [self.committed])
+        least = len(self.committed)
+        return log[: choices.number("length", least, len(log))] if choices.chance("shorter", 0.5) else log
+
+    def is_complete(self, log: Log) -> bool:
+        """Whether the log has all committed entries."""
+        return log[: len(self.committed)] == self.committed
+
+    def elect(self, choices: Choices, term: int, leader: str, log: Log) -> LeaderTerm:
+        """A new leader. It may not know all that is committed."""
+        commit = max(1, len(self.committed) - choices.pick("unaware", 0, 0, 2))
+        self.leader_terms.append(LeaderTerm(term, leader, (*log, Entry(term, "noop", b"")), commit, len(log)))
+        return self.leader_terms[-1]
+
+    def commit(self, leader_term: LeaderTerm, index: int) -> None:
+        """The latest leader commits up to there."""
+        leader_term.commit = max(leader_term.commit, index)
+        self.committed = max(self.committed, leader_term.log[:index], key=len)
+
+    def record_leadership(self, term: int, log: Log, commit: int) -> None:
+        """The node leads this term."""
+        if self.leader_terms[-1].term != term:
+            self.leader_terms.append(LeaderTerm(term, self._me.node_id, log, 0))
+        self.leader_terms[-1].log = log
+        self.commit(self.leader_terms[-1], commit)
+
+    def members(
+        self, choices: Choices, term: int, peers: Sequence[Server], *, votes: bool | None = None
+    ) -> Entry:
+        """Any configuration of these peers. `votes` says whether the node is a voter."""
+
+        def voters(choices: Choices, *, has_me: bool) -> list[Server]:
+            least = 0 if has_me and self._plan.may_be_alone else 1
+            count = choices.pick("all", len(peers), choices.number("count", least, len(peers)), least)
+            return sorted(choices.shuffled("voters", peers)[:count] + [self._me] * has_me)
+
+        new = voters(choices, has_me=not choices.chance("no vote", 0.15) if votes is None else votes)
+        is_joint = choices.chance("joint", 0.3)
+        old = voters(choices.part("old"), has_me=choices.fraction("was voter") < 0.7) if is_joint else []
+        rest = choices.shuffled("rest", [each for each in (*peers, self._me) if each not in new])
+        learners = sorted([*rest[: choices.number("learners", 0, 2)], self._observer])
+        is_growing = not old and choices.chance("newcomers", 0.2)
+        newcomers = [each for each in rest if each not in learners][:is_growing]
+        cluster_id = configuration(self.committed).cluster_id
+        data = encode_configuration(cluster_id, new, outgoing=old, learners=learners, newcomers=newcomers)
+        return Entry(term, "members", data)
+
+    def operation(self, choices: Choices, *, is_unique: bool = False) -> dict[str, Any]:
+        """A request to `$kv` that every state allows. Most of them show if they are applied twice."""
+        self._operations += 1
+        key = choices.pick("key", *KEYS)
+        op = choices.pick(
+            "op", *["append" if key == "text" else "incr"] * 6, "put", *["delete"] * (not is_unique)
+        )
+        value = f"{self._operations} " if key == "text" else self._operations * 7
+        return {"op": op, "key": key} | ({} if op == "delete" else {"value": value})
+
+    def batch(self, choices: Choices, leader_term: LeaderTerm) -> Batch:
+        """The next batch of a leader. Some name the stamp of an earlier store, and so have no effect."""
+        end = len(leader_term.log) - choices.pick("outdated", 0, 0, 0, 0, 1, 3)
+        previous = StateMachine(leader_term.log[: max(0, end)]).store.stamp
+        ranges = (
+            [sorted(choices.shuffled("range", STORE_KEYS)[:2])]
+            if choices.chance("deletes a range", 0.3)
+            else []
+        )
+        written = choices.shuffled("keys", STORE_KEYS)[: choices.number("writes", 0, 3)]
+        keys = {
+            key: choices.pick(f"value of {key!r}", None, b"", pack(len(leader_term.log))) for key in written
+        }
+        return Batch(
+            previous,
+            stamp(leader_term.term, len(leader_term.log)),
+            choices.number("time", 1, 2**40),
+            ranges,
+            keys,
+        )
+
+    def entry(
+        self, choices: Choices, leader_term: LeaderTerm, peers: Sequence[Server], *, batches: float
+    ) -> Entry:
+        """The next entry of a leader. `batches` is the weight of batches."""
+        kind = choices.weighted("entry", members=1.5, plain=3, batch=batches * self._has_store)
+        if kind == "members":
+            return self.members(choices, leader_term.term, peers)
+        if kind == "plain":
+            return Entry(leader_term.term, "command", pack(self.operation(choices)))
+        return Entry(leader_term.term, "command", self.batch(choices, leader_term).encode())
