@@ -199,6 +199,10 @@ class Outcome:
     """The first invariant that the trace breaks, if any."""
     invariants: list[str] = field(default_factory=list)
     """All invariants that the trace breaks."""
+    unproven: list[str] = field(default_factory=list)
+    """The blamed rules that the failure does not show to be broken in an unsafe way, as after a timeout."""
+    deviations: dict[str, str] = field(default_factory=dict[str, str])
+    """The blamed rules and invariants that were broken only in a way that Raft allows, each with the reason."""
     setup_step: str = ""
     """The name of the setup step that failed; empty if the case got past its setup."""
 

@@ -13,7 +13,8 @@ from typing import Final, TextIO
 from conformance.case import GROUPS, Case
 from conformance.console import is_coloured, is_live
 from conformance.outcome import Outcome, State
-from conformance.report.safety import NOT_TESTED, Assessment, assess
+from conformance.report.deviations import EXPLANATION, SOURCE, Deviation
+from conformance.report.safety import NOT_TESTED, Assessment, assess, find_deviations
 from conformance.report.text import (
     WIDTH,
     counted,
@@ -106,6 +107,7 @@ class Console:
         for group in group_setup_failures(outcomes):
             self._say(self._painted(setup_failure(group, self._width()), group[0].state) + "\n")
         self._safety(assess(self._cases, outcomes))
+        self._deviations(find_deviations(outcomes))
         if outcomes:
             self._table(outcomes)
         for outcome in sorted(outcomes, key=lambda outcome: outcome.case):
@@ -150,6 +152,19 @@ class Console:
             details = fill(details, self._width() - indent, break_on_hyphens=False)
             details = details.replace("\n", "\n" + " " * indent)
             self._say(name + self._paint(verdict, _COLOUR[State(assessment.verdict)]) + details)
+        self._say("")
+
+    def _deviations(self, deviations: Sequence[Deviation]) -> None:
+        if not deviations:
+            return
+        width = self._width()
+        self._say(self._paint("Deviations", "1"))
+        self._say(fill(EXPLANATION, width, initial_indent="  ", subsequent_indent="  "))
+        for deviation in deviations:
+            line = f"{', '.join(deviation.rules)} (source: {SOURCE}). {deviation.reason}"
+            label = f"  {deviation.case:<7}"
+            indent = " " * len(label)
+            self._say(fill(line, width, initial_indent=label, subsequent_indent=indent, break_on_hyphens=False))
         self._say("")
 
     def _table(self, outcomes: Sequence[Outcome]) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from conformance._rules import RULES
 from conformance.outcome import Outcome, State
+from conformance.report.deviations import EXPLANATION
 from conformance.report.evidence import Evidence
 from conformance.report.html import SIGNS, TONES, document, pill, text, worst
 from conformance.report.safety import NOT_TESTED
@@ -45,6 +46,7 @@ def _head(results: Json) -> Iterator[str]:
     if any(case["group"] == "store" for case in results["cases"].values()):
         yield f"<p>{STORE_PASS}</p>"
     yield from _safety(results.get("safety", []))
+    yield from _deviations(results.get("deviations", []))
     facts = {
         "command": f"<code>{text(shlex.join(results['command']))}</code>",
         "cases": f"{played} of {results['selected']} selected{_chosen(results)}, in {results['seconds']:.1f} s",
@@ -82,6 +84,17 @@ def _safety(assessments: list[Json]) -> Iterator[str]:
         elif each["suspected"]:
             details += f", possibly broken in {_links(each['suspected'])}"
         yield f"<td>{pill(each['verdict'])}</td><td>{details}</td></tr>"
+    yield "</tbody></table>"
+
+
+def _deviations(deviations: list[Json]) -> Iterator[str]:
+    if not deviations:
+        return
+    yield f'<table class="safety"><caption>Deviations<small>{text(EXPLANATION)}</small></caption><tbody>'
+    for each in deviations:
+        yield f'<tr><th scope="row">{_links([each["case"]])}</th>'
+        yield f"<td>{text(', '.join(each['rules']))}<small>source: {text(each['source'])}</small></td>"
+        yield f"<td>{text(each['reason'])}</td></tr>"
     yield "</tbody></table>"
 
 

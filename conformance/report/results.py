@@ -14,7 +14,8 @@ from typing import Any, Final
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import GROUPS, Case
 from conformance.outcome import State
-from conformance.report.safety import Assessment, assess
+from conformance.report.deviations import SOURCE
+from conformance.report.safety import Assessment, assess, find_deviations
 from conformance.run_result import Exit, Run
 from conformance.settings import Settings
 
@@ -52,6 +53,10 @@ def results(
         "status": int(status),
         "verdict": VERDICTS[int(status)],
         "safety": [_describe_assessment(each) for each in assess(cases, run.outcomes)],
+        "deviations": [
+            {"case": each.case, "rules": [*each.rules], "source": SOURCE, "reason": each.reason}
+            for each in find_deviations(run.outcomes)
+        ],
         "seconds": round(run.seconds, 3),
         "selected": selected,
         "selection": [*settings.selection],

@@ -1,4 +1,8 @@
-"""Derives a verdict on each of Raft's safety properties from the outcomes of a run."""
+"""Derives a verdict on each of Raft's safety properties from the outcomes of a run.
+
+A property fails only if the observed behavior can break it in a cluster of correct Raft servers. Failures of
+stricter requirements are reported separately; see `conformance.report.deviations`.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from typing import Final
 
 from conformance.case import Case, Harm
 from conformance.outcome import Outcome, State
+from conformance.report.deviations import STRICTER_CASES, Deviation, harmless_checks
 from conformance.trace.invariants import INVARIANTS
 
 NOT_TESTED: Final = "not tested"
@@ -30,7 +35,7 @@ PROPERTIES: Final = (
     SafetyProperty(
         "election safety",
         "At most one leader is elected in a term (§5.2).",
-        rules=("VOTE-1", "VOTE-2", "VOTE-5", "VOTE-6"),
+        rules=("VOTE-1", "VOTE-2", "VOTE-6"),
         invariants=("W1", "W2"),
     ),
     SafetyProperty(
@@ -48,7 +53,7 @@ PROPERTIES: Final = (
     SafetyProperty(
         "state machine safety",
         "Committed entries are final, and all servers apply the same entry at each index (§5.4.3).",
-        rules=("APPEND-5", "APPEND-6", "COMMIT-1", "COMMIT-2", "COMMIT-3"),
+        rules=("APPEND-5", "COMMIT-1", "COMMIT-2", "COMMIT-3"),
         invariants=("W6", "W7", "W11"),
     ),
     SafetyProperty(
@@ -96,8 +101,27 @@ def assess(cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> list[Asses
     return [_assess(subject, cases, outcomes) for subject in PROPERTIES]
 
 
+def find_deviations(outcomes: Sequence[Outcome]) -> list[Deviation]:
+    """Return the failed cases that break only requirements stricter than Raft, sorted by case id.
+
+    A failure is omitted if it also breaks another rule or invariant, or may break a safety property.
+    """
+    found: dict[str, Deviation] = {}
+    for outcome in outcomes:
+        if outcome.state not in _FAILED or outcome.setup_step:
+            continue
+        harmless = harmless_checks(outcome)
+        if not harmless or not harmless.keys() >= {*outcome.rules, *outcome.invariants}:
+            continue
+        if any(_may_break(subject, outcome) for subject in PROPERTIES):
+            continue
+        rules = tuple(rule for rule in (*outcome.rules, *outcome.candidates) if rule in harmless)
+        reason = " ".join(dict.fromkeys(harmless.values()))
+        found.setdefault(outcome.case, Deviation(outcome.case, rules, reason))
+    return [found[case] for case in sorted(found)]
+
+
 def _assess(subject: SafetyProperty, cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> Assessment:
-    rules = set(subject.rules)
     passed: set[str] = set()
     broken: set[str] = set()
     suspected: set[str] = set()
@@ -107,7 +131,7 @@ def _assess(subject: SafetyProperty, cases: Mapping[str, Case], outcomes: Sequen
         elif outcome.state in _FAILED:
             if _breaks(subject, outcome):
                 broken.add(outcome.case)
-            elif not outcome.setup_step and rules.intersection([*outcome.rules, *outcome.candidates]):
+            elif _may_break(subject, outcome):
                 suspected.add(outcome.case)
     # A repeated case counts once, with its worst result.
     return Assessment(subject, sorted(passed - suspected - broken), sorted(broken), sorted(suspected - broken))
@@ -118,20 +142,30 @@ def _tests(subject: SafetyProperty, case: Case) -> bool:
 
     Citing a rule is not enough: a node that grants every vote passes the liveness cases for the voting rules.
     """
+    if case.id in STRICTER_CASES:
+        return False
     return case.harm in (Harm.SAFETY, Harm.DURABILITY) and not set(subject.rules).isdisjoint(case.rules)
 
 
 def _breaks(subject: SafetyProperty, outcome: Outcome) -> bool:
     """Whether a failed outcome proves that one of the property's rules or invariants was broken."""
-    if not set(subject.invariants).isdisjoint(outcome.invariants):
+    harmless = harmless_checks(outcome).keys()
+    if set(subject.invariants).intersection(outcome.invariants) - harmless:
         return True
+    rules = set(subject.rules) - harmless - set(outcome.unproven)
     if outcome.rules:
-        return not _proven_rules(outcome).isdisjoint(subject.rules)
+        return not _proven_rules(outcome).isdisjoint(rules)
     # A wrong answer is proof if every rule that could explain it belongs to the property. Silence never is.
     is_wrong_answer = outcome.end > outcome.start
-    if outcome.setup_step or not is_wrong_answer or not outcome.candidates:
+    if outcome.setup_step or not is_wrong_answer:
         return False
-    return set(outcome.candidates) <= set(subject.rules)
+    return set(outcome.candidates) <= set(subject.rules) and not rules.isdisjoint(outcome.candidates)
+
+
+def _may_break(subject: SafetyProperty, outcome: Outcome) -> bool:
+    """Return whether one of the property's rules is a possible cause of a failed outcome."""
+    blamed = {*outcome.rules, *outcome.candidates} - harmless_checks(outcome).keys()
+    return not outcome.setup_step and not blamed.isdisjoint(subject.rules)
 
 
 def _proven_rules(outcome: Outcome) -> set[str]:

@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from conformance import _protocol as protocol
 from conformance._rules import RULES
 from conformance.case import Case
 from conformance.outcome import ExpectationFailed
+from conformance.wire.message import PayloadError, decode
 
 _CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
 _SHARED: Final = ("conformance.harness.", "conformance.cases.common.steps")
@@ -71,6 +72,40 @@ def blame(case: Case, failure: ExpectationFailed) -> Blame:
             if _families([id]).isdisjoint(_families(case_rules))
         ]
     return Blame([], [*dict.fromkeys([*case_rules, *step])])
+
+
+def unproven_rules(failure: ExpectationFailed, blamed: Sequence[str]) -> list[str]:
+    """Return the blamed rules for which the failure is not evidence of unsafe behavior.
+
+    A rule such as APPEND-2 can be broken in two directions, and only accepting too much is unsafe. A node that
+    stays silent or rejects a request may have lost its entries, but it may also just be cautious.
+    """
+    if failure.seconds or failure.is_cut_off:
+        return [*blamed]
+    if failure.setup_step is not None:
+        # A setup step asks only for things that the node must accept, so only lost state proves anything.
+        return [rule for rule in blamed if not rule.startswith("PERSIST-")]
+    if _is_negative(failure, protocol.APPEND_ENTRIES_RES, "success"):
+        return [rule for rule in blamed if rule == "APPEND-2"]
+    return []
+
+
+def harmless_rules(failure: ExpectationFailed, blamed: Sequence[str]) -> dict[str, str]:
+    """Return the blamed rules that the node broke only in a way that Raft allows, each with the reason."""
+    if not _is_negative(failure, protocol.VOTE_RESPONSE, "vote_granted"):
+        return {}
+    reason = "Denying a vote cannot break a safety property."
+    return {rule: reason for rule in blamed if rule in ("VOTE-1", "VOTE-2", "VOTE-3")}
+
+
+def _is_negative(failure: ExpectationFailed, frame_type: int, field: str) -> bool:
+    """Return whether the offending frame is a response of `frame_type` whose `field` is false."""
+    if failure.frame is None or failure.frame.type != frame_type or failure.end <= failure.start:
+        return False
+    try:
+        return not decode(failure.frame)[field]
+    except PayloadError:
+        return False
 
 
 def _is_shared(case: Case, failure: ExpectationFailed) -> bool:

@@ -8,7 +8,7 @@ import os
 import shutil
 import time
 import traceback
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from random import Random
 from typing import Final
 
@@ -31,10 +31,11 @@ from conformance.outcome import (
 )
 from conformance.settings import Settings
 from conformance.suite import interruption
-from conformance.suite.blame import blame
+from conformance.suite.blame import blame, harmless_rules, unproven_rules
 from conformance.suite.sandbox import run_in_sandbox
 from conformance.suite.watchdog import Watchdog
 from conformance.trace.excerpt import last_messages
+from conformance.trace.invariants import Violation
 from conformance.trace.record import Sent
 from conformance.trace.snapshot_loops import describe_snapshot_loops
 from conformance.trace.store import Trace
@@ -198,6 +199,8 @@ def _apply_stall(outcome: Outcome, stall: str) -> None:
     outcome.got = ""
     outcome.rules = []
     outcome.candidates = []
+    outcome.unproven = []
+    outcome.deviations = {}
 
 
 async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
@@ -222,6 +225,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
         remarks += [f"{node.node_id}: it exited unexpectedly with status {status}" for status in node.crashes]
     outcome.invariant = broken[0].invariant if broken else ""
     outcome.invariants = [*dict.fromkeys(each.invariant for each in broken)]
+    deviations = _harmless_violations(broken, outcome.rules)
     is_open = outcome.state is State.FAIL and case.group != "model"  # the model knows the one rule
     if is_open and broken and set(broken[0].rules).isdisjoint(outcome.rules):
         outcome.rules += broken[0].rules
@@ -243,6 +247,10 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     elif outcome.state is State.PASS and (reason := env.missing_evidence()):
         outcome.state = State.INCONCLUSIVE
         outcome.reason = reason
+    unsafe = {rule for each in found if not (each.deviation or each.harness) for rule in each.rules}
+    outcome.deviations = {
+        id: reason for id, reason in (outcome.deviations | deviations).items() if id not in unsafe
+    }
     outcome.notes += [f"{each.invariant}: {each.text}" for each in broken[:5]] + remarks
     if own := next((each for each in found if each.harness), None):
         outcome.state = State.HARNESS_ERROR
@@ -252,6 +260,22 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
         for node in env.nodes:
             words = filter(str.strip, node.last_words(3))
             outcome.notes += [f"{node.node_id} said: {line[:300]}" for line in words]
+
+
+def _harmless_violations(violations: Sequence[Violation], proven: Sequence[str]) -> dict[str, str]:
+    """Return the invariants and rules that the trace breaks only in ways that Raft allows, with the reasons.
+
+    The rules in `proven` are excluded, because the case's own checks have found them broken.
+    """
+    harmless: dict[str, str] = {}
+    unsafe = set(proven)
+    for violation in violations:
+        ids = (violation.invariant, *violation.rules)
+        if violation.deviation:
+            harmless |= dict.fromkeys(ids, violation.deviation)
+        else:
+            unsafe.update(ids)
+    return {id: reason for id, reason in harmless.items() if id not in unsafe}
 
 
 def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) -> None:
@@ -283,6 +307,9 @@ def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed
     if failure.setup_step is not None:
         outcome.setup_step = failure.setup_step.name
     outcome.rules, outcome.candidates = blame(case, failure)
+    blamed = [*outcome.rules, *outcome.candidates]
+    outcome.unproven = unproven_rules(failure, blamed)
+    outcome.deviations = harmless_rules(failure, blamed)
     outcome.record = _index(trace, failure.frame) if failure.frame is not None else -1
     if len(nodes) <= 1:  # the last messages of a live cluster explain little
         end = outcome.record + 1 if outcome.record >= 0 and not failure.seconds else None

@@ -47,7 +47,7 @@ async def one_leader_stays(env: CaseEnv) -> None:
         )
 
 
-@case("C-02", "ELECT-1", "COMMIT-1", "COMMIT-4", "KV-2", layer=Layer.LIVE, seconds=120)
+@case("C-02", "ELECT-1", "COMMIT-1", "COMMIT-4", "COMMIT-10", "KV-2", layer=Layer.LIVE, seconds=120)
 async def killed_leader_loses_nothing(env: CaseEnv) -> None:
     """When a leader is killed under load, another takes over, and no acknowledged command is lost.
 

@@ -11,7 +11,7 @@
 | W7 | a leader without an earlier term's committed entry, or a COMMITTED_CONFLICT | VOTE-3, COMMIT-1 |
 | W8 | a vote for a log that ends before what the voter acknowledged | VOTE-3 |
 | W9 | an acknowledged entry that is gone, though no later leader removed it | PERSIST-1, APPEND-3 |
-| W10 | a commit index that falls, or a match index beyond the request | COMMIT-1, APPEND-7 |
+| W10 | a commit index that falls, or a match index beyond the request | COMMIT-10, APPEND-7 |
 | W11 | two different states, or two terms, at one index | COMMIT-3, SNAP-9 |
 | W12 | a frame that breaks its schema | the schema's |
 
@@ -93,7 +93,7 @@ class Checker:
         """Checks the next record. Raises ValueError if the suite wrote a wrong `digest` mark."""
         self._index += 1
         for violation in self._check(record):
-            kind = (violation.invariant, violation.node, violation.rules)
+            kind = (violation.invariant, violation.node, violation.rules, violation.deviation)
             self._counts[kind] += 1
             if self._counts[kind] <= EACH_MAX:
                 self.violations.append(violation)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from conformance.trace.invariants.attribution import Attribution, Observed, Party
+from conformance.trace.invariants.attribution import SUITE, Attribution, Observed, Party
 from conformance.trace.invariants.configurations import ALL, Configurations, is_quorum, reached
 from conformance.trace.invariants.leader_term import Key, LeaderTerm, LeaderTerms, Position, Run, runs_of
 from conformance.trace.invariants.violation import SERVERS_MAX, trim
@@ -224,6 +224,8 @@ class ClusterView:
         term = seen.message["request_term"]
         leader = self.leader = self.leader_terms.get(seen.receiver.key, term)
         counts = seen.message["vote_granted"] and not seen.is_unrequested and not seen.is_lost
+        if leader is not None and seen.message["vote_granted"]:
+            leader.got_irregular_vote |= self._is_irregular(seen, leader)
         if leader is not None and counts and seen.sender.server is not None:
             leader.grants.setdefault(seen.sender.server, seen.index)
 
@@ -231,6 +233,9 @@ class ClusterView:
         """Counts an acknowledgement if the leader may count it: it is of its term, and for entries that it sent
         (LEADER-6)."""
         leader = self.leader = self.leader_terms.get(seen.receiver.key, seen.message["request_term"])
+        if leader is not None and (claimed := _claimed_index(seen)):
+            is_impossible = claimed > leader.sent.get(seen.sender.node, 0) and self._is_scripted(seen)
+            leader.got_irregular_ack |= is_impossible or self._is_irregular(seen, leader)
         index = acknowledged(seen)
         if leader is None or index is None or seen.sender.server is None:
             return
@@ -244,6 +249,30 @@ class ClusterView:
         if seen.kind == "APPEND_ENTRIES_RES" and seen.asked is not None:
             index = min(index, seen.asked.message["leader_commit"])
         self._configurations_of(seen.sender.key).settle(index, leader.terms)
+
+    def _is_irregular(self, seen: Observed, leader: LeaderTerm) -> bool:
+        """Return whether a scripted peer's response is unsolicited, or comes from a member with a new disk.
+
+        Raft assumes that neither happens, so a server that counts such a response can still be correct.
+        """
+        if not self._is_scripted(seen):
+            return False
+        voters = {server for each in self.electorates(leader) for server in (*each.voters, *each.outgoing)}
+        if all(voter.node_id != seen.sender.node for voter in voters):
+            return False  # Raft itself forbids counting a server that is not a voter.
+        return seen.is_unrequested or seen.sender.server not in voters
+
+    @staticmethod
+    def _is_scripted(seen: Observed) -> bool:
+        return seen.sender.role == SUITE
+
+
+def _claimed_index(seen: Observed) -> int:
+    """Return the index that an AppendEntries or InstallSnapshot response claims to have stored, or 0."""
+    response = seen.message
+    if seen.kind == "APPEND_ENTRIES_RES":
+        return int(response["match_index"]) if response["success"] else 0
+    return int(response["last_included_index"]) if response["installed"] else 0
 
 
 def acknowledged(seen: Observed) -> int | None:

@@ -10,7 +10,7 @@ from conformance.trace.invariants.attribution import UNDER_TEST, Observed
 from conformance.trace.invariants.cluster_view import ClusterView
 from conformance.trace.invariants.configurations import shown
 from conformance.trace.invariants.leader_term import LeaderTerm
-from conformance.trace.invariants.violation import Violation
+from conformance.trace.invariants.violation import IRREGULAR_RESPONSE, Violation
 
 
 class JustifiedCommit:
@@ -39,7 +39,8 @@ class JustifiedCommit:
         text = f"{leader.name}, leader of term {leader.term}, announced commit index {commit} "
         text += f"(record {seen.index}), but knew only {known} as committed; {self._reached(leader)}"
         records = (*(record for _, record in leader.matches.values()), seen.index)
-        yield Violation("W6", ("COMMIT-1",), leader.name, seen.time, records, text)
+        deviation = IRREGULAR_RESPONSE if leader.got_irregular_ack else ""
+        yield Violation("W6", ("COMMIT-1",), leader.name, seen.time, records, text, deviation=deviation)
 
     def _reached(self, leader: LeaderTerm) -> str:
         """What the other servers acknowledged, and what the leader needs."""
@@ -102,7 +103,10 @@ class Monotone:
                 f"(record {sequence.record}), then {commit} (record {seen.index})"
             )
             records = (sequence.record, seen.index)
-            yield Violation("W10", ("COMMIT-1",), seen.sender.node, seen.time, records, text)
+            deviation = "A Raft leader may announce less than its commit index."
+            yield Violation(
+                "W10", ("COMMIT-10",), seen.sender.node, seen.time, records, text, deviation=deviation
+            )
 
     def _match(self, seen: Observed) -> Iterator[Violation]:
         """APPEND-7: compares the match index with the request that is answered."""

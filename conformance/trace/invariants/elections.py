@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from conformance.trace.invariants import violation as invariant
 from conformance.trace.invariants.attribution import ANSWERS, Observed
 from conformance.trace.invariants.cluster_view import ClusterView
-from conformance.trace.invariants.configurations import shown
+from conformance.trace.invariants.configurations import is_quorum, shown
 from conformance.trace.invariants.leader_term import LEADER_TERMS_MAX, Key, LeaderTerm
-from conformance.trace.invariants.violation import Violation
-from conformance.wire.message import Server
+from conformance.trace.invariants.violation import IRREGULAR_RESPONSE, Violation
+from conformance.wire.message import Configuration, Server
 
 LEADING = ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
 
@@ -55,7 +55,12 @@ class OneLeader:
             f"and leads (record {seen.index}); besides itself, {voters} voted for it"
         )
         records = (leader.asked_record, *grants.values(), seen.index)
-        yield Violation("W1", ("VOTE-6", "FORM-3"), leader.name, seen.time, records, text)
+        deviation = ""
+        if leader.formation and is_quorum(Configuration(b"", leader.members), {leader.server, *grants}):
+            deviation = "Raft needs only a majority of the votes, even in the first election."
+        elif leader.got_irregular_vote:
+            deviation = IRREGULAR_RESPONSE
+        yield Violation("W1", ("VOTE-6", "FORM-3"), leader.name, seen.time, records, text, deviation=deviation)
 
     def _is_alone(self, seen: Observed, leader: LeaderTerm) -> Iterator[Violation]:
         cluster = self._view.cluster_of(seen.sender)
@@ -110,7 +115,9 @@ class OneVote:
             f"{seen.sender.node} {first.how} (record {first.record}), "
             f"then {vote.how}{other} (record {vote.record})"
         )
-        yield Violation("W2", ("VOTE-2",), seen.sender.node, seen.time, (first.record, vote.record), text)
+        records = (first.record, vote.record)
+        deviation = "Raft assumes that a candidate never loses its disk." if again else ""
+        yield Violation("W2", ("VOTE-2",), seen.sender.node, seen.time, records, text, deviation=deviation)
 
     def _is_listed(self, seen: Observed) -> Iterator[Violation]:
         """FORM-4, FORM-5: a server votes in a formation only for a list that names it with this store."""
@@ -125,7 +132,10 @@ class OneVote:
             f"member list (record {seen.asked.index})"
         )
         records = (seen.asked.index, seen.index)
-        yield Violation("W2", ("FORM-4", "FORM-5"), seen.sender.node, seen.time, records, text)
+        deviation = "Raft is given its first configuration, so it has no rules for forming a cluster."
+        yield Violation(
+            "W2", ("FORM-4", "FORM-5"), seen.sender.node, seen.time, records, text, deviation=deviation
+        )
 
 
 def _short(server: Server | None) -> str:

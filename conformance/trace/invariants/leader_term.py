@@ -123,6 +123,10 @@ class LeaderTerm:
     """The last index it sent to each node"""
     matches: dict[Server, tuple[int, int]] = field(default_factory=dict["Server", tuple[int, int]])
     """The last index that each server acknowledged, with the record"""
+    got_irregular_vote: bool = False
+    """Whether it was sent a vote for this term that no correct peer sends. See `ClusterView`."""
+    got_irregular_ack: bool = False
+    """Whether it was sent an acknowledgment for this term that no correct peer sends. See `ClusterView`."""
 
     @property
     def server(self) -> Server:

@@ -13,6 +13,9 @@ SERVERS_MAX = 1024
 STATES_MAX = 10_000
 """States, and ends of snapshots, that later ones are compared with."""
 
+IRREGULAR_RESPONSE = "The node may have counted a response that no correct Raft server sends."
+"""The `Violation.deviation` of a node that was given an unsolicited or impossible response."""
+
 
 @dataclass(frozen=True, slots=True)
 class Violation:
@@ -29,6 +32,8 @@ class Violation:
     text: str
     harness: bool = False
     """Whether the suite itself broke the rule by mistake; then the nodes did nothing wrong"""
+    deviation: str = ""
+    """If the behavior breaks only Casty's protocol, the reason why Raft allows it. Otherwise empty."""
 
     def __str__(self) -> str:
         return f"{self.invariant} {self.node}: {self.text} [{', '.join(self.rules)}]"

@@ -1,0 +1,93 @@
+"""Separates failures of Casty's stricter protocol from failures of Raft.
+
+The protocol asks for more than the Raft paper does. For example, it defends against peers that lie and disks
+that are lost, although Raft assumes that neither exists. A node that breaks only such a requirement fails the
+case, but may be a correct Raft server. The reports list that failure as a *deviation*, and it never counts
+against a safety property.
+
+A failure is a deviation if its case is in `STRICTER_CASES`, if its rule is in `STRICTER_RULES`, or if the check
+that found it says so in `Outcome.deviations`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from conformance.outcome import Outcome
+
+SOURCE: Final = "casty"
+"""The source of every deviation, in the notation of the specification's rules."""
+EXPLANATION: Final = (
+    "These cases failed on requirements of Casty's protocol that are stricter than Raft. "
+    "They do not show that a safety property is broken."
+)
+
+_IMPOSSIBLE_MESSAGE: Final = "The suite sent a message that no correct Raft server sends."
+_LOST_DISK: Final = "Raft assumes that a server never loses or corrupts its disk."
+_FORMATION: Final = "Raft is given its first configuration, so it has no rules for forming a cluster."
+_RESPONSE_ORDER: Final = "Raft allows responses to overtake each other."
+
+STRICTER_RULES: Final = {
+    "VOTE-5": "The leader already has a majority, so a first vote for another candidate cannot elect it.",
+    "APPEND-6": _IMPOSSIBLE_MESSAGE,
+    "APPEND-9": _IMPOSSIBLE_MESSAGE,
+    "APPEND-10": _IMPOSSIBLE_MESSAGE,
+    "LEADER-10": _LOST_DISK,
+}
+"""Rules about elections and replication that Raft does not need, each with the reason."""
+
+STRICTER_CASES: Final = {
+    "D-11": _FORMATION,
+    "D-12": _FORMATION,
+    "D-15": _FORMATION,
+    "D-17": _LOST_DISK,
+    "E-14": "A Raft candidate may ask for votes while it is still saving its own vote.",
+    "E-28": "A Raft leader need not step down without a quorum, and never meets a second leader of its term.",
+    "E-43": _LOST_DISK,
+    "E-49": "Raft stays safe if a late pre-vote starts another election.",
+    "R-04": _IMPOSSIBLE_MESSAGE,
+    "R-11": _IMPOSSIBLE_MESSAGE,
+    "R-21": _IMPOSSIBLE_MESSAGE,
+    "R-32": _IMPOSSIBLE_MESSAGE,
+    "R-34": _IMPOSSIBLE_MESSAGE,
+    "R-38": "Raft does not limit the size of a request.",
+    "R-51": _LOST_DISK,
+    "R-55": _RESPONSE_ORDER,
+    "R-57": _LOST_DISK,
+    "R-59": _LOST_DISK,
+    "R-60": _LOST_DISK,
+    "P-16": _LOST_DISK,
+    "P-25": _LOST_DISK,
+    "P-31": "Raft does not store the protocol revisions of peers.",
+    "P-38": _RESPONSE_ORDER,
+    "P-40": _LOST_DISK,
+    "S-58": _IMPOSSIBLE_MESSAGE,
+    "S-59": _FORMATION,
+    "X-07": _IMPOSSIBLE_MESSAGE,
+}
+"""Cases that a correct Raft server can fail, whichever rules they cite, each with the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deviation:
+    """A failed case that breaks Casty's protocol in a way that Raft allows."""
+
+    case: str
+    rules: tuple[str, ...]
+    """The ids of the rules that the failure is attributed to."""
+    reason: str
+    """A sentence that says why Raft allows the behavior."""
+
+
+def harmless_checks(outcome: Outcome) -> dict[str, str]:
+    """Return the rules and invariants that a failed outcome breaks only in ways that Raft allows.
+
+    Returns:
+        The reason why Raft allows the behavior, by rule id or invariant id.
+    """
+    blamed = [*outcome.rules, *outcome.candidates, *outcome.invariants]
+    if outcome.case in STRICTER_CASES and not outcome.setup_step:
+        return dict.fromkeys(blamed, STRICTER_CASES[outcome.case])
+    reasons = STRICTER_RULES | outcome.deviations
+    return {id: reasons[id] for id in blamed if id in reasons}
