@@ -239,7 +239,8 @@ async def counts_stay_within_their_bounds(env: CaseEnv) -> None:
         await cluster.put("mark", len(counted))
         over.set()
     outcomes = [done.outcome for done in counted]
-    least, most = outcomes.count("ok"), len(outcomes) - outcomes.count("failed")
+    least = outcomes.count("ok")
+    most = len(outcomes) - outcomes.count("failed")
     total = (await cluster.get("n")).value or 0
     env.note(f"{least} acknowledged, {most - least} unknown, {total} in all")
     if not 0 < least <= total <= most:

@@ -157,7 +157,8 @@ async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
     node = cluster.nodes[small]
     disk = await SmallDisk.make(env.folder / "small", "4m")
     env.closing.push_async_callback(disk.close)
-    node.launch, node.under = replace(node.launch, data_dir=str(disk.place / "data")), disk.under
+    node.launch = replace(node.launch, data_dir=str(disk.place / "data"))
+    node.under = disk.under
     await cluster.start()
     ending = asyncio.create_task(node.exited(math.inf))
     env.closing.callback(ending.cancel)

@@ -25,7 +25,8 @@ class Stopwatch:
         the failure shows its field `path`."""
         seconds = asyncio.get_running_loop().time() - self._began
         if seconds < WAITED:
-            expected, got = f"{what} after a sync, which takes {DELAY} s", f"it after {seconds:.2f} s"
+            expected = f"{what} after a sync, which takes {DELAY} s"
+            got = f"it after {seconds:.2f} s"
             raise (
                 ExpectationFailed(expected, got) if received is None else received.failure(expected, got, path)
             )

@@ -128,7 +128,8 @@ async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
     why: it would be bound to a list that some of its members do not know
     """
     scripted, n2, n3 = await meet_n1(env)
-    me, other = scripted.server, bytes(16)
+    me = scripted.server
+    other = bytes(16)
     wrong = [
         (me, n2.server, Server("n4", n3.store_id)),
         (me, n2.server),
@@ -326,7 +327,8 @@ async def fresh_server_refuses_impossible_logs(env: CaseEnv) -> None:
     env.setup.end()
     n2.cluster_id = scripted.cluster_id
     await scripted.meet()
-    own, others = scripted.members, (n2.server, n3.server, Server("n4", bytes(16)))
+    own = scripted.members
+    others = (n2.server, n3.server, Server("n4", bytes(16)))
     for leader, members, cluster_id in (
         (n2, own, scripted.cluster_id),
         (n2, others, b"x" * 16),

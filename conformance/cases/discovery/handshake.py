@@ -25,7 +25,8 @@ async def own_ids_are_refused(env: CaseEnv) -> None:
     why: a node that mistakes itself for a peer counts its own vote twice
     """
     scripted, n2, _ = await follow_n2(env)
-    twin, mirror = env.peer("n1-twin"), env.peer("n9")
+    twin = env.peer("n1-twin")
+    mirror = env.peer("n9")
     twin.node_id = "n1"
     await expect_refused(scripted, twin, twin.hello())
     await expect_refused(scripted, twin, twin.hello("actor", member=False))
@@ -86,7 +87,8 @@ async def newer_connection_keeps_the_id(env: CaseEnv) -> None:
     why: closing the older connection must not be mistaken for n4 leaving
     """
     scripted = await env.scripted()
-    n4, twin = env.peer("n4"), env.peer("n4")
+    n4 = env.peer("n4")
+    twin = env.peer("n4")
     older = await n4.dial(scripted.node.address, "n1")
     newer = await n4.dial(scripted.node.address, "n1")
     await older.expect_closed("the older connection for the lane raft to be closed")
@@ -172,7 +174,8 @@ async def fresh_node_prefers_a_server_of_a_cluster(env: CaseEnv) -> None:
     why: if the second one leads its cluster, n1 could never be added to it
     """
     scripted = await env.scripted()
-    n2, other = scripted.peers[0], env.peer("n2")
+    n2 = scripted.peers[0]
+    other = env.peer("n2")
     earlier = await other.dial(scripted.node.address, "n1")
     await earlier.ping()
     n2.cluster_id = scripted.cluster_id
@@ -374,7 +377,8 @@ async def refused_hello_gets_a_reason(env: CaseEnv) -> None:
     why: the code tells an operator which setting is wrong
     """
     scripted, _, _ = await follow_n2(env)
-    n9, twin = env.peer("n9"), env.peer("n1-twin")
+    n9 = env.peer("n9")
+    twin = env.peer("n1-twin")
     twin.node_id = "n1"
     refusals: list[tuple[Peer, dict[str, Any], str]] = [
         (n9, {"version": 1}, "VERSION_MISMATCH"),

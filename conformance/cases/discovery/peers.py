@@ -225,7 +225,8 @@ async def absent_member_is_dialled_while_another_process_has_its_id(env: CaseEnv
 
 def _twin_sockets() -> tuple[socket.socket, socket.socket]:
     """Two sockets with one port. It refuses connections while neither of them listens."""
-    one, other = socket.socket(), socket.socket()
+    one = socket.socket()
+    other = socket.socket()
     for sock in (one, other):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     one.bind(("127.0.0.1", 0))
@@ -281,7 +282,8 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
         to be its own
     why: a node that is its own peer counts itself twice. Behind a proxy, only the ERROR reveals the loop
     """
-    own, other = env.peer("decoy-1"), env.peer("decoy-2")
+    own = env.peer("decoy-1")
+    other = env.peer("decoy-2")
     await own.listen()
     await other.listen()
     lanes: list[str] = []
@@ -442,7 +444,9 @@ async def requests_are_answered_on_any_connection(env: CaseEnv) -> None:
         connection for connection in n2.connections if connection is not n2.raft and connection.lane != "actor"
     )
     await n2.dial(scripted.node.address, "n1", "actor")
-    beat, seq, text = n2.append(1, (1, 1)), n2.next_seq(), "there" * 2000
+    beat = n2.append(1, (1, 1))
+    seq = n2.next_seq()
+    text = "there" * 2000
     connection.send(
         message("ACTOR_MSG", "$echo", message=5),
         message(beat.kind, "n2", **(dict(beat.fields) | {"seq": seq})),
@@ -505,7 +509,8 @@ async def every_lane_carries_every_frame(env: CaseEnv) -> None:
     env.setup.end()
     for lane in ("raft", "actor", "all"):
         connection = n2.raft if lane == "raft" else await n2.dial(scripted.node.address, "n1", lane)
-        beat, seq = n2.append(1, (1, 1)), n2.next_seq()
+        beat = n2.append(1, (1, 1))
+        seq = n2.next_seq()
         connection.send(message(beat.kind, "n2", **(dict(beat.fields) | {"seq": seq})))
         (await connection.receive("APPEND_ENTRIES_RES", seq=seq)).expect(success=True)
         connection.send(message("ASK_REQ", "$echo", id=1, message=lane), message("LOOKUP_REQ", "$kv", id=2))

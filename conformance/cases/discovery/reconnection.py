@@ -36,7 +36,8 @@ async def hello_ends_the_wait(env: CaseEnv) -> None:
         for connection in [each for each in n2.connections if each.hello is not None]:
             failed[connection.lane] += 1
             await n2.disconnect(connection)
-    n2.answers_hello, began = True, time.monotonic()
+    n2.answers_hello = True
+    began = time.monotonic()
     for _ in range(3):  # n1 notices the failure
         await client.value("$sleep", 0.1)
     own = await n2.dial(scripted.node.address, "n1", "actor")

@@ -93,7 +93,8 @@ async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
     scripted, n2 = await after_boot(env, env.rng.randbytes(16), 100)
     for revision in (100, 900):
         n2.boots = [Boot(boot, revision - at) for at, boot in enumerate(boots(env, BOOTS_MAX))]
-        n2.boot_id, n2.revision = n2.boots[0].boot_id, revision
+        n2.boot_id = n2.boots[0].boot_id
+        n2.revision = revision
         if revision == 100:
             await expect_stale(scripted, n2)
     await n2.dial(scripted.node.address, "n1")

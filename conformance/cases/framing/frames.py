@@ -34,7 +34,8 @@ async def slow_frame_is_read(env: CaseEnv) -> None:
     why: a node that drops half a frame after a timeout cannot read the frames after it
     """
     scripted = await env.scripted()
-    slow, other = await scripted.client(), await scripted.client()
+    slow = await scripted.client()
+    other = await scripted.client()
     slow.connection.answers_pings = False  # a pong would be sent in the middle of the frame
     for at, byte in enumerate(lookup(7)):
         slow.connection.send_bytes(bytes([byte]), "a byte of a LOOKUP_REQ")
@@ -74,7 +75,8 @@ async def frame_may_be_cut_anywhere(env: CaseEnv) -> None:
     why: many parsers fail at just one split point
     """
     scripted = await env.scripted()
-    cut, other = await scripted.client(), await scripted.client()
+    cut = await scripted.client()
+    other = await scripted.client()
     for at in range(1, len(lookup(0))):
         data = lookup(at)
         cut.connection.send_bytes(data[:at], f"a LOOKUP_REQ up to byte {at}")
@@ -151,7 +153,8 @@ async def largest_frame_is_accepted(env: CaseEnv) -> None:
     assert largest.size == FRAME_BYTES_MAX
     over = Frame(largest.type, largest.name + b"y", largest.payload).encode()
     scripted = await env.scripted()  # only now: the suite answers no pings while it encodes
-    first, second = await scripted.client(), await scripted.client()
+    first = await scripted.client()
+    second = await scripted.client()
     first.connection.send(largest)
     answer = await first.connection.receive("ASK_RES", id=1, seconds=3 * env.timeout)  # 16 MiB take a while
     answer.expect(code="ACTOR_NOT_FOUND")
@@ -237,7 +240,8 @@ async def errors_are_reported_to_the_sender(env: CaseEnv) -> None:
     why: the peer's author needs to see the problem without being flooded with errors
     """
     scripted = await env.scripted()
-    client, other = await scripted.client(), await scripted.client()
+    client = await scripted.client()
+    other = await scripted.client()
     for type in (200, 200, 201):
         client.connection.send(Frame(type, b"", b""), detail="malformed")
     for _ in range(2):
@@ -372,7 +376,8 @@ async def short_answers_are_not_delayed(env: CaseEnv) -> None:
     gaps: list[float] = []
     for _ in range(10):
         client.connection.put_off_acknowledgements()
-        first, second = client.next_id(), client.next_id()
+        first = client.next_id()
+        second = client.next_id()
         client.connection.send(
             message("ASK_REQ", "$echo", id=first, message=0),
             message("ASK_REQ", "$sleep", id=second, message=0.005),

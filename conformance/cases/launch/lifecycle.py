@@ -88,10 +88,12 @@ async def only_the_advertised_address_is_announced(env: CaseEnv) -> None:
     """
     proxy = env.peer("proxy")
     advertised = await proxy.listen()
-    behind_proxy, plain = env.node(env.launch(advertise=advertised)), env.node(env.launch("n4"))
+    behind_proxy = env.node(env.launch(advertise=advertised))
+    plain = env.node(env.launch("n4"))
     await behind_proxy.start()
     await plain.start()
-    n2, n3 = env.peer("n2"), env.peer("n3")
+    n2 = env.peer("n2")
+    n3 = env.peer("n3")
     for node, address in ((behind_proxy, advertised), (plain, plain.address)):
         connection = await n2.dial(node.address, node.node_id)
         assert connection.hello is not None
@@ -112,7 +114,9 @@ async def sigterm_ends_the_node(env: CaseEnv) -> None:
     why: if SIGTERM fails, operators use kill -9
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
-    client, deaf, half = await scripted.client(), await scripted.client(), await scripted.client()
+    client = await scripted.client()
+    deaf = await scripted.client()
+    half = await scripted.client()
     client.send_ask("$sleep", 60)
     deaf.connection.pause()
     for _ in range(50):

@@ -51,7 +51,8 @@ async def server_is_added(env: CaseEnv) -> None:
     why: without a way to add servers, a cluster does not survive the loss of its machines
     """
     scripted, (n2, _, n4) = await lead_beside_n4(env)
-    n4.stored, n4.acks_heartbeats = ALL, True
+    n4.stored = ALL
+    n4.acks_heartbeats = True
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.timeout)
     await expect_configuration(scripted, n2, 2, "n1 n2 n3", newcomers="n4")
@@ -132,7 +133,8 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
     why: n4 would still believe that it is a voter, and would campaign repeatedly
     """
     scripted, (n2, _, n4) = await lead_beside_n4(env)
-    n4.stored, n4.acks_heartbeats = ALL, True
+    n4.stored = ALL
+    n4.acks_heartbeats = True
     client = await scripted.client()
     for _ in range(2):
         await expect_result(client, client.send_change(add=["n4"], seconds=env.timeout), "done")
@@ -152,7 +154,8 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
     why: if the leader keeps sending n3 only the entries up to its removal, n3 can never rejoin
     """
     scripted, n2, n3 = await lead(env)
-    n2.stored, n3.stored = 2, ALL
+    n2.stored = 2
+    n3.stored = ALL
     client = await scripted.client()
     removal = client.send_change(remove=["n3"], seconds=env.timeout)
     await append_with(scripted, n3, 3)
@@ -176,7 +179,8 @@ async def removal_needs_those_who_stay(env: CaseEnv) -> None:
     why: every commit would then need both n1 and n2, so the cluster would be unavailable without n2
     """
     scripted, n2, n3 = await lead(env)
-    n2.acks_heartbeats, n3.stored = False, ALL
+    n2.acks_heartbeats = False
+    n3.stored = ALL
     client = await scripted.client()
     await expect_result(client, client.send_change(remove=["n3"], seconds=env.scaled(1)), "refused")
     await expect_no_entry(scripted, n3, 2, "because n2 does not answer (MEMBERS-9)")
@@ -216,7 +220,8 @@ async def one_change_at_a_time(env: CaseEnv) -> None:
     why: the majorities of two concurrent changes might not overlap
     """
     scripted, n2, _ = await lead(env)
-    first, second = await scripted.client(), await scripted.client()
+    first = await scripted.client()
+    second = await scripted.client()
     first.send_change(remove=["n3"])
     await append_with(scripted, n2, 2)
     await expect_result(second, second.send_change(remove=["n2"]), "busy")
@@ -261,7 +266,8 @@ async def lost_disk_is_replaced_after_a_while(env: CaseEnv) -> None:
     began = env.trace.now()
     await scripted.meet(n3, back=True)
     received, _ = await next_configuration(scripted, n2, 2)
-    passed, least = env.trace.now() - began, env.scaled(5 * LEADER_MS / 1000)
+    passed = env.trace.now() - began
+    least = env.scaled(5 * LEADER_MS / 1000)
     if passed < least:
         raise received.failure(
             f"entry 2 after {least:.1f} s (MEMBERS-12)", f"one after {passed:.1f} s", "entries"

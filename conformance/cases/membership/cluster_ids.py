@@ -75,7 +75,8 @@ async def listed_server_was_in_another_cluster_first(env: CaseEnv) -> None:
     scripted, n2, n3 = await start_n1(env)
     env.setup.end()
     n4 = env.peer("n4")
-    n2.cluster_id, n3.cluster_id = scripted.cluster_id, OTHER_ID
+    n2.cluster_id = scripted.cluster_id
+    n3.cluster_id = OTHER_ID
     await scripted.meet(n2, n3, n4)
     announce(n4, OTHER_ID)
     await n4.raft.ping()

@@ -140,7 +140,8 @@ async def unknown_leader_is_followed(env: CaseEnv) -> None:
     await scripted.join(n4)
     n7.answers_hello = False
     await scripted.meet(n5, n6, n7)
-    n7.cluster_id, n7.answers_hello = scripted.cluster_id, True
+    n7.cluster_id = scripted.cluster_id
+    n7.answers_hello = True
     await n7.dialled()
     await n7.connections[-1].ping()
     n5.raft.send(message("PEER_LIST.peers", "n5", peers=[], cluster_id=scripted.cluster_id))
@@ -185,8 +186,10 @@ async def wrong_configurations_are_refused(env: CaseEnv) -> None:
     why: servers that read a configuration differently count different majorities
     """
     scripted, n2, n3 = await follow_n2(env)
-    n4, again = Server("n4", bytes(16)), Server("n4", b"x" * 16)
-    voters, own = scripted.members, scripted.cluster_id
+    n4 = Server("n4", bytes(16))
+    again = Server("n4", b"x" * 16)
+    voters = scripted.members
+    own = scripted.cluster_id
     wrong = [
         encode_configuration(b"x" * 16, voters),
         encode_configuration(own, voters, learners=[n4, n3.server]),
@@ -227,7 +230,8 @@ async def _between_two_clusters(env: CaseEnv, *, eager: bool) -> tuple[Peer, lis
     term, and its log."""
     scripted = await env.scripted(eager=eager)
     n2, n3 = scripted.peers
-    n2.cluster_id, n3.cluster_id = env.rng.randbytes(16), scripted.cluster_id
+    n2.cluster_id = env.rng.randbytes(16)
+    n3.cluster_id = scripted.cluster_id
     await scripted.meet()
     (await n2.ask(n2.append(1, (5, 1), commit=5))).expect(success=False)
     return n3, [Entry(1, "members", encode_configuration(scripted.cluster_id, (n3.server,)))]

@@ -78,7 +78,8 @@ async def new_leader_completes_a_change(env: CaseEnv) -> None:
     joint = scripted.configuration("n1 n2 n4", outgoing="n1 n2 n3", learners="n5")
     await take_over(scripted, joint, n2, n3, n4)
     await expect_uncommitted(scripted, n3, 2, "because n1 alone has it")
-    n2.stored, n4.stored = 3, ALL
+    n2.stored = 3
+    n4.stored = ALL
     await expect_configuration(scripted, n2, 4, "n1 n2 n4", learners="n5")
     await told_commit(n2, 4)
 
@@ -110,7 +111,8 @@ async def learners_get_the_log_and_commit_nothing(env: CaseEnv) -> None:
     scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
     await take_over(scripted, scripted.configuration("n1 n2 n3", learners="n4", newcomers="n5"), n2, n3)
     for peer in (n4, n5):
-        peer.stored, peer.acks_heartbeats = ALL, True
+        peer.stored = ALL
+        peer.acks_heartbeats = True
         await append_with(scripted, peer, 3)
     await expect_uncommitted(scripted, n3, 2, "because a learner and a newcomer do not count (MEMBERS-3)")
     n2.stored = ALL
@@ -179,7 +181,8 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
     # A leader may forget a removed server at a heartbeat. The next connection should come before one.
     launch = env.launch(election_ms=round(env.scaled(1200)), heartbeat_ms=round(env.scaled(400)))
     scripted, (n2, n3) = await follow_with(env, launch=launch)
-    n3.acks_heartbeats, n3.stored = True, 2
+    n3.acks_heartbeats = True
+    n3.stored = 2
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2")], commit=2)
     await scripted.elect(n2)
     first = await n3.requests.receive("APPEND_ENTRIES_REQ")

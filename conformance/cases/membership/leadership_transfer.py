@@ -161,7 +161,8 @@ async def learner_is_no_successor(env: CaseEnv) -> None:
     """
     scripted, (n2, n3, n0) = await follow_with(env, "n0")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n3", learners="n0")], commit=2)
-    n0.acks_heartbeats, n0.stored = True, ALL
+    n0.acks_heartbeats = True
+    n0.stored = ALL
     await scripted.commit(await scripted.elect())
     await told_commit(n0, 3)
     (await scripted.client()).send_transfer(None)
@@ -212,7 +213,8 @@ async def no_step_of_a_change_during_a_handover(env: CaseEnv) -> None:
     why: with one more entry, n2 would again lack the whole log. The next leader completes the change
     """
     scripted, n2, _ = await lead(env, election_ms=1000)
-    first, second = await scripted.client(), await scripted.client()
+    first = await scripted.client()
+    second = await scripted.client()
     first.send_change(remove=["n3"])
     await append_with(scripted, n2, 2)
     second.send_transfer("n2")

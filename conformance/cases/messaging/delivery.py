@@ -361,8 +361,10 @@ async def client_that_only_writes_is_stopped(env: CaseEnv) -> None:
     why: a node that stops handling asks but still reads them fills its memory, too
     """
     scripted = await env.scripted()
-    deaf, other = await scripted.client(), await scripted.client()
-    before, grown = memory(scripted.node.process.pid), 0
+    deaf = await scripted.client()
+    other = await scripted.client()
+    before = memory(scripted.node.process.pid)
+    grown = 0
     deaf.connection.pause()
     for _ in range(400):
         deaf.send_ask("$echo", bytes(MIB))

@@ -65,7 +65,8 @@ async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
     why: other nodes rely on lookups to address their messages
     """
     _, client = await with_client(env)
-    name, too_long = "é" * 127 + "p", "é" * 128
+    name = "é" * 127 + "p"
+    too_long = "é" * 128
     await _expect_lookup(client, name, "a probe before its start", found=False)
     await _probes(client, name)
     await _spawn(client, too_long)
@@ -132,7 +133,8 @@ async def asks_behind_the_end_of_an_actor_are_answered(env: CaseEnv) -> None:
     client.connection.send(*(message("ASK_REQ", "p", id=id, message={"op": op}) for id, op in ops.items()))
     for _ in range(len(ops)):
         received = await client.connection.receive("ASK_RES")
-        op, code = ops.pop(received["id"], "nothing"), received.get("code")
+        op = ops.pop(received["id"], "nothing")
+        code = received.get("code")
         if code not in ((None,) if op == "stop" else ("ACTOR_STOPPED", "ACTOR_NOT_FOUND")):
             wanted = "a reply" if op == "stop" else "ACTOR_STOPPED (MSG-3)"
             raise received.failure(f"{wanted} to the op {op}", f"{code}", "code")
@@ -151,7 +153,8 @@ async def members_of_groups_are_reported(env: CaseEnv) -> None:
     """
     _, client = await with_client(env)
     await _probes(client, "p", "q")
-    known, numbers = 0, {0}
+    known = 0
+    numbers = {0}
     for name, op, members in (
         ("p", "join", ["p"]),
         ("q", "join", ["p", "q"]),

@@ -84,7 +84,8 @@ async def promises_survive_a_power_cut(env: CaseEnv) -> None:
     scripted = await env.scripted(launch=env.launch(data="new/data"), under=tracing(log))
     made: list[tuple[int, Checks]] = [(0, ())]
     storing = await _make_promises(scripted, log, made)
-    pid, has_ring = scripted.node.process.pid, has_io_uring(scripted.node)
+    pid = scripted.node.process.pid
+    has_ring = has_io_uring(scripted.node)
     await scripted.node.kill()
     await complete(log, pid)
     scripted.node.under = ()
@@ -176,7 +177,8 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
     scripted = await env.scripted(launch=launch, under=disk.under)
     n2, n3 = scripted.peers
     await scripted.follow(n2)
-    last, entry = 1, Entry(1, "command", pack({"op": "put", "key": "k", "value": bytes(300_000)}))
+    last = 1
+    entry = Entry(1, "command", pack({"op": "put", "key": "k", "value": bytes(300_000)}))
     try:
         for index in range(2, 40):
             await scripted.replicate(n2, (index - 1, 1), [entry])
@@ -220,7 +222,8 @@ async def torn_write_is_recovered_or_refused(env: CaseEnv) -> None:
         await scripted.node.kill()
         name = ""
         for path in files(folder):
-            old, new = before.get((path, path.stat().st_ino)), path.read_bytes()
+            old = before.get((path, path.stat().st_ino))
+            new = path.read_bytes()
             if old is not None and old != new:  # a renamed file is complete or missing, never torn
                 name = name or path.name
                 path.write_bytes(torn(old, new, undone))

@@ -337,11 +337,13 @@ async def log_is_synced_again_at_start(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env, entries(1, 1))
     has_ring = has_io_uring(scripted.node)
     await scripted.node.kill()
-    log, folder = env.folder / "strace.txt", Path(scripted.node.launch.data_dir)
+    log = env.folder / "strace.txt"
+    folder = Path(scripted.node.launch.data_dir)
     scripted.node.under = ("strace", "-f", "-y", "-o", str(log), "-e", f"trace={SYNCS},mmap")
     await scripted.rejoin(n2, n3)
     (await n2.ask(n2.append(1, (3, 1)))).expect(success=True, match_index=3)
-    synced, since = synced_paths(log, folder), log.stat().st_size
+    synced = synced_paths(log, folder)
+    since = log.stat().st_size
     if any(path.parent in synced for path in synced if not path.is_dir()):
         return
     if has_ring:  # a new entry shows whether the node uses it for its log

@@ -96,7 +96,8 @@ async def refused_first_entry_waits_for_a_heartbeat(env: CaseEnv) -> None:
         n3.answer(received, success=False, match_index=0)
         received = await n3.requests.receive("APPEND_ENTRIES_REQ")
         received.expect(prev_log_index=0)
-    passed, least = env.trace.now() - began, env.scaled(0.2)
+    passed = env.trace.now() - began
+    least = env.scaled(0.2)
     if passed < least:
         raise received.failure(
             "one AppendEntries in each heartbeat interval after entry 1 was refused (LEADER-5)",
@@ -232,7 +233,8 @@ async def batches_keep_their_limit(env: CaseEnv) -> None:
     n2.requests.skip()
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, success=False, match_index=0, conflict_index=2)
-    n2.stored, n2.acks_heartbeats = 1, True
+    n2.stored = 1
+    n2.acks_heartbeats = True
     while n2.stored < 6:
         received = await n2.requests.receive(
             "APPEND_ENTRIES_REQ", where=lambda received: bool(received["entries"]), that="has entries"

@@ -116,7 +116,8 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
     n2.requests.skip()
     n2.acknowledge(first)
     n2.answer(second, success=False, match_index=0, conflict_index=2)
-    n2.stored, n2.acks_heartbeats = 2, True
+    n2.stored = 2
+    n2.acks_heartbeats = True
     received = await n2.requests.receive(
         "APPEND_ENTRIES_REQ", where=lambda h: h["prev_log_index"] >= 2, that="begins after entry 2"
     )

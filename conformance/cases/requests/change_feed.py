@@ -47,7 +47,8 @@ async def _expect_changes(client: Client, cursor: bytes | None, wanted: Seen) ->
     """Reads pages until one is up to date. Returns all their cursors."""
     seen: Seen = []
     cursors: list[bytes] = []
-    is_up_to_date, end = False, time.monotonic() + client.peer.timeout
+    is_up_to_date = False
+    end = time.monotonic() + client.peer.timeout
     while not is_up_to_date and time.monotonic() < end:
         if (response := await _request(client, cursors[-1] if cursors else cursor)).status != "unchanged":
             items, more, is_up_to_date = _page_in(response)
@@ -102,7 +103,8 @@ async def cursor_before_a_forgotten_deletion_expires(env: CaseEnv) -> None:
         keys |= {place: b"-" + key, b"e" + expires.to_bytes(8) + place: b""}
     _, client = await succeed(env, keys)
     feed = (await _expect_changes(client, None, []))[-1][:8]
-    expired, end = failed("$CursorExpiredError"), time.monotonic() + env.timeout
+    expired = failed("$CursorExpiredError")
+    end = time.monotonic() + env.timeout
     while (got := await _request(client, feed + stamp(1, 2) * 2)).status == "ok" and time.monotonic() < end:
         await client.value("$sleep", 0.05)
     expect_response(got, expired, "a cursor before an expired tombstone")

@@ -17,7 +17,8 @@ REQUESTS_VERSION: Final = 4
 
 async def light_client(env: CaseEnv, scripted: ScriptedCluster, name: str = "web", address: str = "") -> Client:
     """Connects a new process with this node id in its hello. Its name in the trace is always web."""
-    peer, node = env.peer("web", member=False), scripted.node
+    peer = env.peer("web", member=False)
+    node = scripted.node
     connection = await peer.connect(node.address, node.node_id)
     connection.opened(peer.node_id, node.node_id, "actor")
     hello = peer.hello("actor", address=address or "0.0.0.0:9", light=True, requests=REQUESTS_VERSION)
@@ -38,7 +39,8 @@ async def light_clients_are_no_peers(env: CaseEnv) -> None:
     why: the workers of a web server share a name, and must not connect to each other
     """
     scripted, n2, _ = await follow_n2(env)
-    hidden, late = env.peer("hidden", member=False), env.peer("n4")
+    hidden = env.peer("hidden", member=False)
+    late = env.peer("n4")
     address = await hidden.listen()
     clients = [await light_client(env, scripted, name, address) for name in ("web", "web", "n1", "n2")]
     for client in clients:

@@ -211,7 +211,8 @@ async def new_leader_holds_paused_work(env: CaseEnv) -> None:
     """
     keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"u": b"restore"}
     _, client = await succeed(env, keys | _queue(None) | timer(4, 2000, ["add", 10]) | stored(5, ["add", 100]))
-    session, worker = await open_session(client), _Worker(other := await open_session(client))
+    session = await open_session(client)
+    worker = _Worker(other := await open_session(client))
     await session.expect(ok(1), item(1, ["add", 1]))
     await other.expect(ok([]), worker.item("take", 10))
     await _expect_status(client, 0, 0, 0, None, 0)

@@ -256,7 +256,8 @@ async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
     expect: the stored response; expired after a short while; and 6
     why: clients retry with the new leader, which may be a different implementation
     """
-    recent, idle = b"r" * 16, b"i" * 16
+    recent = b"r" * 16
+    idle = b"i" * 16
     keys = {
         b"a" + COUNTER.encode(): counter(stamp(1, 1), 5),
         b"s" + recent: pack(["", 1, now_ms() - 50 * MINUTE_MS]),

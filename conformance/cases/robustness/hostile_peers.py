@@ -63,7 +63,8 @@ async def deep_nesting_does_no_harm(env: CaseEnv) -> None:
     why: one byte per level can exhaust the stack of a recursive decoder
     """
     scripted, _, n3 = await follow_n2(env)
-    arrays, maps = b"\x91" * 100_000 + b"\xc0", b"\x81\xa0" * 50_000 + b"\xc0"
+    arrays = b"\x91" * 100_000 + b"\xc0"
+    maps = b"\x81\xa0" * 50_000 + b"\xc0"
     tuples: bytes = b"\xc0"
     for _ in range(3000):
         tuples = pack(Ext(3, [Raw(tuples)]))

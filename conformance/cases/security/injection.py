@@ -36,7 +36,8 @@ async def message_runs_no_code(env: CaseEnv) -> None:
     """
     _, client = await with_client(env)
     made = env.folder / "made-by-a-message"
-    touch, path = ["touch", str(made)], str(made)
+    touch = ["touch", str(made)]
+    path = str(made)
     await expect_unknown(
         client,
         Dataclass("subprocess:Popen", {"args": touch}),

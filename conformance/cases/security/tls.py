@@ -259,7 +259,8 @@ async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
     why: a client could stop a singleton permanently, or let it run twice
     """
     member, client = await _clients_of_one(env, "n3", "client")
-    own, other = await open_session(member), await open_session(client)
+    own = await open_session(member)
+    other = await open_session(client)
     token = await expect_token(own, 1, take(), above=0)
     await expect_renewal(client, token, succeeds=False)
     await other.expect(ok(False), item(1, ["release", token], to=LEASE))
@@ -282,7 +283,8 @@ async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
     why: a client could read pending payments, or mark them as paid
     """
     member, client = await _clients_of_one(env, "n3", "client")
-    own, other = await open_session(member), await open_session(client)
+    own = await open_session(member)
+    other = await open_session(client)
     steps: tuple[tuple[list[object], object], ...] = (
         (["take", 1], []),
         (["report", STAMP, 1, "done", pack(None)], None),

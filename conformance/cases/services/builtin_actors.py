@@ -145,7 +145,8 @@ async def echo_and_sleep(env: CaseEnv) -> None:
     why: the suite uses these actors to check that one ask does not delay another
     """
     scripted = await env.scripted()
-    client, other = await scripted.client(), await scripted.client()
+    client = await scripted.client()
+    other = await scripted.client()
     began = env.trace.now()
     slow = client.send_ask("$sleep", 0.4)
     value: dict[str, Any] = {"a": [1, None], "b": {"c": 2.5}}

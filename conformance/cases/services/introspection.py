@@ -143,7 +143,8 @@ async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
     if (await client.raft("snapshot")).get("ok") is not True:
         raise ExpectationFailed("$raft snapshot to answer ok true", "another answer")
     await scripted.expect_status(snapshot_index=before["last_applied"], snapshot_term=before["last_log_term"])
-    answer, place = await client.kv("get", "b"), (before["last_applied"], before["last_log_term"])
+    answer = await client.kv("get", "b")
+    place = (before["last_applied"], before["last_log_term"])
     if (answer.get("index"), answer.get("term")) != place:
         raise ExpectationFailed(f"get with the index and term of the last entry, {place} (KV-2)", repr(answer))
     if await client.raft("log", **{"from": 1, "to": before["last_applied"]}) != []:
@@ -193,7 +194,8 @@ async def sent_snapshot_has_the_sorted_pairs(env: CaseEnv) -> None:
         last = (await client.kv("put", key, value=value))["index"]
     await client.raft("snapshot")
     members = scripted.members
-    n2.acks_heartbeats, n2.store_id = False, env.rng.randbytes(16)
+    n2.acks_heartbeats = False
+    n2.store_id = env.rng.randbytes(16)
     await n2.restart()
     await scripted.meet(n2, back=True)
     data = await take_snapshot(scripted, n2, last, members)

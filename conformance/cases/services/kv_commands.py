@@ -12,7 +12,8 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command
 from conformance.wire.message import Entry
 
-MOST, LEAST = 2**64 - 1, -(2**63)
+MOST = 2**64 - 1
+LEAST = -(2**63)
 
 
 @case("K-20", "KV-6", harm=Harm.SAFETY)

@@ -62,7 +62,8 @@ async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
     data = await take_snapshot(scripted, n2, 5)
     if data != pack([[f"k{index}", index] for index in range(2, 6)]):
         raise ExpectationFailed("a snapshot of k2 … k5 in the form of KV-5", data[:80].hex())
-    n2.stored, n2.acks_heartbeats = 5, True
+    n2.stored = 5
+    n2.acks_heartbeats = True
     received = await n2.requests.receive("APPEND_ENTRIES_REQ", prev_log_index=5)
     received.expect(prev_log_term=scripted.term)
     await put(scripted, client, n3, 6)

@@ -163,7 +163,8 @@ async def damaged_snapshot_is_discarded(env: CaseEnv) -> None:
     scripted, n2, _ = await follow_n2(env, log, commit=3)
     await scripted.applied(3)
     right = chunk(scripted, n2, (9, 1))
-    short, endless = {"size": len(STATE) + 1}, {"size": 2**62, "done": False}
+    short = {"size": len(STATE) + 1}
+    endless = {"size": 2**62, "done": False}
     for wrong in (short, endless, {"data": bytes(len(STATE))}):
         each = replace(right, fields={**right.fields, **wrong})
         (await n2.ask(each)).expect(installed=False, offset=0)
@@ -263,7 +264,8 @@ async def vote_outlives_a_long_log(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env)
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
-    scripted.term, last = 2, (1, 1)
+    scripted.term = 2
+    last = (1, 1)
     large = Entry(2, "command", command(value=bytes(900_000)))
     for index in range(2, 42):
         await scripted.replicate(n3, last, [large], commit=index)

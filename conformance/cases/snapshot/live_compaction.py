@@ -113,7 +113,8 @@ def _expect_heartbeats(cluster: Cluster, node: str, since: int) -> None:
         for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_REQ, since=since)
         if seen.target == node
     ]
-    first, after = sent.index(INSTALL_SNAPSHOT_REQ), len(sent) - sent[::-1].index(INSTALL_SNAPSHOT_REQ)
+    first = sent.index(INSTALL_SNAPSHOT_REQ)
+    after = len(sent) - sent[::-1].index(INSTALL_SNAPSHOT_REQ)
     if APPEND_ENTRIES_REQ not in sent[first:after]:
         raise ExpectationFailed(
             f"heartbeats to {node} between the chunks (SNAP-8)", "none between the first and the last"

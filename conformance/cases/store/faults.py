@@ -63,7 +63,8 @@ async def contention(env: CaseEnv) -> None:
     async with Store.started(env) as store:
         contests = 0
         for number in range(ROUNDS):
-            key, old = f"k{number}", f"old.{number}" if number % 2 else None
+            key = f"k{number}"
+            old = f"old.{number}" if number % 2 else None
             await together(client.ready() for client in store.clients)
             if old is not None:
                 await store.run(env.rng.choice(store.clients), "put", key, old)
