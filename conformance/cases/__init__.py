@@ -1,4 +1,10 @@
-"""The conformance cases, in one package per group. `common` has the steps that several groups share."""
+"""The conformance cases, in one package per group, and the steps that they share in `common`.
+
+A case's docstring is shown to users: a title, then its `given`, `when`, `expect`, `why` and optional `hint`.
+Unless a case says otherwise, n1 is the node under test, and the suite plays the other nodes. A pair such as (3,
+2) is the log entry with index 3 and term 2. A fresh server has not yet joined a cluster. An ask is a message to
+an actor that expects a reply, and names that start with `$` are built-in actors.
+"""
 
 from __future__ import annotations
 

@@ -22,12 +22,13 @@ from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed, Skip
 
 EXACT_CAPS: Final = ("replicas", "reads")
+"""The capabilities that a node needs to serve clients that expect exactly-once semantics."""
 QUIET_MS: Final = 1500
-"""The election timeout of clusters in which no election may happen."""
+"""The election timeout of clusters that must not hold an election. It is long enough for a busy machine."""
 
 
 @case("C-01", "ELECT-1", "LEADER-1", layer=Layer.LIVE, harm=Harm.LIVENESS, tags=("timing",))
-async def one_leader_stays(env: CaseEnv) -> None:
+async def leader_is_stable_without_faults(env: CaseEnv) -> None:
     """In the absence of faults, the leader and term do not change.
 
     given: three nodes have an election timeout of 1.5 s and a leader
@@ -54,7 +55,7 @@ async def killed_leader_loses_nothing(env: CaseEnv) -> None:
     given: three nodes are under load from four clients
     when: the leader is killed. It restarts after the others have continued
     expect: a new leader; the clients make progress; no acknowledged data is lost
-    why: this is the purpose of a replicated log
+    why: a replicated log exists to survive the loss of a node
     """
     async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
@@ -125,13 +126,13 @@ async def rolling_kills(env: CaseEnv) -> None:
 
 
 @case("C-25", "VOTE-3", "APPEND-3", "PERSIST-1", layer=Layer.LIVE, seconds=120)
-async def cut_off_leader_comes_back_with_one_other(env: CaseEnv) -> None:
+async def partitioned_leader_discards_its_entries_after_a_restart(env: CaseEnv) -> None:
     """A partitioned leader's uncommitted entries are discarded when it restarts with a more recent node.
 
     given: the leader of three nodes is cut off and gets commands that it cannot commit. The others continue
     when: all are killed. The old leader and one of the others start
-    expect: acknowledged data is there; the commands of the cut-off leader are not
-    why: the longer log may be the wrong one
+    expect: all acknowledged writes are present, and the partitioned leader's uncommitted ones are not
+    why: a longer log is not necessarily more up to date; the last entry's term decides
     """
     cluster = await env.cluster()
     await cluster.put("before", 1)
@@ -154,10 +155,10 @@ async def cut_off_leader_comes_back_with_one_other(env: CaseEnv) -> None:
 
 
 @case("C-12", "LEADER-4", "COMMIT-4", "TERM-1", layer=Layer.LIVE, seconds=120)
-async def stopped_leader_answers_nothing_stale(env: CaseEnv) -> None:
+async def suspended_leader_returns_no_stale_result(env: CaseEnv) -> None:
     """A suspended leader returns no stale results after another leader has been elected.
 
-    given: x is 1. The leader is stopped with SIGSTOP, and a get and a put of x wait at its port
+    given: x is 1. The leader is stopped with SIGSTOP, and a get and a put of x are queued in its socket
     when: another leader is elected, and x is set to 2. Then the old leader continues (SIGCONT)
     expect: the get does not return 1; the put does not succeed in the old term
     why: a process does not notice that it was stopped (etcd issue 20418)
@@ -213,14 +214,14 @@ async def counts_stay_within_their_bounds(env: CaseEnv) -> None:
     """
     cluster = await env.cluster()
     counted: list[Operation] = []
-    over = asyncio.Event()
+    finished = asyncio.Event()
 
     async def count(number: int) -> None:
-        chance = Random(f"{seed} {number}")
-        hand = Hand(number, cluster.addresses, env.trace.now, chance, attempt_seconds=env.scaled(1.0))
-        while not over.is_set():
-            counted.append(await hand.run("incr", "n", 1))
-        await hand.close()
+        rng = Random(f"{seed} {number}")
+        client = Hand(number, cluster.addresses, env.trace.now, rng, attempt_seconds=env.scaled(1.0))
+        while not finished.is_set():
+            counted.append(await client.run("incr", "n", 1))
+        await client.close()
 
     seed = env.rng.random()
     async with asyncio.TaskGroup() as group:
@@ -230,14 +231,14 @@ async def counts_stay_within_their_bounds(env: CaseEnv) -> None:
             before = len(counted)
             while not any(
                 done.outcome == "ok" for done in counted[before:]
-            ):  # the kill needs something to lose
+            ):  # wait for an acknowledged increment that the crash could lose
                 await cluster.put("mark", len(counted))
             _, leader = await cluster.leader()
             await cluster.kill(leader)
             await cluster.leader()
             await cluster.start(leader)
         await cluster.put("mark", len(counted))
-        over.set()
+        finished.set()
     outcomes = [done.outcome for done in counted]
     least = outcomes.count("ok")
     most = len(outcomes) - outcomes.count("failed")
@@ -307,6 +308,12 @@ async def one_node_and_two_references(env: CaseEnv) -> None:
 
 
 async def _mixed(env: CaseEnv, *references: str) -> None:
+    """Kill the leader twice in a loaded cluster in which the named nodes run the reference implementation.
+
+    Raises:
+        Skip: The user gave no `--reference` command.
+        ExpectationFailed: The cluster stopped making progress or became inconsistent.
+    """
     reference = env.settings.reference
     if not reference:
         raise Skip("no reference implementation was given (--reference)")
@@ -330,7 +337,8 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
     """A node that is far behind gets a snapshot, even if the leader dies during the transfer.
 
     given: one of three nodes is down while the others work and compact their logs
-    when: it starts. The leader is killed when it has sent a chunk, which is lost, and restarts
+    when: it starts. The leader is killed after it has sent a snapshot chunk, which the network drops. Then the
+        leader restarts
     expect: the snapshot is installed; the clients make progress; the states agree
     why: a transfer must complete even if a new leader restarts it, and an interrupted one must leave
         nothing behind

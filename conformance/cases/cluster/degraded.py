@@ -23,11 +23,14 @@ from conformance.harness.proxy.faults import Delay, Drop, Duplicate, Fault, Hold
 from conformance.outcome import ExpectationFailed
 
 COMMANDS_MIN: Final = 50
+"""The number of commands that must succeed during the faults for a run to be conclusive."""
 TOO_FEW: Final = f"fewer than {COMMANDS_MIN} commands have succeeded between the faults"
 NIGHTLY: Final = ("nightly",)
 LONG_LOAD: Final = replace(LOAD, operations_per_key=40)
-"""The load for clusters whose leaders die often. With more keys, each key has fewer operations of unknown
-outcome."""
+"""The client workload for clusters whose leaders crash often.
+
+It spreads the operations over more keys, so that each key has fewer operations with an unknown outcome.
+"""
 
 
 @case("C-14", "ELECT-1", "LEADER-1", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=180)
@@ -69,11 +72,11 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
         for _ in range(8):
             _, leader = await cluster.leader()
             follower = env.rng.choice(cluster.others(leader))
-            under_way = Fault(Hold(), leader, follower, kinds=RAFT)
-            cluster.network.add(under_way)
+            in_flight = Fault(Hold(), leader, follower, kinds=RAFT)
+            cluster.network.add(in_flight)
             await cluster.observer.wait_for_frames(env.rng.randint(10, 40))
             await cluster.network.reset(leader, follower)
-            cluster.network.remove(under_way)
+            cluster.network.remove(in_flight)
             await cluster.network.reset(*env.rng.sample(cluster.names, 2))
         env.require(clients.committed(since), "no command has succeeded while frames were lost")
         cluster.network.heal()
@@ -81,7 +84,7 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
 
 
 @case("C-16", "TERM-3", "APPEND-3", "LEADER-6", "PEER-7", layer=Layer.LIVE, seconds=180)
-async def doubled_and_late_frames(env: CaseEnv) -> None:
+async def duplicate_and_late_frames_are_harmless(env: CaseEnv) -> None:
     """Duplicate frames, and frames delivered after their connection was dropped, are harmless.
 
     given: three nodes are under load from four clients. 30 % of the Raft frames arrive twice
@@ -90,8 +93,8 @@ async def doubled_and_late_frames(env: CaseEnv) -> None:
     why: a late frame belongs to an older term or an older round
     """
     async with under_load(env) as (cluster, clients):
-        doubled = Fault(Duplicate(), kinds=RAFT, probability=0.3)
-        cluster.network.add(doubled)
+        duplication = Fault(Duplicate(), kinds=RAFT, probability=0.3)
+        cluster.network.add(duplication)
         for _ in range(6):
             _, leader = await cluster.leader()  # followers send nothing to each other
             source, target = env.rng.sample([leader, env.rng.choice(cluster.others(leader))], 2)
@@ -102,7 +105,7 @@ async def doubled_and_late_frames(env: CaseEnv) -> None:
             await cluster.network.release(held)
             cluster.network.remove(held)
             await clients.progress(5)
-        cluster.network.remove(doubled)
+        cluster.network.remove(duplication)
         await clients.progress()
 
 
@@ -121,7 +124,7 @@ async def slow_link_delays_only_its_follower(env: CaseEnv) -> None:
         cluster.network.add(Fault(Throttle(20), leader, follower))
         await clients.progress(60)  # on the slow link, these entries would take minutes
         cluster.network.heal()
-        await cluster.network.reset(leader, follower)  # frames that already wait would stay slow
+        await cluster.network.reset(leader, follower)  # frames already queued would stay throttled
         await cluster.observer.leader(followers=2)
         await clients.progress(5)
 
@@ -143,7 +146,7 @@ async def slow_disk_of_a_leader(env: CaseEnv) -> None:
 
 
 @case("C-26", "PERSIST-4", "COMMIT-1", layer=Layer.LIVE, harm=Harm.DURABILITY, tools=("tmpfs",), seconds=180)
-async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
+async def full_disk_affects_only_its_node(env: CaseEnv) -> None:
     """A node whose disk is full exits or waits for space, and the rest of the cluster continues.
 
     given: one of three nodes has a disk of 4 MiB
@@ -160,19 +163,19 @@ async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
     node.launch = replace(node.launch, data_dir=str(disk.place / "data"))
     node.under = disk.under
     await cluster.start()
-    ending = asyncio.create_task(node.exited(math.inf))
-    env.closing.callback(ending.cancel)
+    exit_task = asyncio.create_task(node.exited(math.inf))
+    env.closing.callback(exit_task.cancel)
     async with cluster.run_clients() as clients:
         await clients.progress(5)
         for number in range(30):
-            if not ending.done():
+            if not exit_task.done():
                 await cluster.put(f"large-{number}", bytes(300_000))
-        await asyncio.wait([ending], timeout=cluster.timeout / 4)
-        if not ending.done():
-            ending.cancel()
+        await asyncio.wait([exit_task], timeout=cluster.timeout / 4)
+        if not exit_task.done():
+            exit_task.cancel()
             await disk.resize("64m")
             await cluster.kill(next(name for name in cluster.names if name != small))
-        elif (status := await ending) != 74:
+        elif (status := await exit_task) != 74:
             raise ExpectationFailed(f"exit status 74 of {small}, whose disk is full", f"{status}")
         else:
             cluster.network.serve(small, None)
@@ -210,23 +213,24 @@ async def all_faults_at_once(env: CaseEnv) -> None:
     """The cluster recovers from many simultaneous faults.
 
     given: five nodes compact their logs every 40 entries, and five clients send requests
-    when: for a minute, random nodes are killed, stopped and cut off, and frames are lost, delayed and repeated
+    when: for a minute, random nodes are killed, suspended and partitioned, and frames are lost, delayed and
+        duplicated
     expect: after the faults, the clients make progress, and no data is lost
-    why: one fault can hide another
+    why: some bugs appear only when several faults overlap
     """
     cluster = await env.cluster(5, snapshot_every=40)
     victims: set[str] = set()
 
-    async def cause_faults(until: float, chance: Random) -> None:
+    async def cause_faults(until: float, rng: Random) -> None:
         while env.trace.now() < until:
-            victim = chance.choice(sorted(set(cluster.names) - victims))
+            victim = rng.choice(sorted(set(cluster.names) - victims))
             victims.add(victim)
-            async with random_fault(cluster, victim, chance):
-                await cluster.observer.wait_for_frames(chance.randint(20, 300))
+            async with random_fault(cluster, victim, rng):
+                await cluster.observer.wait_for_frames(rng.randint(20, 300))
             victims.remove(victim)
 
     async with cluster.run_clients(replace(LONG_LOAD, clients=5)) as clients:
-        await clients.progress()  # formation needs all of them
+        await clients.progress()  # formation needs every node, so inject no fault before it
         since = env.trace.now()
         tasks = [asyncio.create_task(cause_faults(since + 60, Random(env.rng.random()))) for _ in range(2)]
         try:
@@ -241,42 +245,46 @@ async def all_faults_at_once(env: CaseEnv) -> None:
 
 
 @asynccontextmanager
-async def random_fault(cluster: Cluster, victim: str, chance: Random) -> AsyncGenerator[None]:
-    """A random fault at one node, for as long as the block lasts."""
+async def random_fault(cluster: Cluster, victim: str, rng: Random) -> AsyncGenerator[None]:
+    """Inject a randomly chosen fault at the node `victim`, and repair it when the `async with` block exits."""
     kinds = ["killed", "stopped", "cut off", "deaf", "mute", "lossy", "reset"]
     kinds += ["slow disk"] if not missing(frozenset({"strace"})) else []
-    async with AsyncExitStack() as over:
-        match chance.choice(kinds):
+    async with AsyncExitStack() as cleanup:
+        match rng.choice(kinds):
             case "killed":
                 await cluster.kill(victim)
-                over.push_async_callback(cluster.start, victim)
+                cleanup.push_async_callback(cluster.start, victim)
             case "stopped":
                 cluster.pause(victim)
-                over.callback(cluster.resume, victim)
+                cleanup.callback(cluster.resume, victim)
             case "slow disk":
-                await over.enter_async_context(slow(cluster.nodes[victim], chance.uniform(0.01, 0.3)))
+                await cleanup.enter_async_context(slow(cluster.nodes[victim], rng.uniform(0.01, 0.3)))
             case "reset":
-                await cluster.network.reset(victim, chance.choice(cluster.others(victim)))
+                await cluster.network.reset(victim, rng.choice(cluster.others(victim)))
             case kind:
                 for fault in network_faults(cluster, victim, kind):
                     cluster.network.add(fault)
-                    over.callback(cluster.network.remove, fault)
+                    cleanup.callback(cluster.network.remove, fault)
         yield
 
 
 def network_faults(cluster: Cluster, victim: str, kind: str) -> list[Fault]:
-    """Faults between one node and all others."""
-    ways = [(a, b) for other in cluster.others(victim) for a, b in ((victim, other), (other, victim))]
+    """Return the network faults of one kind between the node `victim` and all other nodes.
+
+    "mute" drops the frames that the node sends, and "deaf" those that it would receive. "lossy" drops,
+    duplicates and delays some Raft frames. Any other kind drops all frames in both directions.
+    """
+    links = [(a, b) for other in cluster.others(victim) for a, b in ((victim, other), (other, victim))]
     match kind:
         case "mute":
-            return [Fault(Drop(), a, b) for a, b in ways if a == victim]
+            return [Fault(Drop(), a, b) for a, b in links if a == victim]
         case "deaf":
-            return [Fault(Drop(), a, b) for a, b in ways if b == victim]
+            return [Fault(Drop(), a, b) for a, b in links if b == victim]
         case "lossy":
             return [
                 Fault(action, a, b, kinds=RAFT, probability=0.1)
-                for a, b in ways
+                for a, b in links
                 for action in (Drop(), Duplicate(), Delay(0.0, 0.05))
             ]
         case _:
-            return [Fault(Drop(), a, b) for a, b in ways]
+            return [Fault(Drop(), a, b) for a, b in links]

@@ -15,7 +15,7 @@ from conformance.wire.describe import summary
 
 
 async def expect_no_success(client: Client, *asks: int) -> None:
-    """Raises `ExpectationFailed` if `$kv` answered one of these asks with success."""
+    """Require that the `$kv` actor has not reported success for any of the asks with these ids."""
     await client.connection.ping()
     for received in client.connection.inbox.all:
         if received.kind != "ASK_RES" or received["id"] not in asks:
@@ -30,7 +30,7 @@ async def expect_no_success(client: Client, *asks: int) -> None:
 
 
 async def wait_for_answer(cluster: Cluster, node: str, term: int) -> None:
-    """Waits until this node has answered a new AppendEntries of `term` or a later term."""
+    """Wait until `node` responds to a new AppendEntries request of `term` or a later term."""
     since = cluster.observer.now  # the answer may come before this coroutine continues
     asked = await cluster.observer.frame(
         f"AppendEntries to {node} in term {term}",
@@ -75,7 +75,7 @@ async def cut_off_leader_commits_nothing(env: CaseEnv) -> None:
 
 
 @case("C-07", "COMMIT-1", "FORM-3", layer=Layer.LIVE, seconds=180)
-async def majority_is_of_all_members(env: CaseEnv) -> None:
+async def quorum_counts_unreachable_members(env: CaseEnv) -> None:
     """Three of five members can commit, but two cannot, even if they are the only ones reachable.
 
     given: three of five nodes are killed
@@ -99,7 +99,7 @@ async def majority_is_of_all_members(env: CaseEnv) -> None:
 
 
 @case("C-08", "COMMIT-1", "PREVOTE-2", layer=Layer.LIVE, seconds=240)
-async def bridges_and_rings(env: CaseEnv) -> None:
+async def partially_connected_cluster_stays_available(env: CaseEnv) -> None:
     """A partially connected cluster stays consistent, and remains available while it has a majority.
 
     given: five nodes are under load from four clients
@@ -125,7 +125,7 @@ async def bridges_and_rings(env: CaseEnv) -> None:
 
 
 @case("C-09", "LEADER-4", "COMMIT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
-async def deaf_leader_steps_down(env: CaseEnv) -> None:
+async def leader_that_receives_nothing_steps_down(env: CaseEnv) -> None:
     """A leader that gets no answers steps down, so that another can lead.
 
     given: nothing reaches the leader of three nodes, but the others get its heartbeats
@@ -147,7 +147,7 @@ async def deaf_leader_steps_down(env: CaseEnv) -> None:
 
 
 @case("C-10", "TERM-1", "ELECT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
-async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
+async def leader_that_cannot_send_follows_its_successor(env: CaseEnv) -> None:
     """A leader whose frames are lost follows the leader that the others elect.
 
     given: nothing that the leader of three nodes sends reaches the others
@@ -160,7 +160,7 @@ async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
         cluster.drop_raft([leader], cluster.others(leader))
         term, _ = await cluster.leader(excluding=[leader])
         await wait_for_answer(cluster, leader, term)
-        await wait_for_answer(cluster, leader, term)  # then no earlier frame is still on another connection
+        await wait_for_answer(cluster, leader, term)  # by now, older frames on other connections have arrived
         since = cluster.observer.now
         await clients.progress()
         for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
@@ -171,7 +171,7 @@ async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
 
 
 @case("C-11", "PREVOTE-1", "PREVOTE-2", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
-async def deaf_follower_deposes_no_leader(env: CaseEnv) -> None:
+async def follower_that_receives_nothing_is_not_disruptive(env: CaseEnv) -> None:
     """A follower that can send but not receive keeps requesting pre-votes without disrupting the cluster.
 
     given: three nodes are under load from four clients. Nothing reaches one follower, but the others get

@@ -23,7 +23,7 @@ EXACT_CAPS: Final = ("members", "replicas", "reads")
 
 
 async def lose_disk(cluster: Cluster, name: str) -> None:
-    """Kills the node, deletes its data, and starts it again."""
+    """Kill the node `name`, delete its data directory, and restart it."""
     await cluster.kill(name)
     shutil.rmtree(cluster.nodes[name].launch.data_dir)
     await cluster.start(name)
@@ -99,7 +99,7 @@ async def removed_leader_comes_back(env: CaseEnv) -> None:
     """A removed leader transfers leadership, does not disrupt the cluster, and can be added back.
 
     given: three nodes are under load from four clients
-    when: the leader is removed, and goes on running. Later it is added again, and one of the others is killed
+    when: the leader is removed, and keeps running. Later it is added again, and one of the others is killed
     expect: the others continue without it, and it asks for no votes. In the end the clients make progress with
         it; no data is lost
     why: a removed server that campaigns deposes every leader after it
@@ -121,7 +121,7 @@ async def removed_leader_comes_back(env: CaseEnv) -> None:
 
 
 @case("C-31", "TRANSFER-1", "TRANSFER-2", layer=Layer.LIVE, capabilities=CAPS, seconds=300)
-async def handovers_while_nodes_die(env: CaseEnv) -> None:
+async def leadership_transfers_survive_crashes(env: CaseEnv) -> None:
     """If a node crashes during a leadership transfer, the cluster continues and no data is lost.
 
     given: three nodes are under load from four clients
@@ -137,13 +137,13 @@ async def handovers_while_nodes_die(env: CaseEnv) -> None:
                 break
             await clients.progress(5)
             _, leader = await cluster.leader()
-            handover = asyncio.create_task(cluster.transfer(env.rng.choice(cluster.others(leader))))
+            transfer = asyncio.create_task(cluster.transfer(env.rng.choice(cluster.others(leader))))
             await cluster.observer.wait_for_frames(env.rng.randint(1, 20))
             victim = env.rng.choice(cluster.names)
             await cluster.kill(victim)
             await cluster.leader()
             await cluster.start(victim)
-            await handover
+            await transfer
         env.require(cluster.observer.frames(TIMEOUT_NOW), "no leader has sent TIMEOUT_NOW")
         await clients.progress()
     await cluster.expect_consistent(clients)

@@ -1,4 +1,4 @@
-"""Steps for the cases about cluster ids, shared by several groups."""
+"""Steps that announce cluster ids and check how the node under test treats them."""
 
 from __future__ import annotations
 
@@ -12,19 +12,25 @@ from conformance.wire.message import message
 
 
 def is_request_of_member(received: Received) -> bool:
-    """Whether this is a Raft request that only a server with a cluster id sends (FORM-3)."""
+    """Return whether a frame is a Raft request that only a server with a cluster id may send (FORM-3)."""
     if received.kind in ("PRE_VOTE_REQUEST", "VOTE_REQUEST"):
         return not received["formation"]
     return received.kind in ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ", "TIMEOUT_NOW")
 
 
 def expect_announced(scripted: ScriptedCluster) -> None:
-    """Raises `ExpectationFailed` if a member's request came before the cluster id, on any connection."""
+    """Require that the node announced its cluster id on each connection before any Raft request (PEER-20).
+
+    Vote requests of the cluster's formation are exempt, because no cluster id exists yet.
+    """
     for peer in scripted.peers:
         for connection in peer.connections:
-            came = (*connection.inbox.all, *(it for it in peer.requests.all if it.connection is connection))
+            frames = (
+                *connection.inbox.all,
+                *(each for each in peer.requests.all if each.connection is connection),
+            )
             announced = connection.hello.get("cluster_id") if connection.hello is not None else None
-            for received in came:
+            for received in frames:
                 if received.kind == "PEER_LIST.peers":
                     announced = received.get("cluster_id") or announced
                 elif is_request_of_member(received) and announced != scripted.cluster_id:
@@ -34,7 +40,7 @@ def expect_announced(scripted: ScriptedCluster) -> None:
 
 
 async def await_pre_vote(peer: Peer) -> None:
-    """Waits for a member's pre-vote request, which may come on the peer's own connection (PEER-13)."""
+    """Wait until `peer` receives a post-formation pre-vote request, whichever side dialed (PEER-13)."""
     inboxes = (peer.requests, peer.raft.inbox)
     waiting = [asyncio.create_task(inbox.receive("PRE_VOTE_REQUEST", formation=False)) for inbox in inboxes]
     try:
@@ -46,6 +52,6 @@ async def await_pre_vote(peer: Peer) -> None:
 
 
 def announce(peer: Peer, cluster_id: bytes) -> None:
-    """The peer has learned this cluster id after its hello."""
+    """Make `peer` announce `cluster_id` in a PEER_LIST frame, as if it had learned the id after its hello."""
     peer.cluster_id = cluster_id
     peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], cluster_id=cluster_id))

@@ -1,4 +1,4 @@
-"""Steps for the cases about compaction, shared by several groups."""
+"""Steps that make the node under test compact its log, and that receive its snapshot."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from conformance.wire.message import Configuration, Server, decode_configuration
 
 
 async def compact(client: Client) -> None:
-    """Makes the node compact its log up to the last applied entry."""
+    """Make the node that `client` is connected to compact its log up to the last applied entry."""
     if not (await client.raft("snapshot"))["ok"]:
         raise ExpectationFailed("$raft snapshot to answer ok", "ok false")
 
@@ -25,7 +25,17 @@ async def compact(client: Client) -> None:
 async def compacted_leader(
     env: CaseEnv, last: int = 5, value: object = None, launch: Launch | None = None
 ) -> tuple[ScriptedCluster, Client]:
-    """n1 leads, has committed k2, k3 … at the indexes 2 to `last` with n3, and has compacted its log."""
+    """Start the node under test as a leader that has compacted its log, while n2 has only entry 1.
+
+    Args:
+        env: The environment of the running case.
+        last: The snapshot's last index. Each entry from 2 to `last` writes the key `k{index}`.
+        value: The value of every key. By default, each key holds its index.
+        launch: Settings for the node that replace the defaults.
+
+    Returns:
+        The cluster and a connected client.
+    """
     scripted = await env.scripted(eager=True, launch=launch)
     await scripted.lead()
     client = await scripted.client()
@@ -36,8 +46,7 @@ async def compacted_leader(
 
 
 async def next_chunk(peer: Peer) -> Received:
-    """Answers AppendEntries as a follower with entry 1 only, until a chunk of a snapshot comes, and returns
-    it."""
+    """Return the next InstallSnapshot request to `peer`, answering AppendEntries as if it had only entry 1."""
     while True:
         received = await peer.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
         if received.kind == "INSTALL_SNAPSHOT_REQ":
@@ -51,10 +60,9 @@ async def next_chunk(peer: Peer) -> Received:
 async def take_snapshot(
     scripted: ScriptedCluster, peer: Peer, last: int, members: Sequence[Server] | None = None
 ) -> bytes:
-    """Refuses AppendEntries until the snapshot up to `last` comes, accepts all its chunks, and returns the
-    data.
+    """Make the leader send `peer` its snapshot up to index `last`, check every chunk, and return the data.
 
-    `members` is the list that it must have; without it, the present servers of the cluster.
+    `members` is the list of founding members that the snapshot must name. It defaults to the current servers.
     """
     data = b""
     while True:
@@ -73,7 +81,10 @@ async def take_snapshot(
 def check_chunk(
     scripted: ScriptedCluster, received: Received, last: int, members: Sequence[Server] | None = None
 ) -> None:
-    """Raises `ExpectationFailed` unless the chunk is a correct part of the snapshot up to `last`."""
+    """Require an InstallSnapshot request to be a well-formed chunk of the snapshot that ends at index `last`.
+
+    `members` is the list of founding members that the request must name. It defaults to the current servers.
+    """
     origin = tuple(members or scripted.members)
     received.expect(last_included_index=last, members=origin)
     configuration = decode_configuration(received["configuration"])

@@ -1,4 +1,4 @@
-"""Steps for the cases about formation, shared by several groups."""
+"""Steps that request the votes with which servers form a new cluster."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ async def ask(
     members: tuple[Server, ...] | None = None,
     term: int = 1,
 ) -> bool:
-    """Asks for a vote in `term`, or for a pre-vote before it, with an empty log; returns whether it was
-    granted."""
+    """Request a vote in `term` for `peer`, a candidate with an empty log, and return whether it was granted.
+
+    With `pre`, request the pre-vote that precedes that term. `members` defaults to the cluster's member list.
+    """
     wanted = scripted.members if members is None else members
     request = peer.request_vote(term - pre, (0, 0), wanted, formation=formation, pre=pre)
     granted: bool = (await peer.ask(request))["vote_granted"]
@@ -26,7 +28,7 @@ async def ask(
 
 
 async def vote_in_formation(scripted: ScriptedCluster) -> None:
-    """n2 gets the pre-vote and the vote of the node for the list of all members."""
+    """Require the node under test to grant n2 a formation pre-vote and vote, which locks its member list."""
     n2 = scripted.peers[0]
     if not (await ask(scripted, n2, pre=True) and await ask(scripted, n2, pre=False)):
-        raise ExpectationFailed("a pre-vote and a vote for the list that n1 found", "a denial")
+        raise ExpectationFailed("a pre-vote and a vote for the member list that n1 discovered", "a denial")

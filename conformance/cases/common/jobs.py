@@ -1,4 +1,4 @@
-"""Steps for the cases about jobs, shared by several groups."""
+"""Constants that identify the job queue used by the cases of several groups."""
 
 from __future__ import annotations
 
@@ -8,3 +8,4 @@ from conformance.wire.batch import stamp
 
 QUEUE: Final = "$jobs/shop:Charge"
 STAMP: Final = stamp(1, 2)
+"""The revision that identifies the first job in the queues that these cases create."""

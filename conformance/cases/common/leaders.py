@@ -1,4 +1,4 @@
-"""Steps for the cases about leaders, shared by several groups."""
+"""Steps that disturb the connections of a leader under test."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from conformance.harness.peer.peer import Peer
 
 
 def cut_requests(peer: Peer) -> None:
-    """Ends the connections that the node dialled to this peer, and drops what came on them."""
+    """Reset the connections that the node under test dialed to `peer`, and discard its unread requests."""
     for connection in [each for each in peer.connections if each is not peer.raft]:
         connection.reset()
     peer.requests.skip()

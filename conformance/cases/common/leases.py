@@ -1,4 +1,4 @@
-"""Steps for the cases about leases, shared by several groups."""
+"""Steps that acquire and renew a lease through the node under test."""
 
 from __future__ import annotations
 
@@ -19,18 +19,23 @@ NEXT_BOOT_ID: Final = b"n" * 16
 def take(
     seen: int = 0, *, store: bytes = STORE_ID, boot: bytes = BOOT_ID, millis: int = HOUR_MS
 ) -> list[object]:
-    """The message by which the node web takes a lease."""
+    """Build the message with which the node "web" acquires a lease for `millis` milliseconds (LEASE-1).
+
+    `seen` is the fencing token that the node last saw. `store` and `boot` are its storage id and boot id.
+    """
     return ["take", seen, "web", store, boot, millis]
 
 
-async def expect_token(session: Session, serial: int, taking: list[object], above: int, to: str = LEASE) -> int:
-    """Takes a lease. Returns the token; raises `ExpectationFailed` unless it is above that number."""
-    response = await session.ask(item(serial, taking, to=to))
+async def expect_token(
+    session: Session, sequence_number: int, request: list[object], above: int, to: str = LEASE
+) -> int:
+    """Send the acquire message `request` to the lease `to`, and return the token, which must exceed `above`."""
+    response = await session.ask(item(sequence_number, request, to=to))
     if response.status != "ok" or not isinstance(response.value, int) or response.value <= above:
         raise ExpectationFailed(f"a token above {above} (LEASE-1)", response_text(*response))
     return response.value
 
 
 async def expect_renewal(client: Client, token: int, *, succeeds: bool) -> None:
-    """Renews the lease without a session. Raises `ExpectationFailed` for the other outcome."""
+    """Renew the test lease with `token`, outside any session, and require the outcome `succeeds`."""
     expect_response(await client.request("renew", LEASE, token), ok(succeeds), f"the renewal of token {token}")

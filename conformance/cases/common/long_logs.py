@@ -1,4 +1,4 @@
-"""Steps for the cases about long logs, shared by several groups."""
+"""Steps that fill the log of a live cluster with many writes."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from conformance.outcome import ExpectationFailed
 
 NIGHTLY: Final = ("nightly",)
 WINDOW: Final = 64
-"""The number of asks that are open at the same time."""
+"""The maximum number of writes that are in flight at the same time."""
 
 
 async def put_many(cluster: Cluster, count: int, value: bytes, *, keys: int) -> None:
-    """Puts a value `count` times under a few keys, with many requests at a time.
+    """Write `value` to the cluster `count` times, spread over `keys` keys, with many requests in flight.
 
-    A put of unknown outcome is not repeated. Raises `ExpectationFailed` if one is refused for another reason
-    than a missing leader.
+    If the leader changes, the current window of writes is sent again, so more than `count` may take effect.
+
+    Raises:
+        ExpectationFailed: A write was rejected for a reason other than a change of leader.
     """
     left = count
     while left > 0:
@@ -28,7 +30,7 @@ async def put_many(cluster: Cluster, count: int, value: bytes, *, keys: int) -> 
 
 
 async def _put_window(client: Client, count: int, value: bytes, keys: int) -> bool:
-    """Whether all puts succeeded, so that the node still leads."""
+    """Send `count` writes at once, and return whether all succeeded, which shows that the node still leads."""
     puts = [{"op": "put", "key": f"k{at % keys}", "value": value} for at in range(count)]
     asks = [client.send_ask("$kv", put) for put in puts]
     answers = [await client.kv_answer(id) for id in asks]

@@ -1,4 +1,4 @@
-"""Steps for the cases about membership, shared by several groups."""
+"""Steps that follow a leader's progress through a membership change."""
 
 from __future__ import annotations
 
@@ -8,18 +8,24 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 
 async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int, why: str) -> None:
-    """Three more AppendEntries to this peer have a leader_commit below `index`, and no entry after 3."""
+    """Require that the leader's next three AppendEntries requests to `peer` leave entry `index` uncommitted.
+
+    They must not carry an entry after index 3 either, which would be the next step of the membership change
+    (MEMBERS-7). `why` is the reason that the failure message gives.
+    """
     for beat in await heartbeats(scripted, peer):
         if beat["leader_commit"] >= index:
             raise beat.failure(
                 f"leader_commit below {index}, {why}", str(beat["leader_commit"]), "leader_commit"
             )
         if beat["prev_log_index"] + len(beat["entries"]) > 3:
-            raise beat.failure(f"no entry 4 before entry {index} is committed (MEMBERS-7)", "one", "entries")
+            raise beat.failure(
+                f"no entry 4 before entry {index} is committed (MEMBERS-7)", "a request with entry 4", "entries"
+            )
 
 
 async def told_commit(peer: Peer, index: int) -> None:
-    """Waits until the leader tells this peer that the entry `index` is committed."""
+    """Wait until the leader sends `peer` an AppendEntries request with a commit index of at least `index`."""
     await peer.requests.receive(
         "APPEND_ENTRIES_REQ",
         where=lambda received: received["leader_commit"] >= index,

@@ -1,4 +1,4 @@
-"""Steps for the cases about replicated store, shared by several groups."""
+"""Steps that build log entries for the replicated store, as a previous leader would write them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,14 @@ from conformance.wire.message import Entry
 def batch(
     previous: int, number: int, keys: Mapping[bytes, bytes | None], *ranges: Sequence[bytes], at: int = 1000
 ) -> Entry:
-    """An entry with a batch of n2. Its stamps have these numbers; 0 stands for the empty stamp."""
+    """Build a log entry of term 1 that holds a batch of writes to the replicated store (REPLICA-2).
+
+    Args:
+        previous: The number of the revision that the batch is based on, or 0 for an empty store.
+        number: The number of the revision that the batch creates.
+        keys: The values to write. `None` deletes a key.
+        *ranges: The key ranges to delete, as (start, stop) pairs.
+        at: The batch's time in milliseconds since the Unix epoch.
+    """
     before = stamp(1, previous) if previous else b""
     return Entry(1, "command", Batch(before, stamp(1, number), at, ranges, keys).encode())

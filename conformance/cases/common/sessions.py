@@ -1,4 +1,4 @@
-"""Steps for the cases about sessions, shared by several groups."""
+"""Steps that open client sessions, send messages in them and check the responses."""
 
 from __future__ import annotations
 
@@ -19,17 +19,20 @@ EXPIRED: Final = Response("expired")
 
 
 def ok(reply: object) -> Response:
-    """The response with this reply."""
+    """Return the response that a request gets if it succeeds with `reply`."""
     return Response("ok", pack(reply))
 
 
 def failed(error_type: str) -> Response:
-    """The response with an error of this type, and any text."""
+    """Return an expected response that matches any failure of the type `error_type`, whatever its text."""
     return Response("failed", error_type.encode())
 
 
 def expect_response(got: Response, wanted: Response | str, to: str) -> None:
-    """Raises `ExpectationFailed` unless the response is the wanted one. A str is a status with any data."""
+    """Require the response `got` to match `wanted`. `to` describes the request in the failure message.
+
+    If `wanted` is a string, only the status is compared. Failures are compared by their error type.
+    """
     if isinstance(wanted, str):
         wanted = Response(wanted)
         is_right = got.status == wanted.status
@@ -44,39 +47,55 @@ def expect_response(got: Response, wanted: Response | str, to: str) -> None:
 
 
 def item(
-    serial: int, value: Sequence[object], *, after: int | None = None, to: str = COUNTER, key: str | None = None
+    sequence_number: int,
+    value: Sequence[object],
+    *,
+    after: int | None = None,
+    to: str = COUNTER,
+    key: str | None = None,
 ) -> list[Any]:
-    """A message of a session, without its id. `after` is by default the serial before this one."""
-    return [serial, serial - 1 if after is None else after, to, pack([*value]), None, key]
+    """Build the fields of a request that sends a message to an actor within a session, without the request id.
+
+    Args:
+        sequence_number: The message's position in its session.
+        value: The message.
+        after: The sequence number of the message that must take effect first. By default, the previous one.
+        to: The address of the actor.
+        key: An optional idempotency key.
+    """
+    return [sequence_number, sequence_number - 1 if after is None else after, to, pack([*value]), None, key]
 
 
 class Session(NamedTuple):
-    """A session of a client with the leader."""
+    """A client's session with the leader, in which each message takes effect at most once."""
 
     client: Client
     id: bytes
 
     def send(self, *items: list[Any], first_open: int = 1) -> list[int]:
-        """Sends these messages in one frame, and returns their ids."""
+        """Send messages in one frame, and return their request ids.
+
+        `first_open` is the lowest sequence number whose response the client still needs.
+        """
         return self.client.send_requests("message", *items, session=self.id, first_open=first_open)
 
     async def ask(self, sent: list[Any], *, first_open: int = 1) -> Response:
-        """Sends a message once, and returns the response."""
+        """Send one message without retrying, and return the response."""
         [id] = self.send(sent, first_open=first_open)
         return await self.client.response(id)
 
     async def expect(self, wanted: Response | str, sent: list[Any], *, first_open: int = 1) -> None:
-        """Sends a message once. Raises `ExpectationFailed` unless the response is the wanted one."""
+        """Send one message without retrying, and require the response `wanted`."""
         got = await self.ask(sent, first_open=first_open)
-        expect_response(got, wanted, f"serial {sent[0]} after {sent[1]}, with first_open {first_open}")
+        expect_response(got, wanted, f"sequence number {sent[0]} after {sent[1]}, with first_open {first_open}")
 
     async def close(self) -> None:
-        """Ends the session. Raises `ExpectationFailed` unless the response is ok."""
+        """Close the session, and require that to succeed."""
         expect_response(await self.client.request("close", session=self.id), "ok", "close (SESSION-1)")
 
 
 async def open_sessions(client: Client, count: int) -> list[Session]:
-    """Opens sessions with one frame."""
+    """Open `count` sessions with a single REQUESTS frame, and return them."""
     sessions: list[Session] = []
     for id in client.send_requests("open", *[()] * count):
         response = await client.response(id)
@@ -87,6 +106,6 @@ async def open_sessions(client: Client, count: int) -> list[Session]:
 
 
 async def open_session(client: Client) -> Session:
-    """Opens a session with the leader."""
+    """Open a session with the leader that `client` is connected to."""
     [session] = await open_sessions(client, 1)
     return session

@@ -1,4 +1,4 @@
-"""Steps for the cases about slow disks, shared by several groups."""
+"""A timer and constants for cases that delay a node's syncs with strace."""
 
 from __future__ import annotations
 
@@ -8,25 +8,30 @@ from conformance.harness.connection import Received
 from conformance.outcome import ExpectationFailed
 
 DELAY = 1.0
-"""Seconds by which each sync is delayed."""
+"""The number of seconds by which strace delays each sync."""
 WAITED = 0.9
-"""The least time that a reply needs if it waits for a sync."""
+"""The minimum number of seconds that a reply takes if the node waits for a delayed sync."""
 STRACE = ("strace",)
 
 
 class Stopwatch:
-    """Measures the time since it was made."""
+    """A timer, started on construction, that checks whether a reply waited for a delayed sync."""
 
     def __init__(self) -> None:
         self._began = asyncio.get_running_loop().time()
 
     def expect_waited(self, what: str, received: Received | None = None, path: str = "") -> None:
-        """Raises `ExpectationFailed` if less time has passed than a delayed sync takes. If `heard` is given,
-        the failure shows its field `path`."""
+        """Require that enough time has passed for a delayed sync to complete.
+
+        Args:
+            what: The description of the reply for the failure message.
+            received: The reply, which the failure then shows.
+            path: The field of the reply that the failure highlights.
+        """
         seconds = asyncio.get_running_loop().time() - self._began
         if seconds < WAITED:
             expected = f"{what} after a sync, which takes {DELAY} s"
-            got = f"it after {seconds:.2f} s"
+            got = f"a reply after only {seconds:.2f} s"
             raise (
                 ExpectationFailed(expected, got) if received is None else received.failure(expected, got, path)
             )

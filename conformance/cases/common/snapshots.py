@@ -1,4 +1,4 @@
-"""Steps for the cases about snapshots, shared by several groups."""
+"""Steps that send snapshots to the node under test and check its resulting state."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from conformance.wire.message import Message, encode_configuration, message
 from conformance.wire.value import pack
 
 STATE = pack([["a", 1], ["b", "two"]])
-"""The state of `$kv` after two puts (KV-5)."""
+"""The default snapshot data: an encoded `$kv` state with two keys (KV-5)."""
 CAPS = ("snapshot",)
 
 
@@ -29,7 +29,18 @@ def chunk(
     end: int | None = None,
     cluster_id: bytes | None = None,
 ) -> Message:
-    """An INSTALL_SNAPSHOT_REQ of this peer. `last` is the index and term of the snapshot's last entry."""
+    """Build an InstallSnapshot request from `peer` that carries `data[offset:end]`.
+
+    Args:
+        scripted: The cluster, which provides the member list and the default term and cluster id.
+        peer: The sender.
+        last: The index and term of the last entry that the snapshot covers.
+        term: The sender's term.
+        data: The complete snapshot.
+        offset: The position of the chunk's first byte.
+        end: The position after the chunk's last byte. By default, the end of the snapshot.
+        cluster_id: The cluster id in the snapshot's configuration.
+    """
     part = data[offset:end]
     return message(
         "INSTALL_SNAPSHOT_REQ",
@@ -50,13 +61,16 @@ def chunk(
 async def install(
     scripted: ScriptedCluster, peer: Peer, last: tuple[int, int], data: bytes = STATE
 ) -> Received:
-    """Sends a snapshot in one chunk; raises `ExpectationFailed` unless the node installs it."""
+    """Send a snapshot from `peer` in one chunk, require the node to install it, and return the response.
+
+    `last` is the index and term of the last entry that the snapshot covers.
+    """
     received = await peer.ask(chunk(scripted, peer, last, data=data))
     return received.expect(installed=True, last_included_index=last[0])
 
 
 async def expect_values(scripted: ScriptedCluster, **wanted: object) -> None:
-    """Raises `ExpectationFailed` unless `$kv` has exactly these values, by its digest (KV-5)."""
+    """Require the node's `$kv` state to be exactly `wanted`, by comparing digests (KV-5)."""
     client = await scripted.client()
     digest = await client.raft("digest")
     expected = sha256(state_bytes(wanted)).hexdigest()

@@ -1,4 +1,4 @@
-"""Steps for the cases about stale directories, shared by several groups."""
+"""Steps that control the boot ids and revisions by which a node detects a peer's stale data directory."""
 
 from __future__ import annotations
 
@@ -13,27 +13,31 @@ from conformance.outcome import Skip
 from conformance.wire.message import Boot
 
 SECONDS: Final = 5.0
-"""Time in which a new revision must be announced; it SHOULD take one second (PEER-11)."""
+"""How long a node may take to announce a new revision. PEER-11 recommends one second."""
 
 
 def reboot(peer: Peer, boot: bytes, revision: int | None, *earlier: tuple[bytes, int]) -> None:
-    """The peer's next hello has this boot id and revision, and these earlier boots."""
+    """Set the boot id, revision and boot history that `peer` announces in its next hello (HELLO-10).
+
+    `earlier` lists the previous boots as (boot id, first revision) pairs, newest first.
+    """
     peer.boot_id = boot
     peer.revision = revision
     peer.boots = [Boot(boot, revision), *(Boot(*each) for each in earlier)] if revision and earlier else None
 
 
 def boots(env: CaseEnv, count: int) -> list[bytes]:
+    """Return `count` random boot ids, drawn from the case's seeded generator."""
     return [env.rng.randbytes(16) for _ in range(count)]
 
 
 async def expect_stale(scripted: ScriptedCluster, peer: Peer) -> None:
-    """The peer says hello; the node must refuse it, because its directory is an older copy."""
+    """Send a hello from `peer`, and require the node to reject it as coming from a stale data directory."""
     await expect_refused(scripted, peer, peer.hello(), code="STALE_DATA")
 
 
 async def disconnect(peer: Peer) -> None:
-    """Closes all connections of the peer and accepts no new ones under its present boot id."""
+    """Simulate the exit of `peer`: close all its connections, and stop answering hellos on new ones."""
     for connection in peer.connections:
         await connection.close()
     peer.connections.clear()
@@ -41,7 +45,11 @@ async def disconnect(peer: Peer) -> None:
 
 
 def latest_hello(scripted: ScriptedCluster) -> Received:
-    """The node's latest hello. Raises `Skip` if it has no revision."""
+    """Return the latest hello of the node under test.
+
+    Raises:
+        Skip: The hello has no revision, which is an optional field (HELLO-10).
+    """
     connections = [
         connection for peer in scripted.peers for connection in peer.connections if connection.hello is not None
     ]
@@ -53,10 +61,10 @@ def latest_hello(scripted: ScriptedCluster) -> Received:
 
 
 async def revision_so_far(scripted: ScriptedCluster) -> int:
-    """The highest revision that the node announced before it answers a ping on each connection."""
+    """Return the highest storage revision that the node under test has announced on any connection so far."""
     connections = [connection for peer in scripted.peers for connection in peer.connections]
     for connection in connections:
-        if connection.hello is not None:  # the node may just be dialling, and a ping must not come first
+        if connection.hello is not None:  # a ping must not precede the hello of a new connection
             await connection.ping()
     inboxes = [each.inbox for each in connections] + [peer.requests for peer in scripted.peers]
     received = [latest_hello(scripted), *(each for inbox in inboxes for each in inbox.all)]
@@ -64,23 +72,25 @@ async def revision_so_far(scripted: ScriptedCluster) -> int:
 
 
 async def announced(connections: list[Connection], more_than: int, seconds: float) -> int:
-    """Waits until the node announces a revision above `more_than` in its peer list, and returns it."""
+    """Wait up to `seconds` for a peer list that announces a revision above `more_than`, and return it."""
     for connection in connections:
         for received in connection.inbox.all:
             revision = received.get("revision") if received.kind == "PEER_LIST.peers" else None
             if revision is not None and revision > more_than:
                 return int(revision)
 
-    def is_more(received: Received) -> bool:
+    def is_higher(received: Received) -> bool:
         return int(received.get("revision") or 0) > more_than
 
     that = f"has a revision above {more_than} (PEER-11)"
-    received = await connections[0].inbox.receive("PEER_LIST.peers", seconds=seconds, where=is_more, that=that)
+    received = await connections[0].inbox.receive(
+        "PEER_LIST.peers", seconds=seconds, where=is_higher, that=that
+    )
     return int(received["revision"])
 
 
 async def dialled_after_restart(scripted: ScriptedCluster, peer: Peer) -> Received:
-    """Restarts the peer, waits until the node dials it, and returns the first AppendEntries."""
+    """Restart `peer`, wait until the leader redials it, and return the first AppendEntries request."""
     peer.acks_heartbeats = False
     await peer.restart()
     await scripted.meet(peer)

@@ -1,4 +1,9 @@
-"""Steps shared by many cases: setting up a follower or leader, sending requests and checking responses."""
+"""Shared steps that start the node in a given role, send it requests and check its responses.
+
+The node under test is called n1. In a `ScriptedCluster`, the suite plays its peers n2, n3 and so on. Where a
+docstring says that a step "requires" something, the step raises `ExpectationFailed` otherwise, which fails the
+case.
+"""
 
 from __future__ import annotations
 
@@ -23,37 +28,59 @@ from conformance.wire.message import Entry, Message, check, message
 from conformance.wire.value import pack
 
 INSPECTION: Final = ("introspect", "snapshot")
-"""The capabilities that a case needs to compact a log and to see the result."""
+"""The capabilities that a case needs to make a node compact its log and to inspect the result."""
 FENCE: Final = 2**64 - 1
-"""The id of the pings that follow golden vectors and malformed frames. No vector has a ping with this id."""
+"""The id of the ping that marks the end of a test input. No golden vector contains a ping with this id."""
 CANDIDACIES_MAX: Final = 20
+"""The maximum number of elections that `expect_no_victory` tries before it gives up."""
 
 
 async def start_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster, Peer, Peer]:
-    """Starts a fresh n1; returns the cluster, n2 and n3, which are not connected. An `eager` n1 campaigns."""
+    """Start the node under test, n1, with an empty data directory and without connecting its peers.
+
+    Args:
+        env: The environment of the running case.
+        eager: Whether n1 gets a short election timeout, so that it campaigns on its own.
+
+    Returns:
+        The cluster, and the scripted peers n2 and n3.
+    """
     scripted = await env.scripted(eager=eager)
     n2, n3 = scripted.peers
     return scripted, n2, n3
 
 
 async def meet_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster, Peer, Peer]:
-    """As `start_n1`, but n2 and n3 have said hello. An `eager` n1 has also dialled them."""
+    """Start the node under test, n1, with an empty data directory, and exchange hellos with n2 and n3.
+
+    Args:
+        env: The environment of the running case.
+        eager: Whether n1 gets a short election timeout, so that it campaigns on its own. If so, this also
+            waits until n1 has dialed both peers.
+
+    Returns:
+        The cluster, and the scripted peers n2 and n3.
+    """
     scripted, n2, n3 = await start_n1(env, eager=eager)
     await scripted.meet(back=eager)
     return scripted, n2, n3
 
 
 async def with_client(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
-    """A fresh n1 without peers, and a client."""
+    """Start the node under test without connecting its peers, and return the cluster and a connected client."""
     scripted = await env.scripted()
     return scripted, await scripted.client()
 
 
 @asynccontextmanager
 async def under_load(env: CaseEnv) -> AsyncGenerator[tuple[Cluster, Clients]]:
-    """Three live nodes, whose clients have made progress and work until the block ends.
+    """Run a cluster of three real nodes, with clients that send requests until the `async with` block exits.
 
-    The checks of `Cluster.expect_consistent` follow the block.
+    The block is entered once the clients have made progress. After it, `Cluster.expect_consistent` checks that
+    no acknowledged write was lost and that the history is linearizable.
+
+    Yields:
+        The cluster and its clients.
     """
     cluster = await env.cluster()
     async with cluster.run_clients() as clients:
@@ -66,25 +93,40 @@ async def under_load(env: CaseEnv) -> AsyncGenerator[tuple[Cluster, Clients]]:
 async def follow_n2(
     env: CaseEnv, log: Sequence[Entry] = (), *, term: int | None = None, commit: int = 0
 ) -> tuple[ScriptedCluster, Peer, Peer]:
-    """Starts n1 as a follower of n2, with entry 1 and then this log; returns the cluster, n2 and n3."""
+    """Start the node under test, n1, as a follower of the scripted leader n2.
+
+    Args:
+        env: The environment of the running case.
+        log: The entries that n2 replicates from index 2 on. Entry 1 holds the cluster's configuration.
+        term: The term in which n2 leads. By default, the term of the last entry.
+        commit: The commit index that n2 announces.
+
+    Returns:
+        The cluster, and the scripted peers n2 and n3.
+    """
     scripted, n2, n3 = await start_n1(env)
     await scripted.follow(n2, log, term=term, commit=commit)
     return scripted, n2, n3
 
 
 async def follow_with(
-    env: CaseEnv, *newer: str, launch: Launch | None = None
+    env: CaseEnv, *extra_ids: str, launch: Launch | None = None
 ) -> tuple[ScriptedCluster, list[Peer]]:
-    """Starts n1 as a follower of n2 that campaigns after 400 to 800 ms of silence, or as `launch` says.
+    """Start the node under test, n1, as a follower of n2 that campaigns after 400 to 800 ms of silence.
 
-    Returns the cluster and its peers: n2, n3, and one for each node id in `newer`, which are connected but not
-    yet in the configuration.
+    Args:
+        env: The environment of the running case.
+        *extra_ids: The node ids of additional peers, which connect but are not yet in the configuration.
+        launch: Settings for n1 that replace the defaults, including the election timeout.
+
+    Returns:
+        The cluster, and its scripted peers: n2, n3, and then the additional ones.
     """
     scripted = await env.scripted(eager=True, launch=launch)
     await scripted.meet(back=True)
     await scripted.form(scripted.peers[0])
     scripted.announce()
-    await scripted.join(*map(env.peer, newer))
+    await scripted.join(*map(env.peer, extra_ids))
     return scripted, [*scripted.peers, *scripted.joined]
 
 
@@ -94,9 +136,23 @@ async def expect_no_victory(
     vote: Callable[[Mapping[str, Received]], Awaitable[None]],
     expected: str,
 ) -> dict[str, Received]:
-    """The node campaigns, `vote` gets its requests by node id, and the node must not lead. Returns them.
+    """Require that the node under test does not win an election with the votes that `vote` sends.
 
-    Votes that come after the end of a candidacy test nothing. Then this is repeated in the next term.
+    Votes that arrive after the election has timed out prove nothing, so the test is then repeated in the node's
+    next election.
+
+    Args:
+        scripted: The cluster of the node, which must be about to campaign.
+        voters: The peers that grant the node's pre-votes and receive its vote requests.
+        vote: A callback that sends the votes. It receives the vote requests, keyed by the voter's node id.
+        expected: The description of the expected behavior for the failure message.
+
+    Returns:
+        The vote requests of the election, which is still in progress, keyed by the voter's node id.
+
+    Raises:
+        ExpectationFailed: The node became the leader.
+        Inconclusive: Every election timed out before the node received the votes.
     """
     for _ in range(CANDIDACIES_MAX):
         asked = await scripted.campaign(*voters)
@@ -118,25 +174,26 @@ async def expect_no_victory(
     raise Inconclusive(f"all {CANDIDACIES_MAX} elections ended before the node received the votes")
 
 
-async def expect_quorum(scripted: ScriptedCluster, few: Sequence[Peer], last: Peer) -> dict[str, Received]:
-    """The node campaigns. With the votes of `few` it does not lead, and with that of `last` it does.
+async def expect_quorum(scripted: ScriptedCluster, too_few: Sequence[Peer], last: Peer) -> dict[str, Received]:
+    """Require that the node under test loses with the votes of `too_few`, and wins once `last` votes too.
 
-    Returns its first AppendEntries to each of them, by node id.
+    Returns:
+        The new leader's first AppendEntries request to each of these peers, keyed by node id.
     """
 
     async def vote(asked: Mapping[str, Received]) -> None:
-        for peer in few:
+        for peer in too_few:
             peer.grant(asked[peer.node_id])
 
-    names = " and ".join(peer.node_id for peer in few) or "no other server"
+    names = " and ".join(peer.node_id for peer in too_few) or "no other server"
     expected = f"no leader with the votes of {names}, without {last.node_id} (VOTE-6, MEMBERS-3)"
-    asked = await expect_no_victory(scripted, [*few, last], vote, expected)
+    asked = await expect_no_victory(scripted, [*too_few, last], vote, expected)
     last.grant(asked[last.node_id])
-    return await scripted.elect(*few, last)
+    return await scripted.elect(*too_few, last)
 
 
 async def successor(*peers: Peer) -> tuple[Peer, Received]:
-    """The first of these peers that gets TIMEOUT_NOW, with that request (TRANSFER-1)."""
+    """Wait until one of `peers` receives TIMEOUT_NOW, and return that peer and the request (TRANSFER-1)."""
     waiting = {asyncio.create_task(peer.requests.receive("TIMEOUT_NOW")): peer for peer in peers}
     done, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     for task in others:
@@ -149,7 +206,16 @@ async def successor(*peers: Peer) -> tuple[Peer, Received]:
 async def lead(
     env: CaseEnv, *, election_ms: int = LEADER_MS, heartbeat_ms: int | None = None
 ) -> tuple[ScriptedCluster, Peer, Peer]:
-    """Starts n1 as the leader of n2 and n3, with its first entry committed; returns the cluster, n2 and n3."""
+    """Start the node under test, n1, elect it, and let it commit its first entry.
+
+    Args:
+        env: The environment of the running case.
+        election_ms: The election timeout of n1, which is multiplied by the run's time scale.
+        heartbeat_ms: The heartbeat interval of n1, or `None` for the default.
+
+    Returns:
+        The cluster, and the scripted followers n2 and n3.
+    """
     launch = env.launch(election_ms=round(election_ms * env.settings.scale), heartbeat_ms=heartbeat_ms)
     scripted = await env.scripted(launch=launch)
     n2, n3 = scripted.peers
@@ -158,7 +224,7 @@ async def lead(
 
 
 async def connect_outsiders(env: CaseEnv, scripted: ScriptedCluster) -> list[Connection]:
-    """Connects n8 and n9, which are not on the member list; returns their connections in both directions."""
+    """Connect the non-members n8 and n9 to the node under test, and return their connections both ways."""
     outsiders = [env.peer("n8"), env.peer("n9")]
     await scripted.meet(*outsiders)
     await asyncio.gather(*(peer.dialled("any") for peer in outsiders))
@@ -166,24 +232,29 @@ async def connect_outsiders(env: CaseEnv, scripted: ScriptedCluster) -> list[Con
 
 
 async def append_with(scripted: ScriptedCluster, peer: Peer, index: int) -> Received:
-    """The latest AppendEntries of the present term to this peer that has the entry `index`. Waits if there is
-    none."""
+    """Return the latest AppendEntries request of the current term that carries the entry `index` to `peer`.
 
-    def does(received: Received) -> bool:
+    If the node under test has not sent such a request yet, wait for one.
+    """
+
+    def contains_entry(received: Received) -> bool:
         if received.kind != "APPEND_ENTRIES_REQ" or received["term"] != scripted.term:
             return False
         end: int = received["prev_log_index"] + len(received["entries"])
         return bool(received["prev_log_index"] < index <= end)
 
     for received in reversed(peer.requests.all):
-        if does(received):
+        if contains_entry(received):
             return received
     that = f"has entry {index}, in term {scripted.term}"
-    return await peer.requests.receive("APPEND_ENTRIES_REQ", where=does, that=that)
+    return await peer.requests.receive("APPEND_ENTRIES_REQ", where=contains_entry, that=that)
 
 
 async def heartbeats(scripted: ScriptedCluster, peer: Peer, count: int = 3) -> list[Received]:
-    """The next `count` AppendEntries to this peer, after the node has answered everything sent before."""
+    """Return the next `count` AppendEntries requests that the leader under test sends to `peer`.
+
+    Requests are collected only after the leader has processed everything that `peer` sent before the call.
+    """
     await scripted.fence(peer)
     peer.requests.skip()
     try:
@@ -198,9 +269,12 @@ async def heartbeats(scripted: ScriptedCluster, peer: Peer, count: int = 3) -> l
 
 
 async def put(scripted: ScriptedCluster, client: Client, peer: Peer, index: int, value: object = None) -> None:
-    """Puts a value (the index itself, without one) as `k{index}`; `peer` acknowledges it.
+    """Write the key `k{index}` through the leader's `$kv` actor, and let `peer` acknowledge the log entry.
 
-    Raises `ExpectationFailed` unless it is committed at this index.
+    The value defaults to `index`.
+
+    Raises:
+        ExpectationFailed: The write failed, or was not committed at the log index `index`.
     """
     id = client.send_ask("$kv", {"op": "put", "key": f"k{index}", "value": index if value is None else value})
     peer.acknowledge(await append_with(scripted, peer, index))
@@ -210,7 +284,7 @@ async def put(scripted: ScriptedCluster, client: Client, peer: Peer, index: int,
 
 
 async def alone(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
-    """A node that leads a cluster of one, and a client."""
+    """Start a single-node cluster, wait until its node leads, and return the cluster and a connected client."""
     election = round(EAGER_MS * env.settings.scale)
     scripted = await env.scripted(1, launch=env.launch(size=1, election_ms=election))
     client = await scripted.client()
@@ -220,33 +294,40 @@ async def alone(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
 
 
 async def wait_for_leadership(client: Client) -> None:
-    """Returns when the node of this client leads."""
+    """Poll the node that `client` is connected to until it serves `$kv` reads as the leader."""
     while not (answer := await client.kv("get", "nothing"))["ok"]:
         if answer.get("code") != "not_leader":
             raise ExpectationFailed("$kv get to answer ok, or not_leader until n1 leads", repr(answer))
 
 
 def expect_exit(status: int, wanted: int, when: str) -> None:
-    """Raises `ExpectationFailed` unless the exit status is the wanted one."""
+    """Require a process's exit status to equal `wanted`. `when` describes the situation in the failure."""
     if status != wanted:
         raise ExpectationFailed(f"exit status {wanted} {when}", f"{status}")
 
 
 def value_of(answer: dict[str, Any], asked: str) -> Any:
-    """The value of a successful answer. Raises `ExpectationFailed` for any other answer."""
+    """Return the value in a successful `$kv` reply. `asked` describes the request in the failure message.
+
+    Raises:
+        ExpectationFailed: The reply reports an error or has no value.
+    """
     if answer.get("ok") is not True or "value" not in answer:
         raise ExpectationFailed(f"$kv to answer {asked} with ok true and a value", repr(answer))
     return answer["value"]
 
 
 def acknowledge_all(scripted: ScriptedCluster) -> None:
-    """From now on the peers acknowledge every entry at once."""
+    """Make all scripted peers acknowledge every entry that they receive from now on."""
     for peer in scripted.peers:
         peer.stored = 2**32
 
 
 async def expect_kv(client: Client, wanted: Any, op: str, key: str, **rest: Any) -> None:
-    """Asks `$kv`; raises `ExpectationFailed` unless it succeeds with a value of the same type and content."""
+    """Send the operation `op` on `key` to the `$kv` actor, and require the result `wanted`.
+
+    The result must have the same type as well: 1, 1.0 and true differ. `rest` holds the other request fields.
+    """
     asked = f"{op} {key} {rest}"
     got = value_of(await client.kv(op, key, **rest), asked)
     if pack(got) != pack(wanted):
@@ -254,7 +335,10 @@ async def expect_kv(client: Client, wanted: Any, op: str, key: str, **rest: Any)
 
 
 async def expect_refusal(client: Client, code: str, request: Any) -> dict[str, Any]:
-    """Asks `$kv`; raises `ExpectationFailed` unless it refuses with that code and definite true."""
+    """Send `request` to the `$kv` actor, require the error `code`, and return the reply.
+
+    The reply must have `definite` set, which promises that the request had no effect (KV-2).
+    """
     answer = await client.kv_answer(client.send_ask("$kv", request))
     fields = {"ok": False, "code": code, "definite": True}
     if any(answer.get(name) != wanted for name, wanted in fields.items()):
@@ -267,8 +351,10 @@ async def expect_refusal(client: Client, code: str, request: Any) -> dict[str, A
 async def expect_refused(
     scripted: ScriptedCluster, peer: Peer, hello: Message, *more: Message, code: str = ""
 ) -> None:
-    """Sends this hello and more on a new connection. The node must close it, and may send nothing but an ERROR,
-    with this code if one is given."""
+    """Send `hello` and the messages in `more` on a new connection, and require the node to close it.
+
+    The node may send nothing but ERROR frames. If `code` is given, they must have that code.
+    """
     connection = await peer.connect(scripted.node.address, scripted.node.node_id)
     connection.send(hello, *more, detail="malformed")
     await connection.expect_closed(f"the connection to be closed after {summary(hello)}")
@@ -279,25 +365,26 @@ async def expect_refused(
 
 
 async def expect_follower(scripted: ScriptedCluster) -> None:
-    """The node still follows n2 in term 1."""
+    """Require that the node under test still accepts a heartbeat from n2 as the leader of term 1."""
     n2 = scripted.peers[0]
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True, term=1)
 
 
 def state_bytes(state: Mapping[str, Any]) -> bytes:
-    """The state of `$kv` in the form of KV-5: an array of all pairs, sorted by the bytes of their keys."""
+    """Encode a `$kv` state as a msgpack array of key-value pairs, sorted by their UTF-8 keys (KV-5)."""
     return pack([[key, state[key]] for key in sorted(state, key=str.encode)])
 
 
 def listed(received: Received) -> dict[str, str]:
-    """The node ids of a PEER_LIST with their addresses."""
+    """Return the addresses in a PEER_LIST frame, keyed by node id."""
     return {peer.node_id: peer.address for peer in received["peers"]}
 
 
 async def expect_ignored(connection: Connection, frames: Sequence[Frame]) -> None:
-    """Sends malformed frames. The only answers are ERRORs and codes, and the connection stays open.
+    """Send malformed frames, and require the node to keep the connection open and reply only with errors.
 
-    If something else answers several frames, sends them again one by one to find the one that it answers.
+    If the node sends any other reply, the frames are resent one at a time, so that the failure can show which
+    of them it accepted.
     """
     before = len(connection.inbox.all)
     connection.send(*frames, detail="malformed")
@@ -316,7 +403,7 @@ async def expect_ignored(connection: Connection, frames: Sequence[Frame]) -> Non
 
 
 async def tell_machines(scripted: ScriptedCluster, machines: list[str], *peers: Peer) -> None:
-    """These peers, or all, tell this list of PEER-16, and no types."""
+    """Make `peers`, or by default all scripted peers, advertise the state machines that they run (PEER-16)."""
     for peer in peers or scripted.peers:
         commands = pack([machines, {}])
         peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], commands=commands))

@@ -1,4 +1,4 @@
-"""Steps for the cases about vectors, shared by several groups."""
+"""Steps that send golden vectors, the recorded frames in `spec/vectors`, to the node under test."""
 
 from __future__ import annotations
 
@@ -10,8 +10,13 @@ from conformance.outcome import ExpectationFailed
 
 
 async def vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[ScriptedCluster, Peer]:
-    """The node n3 as a member with n1 and n2, in that term and with the cluster id of the vectors; and the peer
-    n1."""
+    """Start the node under test with the identity that the golden vectors assume.
+
+    The node is n3. It has the vectors' cluster id, follows n2 in `term`, and its log ends at index 2.
+
+    Returns:
+        The cluster, and the scripted peer n1, which sends the vectors.
+    """
     scripted = await env.scripted(launch=env.launch("n3"))
     n1, n2 = scripted.peers
     scripted.cluster_id = b"\xc1" * 16
@@ -20,7 +25,7 @@ async def vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[ScriptedCluste
 
 
 def with_vector(vector: Vector, failure: ExpectationFailed) -> ExpectationFailed:
-    """The failure, with the id and the rules of its vector."""
+    """Return a copy of `failure` whose message names the golden vector and the rules that it tests."""
     expected = f"vector {vector.id} ({', '.join(vector.rules)}): {failure.expected}"
     return ExpectationFailed(
         expected,
@@ -33,7 +38,7 @@ def with_vector(vector: Vector, failure: ExpectationFailed) -> ExpectationFailed
 
 
 async def expect_untouched(scripted: ScriptedCluster) -> None:
-    """The node still follows n2 in term 1, its log ends at (2, 1), and it has not voted in term 2."""
+    """Require that the node still follows n2 in term 1, can vote in term 2, and has no entry after 2."""
     n1, n2 = scripted.peers
     request = n1.request_vote(0, (0, 0), scripted.members)
     (await n1.ask(request)).expect(term=1, vote_granted=False)

@@ -22,7 +22,7 @@ async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
     given: n1 is fresh, so its hellos to n2 and n3 have no cluster id
     when: both elect it
     expect: on each connection, a PEER_LIST with the cluster id of entry 1 comes before the first AppendEntries
-    why: a server of another cluster could not tell that it must drop the request
+    why: a server of another cluster would not know that the request is foreign and must be dropped
     hint: announce the id on all connections as soon as you generate it, before sending anything else
     """
     scripted, _, _ = await meet_n1(env, eager=True)
@@ -67,7 +67,7 @@ async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
     await scripted.meet()
     try:
         async with asyncio.timeout(env.timeout):
-            while not any(it.lane in ("raft", "all") for it in n3.connections if it is not n3.raft):
+            while not any(each.lane in ("raft", "all") for each in n3.connections if each is not n3.raft):
                 await n3.raft.ping()
     except TimeoutError:
         raise ExpectationFailed(f"n1 to dial n3 at {n3.address} (PEER-2)", "no hello") from None
@@ -81,7 +81,7 @@ async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
 
 
 async def connect(scripted: ScriptedCluster, peer: Peer, cluster_id: bytes | None) -> Connection:
-    """The peer says hello with this cluster id, and the node accepts it."""
+    """Dial the node under test from `peer` with `cluster_id` in the hello, and return the connection."""
     peer.cluster_id = cluster_id
     connection = await peer.dial(scripted.node.address, scripted.node.node_id)
     await connection.ping()
@@ -92,8 +92,8 @@ async def connect(scripted: ScriptedCluster, peer: Peer, cluster_id: bytes | Non
 async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
     """Of two unlisted processes with the same node id, a node prefers the one that has a cluster id.
 
-    given: n1 is LOCKED, and later follows n2. Each time, a live process without a cluster id uses a node id
-        that n1 does not list
+    given: n1 has voted in the formation (it is LOCKED), and later follows n2. In both states, a live process
+        without a cluster id uses a node id that n1 does not list
     when: a process with a different storage id sends a hello with that node id and the cluster id. Finally
         the listed n3 sends a hello without a cluster id, while a process with different storage and the
         cluster id uses its node id
@@ -114,7 +114,7 @@ async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
     await scripted.replicate(n2, (0, 0), [scripted.first_entry])
     await displace("n5")
     await n3.restart()
-    n3.answers_hello = False  # it has ended, although n1 dials it again
+    n3.answers_hello = False  # n3 is down, so it must not answer when n1 redials
     unlisted = await connect(scripted, env.peer("n3"), scripted.cluster_id)
     n3.answers_hello = True
     await connect(scripted, n3, None)
@@ -122,7 +122,7 @@ async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
 
 
 @case("D-89", "HELLO-12", "HELLO-7", harm=Harm.LIVENESS)
-async def cluster_id_decides_nothing_else(env: CaseEnv) -> None:
+async def cluster_id_does_not_evict_an_established_peer(env: CaseEnv) -> None:
     """A hello with the cluster id cannot evict a peer that is listed, announced it, or has the same storage.
 
     given: n1 follows n2. n2 and n3 have announced no cluster id. n4 is not listed, and has announced it in a

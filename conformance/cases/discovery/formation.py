@@ -1,4 +1,4 @@
-"""Cases for formation: fresh servers agree once on the list of members (FORM-1 to FORM-12)."""
+"""Cases for cluster formation, in which new servers agree on the member list (FORM-1 to FORM-12)."""
 
 from __future__ import annotations
 
@@ -38,8 +38,7 @@ async def three_fresh_servers_form_a_cluster(env: CaseEnv) -> None:
 
 
 async def expect_cluster_id(scripted: ScriptedCluster, peer: Peer, cluster_id: bytes | None) -> None:
-    """Raises `ExpectationFailed` unless the node accepts a hello with this cluster id and answers with the
-    same one."""
+    """Send a hello with `cluster_id` from `peer`, and require the node to answer with the same cluster id."""
     peer.cluster_id = cluster_id
     connection = await peer.dial(scripted.node.address, scripted.node.node_id)
     assert connection.hello is not None
@@ -53,7 +52,7 @@ async def cluster_id_comes_from_entry_1(env: CaseEnv) -> None:
     given: n1 is fresh. Then it accepts entry 1 of its leader n2
     when: n4 dials n1 before that, after it, and after a restart of n1. From entry 1 on, n4 announces the same
         cluster id
-    expect: a hello without a cluster id; then twice one with the cluster id of entry 1
+    expect: n1's first hello has no cluster id, and the other two have the cluster id of entry 1
     why: members with different cluster ids refuse each other's connections and snapshots
     """
     scripted, n2, _ = await start_n1(env)
@@ -66,7 +65,7 @@ async def cluster_id_comes_from_entry_1(env: CaseEnv) -> None:
 
 
 async def grant_all(scripted: ScriptedCluster, peer: Peer) -> Received:
-    """Grants all votes of the fresh node until it leads, and returns its first AppendEntries with an entry."""
+    """Grant all votes that the node requests from `peer`, and return its first non-empty AppendEntries."""
     while True:
         asked = await peer.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST", "APPEND_ENTRIES_REQ")
         if asked.kind == "APPEND_ENTRIES_REQ":
@@ -102,7 +101,8 @@ async def formation_needs_every_vote(env: CaseEnv) -> None:
     """If one formation vote is missing, a fresh server does not lead, even with a majority.
 
     given: n1 is a candidate in the formation of n1, n2 and n3
-    when: n2 grants its vote, n3 denies it. They do the same in the next election, which n1 begins LOCKED
+    when: n2 grants its vote, n3 denies it. They do the same in the next election, by which time n1 has locked
+        its member list
     expect: no AppendEntries; n1 asks again with formation true
     why: n3 may be bound to a different list, whose majority does not know this one
     """
@@ -122,18 +122,18 @@ async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
     """A fresh server votes only for the member list that it discovered itself.
 
     given: n1 is fresh and knows n2 and n3
-    when: n2 asks for pre-votes and votes for n1, n2, n4; for n1, n2; for the right ids with a different
-        storage id; and with formation false
-    expect: none is granted; then the pre-vote for the right list is
-    why: it would be bound to a list that some of its members do not know
+    when: n2 requests pre-votes and votes with the member lists n1, n2, n4 and n1, n2; with the right node ids
+        but a different storage id; and with formation false
+    expect: n1 grants none of them, but then grants a pre-vote for the right list
+    why: n1 would be locked to a member list that some of its members have never agreed to
     """
     scripted, n2, n3 = await meet_n1(env)
-    me = scripted.server
+    own_server = scripted.server
     other = bytes(16)
     wrong = [
-        (me, n2.server, Server("n4", n3.store_id)),
-        (me, n2.server),
-        (me, n2.server, Server("n3", other)),
+        (own_server, n2.server, Server("n4", n3.store_id)),
+        (own_server, n2.server),
+        (own_server, n2.server, Server("n3", other)),
         (Server("n1", other), n2.server, n3.server),
     ]
     denied = dict[int, tuple[Server, ...]]()
@@ -144,28 +144,29 @@ async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
     granted = await ask(scripted, n2, pre=True, term=2)  # answered after all requests before it (PERSIST-2)
     expect_denials(n2, denied)
     if not granted:
-        raise ExpectationFailed("a pre-vote for the list that n1 found", "a denial")
+        raise ExpectationFailed("a pre-vote for the member list that n1 discovered", "a denial")
 
 
 @case("D-72", "FORM-15", level=Level.STRICT, harm=Harm.LIVENESS)
-async def granted_pre_vote_keeps_the_store_id(env: CaseEnv) -> None:
+async def granted_pre_vote_keeps_the_storage_id(env: CaseEnv) -> None:
     """A fresh server that has granted a pre-vote has the same storage id after `kill -9`.
 
     given: n1 is fresh and knows n2 and n3
     when: it grants n2's pre-vote for the list of all three. Then it is killed and restarted
     expect: its hello has the same storage id as before
-    why: n2 may have locked that list; it could never be unanimous if n1 came back as another server
+    why: n2 may have locked that member list, and formation needs every listed server's vote. With a new storage
+        id, n1 would be a different server
     """
     scripted, _, _ = await meet_n1(env)
     if not await ask(scripted, scripted.peers[0], pre=True):
-        raise ExpectationFailed("a pre-vote for the list that n1 found", "a denial")
+        raise ExpectationFailed("a pre-vote for the member list that n1 discovered", "a denial")
     await scripted.restart()
 
 
 def expect_denials(peer: Peer, denied: dict[int, tuple[Server, ...]]) -> None:
-    """Raises `ExpectationFailed` if the node has granted one of these requests, by seq, each with its list.
+    """Require that the node granted none of the vote requests in `denied`, which maps seq to member list.
 
-    Call it when a later request was answered. A fresh server may give no answer to these.
+    A server without a log may leave such requests unanswered, so call this after a later request was answered.
     """
     for received in peer.raft.inbox.all:
         if received.get("vote_granted") and received["seq"] in denied:
@@ -199,7 +200,7 @@ async def fourth_server_blocks_formation(env: CaseEnv) -> None:
             ):
                 asked.add(n2.request(n2.request_vote(0, (0, 0), scripted.members, formation=True, pre=True)))
                 await n2.raft.ping()
-                await asyncio.sleep(0.02)  # otherwise the three seconds take a whole core
+                await asyncio.sleep(0.02)  # avoid busy-waiting for three seconds
     except TimeoutError:
         raise ExpectationFailed("a vote when n4 is gone for more than three seconds", "none") from None
     expect_denials(n2, denied)
@@ -270,7 +271,7 @@ async def entry_with_another_list_is_refused(env: CaseEnv) -> None:
 
     given: n1 granted n2 its formation vote for n1, n2, n3
     when: n2 sends an entry 1 with the list n1, n2, n4; then the right one
-    expect: no success for the first, success for the second
+    expect: n1 does not accept the first entry, but accepts the second
     why: a leader for a different list cannot have been elected, because it needs n1's vote
     """
     scripted, n2, n3 = await meet_n1(env)
@@ -284,7 +285,7 @@ async def entry_with_another_list_is_refused(env: CaseEnv) -> None:
 
 
 @case("D-17", "MEMBERS-3", "COMMIT-1", "FORM-1", "MEMBERS-6")
-async def another_store_is_another_server(env: CaseEnv) -> None:
+async def new_storage_id_counts_as_another_server(env: CaseEnv) -> None:
     """A member that comes back with a different storage id gets the log, but its acknowledgments do not count.
 
     given: n1 leads n2 and n3. n3 comes back with an empty disk, and so with a different storage id
@@ -320,7 +321,7 @@ async def fresh_server_refuses_impossible_logs(env: CaseEnv) -> None:
     given: n1 is fresh. n2 has announced a cluster id, and n3 has announced none
     when: n2 sends a log claiming that n1 formed the cluster with n2 and n3, then one with a different
         cluster id. n3 sends the log of n2's cluster. Then n2 sends it
-    expect: no success for the first three, success for the last
+    expect: n1 rejects the first three logs, and accepts the last
     why: every founding member has voted. If n1 has no record of that vote, its data directory is stale
     """
     scripted, n2, n3 = await start_n1(env)
@@ -455,7 +456,7 @@ async def fresh_server_ignores_other_elections(env: CaseEnv) -> None:
 
 
 @case("D-60", "ERROR-4", "FORM-7")
-async def non_member_is_told_once(env: CaseEnv) -> None:
+async def non_member_gets_at_most_one_error(env: CaseEnv) -> None:
     """A node outside the member list receives at most one ERROR NOT_A_MEMBER per connection.
 
     given: n1 is fresh, and n9, which is not a member, sends it AppendEntries. Then n1 is a member with n2
@@ -463,7 +464,7 @@ async def non_member_is_told_once(env: CaseEnv) -> None:
     when: n9 asks for a vote in ten terms on the same connection, each time after a peer list; then n3 asks in
         term 2
     expect: at most one ERROR NOT_A_MEMBER on n9's connection
-    why: such a node asks forever, and would fill its own log and those of all members
+    why: such a node asks forever, and the errors would flood its log file and those of all members
     hint: remember on the connection that the ERROR was sent
     """
     scripted, n2, n3 = await start_n1(env)
@@ -479,9 +480,11 @@ async def non_member_is_told_once(env: CaseEnv) -> None:
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=True)
     await n9.raft.ping()
     received = [each for each in n9.raft.inbox.all if each.kind == "ERROR"]
-    told = [each for each in received if each["code"] == "NOT_A_MEMBER"]
-    if len(told) > 1:
-        raise told[1].failure("at most one NOT_A_MEMBER on a connection", f"{len(told)} of them")
+    not_a_member_errors = [each for each in received if each["code"] == "NOT_A_MEMBER"]
+    if len(not_a_member_errors) > 1:
+        raise not_a_member_errors[1].failure(
+            "at most one NOT_A_MEMBER on a connection", f"{len(not_a_member_errors)} of them"
+        )
 
 
 @case("D-68", "HELLO-4", harm=Harm.SAFETY)

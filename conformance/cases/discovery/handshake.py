@@ -1,4 +1,4 @@
-"""Cases for the hello: which peers a node accepts, and who may send on a connection (HELLO-1 … HELLO-12)."""
+"""Cases for the hello handshake: which peers a node accepts, and who may send frames (HELLO-*)."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def newer_connection_keeps_the_id(env: CaseEnv) -> None:
 async def restarted_node_is_accepted(env: CaseEnv) -> None:
     """A restarted node is accepted once its previous process stops answering pings.
 
-    given: n1 has a connection of n2, which has stopped answering
+    given: n2 is connected to n1, but has stopped responding
     when: n2 sends a hello with a different boot id
     expect: n1 answers with a hello, closes the earlier connection and uses the new one
     why: after a crash the old connections may look alive for minutes
@@ -129,7 +129,7 @@ async def listed_member_gets_its_id_back(env: CaseEnv) -> None:
     """
     scripted, _, n3 = await follow_n2(env)
     await n3.restart()
-    n3.answers_hello = False  # it has ended, although n1 dials it again
+    n3.answers_hello = False  # n3 is down, so it must not answer when n1 redials
     other = env.peer("n3")
     learner = await other.dial(scripted.node.address, "n1")
     await learner.ping()
@@ -227,7 +227,7 @@ async def acceptor_waits_for_a_hello(env: CaseEnv) -> None:
     when: two connections open without a hello. On a third, n2 sends a hello and gets an answer. Then the
         first sends a PING and the second a peer list
     expect: n1 sends nothing on the first two, except possibly an ERROR, and closes them
-    why: an unknown peer must learn nothing
+    why: a node must reveal nothing to a peer that has not identified itself
     """
     scripted, n2, n3 = await start_n1(env)
     first = await n3.connect(scripted.node.address, "n1")
@@ -267,7 +267,7 @@ async def hello_must_come_within_five_seconds(env: CaseEnv) -> None:
 
 
 @case("D-79", "HELLO-3", harm=Harm.LIVENESS)
-async def ended_connections_make_room(env: CaseEnv) -> None:
+async def closed_connections_release_their_slots(env: CaseEnv) -> None:
     """Connections that close before sending a hello release their connection slots.
 
     given: n1 is running

@@ -1,5 +1,4 @@
-"""Cases for live nodes that find each other: late seeds, restarts on another port, a chain of seeds (PEER-1,
--2)."""
+"""Cases in which real nodes discover each other: late seeds, changed ports and seed chains (PEER-*)."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from conformance.wire.message import decode, encode, message
 
 
 def bound_socket() -> socket.socket:
-    """A socket with a port that refuses connections until `listen` is called."""
+    """Return a socket bound to a free loopback port, which refuses connections until `listen` is called."""
     sock = socket.socket()
     sock.bind(("127.0.0.1", 0))
     return sock
@@ -29,8 +29,8 @@ async def advertised_address_is_announced(env: CaseEnv) -> None:
 
     given: n1 advertises an address other than the one it is bound to
     when: n2 dials it with the lane `all`, and n1 dials n2
-    expect: on both connections a hello with the advertised address, and then a PEER_LIST. n1 repeats the lane,
-        and never announces the bound address
+    expect: on both connections a hello with the advertised address, and then a PEER_LIST. n1's hello echoes the
+        lane, and never announces the bound address
     why: behind a proxy or in a container, others cannot reach the bound address
     """
     with bound_socket() as sock:
@@ -63,9 +63,9 @@ async def known_peers_are_announced_and_dialled(env: CaseEnv) -> None:
     """A node tells a new peer about the others, and dials both the peer and the nodes it reports.
 
     given: n1 knows n2
-    when: n3 sends a hello and names n4
+    when: n3 sends a hello, and a peer list with n4
     expect: n1 sends n3 a PEER_LIST with n2 and its address, and dials n3 and n4
-    why: a seed is one address; a node finds all others through it
+    why: a node is configured with a few seed addresses, and must discover all other nodes through them
     """
     scripted, n2, n3 = await start_n1(env)
     n4 = env.peer("n4")
@@ -86,13 +86,14 @@ async def wrong_addresses_do_not_delay_raft(env: CaseEnv) -> None:
     """A list of ten thousand unreachable or malformed addresses does not delay Raft.
 
     given: n1 follows n2
-    when: n3 names ten thousand nodes, and a thousand more. n2 sends heartbeats during the next second. n4
-        sends a hello
-    expect: n1 answers twenty heartbeats, each within a second, names none of these nodes to n4, and dials n4
+    when: n3 sends a peer list with ten thousand nodes, and another with a thousand more. n2 sends heartbeats
+        during the next second. n4 sends a hello
+    expect: n1 answers twenty heartbeats, each within a second, passes none of these nodes on to n4, and dials
+        n4
     why: a wrong or hostile list must not cost the cluster its leader, and must not spread
     """
-    # The suite encodes the lists before the node starts, and checks them after its end. On a busy machine each
-    # takes seconds, in which it would read no answer and answer no ping.
+    # The suite encodes the lists before the node starts, and checks them after it exits. On a busy machine each
+    # step takes seconds, during which the suite could neither read responses nor answer pings.
     env.defer_check()
     invented = [(f"x{at}", f"127.{at // 250}.{at % 250}.7:9") for at in range(9_990)]
     wrong = ["", "nowhere", "h:0", "h:65536", ":1", "[::1]", "a b:1", "127.0.0.1:-1", "h:1x", "\0:1"]
@@ -109,16 +110,16 @@ async def wrong_addresses_do_not_delay_raft(env: CaseEnv) -> None:
     await n4.listen()
     received = await (await n4.dial(scripted.node.address, "n1")).receive("PEER_LIST.peers")
     if passed_on := [node_id for node_id in listed(received) if node_id.startswith(("x", "y", "z"))]:
-        raise received.failure("none of the nodes that n3 named", f"{len(passed_on)} of them", "peers")
+        raise received.failure("none of the nodes that n3 listed", f"{len(passed_on)} of them", "peers")
     await n4.dialled()
 
 
 @case("D-81", "PEER-5", "PEER-2", harm=Harm.LIVENESS)
-async def malformed_address_hides_no_other(env: CaseEnv) -> None:
+async def malformed_address_does_not_hide_valid_ones(env: CaseEnv) -> None:
     """A node ignores a malformed address in a peer list, and uses the others.
 
     given: n1 follows n2
-    when: n3 names n4 between two nodes with malformed addresses
+    when: n3 sends a peer list with n4 between two nodes with malformed addresses
     expect: n1 dials n4
     why: one wrong address must not hide the rest of the cluster
     """
@@ -152,9 +153,9 @@ async def moved_peer_is_dialled_at_its_new_address(env: CaseEnv) -> None:
     """A node dials a peer at the address of its latest hello.
 
     given: n1 has dialed n2
-    when: n2 exits, and sends a hello again with a new address. n3 names the old address
-    expect: n1 dials the new address, and names it to n4
-    why: the address changes with every new container
+    when: n2 exits, and sends a hello again with a new address. n3 reports the old address
+    expect: n1 dials the new address, and reports it to n4
+    why: a node's address can change whenever its container is replaced
     """
     scripted, n2, n3 = await start_n1(env)
     await scripted.meet(n2, n3, back=True)
@@ -178,7 +179,7 @@ async def absent_peer_is_dialled_at_its_own_address(env: CaseEnv) -> None:
 
     given: n1 has dialed n2 at the address of its hello. n2 has exited, and n4 gets no PEER_LIST with n2 any
         more
-    when: n3 names n2 at an address that refuses connections; then n2 listens at its own address again
+    when: n3 reports n2 at an address that refuses connections; then n2 listens at its own address again
     expect: n1 dials n2 there
     why: n3 may have heard of an older address. A wrong one would keep n2 away until it dials n1 itself
     """
@@ -224,7 +225,7 @@ async def absent_member_is_dialled_while_another_process_has_its_id(env: CaseEnv
 
 
 def _twin_sockets() -> tuple[socket.socket, socket.socket]:
-    """Two sockets with one port. It refuses connections while neither of them listens."""
+    """Return two sockets bound to one loopback port, so that a peer can stop listening and resume there."""
     one = socket.socket()
     other = socket.socket()
     for sock in (one, other):
@@ -235,7 +236,7 @@ def _twin_sockets() -> tuple[socket.socket, socket.socket]:
 
 
 async def _not_named(env: CaseEnv, scripted: ScriptedCluster, node_id: str) -> None:
-    """Waits until the node names this one to a new peer no more. Raises `ExpectationFailed` if it goes on."""
+    """Wait until the node under test omits `node_id` from the peer list that it sends to new peers."""
     n4 = env.peer("n4")
     try:
         async with asyncio.timeout(env.timeout):
@@ -255,7 +256,7 @@ async def wildcard_host_means_the_senders_host(env: CaseEnv) -> None:
     given: n1 is running
     when: n2 and n3 send a hello from 127.0.0.1 with their ports, n2 with the host 0.0.0.0 and n3 with [::],
         on both connections
-    expect: n1 dials both at 127.0.0.1 and their ports, and names these addresses to n4
+    expect: n1 dials both at 127.0.0.1 and their ports, and reports these addresses to n4
     why: a server that listens on all interfaces does not know its address
     """
     scripted = await env.scripted()
@@ -276,8 +277,8 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
     """A node never dials its own node id or address, even if peers list them.
 
     given: n1 has its own advertised address as a seed
-    when: n2 names n1 at another address, and names n3 and n4. At the address of n4, each hello is answered with
-        ERROR SELF_CONNECTION. A second passes
+    when: n2 sends a peer list with n1 at another address, and with n3 and n4. At the address of n4, each hello
+        is answered with ERROR SELF_CONNECTION. A second passes
     expect: n1 dials n3. It gives up on n4 or retries with backoff, and never dials the addresses that are said
         to be its own
     why: a node that is its own peer counts itself twice. Behind a proxy, only the ERROR reveals the loop
@@ -303,7 +304,10 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
 
 
 async def _listen_as_itself(env: CaseEnv, lanes: list[str]) -> str:
-    """An address that answers each hello with ERROR SELF_CONNECTION, and notes the lane of the hello."""
+    """Start a server that answers every hello with ERROR SELF_CONNECTION, and return its address.
+
+    The lane of each hello is appended to `lanes`.
+    """
     error = encode(message("ERROR", "", code="SELF_CONNECTION", rule="HELLO-6", text="you dialled yourself"))
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -333,17 +337,17 @@ async def one_connection_per_lane(env: CaseEnv) -> None:
     why: messages sent over two connections can be reordered
     """
     scripted, n2, n3 = await start_n1(env)
-    other_place = env.peer("other-place")
+    other_listener = env.peer("other-place")
     await scripted.meet(n2, back=True)
     own = [n2.raft]
     env.setup.end()
-    n2.address = await other_place.listen()
+    n2.address = await other_listener.listen()
     own.append(await n2.dial(scripted.node.address, "n1", "all"))
     await scripted.meet(n3, back=True)
     await (await scripted.client()).value("$sleep", 0.3)
     dialled = [
         connection
-        for connection in (*n2.connections, *other_place.connections)
+        for connection in (*n2.connections, *other_listener.connections)
         if connection not in own and not connection.closed.is_set()
     ]
     lanes = [connection.lane for connection in dialled]
@@ -352,7 +356,7 @@ async def one_connection_per_lane(env: CaseEnv) -> None:
 
 
 @case("D-47", "PEER-2", harm=Harm.LIVENESS)
-async def dialling_slows_down(env: CaseEnv) -> None:
+async def redial_uses_backoff(env: CaseEnv) -> None:
     """A node redials an unreachable peer with backoff.
 
     given: the seed of n1 accepts connections and closes them immediately
@@ -379,7 +383,7 @@ async def dialling_slows_down(env: CaseEnv) -> None:
 
 
 @case("D-09", "FORM-7", "PEER-7", harm=Harm.SAFETY)
-async def other_nodes_may_use_actors(env: CaseEnv) -> None:
+async def non_members_may_use_actors_but_not_raft(env: CaseEnv) -> None:
     """A node that is not on the member list can ask and look up actors, but takes no part in Raft.
 
     given: n1 is a member with n2 and n3
@@ -436,7 +440,7 @@ async def requests_are_answered_on_any_connection(env: CaseEnv) -> None:
     when: n2 sends a message, a heartbeat, an ask of 10,000 bytes and a lookup on the connection that n1
         dialed
     expect: a response to each request on that connection
-    why: that is the only way to reach a node behind a firewall
+    why: a node behind a firewall can be reached only over the connections that it dialed
     """
     scripted, n2, _ = await follow_n2(env)
     await n2.dialled()
@@ -474,7 +478,7 @@ async def unreachable_peers_are_asked_on_their_connections(env: CaseEnv) -> None
     given: n1 campaigns. The addresses that n2 and n3 announce refuse connections
     when: n2 dials n1 for the lane raft, and n3 for the lane all
     expect: n1 asks for votes on these connections, and sends AppendEntries there when it is elected
-    why: if only n1 has the last entry, no other node can lead
+    why: if only n1 has the latest entry, no other node can be elected, so n1 must be able to campaign
     """
     scripted = await env.scripted(eager=True)
     env.setup.end()
@@ -488,7 +492,7 @@ async def unreachable_peers_are_asked_on_their_connections(env: CaseEnv) -> None
 
 
 async def _elects(peer: Peer) -> None:
-    """Grants all votes on the connection that the peer dialled, until the node leads."""
+    """Grant every pre-vote and vote request on the connection that `peer` dialed, until the node leads."""
     while True:
         received = await peer.raft.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST", "APPEND_ENTRIES_REQ")
         if received.kind == "APPEND_ENTRIES_REQ":
@@ -503,7 +507,7 @@ async def every_lane_carries_every_frame(env: CaseEnv) -> None:
     given: n1 follows n2
     when: n2 dials it for the lanes raft, actor and all, and sends all kinds of requests on each
     expect: a response to each request on its connection
-    why: a minimal node has only one connection
+    why: a minimal node sends all its frames over a single connection
     """
     scripted, n2, _ = await follow_n2(env)
     env.setup.end()
@@ -564,7 +568,7 @@ async def dead_connection_is_closed(env: CaseEnv) -> None:
     given: n2 has dialed n1
     when: n2 answers nothing
     expect: n1 closes the connection within ten seconds
-    why: messages to a dead peer are lost without an error
+    why: otherwise messages to a dead peer would be lost silently
     """
     scripted, n2, _ = await start_n1(env)
     await scripted.meet(n2)

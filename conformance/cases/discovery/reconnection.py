@@ -11,13 +11,13 @@ from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed
 
 ATTEMPTS: Final = 7
-"""After so many failed attempts, a node waits about 6.4 s (PEER-2)."""
+"""The number of failed dial attempts after which a node's backoff reaches about 6.4 s (PEER-2)."""
 EARLY_SECONDS: Final = 3.0
-"""The usual jitter takes at most half of that wait."""
+"""A redial within this time cannot be the backoff expiring, because jitter at most halves the 6.4 s."""
 
 
 @case("D-83", "PEER-19", "PEER-2", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60, takes=5)
-async def hello_ends_the_wait(env: CaseEnv) -> None:
+async def hello_cancels_the_backoff(env: CaseEnv) -> None:
     """A node that is backing off from a peer redials immediately when that peer sends a hello.
 
     given: n2, the seed of n1, has closed seven connections of one lane without a hello
@@ -41,10 +41,12 @@ async def hello_ends_the_wait(env: CaseEnv) -> None:
     for _ in range(3):  # n1 notices the failure
         await client.value("$sleep", 0.1)
     own = await n2.dial(scripted.node.address, "n1", "actor")
-    for _ in range(15):  # the node measures the time, so a slow one gets more
+    for _ in range(15):  # use the node's own clock, so that a slow node gets more time
         await client.value("$sleep", 0.1)
         if n2.connections != [own]:
             waited = time.monotonic() - began
-            env.require(waited < EARLY_SECONDS, f"n1 has dialed after {waited:.1f} s; its wait may have ended")
+            env.require(
+                waited < EARLY_SECONDS, f"n1 has dialed after {waited:.1f} s; its backoff may have expired"
+            )
             return
     raise ExpectationFailed("n1 to dial n2 immediately after n2's hello", "no connection for 1.5 s")

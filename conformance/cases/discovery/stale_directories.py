@@ -23,7 +23,13 @@ from conformance.wire.message import Boot, message
 async def after_boot(
     env: CaseEnv, boot: bytes, revision: int, *earlier: tuple[bytes, int]
 ) -> tuple[ScriptedCluster, Peer]:
-    """Starts n1. n2 says hello as `reboot` describes, and ends. Returns the cluster and n2."""
+    """Start the node under test, let n2 announce a boot id and revision to it, and disconnect n2.
+
+    `earlier` lists n2's previous boots as (boot id, first revision) pairs, newest first.
+
+    Returns:
+        The cluster and the peer n2.
+    """
     scripted = await env.scripted()
     n2, _ = scripted.peers
     reboot(n2, boot, revision, *earlier)
@@ -33,13 +39,13 @@ async def after_boot(
 
 
 @case("D-51", "HELLO-11", harm=Harm.DURABILITY)
-async def older_copy_is_refused(env: CaseEnv) -> None:
+async def stale_directory_is_refused(env: CaseEnv) -> None:
     """A member whose boot list reveals a stale data directory is rejected, however high its revision.
 
     given: n2 sent a hello with boot x and revision 100, and has exited
-    when: n2 sends a hello with revision 900 and boot y, which began with revision 52 after x; then with a
-        boot that does not know x; then with a boot that began with revision 101 after x
-    expect: n1 closes the connection without a hello, twice; then it answers with a hello
+    when: n2 sends a hello with revision 900 and boot y, which began with revision 52 after x; then with a boot
+        list that lacks x; then with a boot that began with revision 101 after x
+    expect: n1 closes the first two connections without a hello, and answers the third with a hello
     why: a stale directory lacks the votes and entries that n2 acknowledged after the copy was made
     """
     x, y, w, z = boots(env, 4)
@@ -61,7 +67,7 @@ async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
     given: n2 sent a hello with revision 100, later announced revision 120 in its peer list, and has exited
     when: n2 sends a hello with a new boot and revision 120; with another boot and 121; with a third boot
         and no revision
-    expect: n1 closes the connection without a hello; then it answers with a hello, twice
+    expect: n1 closes the first connection without a hello, and answers the other two with a hello
     why: two processes on copies of one directory begin with the same revision
     """
     scripted = await env.scripted()
@@ -81,13 +87,13 @@ async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
 
 
 @case("D-56", "HELLO-11", harm=Harm.LIVENESS)
-async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
+async def overflowed_boot_list_is_accepted(env: CaseEnv) -> None:
     """A member whose boot list has overflowed is accepted if its revision is higher.
 
     given: n2 sent a hello with boot x and revision 100, and has exited
     when: n2 sends a hello with boots_max later boots, so that x is no longer listed: with revision 100, and
         then with revision 900
-    expect: n1 closes the connection without a hello; then it answers with a hello
+    expect: n1 closes the first connection without a hello, and answers the second with a hello
     why: otherwise a member that restarts often while others are away can never come back
     """
     scripted, n2 = await after_boot(env, env.rng.randbytes(16), 100)
@@ -101,10 +107,10 @@ async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
 
 
 @case("D-57", "HELLO-11", "HELLO-7", harm=Harm.DURABILITY)
-async def older_copy_is_refused_after_an_id_conflict(env: CaseEnv) -> None:
+async def stale_directory_is_refused_despite_an_open_connection(env: CaseEnv) -> None:
     """A member with a stale data directory is rejected even while its previous connection is still open.
 
-    given: n1 has a connection of n2, which said revision 100, and has stopped answering
+    given: n2 is connected to n1 and has announced revision 100, but has stopped responding
     when: n2 sends a hello with another boot and revision 52
     expect: n1 closes the new connection without a hello
     why: running machines are often rolled back to a VM snapshot, and their old connections still look alive
@@ -124,9 +130,9 @@ async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
     """A node with a stale data directory is still rejected after restarts have raised its revision.
 
     given: n2 announced revision 100 with boot x. With boot y, on a stale data directory, it was refused
-    when: n2 sends a hello with revision 900 and boot z, whose boot list has y but not x; then with a boot
-        on the right directory; then with revision 900 and boot z again
-    expect: n1 closes the connection without a hello, accepts the right one, and refuses the copy again
+    when: n2 sends a hello with revision 900 and boot z, whose boot list has y but not x; then one from a boot
+        on its current directory; then the first one again
+    expect: n1 closes the first connection without a hello, accepts the second, and refuses the third
     why: a supervisor restarts n2 every few seconds, and each start raises the revision
     """
     x, y, z = boots(env, 3)
@@ -150,7 +156,7 @@ async def late_hello_does_not_block_later_boots(env: CaseEnv) -> None:
 
     given: n2 sent a hello with boot x and revision 100, then with boot y and 110, and has exited
     when: the hello of boot x arrives again; then n2 sends a hello with boot z and 120, after y and x
-    expect: n1 closes the connection without a hello; then it answers with a hello
+    expect: n1 closes the first connection without a hello, and answers the second with a hello
     why: a hello can arrive late, even after its process has exited
     """
     w, x, y, z = boots(env, 4)
@@ -174,7 +180,7 @@ async def new_revision_is_announced(env: CaseEnv) -> None:
     why: a copy made while the node ran can be detected only by what the node announced later
     """
     scripted, n2, _ = await follow_n2(env)
-    had = await revision_so_far(scripted)
+    announced_revision = await revision_so_far(scripted)
     await scripted.replicate(n2, (1, 1), entries(1, 1))
     connections = [connection for peer in scripted.peers for connection in peer.connections]
-    await announced(connections, had, env.scaled(SECONDS))
+    await announced(connections, announced_revision, env.scaled(SECONDS))

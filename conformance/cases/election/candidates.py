@@ -27,7 +27,7 @@ from conformance.wire.message import Message, message
 
 
 @case("E-13", "ELECT-1", "ELECT-3", "PREVOTE-1", harm=Harm.LIVENESS)
-async def campaign_names_term_and_log(env: CaseEnv) -> None:
+async def vote_request_has_next_term_and_last_entry(env: CaseEnv) -> None:
     """A server without a leader requests votes for the next term, reporting its last log entry.
 
     given: n1 is a member in term 2, and its log ends at (3, 2). It restarts with an election timeout of 200 ms
@@ -46,13 +46,17 @@ async def campaign_names_term_and_log(env: CaseEnv) -> None:
 
 
 async def _expect_no_leader(client: Client, wanted: str) -> None:
+    """Require the node to reject a `$kv` write and to report no known leader.
+
+    `wanted` says, for the failure message, what the node is requesting from its peers, such as "pre-votes".
+    """
     answer = await expect_refusal(client, "not_leader", {"op": "put", "key": "k", "value": 1})
     if answer["leader"] is not None:
         raise ExpectationFailed(f"not_leader with leader nil while n1 asks for {wanted} (KV-2)", repr(answer))
 
 
 @case("E-33", "PREVOTE-3", "TERM-1", harm=Harm.LIVENESS)
-async def denied_pre_vote_tells_the_term(env: CaseEnv) -> None:
+async def higher_term_in_a_denial_is_adopted(env: CaseEnv) -> None:
     """A server adopts a higher term from a denied pre-vote or vote.
 
     given: n1, a member in term 1, restarts
@@ -91,10 +95,10 @@ async def majority_of_five_is_three(env: CaseEnv) -> None:
 async def votes_of_an_older_term_do_not_count(env: CaseEnv) -> None:
     """A vote counts only in the term in which it was granted.
 
-    given: n1, a member, restarts. It got no votes in term 2 and asks in a later term
+    given: n1, a member, restarts. It received no votes in term 2, and is now campaigning in a later term
     when: n2 and n3 send their votes for term 2
     expect: no AppendEntries
-    why: these voters may have voted for another candidate in the later term
+    why: a server that voted for n1 in the earlier term may have voted for another candidate in the later one
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager()
@@ -132,15 +136,16 @@ async def votes_of_other_nodes_do_not_count(env: CaseEnv) -> None:
 
 
 def _grant(name: str, asked: Received) -> Message:
+    """Build a VOTE_RESPONSE in which the node `name` grants the vote request `asked`."""
     fields = {"term": asked["term"], "request_term": asked["term"], "seq": asked["seq"], "vote_granted": True}
     return message("VOTE_RESPONSE", name, **fields)
 
 
 @case("E-49", "PREVOTE-1", "ELECT-1", harm=Harm.LIVENESS, takes=3)
-async def late_pre_vote_disturbs_no_election(env: CaseEnv) -> None:
+async def late_pre_vote_is_ignored_after_voting(env: CaseEnv) -> None:
     """A pre-vote does not count if it arrives after the server has voted for another candidate.
 
-    given: n1 has learned of term 5, and has asked for pre-votes there
+    given: n1 has learned of term 5, and has requested pre-votes in that term
     when: n2 asks for its vote in term 5, and gets it. Then n3 grants the pre-vote
     expect: n1 accepts the AppendEntries from n2, the leader of term 5
     why: servers often campaign simultaneously, and each would depose the previous winner
@@ -202,7 +207,7 @@ async def new_leader_sends_entries_at_once(env: CaseEnv) -> None:
     given: n2 and n3 elected n1
     when: both acknowledge what it sends
     expect: APPEND_ENTRIES_REQ to both with entry 1, of kind members; then leader_commit 1
-    why: without it the others time out, and older entries are never committed
+    why: without that request the followers time out, and older entries are never committed
     """
     scripted, _, _ = await meet_n1(env, eager=True)
     firsts = await scripted.elect()
@@ -232,12 +237,12 @@ async def leader_without_a_majority_steps_down(env: CaseEnv) -> None:
 
 
 @case("E-48", "LEADER-4", "LEADER-5", harm=Harm.LIVENESS)
-async def refusals_are_answers(env: CaseEnv) -> None:
+async def rejections_count_toward_check_quorum(env: CaseEnv) -> None:
     """A leader stays in office while its followers respond, even if they reject every request.
 
     given: n1, with an election timeout of 400 ms, is elected
-    when: n2 and n3 refuse 20 AppendEntries each, without hints
-    expect: no PRE_VOTE_REQUEST between them
+    when: n2 and n3 each reject 20 AppendEntries requests, without conflict hints
+    expect: n1 stays the leader, so it sends no PRE_VOTE_REQUEST
     why: finding where two long logs diverge takes many requests, and a new leader would have to start over
     """
     scripted, peers = await follow_with(env)
@@ -255,12 +260,12 @@ async def refusals_are_answers(env: CaseEnv) -> None:
 
 
 @case("E-45", "LEADER-4", harm=Harm.LIVENESS, capabilities=("introspect",), tags=("timing",), takes=3)
-async def new_connections_are_no_answers(env: CaseEnv) -> None:
+async def reconnections_do_not_count_toward_check_quorum(env: CaseEnv) -> None:
     """A leader steps down if its followers keep reconnecting but never respond.
 
     given: n1, with an election timeout of a second, leads n2 and n3
-    when: they answer nothing more, and cut each connection that n1 dials
-    expect: n1 no longer leads within three seconds
+    when: n2 and n3 stop responding, and reset each connection that n1 dials
+    expect: n1 steps down within three seconds
     why: the others may have a new leader, and n1's clients would wait in vain
     """
     scripted, *peers = await lead(env, election_ms=1000)

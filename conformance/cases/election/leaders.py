@@ -1,4 +1,4 @@
-"""Cases for a leader that loses contact with a majority (ELECT-4)."""
+"""Cases that check that elections and heartbeats do not depend on the wall clock (ELECT-4)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,13 @@ from conformance.outcome import Unsupported
 
 
 async def _with_wall_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluster, Path]:
-    """Starts n1. Returns the cluster, and a file with the seconds that are added to the wall clock of n1."""
+    """Start the node under test with libfaketime, and return the cluster and the file that sets its wall clock.
+
+    The file holds an offset in seconds, such as "+3600". The monotonic clock is not affected.
+
+    Raises:
+        Unsupported: The node does not load libfaketime, for example because it is statically linked.
+    """
     clock = env.folder / "clock"
     clock.write_text("+0\n", encoding="ascii")
     environment = {"LD_PRELOAD": faketime(), "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
@@ -51,7 +57,7 @@ async def wall_clock_has_no_effect(env: CaseEnv) -> None:
 
 
 @case("E-52", "ELECT-4", "PREVOTE-2", harm=Harm.LIVENESS, capabilities=("prevote",), tools=("faketime",))
-async def wall_clock_makes_no_leader_silent(env: CaseEnv) -> None:
+async def wall_clock_does_not_expire_the_leader(env: CaseEnv) -> None:
     """A follower does not use the wall clock to measure how long its leader has been silent.
 
     given: n1 has just heard from its leader n2, and the suite controls its wall clock

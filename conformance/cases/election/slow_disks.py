@@ -24,7 +24,8 @@ async def election_timeout_starts_at_the_request(env: CaseEnv) -> None:
 
     given: n1, a member, has asked for pre-votes. Each of its syncs takes longer than an election timeout
     when: n2 and n3 grant the pre-votes, and do not answer the VOTE_REQUEST
-    expect: no new round before the VOTE_REQUEST, and none for an election timeout after it
+    expect: n1 starts no new round of pre-votes before it sends the VOTE_REQUEST, nor for an election timeout
+        afterwards
     why: if all disks are slow, each candidate would give up before the others get its request
     """
     scripted, n2, n3 = await follow_n2(env)
@@ -54,7 +55,7 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
 
     given: n1, a member, restarts and has asked for pre-votes. It takes an extra second per sync
     when: n2 and n3 grant the pre-votes
-    expect: VOTE_REQUEST, after the sync
+    expect: n1 sends VOTE_REQUEST only after the sync has completed
     why: if n1 is killed in that second, it may vote for another candidate in the same term (nebula issue 3415)
     """
     scripted, n2, n3 = await follow_n2(env)
@@ -69,7 +70,7 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
 
 
 @case("E-46", "ELECT-1", "PERSIST-1", layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
-async def entries_after_a_vote_stop_no_election(env: CaseEnv) -> None:
+async def entries_during_a_vote_sync_do_not_block_elections(env: CaseEnv) -> None:
     """A server campaigns when its leader goes silent, even if entries arrived while it was syncing its vote.
 
     given: n1, with an election timeout of 400 ms, follows n2, and takes an extra second per sync

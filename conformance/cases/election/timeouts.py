@@ -14,7 +14,7 @@ from conformance.outcome import ExpectationFailed, Inconclusive
 
 ROUNDS: Final = 13
 SPREAD: Final = 0.2
-"""The part of their range that 11 random timeouts fill at least, except three times in a million runs."""
+"""The fraction of their range that 11 random timeouts must span. A correct node fails 3 runs in a million."""
 
 
 @case("E-22", "ELECT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, tags=("timing",))
@@ -31,7 +31,7 @@ async def election_timeouts_are_random(env: CaseEnv) -> None:
     await cluster.observer.leader(followers=2)
     cluster.drop_raft(cluster.names, cluster.names)
     begun = await cluster.observer.rounds(ROUNDS, *cluster.names)
-    # The first rounds may have begun with the last heartbeat, or with a leader that gave up.
+    # The first rounds may have begun with the last heartbeat, or with a leader that stepped down.
     for name, times in begun.items():
         waits = sorted(later - earlier for earlier, later in pairwise(times[1:]))
         spread = (waits[-1] - waits[0]) / env.scaled(0.3)
@@ -92,7 +92,7 @@ async def no_leader_without_a_majority(env: CaseEnv) -> None:
 
 
 @case("E-27", "PREVOTE-2", layer=Layer.LIVE, harm=Harm.LIVENESS, capabilities=("prevote",), tags=("timing",))
-async def returning_node_deposes_no_leader(env: CaseEnv) -> None:
+async def rejoining_node_does_not_depose_the_leader(env: CaseEnv) -> None:
     """A partitioned node rejoins as a follower of the current leader, without changing the term.
 
     given: three nodes have an election timeout of 1 s. A follower is cut off for two rounds of pre-votes
@@ -118,7 +118,7 @@ async def returning_node_deposes_no_leader(env: CaseEnv) -> None:
 
 
 @case("E-42", "ELECT-3", capabilities=CAPS)
-async def candidate_names_the_end_of_its_snapshot(env: CaseEnv) -> None:
+async def candidate_reports_its_snapshots_last_entry(env: CaseEnv) -> None:
     """A candidate whose whole log is in a snapshot asks for votes with the snapshot's last entry.
 
     given: n1, a follower, has a snapshot up to (5, 2) and no later entries. It restarts with an election

@@ -81,7 +81,7 @@ async def older_last_term_is_denied(env: CaseEnv) -> None:
 
 
 @case("E-36", "VOTE-5")
-async def follower_votes_for_no_other_in_the_term(env: CaseEnv) -> None:
+async def follower_denies_candidates_in_its_leaders_term(env: CaseEnv) -> None:
     """A follower denies all other candidates in its leader's term, even if it has not voted in that term.
 
     given: n1 learned of term 5 from AppendEntries from n2, and has not voted in it
@@ -98,13 +98,13 @@ async def follower_votes_for_no_other_in_the_term(env: CaseEnv) -> None:
 
 
 @case("E-43", "FORM-1", "VOTE-2")
-async def vote_is_for_one_store(env: CaseEnv) -> None:
+async def vote_is_bound_to_a_storage_id(env: CaseEnv) -> None:
     """A voter denies a second vote in the same term to a candidate whose storage id has changed.
 
     given: n1 voted for n3 in term 2. Then n3 lost its disk, and came back with a different storage id
     when: n3 asks for its vote in term 2
     expect: VOTE_RESPONSE, term 2, vote_granted false
-    why: n3 does not know that it has led term 2 already. It would lead it again, with another log
+    why: n3 may already have led term 2 and forgotten it. It could lead that term again, with a different log
     hint: compare pairs of node id and storage id, not node ids
     """
     scripted, _, n3 = await follow_n2(env)
@@ -117,7 +117,7 @@ async def vote_is_for_one_store(env: CaseEnv) -> None:
 
 
 @case("E-38", "FORM-7")
-async def other_nodes_do_not_raise_the_term(env: CaseEnv) -> None:
+async def non_members_do_not_raise_the_term(env: CaseEnv) -> None:
     """A vote request from a node that is not on the member list is dropped, and its term is ignored.
 
     given: n1 is a member with n2 and n3, in term 1
@@ -155,8 +155,8 @@ async def pre_vote_is_denied_while_there_is_a_leader(env: CaseEnv) -> None:
     """A voter that has just heard from the leader grants no pre-vote.
 
     given: n1 has an election timeout of 30 s and has just heard from its leader n2
-    when: n3 asks for a pre-vote, and its log is up to date. Then it asks for a vote in term 2, and for another
-        pre-vote there
+    when: n3, whose log is up to date, requests a pre-vote. Then it requests a vote in term 2, and then another
+        pre-vote
     expect: the first pre-vote is denied. The vote and the second pre-vote are granted, because n1 hears no
         leader of term 2
     why: a node that lost its own link would depose a leader that all others still hear

@@ -20,7 +20,7 @@ from conformance.wire.msgpack_reader import Node, read
 
 
 def lookup(id: int, name: str = "$echo") -> bytes:
-    """The bytes of a LOOKUP_REQ."""
+    """Return an encoded LOOKUP_REQ frame that looks up the actor `name`."""
     return encode(message("LOOKUP_REQ", name, id=id)).encode()
 
 
@@ -51,7 +51,7 @@ async def frames_in_one_segment_are_read(env: CaseEnv) -> None:
     given: n1 is running
     when: fifty LOOKUP_REQs and half of another arrive in one write; the rest follows later
     expect: fifty LOOKUP_RES, one for each id; then one for the last id
-    why: a reader that takes one frame from each read delays the others
+    why: a reader that parses only one frame per read leaves the others stuck in its buffer
     """
     _, client = await with_client(env)
     whole = b"".join(lookup(id) for id in range(50))
@@ -72,7 +72,7 @@ async def frame_may_be_cut_anywhere(env: CaseEnv) -> None:
     when: one client sends a LOOKUP_REQ in two pieces, split at every possible offset. The other sends pings
         in between, so that the pieces arrive separately
     expect: LOOKUP_RES each time
-    why: many parsers fail at just one split point
+    why: parsing bugs often appear at only one split point, such as inside a length field
     """
     scripted = await env.scripted()
     cut = await scripted.client()
@@ -82,7 +82,7 @@ async def frame_may_be_cut_anywhere(env: CaseEnv) -> None:
         cut.connection.send_bytes(data[:at], f"a LOOKUP_REQ up to byte {at}")
         await cut.connection.drain()
         await other.connection.ping()
-        cut.connection.send_bytes(data[at:], "the rest of it")
+        cut.connection.send_bytes(data[at:], "the rest of the LOOKUP_REQ")
         await cut.connection.receive("LOOKUP_RES", id=at, found=True)
 
 
@@ -114,19 +114,20 @@ async def empty_payload_is_bad(env: CaseEnv) -> None:
 
 
 def _padded_puts() -> list[Frame]:
-    """A message and an ask that put the key k, each with a nil after its payload."""
+    """Return a message frame and an ask frame that write the key k, each with one trailing payload byte."""
     put = {"op": "put", "key": "k", "value": 1}
     both = message("ACTOR_MSG", "$kv", message=put), message("ASK_REQ", "$kv", id=0, message=put)
     return [replace(frame, payload=frame.payload + b"\xc0") for frame in map(encode, both)]
 
 
 async def _expect_no_put(client: Client) -> None:
+    """Require that no earlier request has written the key k of the `$kv` actor."""
     await expect_kv(client, None, "put", "after", value=1)  # a get alone could overtake an earlier put
     await expect_kv(client, None, "get", "k")
 
 
 @case("F-27", "FRAME-5", harm=Harm.PROTOCOL)
-async def message_with_more_bytes_is_not_handled(env: CaseEnv) -> None:
+async def message_with_trailing_bytes_is_ignored(env: CaseEnv) -> None:
     """A message or ask with trailing bytes in its payload has no effect.
 
     given: n1 leads a single-node cluster
@@ -152,7 +153,7 @@ async def largest_frame_is_accepted(env: CaseEnv) -> None:
     largest = encode(message("ASK_REQ", "nobody", id=1, message=bytes(FRAME_BYTES_MAX - rest)))
     assert largest.size == FRAME_BYTES_MAX
     over = Frame(largest.type, largest.name + b"y", largest.payload).encode()
-    scripted = await env.scripted()  # only now: the suite answers no pings while it encodes
+    scripted = await env.scripted()  # start it late: the suite cannot answer pings while encoding
     first = await scripted.client()
     second = await scripted.client()
     first.connection.send(largest)
@@ -164,7 +165,7 @@ async def largest_frame_is_accepted(env: CaseEnv) -> None:
 
 
 @case("F-07", "FRAME-4", harm=Harm.CRASH, tools=("proc",))
-async def announced_bytes_cost_no_memory(env: CaseEnv) -> None:
+async def declared_frame_length_allocates_no_memory(env: CaseEnv) -> None:
     """A node uses memory only for bytes that have arrived, not for the announced length of a frame.
 
     given: n1 is running
@@ -218,7 +219,7 @@ async def unknown_types_are_skipped(env: CaseEnv) -> None:
     given: n1 is running
     when: a client sends frames of the types 0, 10, 11, 100, 200 and 255 that are not msgpack, and LOOKUP_REQs
         between them
-    expect: LOOKUP_RES each time
+    expect: a LOOKUP_RES for every lookup
     why: later versions must be able to add types
     """
     _, client = await with_client(env)
@@ -294,7 +295,7 @@ async def part_of_a_frame_has_no_effect(env: CaseEnv) -> None:
     when: a client sends $kv a whole put in a frame that announces one more byte, ends the stream and
         reconnects; once with a message and once with an ask
     expect: n1 closes the first connection and answers on the next one; the key has no value
-    why: only the length says that a frame is complete
+    why: a frame is complete only when all of its declared length has arrived
     """
     scripted, client = await alone(env)
     for frame in _padded_puts():
@@ -395,7 +396,7 @@ async def short_answers_are_not_delayed(env: CaseEnv) -> None:
 
 
 async def _sent_frames(env: CaseEnv) -> list[Frame]:
-    """Frames of many types that a node under test sent while it led."""
+    """Start the node as a leader, provoke frames of many types, and return all frames that it sent."""
     scripted, n2, _ = await lead(env)
     client = await scripted.client()
     await _send_requests(client)
@@ -408,6 +409,7 @@ async def _sent_frames(env: CaseEnv) -> list[Frame]:
 
 
 async def _send_requests(client: Client) -> None:
+    """Send asks, lookups, a write and a frame of an unknown type, to provoke a variety of responses."""
     await client.value("$echo", {"a": [1, 2.5, None, True, "x", b"y"]})
     await client.lookup("$echo")
     await client.lookup("nobody")
@@ -418,6 +420,7 @@ async def _send_requests(client: Client) -> None:
 
 
 def _maps(root: Node) -> Iterator[Node]:
+    """Yield every map in a parsed msgpack value, at any depth."""
     todo: list[Any] = [root]
     while todo:
         node: Node = todo.pop()

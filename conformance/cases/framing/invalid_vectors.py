@@ -35,8 +35,8 @@ async def malformed_fields_have_no_effect(env: CaseEnv) -> None:
 
     given: n3 is a member in term 1, and its log ends at (2, 1)
     when: n1 sends the vectors in the files fields and raft that must not close the connection
-    expect: no answer but an ERROR with a code of the vector; the connection stays open; term, vote and log do
-        not change
+    expect: no answer but an ERROR with one of the vector's error codes; the connection stays open; term, vote
+        and log do not change
     why: languages convert wrong values differently; in some, true equals 1
     hint: check the kind of each field before you use any of them
     """
@@ -51,7 +51,7 @@ async def invalid_msgpack_has_no_effect(env: CaseEnv) -> None:
 
     given: n3 is a member in term 1, and its log ends at (2, 1)
     when: n1 sends the vectors in the file msgpack
-    expect: no answer but an ERROR or ASK_RES with a code of the vector; the connection stays open
+    expect: no answer but an ERROR or ASK_RES with one of the vector's error codes; the connection stays open
     why: depth can exhaust the stack, and announced lengths can exhaust the memory
     """
     scripted, n1 = await vector_cluster(env)
@@ -65,9 +65,10 @@ async def invalid_values_are_refused(env: CaseEnv) -> None:
 
     given: n3 is a member
     when: n1 asks $echo with the values of the file values, and with 20,000 bytes and a map that has 1 and true
-    expect: ASK_RES with a code of the vector, or with UNKNOWN_TYPE if it names a type, and then with
+    expect: ASK_RES with one of the vector's error codes, or with UNKNOWN_TYPE if it names a type, and then with
         BAD_MESSAGE; the connection stays open
-    why: a wrong date is worse than none, and an unanswered ask is hard to debug
+    why: a silently misread value, such as a wrong date, is worse than an error, and an unanswered ask is hard
+        to debug
     """
     _, n1 = await vector_cluster(env)
     for at, vector in enumerate(invalid("values")):
@@ -136,22 +137,21 @@ async def broken_frames_close_the_connection(env: CaseEnv) -> None:
         if not vector.codes:  # the stream ends
             connection.finish()
         await expect_closed(connection, vector)
-    for said in (
+    for content in (
         message("LOOKUP_REQ", "", id=1),
         message("PING", "", id=1, pong=False),
         message("HEARTBEAT", ""),
     ):
         for name in (b"\xed\xa0\x80", b"\xc0\x80", b"a\xe2\x98"):
             connection = (await scripted.client()).connection
-            what = f"a {said.kind} with the name {name!r}"
-            connection.send_bytes(replace(encode(said), name=name).encode(), what)
+            what = f"a {content.kind} with the name {name!r}"
+            connection.send_bytes(replace(encode(content), name=name).encode(), what)
             await connection.expect_closed(f"the connection to be closed for {what}")
     await expect_untouched(scripted)
 
 
 async def expect_closed(connection: Connection, vector: Vector) -> None:
-    """Waits until the node has closed the connection; it may send nothing but an ERROR with a code of the
-    vector."""
+    """Require the node to close `connection`, sending at most an error that applies to the invalid `vector`."""
     before = len(connection.inbox.all) if connection.hello is not None else 0
     try:
         await connection.expect_closed()
@@ -162,7 +162,10 @@ async def expect_closed(connection: Connection, vector: Vector) -> None:
 
 
 async def expect_no_effect(connection: Connection, chosen: Iterable[Vector]) -> None:
-    """Sends invalid vectors that must not close the connection; the only answers are codes of the vector."""
+    """Send invalid golden vectors, and require the node to reply only with errors and keep the connection open.
+
+    Vectors that must close the connection, or that do not apply to every node, are skipped.
+    """
     for vector in chosen:
         if vector.closes or not vector.fits_every_node:
             continue
@@ -180,8 +183,10 @@ async def expect_no_effect(connection: Connection, chosen: Iterable[Vector]) -> 
 
 
 def applicable_codes(vector: Vector) -> frozenset[str]:
-    """The codes that a node may answer: those of the vector and of all rules that its frame breaks
-    (ERROR-2)."""
+    """Return the error codes with which a node may answer an invalid golden vector (ERROR-2).
+
+    They include the vector's own codes and the code of every other rule that its frame violates.
+    """
     frame = vector.frame
     if frame is None or not vector.codes:
         return vector.codes
@@ -191,9 +196,12 @@ def applicable_codes(vector: Vector) -> frozenset[str]:
 
 
 def _expect_code(received: Received, codes: frozenset[str]) -> None:
-    said = received.message
-    if said.kind in ("PEER_LIST.peers", "APPEND_ENTRIES_REQ") or (said.kind == "PING" and not said["pong"]):
+    """Require a frame to be an ERROR or ASK_RES with one of `codes`, or routine traffic such as a ping."""
+    content = received.message
+    if content.kind in ("PEER_LIST.peers", "APPEND_ENTRIES_REQ") or (
+        content.kind == "PING" and not content["pong"]
+    ):
         return
-    if said.kind not in ("ERROR", "ASK_RES") or said.get("code") not in codes:
+    if content.kind not in ("ERROR", "ASK_RES") or content.get("code") not in codes:
         wanted = " or ".join(sorted(codes)) or "no code at all"
-        raise received.failure(f"nothing, or an ERROR or ASK_RES with {wanted}", summary(said))
+        raise received.failure(f"nothing, or an ERROR or ASK_RES with {wanted}", summary(content))

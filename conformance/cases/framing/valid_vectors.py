@@ -24,13 +24,14 @@ ANSWERS: Final = {
     "APPEND_ENTRIES_REQ": "APPEND_ENTRIES_RES",
     "INSTALL_SNAPSHOT_REQ": "INSTALL_SNAPSHOT_RES",
 }
+"""The kind of response that each kind of request calls for."""
 
 
 async def expect_accepted(connection: Connection, vector: Vector) -> None:
-    """Sends a valid vector. The node must answer a request, and must not send an ERROR."""
+    """Send a valid golden vector, and require the node to decode it and, if it is a request, to answer it."""
     frame = vector.frame
     assert frame is not None, vector.id
-    said = decode(frame)
+    decoded = decode(frame)
     before = len(connection.inbox.all)
     if len(vector.chunks) == 1:
         connection.send(frame)
@@ -39,7 +40,7 @@ async def expect_accepted(connection: Connection, vector: Vector) -> None:
             connection.send_bytes(chunk, f"a piece of vector {vector.id}")
             await connection.drain()
     try:
-        await _expect_answer(connection, said)
+        await _expect_answer(connection, decoded)
         await connection.ping(FENCE)
     except ExpectationFailed as failure:
         raise with_vector(vector, failure) from None
@@ -48,17 +49,20 @@ async def expect_accepted(connection: Connection, vector: Vector) -> None:
             raise with_vector(vector, received.failure("no ERROR", summary(received.message)))
 
 
-async def _expect_answer(connection: Connection, said: Message) -> None:
-    if said.kind == "PING" and not said["pong"]:
-        await connection.receive("PING", id=said["id"], pong=True)
-    elif said.kind == "LOOKUP_REQ":
-        (await connection.receive("LOOKUP_RES", id=said["id"])).expect(found=False)
-    elif said.kind == "ASK_REQ" and said.get("timeout_ms") != 0:  # a timeout of 0 needs no answer
-        answer = await connection.receive("ASK_RES", id=said["id"])
+async def _expect_answer(connection: Connection, decoded: Message) -> None:
+    """Require the response that the message `decoded` calls for, if there is one."""
+    if decoded.kind == "PING" and not decoded["pong"]:
+        await connection.receive("PING", id=decoded["id"], pong=True)
+    elif decoded.kind == "LOOKUP_REQ":
+        (await connection.receive("LOOKUP_RES", id=decoded["id"])).expect(found=False)
+    elif decoded.kind == "ASK_REQ" and decoded.get("timeout_ms") != 0:  # a timeout of 0 needs no answer
+        answer = await connection.receive("ASK_RES", id=decoded["id"])
         if answer.get("code") != "UNKNOWN_TYPE":  # some vectors have unknown types
             answer.expect(code="ACTOR_NOT_FOUND")
-    elif said.kind in ANSWERS and said.kind != "ASK_REQ":
-        (await connection.receive(ANSWERS[said.kind], seq=said["seq"])).expect(request_term=said["term"])
+    elif decoded.kind in ANSWERS and decoded.kind != "ASK_REQ":
+        (await connection.receive(ANSWERS[decoded.kind], seq=decoded["seq"])).expect(
+            request_term=decoded["term"]
+        )
 
 
 @case("F-01", "FRAME-1", "FRAME-2", "FRAME-7", "PEER-8", "ERROR-1", "MSG-3", "MSG-7", harm=Harm.PROTOCOL)
@@ -68,7 +72,7 @@ async def valid_vectors_are_accepted(env: CaseEnv) -> None:
     given: n3 is a member
     when: n1 sends the vectors in the files frames, control, asking and lookups
     expect: pings, lookups and asks are answered with their ids; no ERROR; the connection stays open
-    why: byte order, lengths and formats are all that two implementations share
+    why: two implementations interoperate only if they agree on byte order, lengths and formats
     hint: see spec/vectors/README.md; `conformance explain` shows the rules of a vector
     """
     env.setup.end()  # the handshake is the first test of the frame format
@@ -103,7 +107,7 @@ async def msgpack_widths_are_equal(env: CaseEnv) -> None:
 
 
 def _old_vote(term: bytes) -> dict[str, Any]:
-    """A VOTE_REQUEST whose term has these bytes."""
+    """Return the fields of a VOTE_REQUEST whose term is encoded as exactly the msgpack bytes `term`."""
     members = [["n1", bytes(16)], ["n2", bytes(16)], ["n3", bytes(16)]]
     rest = {"last_log_index": 9, "last_log_term": 4, "formation": False, "members": members}
     return {"term": Raw(term), **rest}
@@ -145,15 +149,15 @@ async def valid_hellos_are_answered(env: CaseEnv) -> None:
     scripted = await env.scripted(launch=env.launch("n3"))
     n1 = scripted.peers[0]
     for vector in valid("meeting"):
-        if not vector.is_hello or vector.id == "HELLO-EMPTY-CLUSTER":  # this one is of another cluster
+        if not vector.is_hello or vector.id == "HELLO-EMPTY-CLUSTER":  # it names another cluster
             continue
         assert vector.frame is not None
-        said = decode(vector.frame)
-        player = n1 if said.name == "n1" else env.peer(said.name)
-        connection = await player.connect(scripted.node.address, "n3")
+        decoded = decode(vector.frame)
+        sender = n1 if decoded.name == "n1" else env.peer(decoded.name)
+        connection = await sender.connect(scripted.node.address, "n3")
         connection.send(vector.frame)
         try:
-            (await connection.receive("PEER_LIST.hello")).expect(lane=said["lane"])
+            (await connection.receive("PEER_LIST.hello")).expect(lane=decoded["lane"])
         except ExpectationFailed as failure:
             raise with_vector(vector, failure) from None
         await connection.close()
@@ -174,5 +178,7 @@ async def every_valid_raft_request_is_answered(env: CaseEnv) -> None:
     """
     _, n1 = await vector_cluster(env, term=6)
     chosen = valid("raft-append", "raft-snapshots", "raft-transfer", "raft-votes")
-    for vector in sorted(chosen, key=lambda each: each.id == "VOTE-LARGEST"):  # it uses the last term
+    for vector in sorted(
+        chosen, key=lambda each: each.id == "VOTE-LARGEST"
+    ):  # last: it raises the term to the maximum
         await expect_accepted(n1.raft, vector)

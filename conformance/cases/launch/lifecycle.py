@@ -20,13 +20,17 @@ from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
 
 SECONDS = 10.0
-"""Time in which a node must end, on a machine of ordinary speed."""
+"""How long a node may take to exit, before the run's time scale is applied."""
 
 
 async def run(
     env: CaseEnv, launch: Launch, *more: str, environment: Mapping[str, str] | None = None
 ) -> tuple[int, str, str]:
-    """Runs the command with these arguments to its end; returns status, standard output and standard error."""
+    """Run the node's command with the extra arguments `more`, and return its exit status, stdout and stderr.
+
+    Raises:
+        ExpectationFailed: The command did not exit on its own.
+    """
     folder = env.folder / "run"
     folder.mkdir(exist_ok=True)
     config = folder / "config.json"
@@ -60,12 +64,12 @@ async def only_ready_is_printed(env: CaseEnv) -> None:
     why: the program that starts the node waits for that line
     """
     scripted, n2, _ = await start_n1(env)
-    said = scripted.node.description
-    wrong = said.node_id != "n1" or said.protocol != PROTOCOL_VERSION or not said.impl
-    if wrong or not env.settings.caps <= said.caps:
+    description = scripted.node.description
+    wrong = description.node_id != "n1" or description.protocol != PROTOCOL_VERSION or not description.impl
+    if wrong or not env.settings.caps <= description.caps:
         declared = ", ".join(sorted(env.settings.caps))
         raise ExpectationFailed(
-            f"READY with node_id n1, protocol 2, an impl and the capabilities {declared}", repr(said)
+            f"READY with node_id n1, protocol 2, an impl and the capabilities {declared}", repr(description)
         )
     await scripted.follow(n2, entries(1), commit=2)
     client = await scripted.client()
@@ -104,23 +108,23 @@ async def only_the_advertised_address_is_announced(env: CaseEnv) -> None:
 
 
 @case("L-03", "LAUNCH-4", harm=Harm.HANG, takes=3)
-async def sigterm_ends_the_node(env: CaseEnv) -> None:
+async def node_exits_on_sigterm(env: CaseEnv) -> None:
     """A node exits with status 0 on SIGTERM, even while busy.
 
     given: n1 follows n2. It is handling a minute-long ask, a client that is not reading, and a
         half-received frame
     when: it gets SIGTERM
-    expect: status 0 within ten seconds; the connections end; n1 restarts on its directory
+    expect: status 0 within ten seconds; the connections close; n1 restarts on its directory
     why: if SIGTERM fails, operators use kill -9
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
     client = await scripted.client()
-    deaf = await scripted.client()
+    non_reader = await scripted.client()
     half = await scripted.client()
     client.send_ask("$sleep", 60)
-    deaf.connection.pause()
+    non_reader.connection.pause()
     for _ in range(50):
-        deaf.send_ask("$echo", "x" * 100_000)
+        non_reader.send_ask("$echo", "x" * 100_000)
     half.connection.send_bytes(b"\x01\x00\x05$echo\x00\x10", "half a frame")
     await n2.raft.ping()
     status = await scripted.node.terminate(env.scaled(SECONDS))
@@ -131,7 +135,7 @@ async def sigterm_ends_the_node(env: CaseEnv) -> None:
 
 
 @case("L-04", "LAUNCH-4", harm=Harm.HANG)
-async def end_of_input_ends_the_node(env: CaseEnv) -> None:
+async def node_exits_at_end_of_input(env: CaseEnv) -> None:
     """With CF_EXIT_ON_EOF=1, a node exits with status 0 when its standard input is closed.
 
     given: n1 follows n2 and was started with CF_EXIT_ON_EOF=1
@@ -152,7 +156,7 @@ async def end_of_input_is_ignored_by_default(env: CaseEnv) -> None:
     given: n1 was started with an empty CF_EXIT_ON_EOF
     when: its standard input is closed, and half a second passes
     expect: it still answers
-    why: a service has no standard input
+    why: a service manager usually starts a process with its standard input closed
     """
     scripted = await env.scripted(environment={"CF_EXIT_ON_EOF": ""})
     client = await scripted.client()
@@ -181,9 +185,13 @@ async def describe_prints_the_capabilities(env: CaseEnv) -> None:
         raise ExpectationFailed("a JSON object with impl, protocol 2 and caps", out[:200])
     node = env.node(env.launch())
     await node.start()
-    said = node.description
-    if (said.impl, said.protocol, said.caps) != (described.impl, described.protocol, described.caps):
-        raise ExpectationFailed(f"READY with the values of --describe: {described}", repr(said))
+    description = node.description
+    if (description.impl, description.protocol, description.caps) != (
+        described.impl,
+        described.protocol,
+        described.caps,
+    ):
+        raise ExpectationFailed(f"READY with the values of --describe: {described}", repr(description))
 
 
 @case("L-07", "LAUNCH-5", "LAUNCH-2", harm=Harm.PROTOCOL)
@@ -191,8 +199,9 @@ async def unknown_capability_is_refused(env: CaseEnv) -> None:
     """If CF_CAPS requests a capability that the node does not have, it exits with status 127 before READY.
 
     given: CF_CAPS has an invented capability; then only the declared ones
-    when: the command runs
-    expect: status 127, a line on standard error and none on standard output; then READY
+    when: the command runs with each of these settings
+    expect: the first run exits with status 127, with a line on standard error and none on standard output. The
+        second prints READY
     why: otherwise cases could pass without testing the capability
     """
     wanted = env.launch(caps=[*sorted(env.settings.caps), "no-such-capability"])
@@ -232,7 +241,7 @@ async def directory_identifies_the_server(env: CaseEnv) -> None:
 
 
 def _boot_id(peer: Peer) -> bytes:
-    """The node's boot id, from its hello to this peer."""
+    """Return the boot id of the node under test, from the hello that it sent to `peer`."""
     hello = peer.raft.hello
     assert hello is not None
     boot_id: bytes = hello["boot_id"]
@@ -289,10 +298,10 @@ async def settings_are_used(env: CaseEnv) -> None:
     hello.expect(cluster="rocket", expected_size=5)
     if hello.message.name != "n5":
         raise hello.failure("a hello with the node id n5", hello.message.name)
-    made = set(files(env.folder)) - before
+    created = set(files(env.folder)) - before
     ours = {"config.json", "stderr.txt", "wire.jsonl"}
-    stray = {path for path in made if nested not in path.parents and path.name not in ours}
-    if stray or not any(nested in path.parents for path in made):
+    stray = {path for path in created if nested not in path.parents and path.name not in ours}
+    if stray or not any(nested in path.parents for path in created):
         raise ExpectationFailed("new files only in the data directory", f"{sorted(map(str, stray))}")
 
 
@@ -314,7 +323,7 @@ async def environment_overrides_the_file(env: CaseEnv) -> None:
 
 
 @case("L-12", "LAUNCH-4", harm=Harm.HANG, takes=3)
-async def repeated_sigterm_ends_the_node(env: CaseEnv) -> None:
+async def node_exits_despite_repeated_sigterm(env: CaseEnv) -> None:
     """A node still exits with status 0 if it receives more SIGTERMs during shutdown.
 
     given: n1 follows n2, and has a client that sends asks and does not read
@@ -324,18 +333,18 @@ async def repeated_sigterm_ends_the_node(env: CaseEnv) -> None:
     hint: keep the signal handler installed until the process has exited
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
-    deaf = await scripted.client()
-    deaf.connection.pause()
+    non_reader = await scripted.client()
+    non_reader.connection.pause()
     for _ in range(50):
-        deaf.send_ask("$echo", "x" * 100_000)
+        non_reader.send_ask("$echo", "x" * 100_000)
     await n2.raft.ping()
     process = scripted.node.process
-    ending = asyncio.create_task(scripted.node.terminate(env.scaled(SECONDS)))
-    while not ending.done():
-        await asyncio.wait([ending], timeout=0.005)
-        if not ending.done() and process.status is None:
+    exit_task = asyncio.create_task(scripted.node.terminate(env.scaled(SECONDS)))
+    while not exit_task.done():
+        await asyncio.wait([exit_task], timeout=0.005)
+        if not exit_task.done() and process.status is None:
             process.signal(signal.SIGTERM)
-    status = await ending
+    status = await exit_task
     expect_exit(status, 0, "after repeated SIGTERM")
     await scripted.rejoin(n2)
     (await n2.ask(n2.append(1, (2, 1)))).expect(success=True, match_index=2)

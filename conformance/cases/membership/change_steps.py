@@ -17,7 +17,10 @@ CAPS = ("members",)
 
 
 async def lead_beside_n4(env: CaseEnv, election_ms: int = LEADER_MS) -> tuple[ScriptedCluster, list[Peer]]:
-    """n1 leads n2 and n3, which acknowledge all entries. The fresh n4 is connected, and acknowledges none."""
+    """Start the node under test as a leader with a spare server, n4, and return the cluster and n2, n3 and n4.
+
+    The voters n2 and n3 acknowledge every entry. n4 is connected, has no log, and acknowledges nothing.
+    """
     scripted, n2, n3 = await lead(env, election_ms=election_ms)
     acknowledge_all(scripted)
     n4 = env.peer("n4")
@@ -27,17 +30,20 @@ async def lead_beside_n4(env: CaseEnv, election_ms: int = LEADER_MS) -> tuple[Sc
 
 
 async def expect_result(client: Client, id: int, result: str) -> None:
-    """Waits for the answer of `$cluster` to the request with this id."""
+    """Wait for the reply of the `$cluster` actor to the ask `id`, and require it to have this `result`."""
     answer = await client.cluster_answer(id)
     if answer["result"] != result:
         raise ExpectationFailed(f"$cluster to answer {result}", repr(answer))
 
 
 async def expect_no_entry(scripted: ScriptedCluster, peer: Peer, index: int, why: str) -> None:
-    """Three more AppendEntries to this peer hold no entry `index`."""
+    """Require that the leader's next three AppendEntries requests to `peer` do not reach entry `index`.
+
+    `why` is the reason that the failure message gives.
+    """
     for beat in await heartbeats(scripted, peer):
         if beat["prev_log_index"] + len(beat["entries"]) >= index:
-            raise beat.failure(f"no entry {index}, {why}", "one", "entries")
+            raise beat.failure(f"no entry {index}, {why}", "a request that reaches it", "entries")
 
 
 @case("J-60", "MEMBERS-9", "MEMBERS-8", harm=Harm.LIVENESS, capabilities=CAPS)
@@ -47,8 +53,8 @@ async def server_is_added(env: CaseEnv) -> None:
     given: n1 leads n2 and n3. n4 is fresh and connected. All of them acknowledge all entries
     when: a client asks n1 to add n4
     expect: entry 2 with the newcomer n4; entry 3 with the voters n1 to n4 and the outgoing servers n1, n2 and
-        n3; entry 4 with the voters n1 to n4; then the answer done
-    why: without a way to add servers, a cluster does not survive the loss of its machines
+        n3; entry 4 with the voters n1 to n4; then the result `done`
+    why: a cluster that cannot add servers eventually loses its majority as machines fail
     """
     scripted, (n2, _, n4) = await lead_beside_n4(env)
     n4.stored = ALL
@@ -68,9 +74,9 @@ async def slow_newcomer_is_removed(env: CaseEnv) -> None:
     given: n1 leads n2 and n3, which acknowledge all entries. n4 is fresh and connected, but acknowledges
         nothing
     when: a client asks n1 to add n4 within a second
-    expect: entry 2 with the newcomer n4; entry 3 with the voters n1, n2 and n3 and no other server; the answer
-        refused
-    why: the next step cannot be undone, and it could wait for n4 forever
+    expect: entry 2 with the newcomer n4; entry 3 with the voters n1, n2 and n3 and no other server; the result
+        `refused`
+    why: the joint configuration cannot be rolled back, and committing it could wait for n4 forever
     """
     scripted, (n2, _, _) = await lead_beside_n4(env)
     client = await scripted.client()
@@ -86,7 +92,7 @@ async def newcomer_must_answer_once_more(env: CaseEnv) -> None:
 
     given: n1 leads n2 and n3, which acknowledge all entries. n4 is fresh and connected
     when: a client asks n1 to add n4 within two seconds. n4 acknowledges entry 2, and then goes silent
-    expect: entry 3 with the voters n1, n2 and n3 and no other server; the answer refused
+    expect: entry 3 with the voters n1, n2 and n3 and no other server; the result `refused`
     why: n4 may have lost its disk since it acknowledged the log. Then n1 waits for it forever
     """
     scripted, (n2, _, n4) = await lead_beside_n4(env)
@@ -104,8 +110,9 @@ async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
 
     given: n1 leads n2 and n3. n4 is fresh, and gets the log as a newcomer. It answers, and n2 and n3 do not
     when: n4 exits. Then n2 and n3 answer again
-    expect: entry 3 with the voters n1, n2 and n3 and no other server; the answer refused
-    why: the next step cannot be undone. If one more server failed after it, the cluster could stop
+    expect: entry 3 with the voters n1, n2 and n3 and no other server; the result `refused`
+    why: the joint configuration cannot be rolled back. If one more server failed after it, the cluster could
+        stop
     """
     scripted, (n2, n3, n4) = await lead_beside_n4(env, election_ms=1000)
     client = await scripted.client()
@@ -117,7 +124,7 @@ async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
     n4.follow(await n4.requests.receive("APPEND_ENTRIES_REQ"))
     await n4.raft.ping()
     await disconnect(n4)
-    await client.value("$sleep", 0.1)  # n1 must know it
+    await client.value("$sleep", 0.1)  # let n1 notice the disconnection
     n2.acks_heartbeats = n3.acks_heartbeats = True
     await expect_configuration(scripted, n2, 3, "n1 n2 n3")
     await expect_result(client, id, "refused")
@@ -141,7 +148,7 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
         await expect_result(client, client.send_change(remove=["n4"], seconds=env.timeout), "done")
         [beat] = await heartbeats(scripted, n2, 1)
         await told_commit(n4, beat["prev_log_index"] + len(beat["entries"]))
-        await heartbeats(scripted, n2)  # n1 has taken note of the answer of n4
+        await heartbeats(scripted, n2)  # by now, n1 has processed n4's response
 
 
 @case("J-72", "MEMBERS-6", harm=Harm.LIVENESS, capabilities=CAPS)
@@ -150,7 +157,7 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
 
     given: n1 leads n2 and n3. n3 has the entry that removes it, but does not know that this is committed
     when: a client asks n1 to add n3. Then n3 answers again
-    expect: the answer done
+    expect: the result `done`
     why: if the leader keeps sending n3 only the entries up to its removal, n3 can never rejoin
     """
     scripted, n2, n3 = await lead(env)
@@ -160,7 +167,7 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
     removal = client.send_change(remove=["n3"], seconds=env.timeout)
     await append_with(scripted, n3, 3)
     n3.acks_heartbeats = False
-    await heartbeats(scripted, n2)  # n1 has taken note of the answer of n3
+    await heartbeats(scripted, n2)  # by now, n1 has processed n3's response
     n2.stored = ALL
     await expect_result(client, removal, "done")
     addition = client.send_change(add=["n3"], seconds=env.timeout)
@@ -170,12 +177,12 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
 
 
 @case("J-69", "MEMBERS-9", harm=Harm.LIVENESS, capabilities=CAPS)
-async def removal_needs_those_who_stay(env: CaseEnv) -> None:
+async def removal_needs_a_responsive_remaining_majority(env: CaseEnv) -> None:
     """A leader does not start removing a server while too few of the remaining servers are responding.
 
     given: n1 leads n2 and n3. n3 acknowledges all entries, and n2 has fallen silent
     when: a client asks n1 to remove n3 within a second
-    expect: the answer refused, and no entry 2
+    expect: the result `refused`, and no entry 2
     why: every commit would then need both n1 and n2, so the cluster would be unavailable without n2
     """
     scripted, n2, n3 = await lead(env)
@@ -194,7 +201,7 @@ async def lost_disk_is_replaced(env: CaseEnv) -> None:
         acknowledge all entries
     when: a client asks n1 to add n3
     expect: entry 3 with the new storage of n3 among the voters, and the old one among the outgoing servers
-    why: n2 and the old n3 may have promised something that the new n3 does not know
+    why: n2 and the old n3 may have granted votes or acknowledged entries that the new n3 knows nothing about
     """
     scripted, n2, n3 = await lead(env)
     old = n3.server
@@ -216,7 +223,7 @@ async def one_change_at_a_time(env: CaseEnv) -> None:
 
     given: n1 leads n2 and n3. A client has asked it to remove n3, and no other server has that entry yet
     when: another client asks it to remove n2
-    expect: the answer busy, and no entry 3
+    expect: the result `busy`, and no entry 3
     why: the majorities of two concurrent changes might not overlap
     """
     scripted, n2, _ = await lead(env)
@@ -229,13 +236,13 @@ async def one_change_at_a_time(env: CaseEnv) -> None:
 
 
 @case("J-77", "MEMBERS-7", "TRANSFER-1", level=Level.STRICT, harm=Harm.PROTOCOL, capabilities=CAPS)
-async def senseless_requests_change_nothing(env: CaseEnv) -> None:
+async def invalid_requests_change_nothing(env: CaseEnv) -> None:
     """A leader rejects a change that lists a node twice, and never transfers to itself or an unknown node.
 
     given: n1 leads n2 and n3
     when: a client asks it to add and to remove n3, to transfer leadership to n1, and to transfer leadership
         to n9
-    expect: refused, done and busy, and no entry 2
+    expect: the results `refused`, `done` and `busy`, in that order, and no new log entry
     why: an operator's tool must get the same answers from every implementation
     """
     scripted, n2, _ = await lead(env)
@@ -270,7 +277,7 @@ async def lost_disk_is_replaced_after_a_while(env: CaseEnv) -> None:
     least = env.scaled(5 * LEADER_MS / 1000)
     if passed < least:
         raise received.failure(
-            f"entry 2 after {least:.1f} s (MEMBERS-12)", f"one after {passed:.1f} s", "entries"
+            f"entry 2 after {least:.1f} s (MEMBERS-12)", f"entry 2 after {passed:.1f} s", "entries"
         )
     received, found = await next_configuration(scripted, n2, 3)
     if n3.server not in found.voters:

@@ -18,8 +18,11 @@ OTHER_ID: Final = b"another cluster!"
 
 
 async def expect_unread(scripted: ScriptedCluster, *strangers: Peer) -> None:
-    """These servers of another cluster send requests of later terms. The node must still follow n2 in term 1,
-    with entry 2 as its last one. It may close their connections at any time."""
+    """Send Raft requests of later terms from servers of another cluster, and require them to have no effect.
+
+    The node under test must still follow n2 in term 1, with a log that ends at index 2. It may close the
+    connections of the `strangers` at any time.
+    """
     for peer in strangers:
         peer.request(peer.request_vote(4, (9, 4), scripted.members, pre=True))
         peer.request(peer.request_vote(5, (9, 4), scripted.members))

@@ -18,7 +18,8 @@ async def uncommitted_configuration_is_in_force(env: CaseEnv) -> None:
 
     given: n1 follows n2. Entry 2, which is not committed, adds n4 and n5 to the voters n1, n2 and n3
     when: n1 campaigns. First n2 grants its vote, then n4
-    expect: n1 asks n4 and n5, too, and names the members of entry 1. It leads with the vote of n4, not before
+    expect: n1 also sends its requests to n4 and n5, and lists the members of entry 1 in them. It becomes the
+        leader only after n4's vote
     why: n3, n4 and n5 could have elected another leader in the same term
     """
     scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
@@ -30,12 +31,12 @@ async def uncommitted_configuration_is_in_force(env: CaseEnv) -> None:
 
 
 @case("J-02", "MEMBERS-2", "APPEND-3")
-async def removed_configuration_has_no_effect(env: CaseEnv) -> None:
+async def truncated_configuration_is_reverted(env: CaseEnv) -> None:
     """When a configuration entry is truncated, the server reverts to the previous configuration.
 
     given: n1 follows n2. Entry 2 has the voters n1 to n4. Entry 3 begins to replace them with n1, n4 and n5
     when: n3, the leader of term 2, replaces entry 3 with a command. Then n1 campaigns
-    expect: n1 leads with the votes of n2 and n3, and not with one of them
+    expect: n1 becomes the leader with the votes of both n2 and n3, but not with n2's alone
     why: with votes from a discarded configuration, it could become a second leader
     hint: keep the configurations by index, and remove them with their entries
     """
@@ -57,7 +58,7 @@ async def new_voters_alone_elect_no_leader(env: CaseEnv) -> None:
 
     given: n1 follows n2. Entry 2 begins to replace the voters n1, n2 and n3 with n1, n4 and n5
     when: n1 campaigns. n4 and n5 grant their votes, and later n2 does
-    expect: n1 leads with the vote of n2, not before
+    expect: n1 becomes the leader only after n2's vote
     why: n2 and n3 may not know of the change, and could elect another leader
     """
     scripted, (n2, _, n4, n5) = await follow_with(env, "n4", "n5")
@@ -66,14 +67,14 @@ async def new_voters_alone_elect_no_leader(env: CaseEnv) -> None:
 
 
 @case("J-10", "MEMBERS-3", "FORM-1")
-async def vote_of_another_store_does_not_count(env: CaseEnv) -> None:
+async def vote_of_a_new_storage_id_does_not_count_for_the_old(env: CaseEnv) -> None:
     """While a lost disk is being replaced, a vote from the new storage does not count for the old one.
 
     given: n1 follows n2. n3 has lost its disk, and came back with a different storage id. Entry 2 begins to
         replace the old storage of n3 with the new one
     when: n1 campaigns. n3 grants its vote, and later n2 does
-    expect: n1 leads with the vote of n2, not before
-    why: n2 may have the vote that n3 gave before it lost its disk
+    expect: n1 becomes the leader only after n2's vote
+    why: n3 may have voted for n2 in the same term before it lost its disk
     hint: count pairs of node id and storage id, not node ids
     """
     scripted, (n2, n3) = await follow_with(env)
@@ -110,12 +111,12 @@ async def learner_does_not_campaign(env: CaseEnv) -> None:
 
 
 @case("J-15", "MEMBERS-4", "FORM-5")
-async def current_list_names_no_cluster(env: CaseEnv) -> None:
+async def vote_request_must_list_the_founding_members(env: CaseEnv) -> None:
     """A server denies a vote request whose member list differs from the one in entry 1.
 
     given: n1 follows n2. Entry 2, which is committed, has the voters n1, n2 and n4
     when: n2 asks for a vote with the list n1, n2, n4; then with the members of entry 1
-    expect: denied; granted
+    expect: the first request is denied, and the second is granted
     why: the members of entry 1 identify the cluster, because they never change
     """
     scripted, (n2, _, n4) = await follow_with(env, "n4")
@@ -181,7 +182,7 @@ async def wrong_configurations_are_refused(env: CaseEnv) -> None:
 
     given: n1 follows n2, and has entry 1
     when: n2 sends configurations as entry 2: with a different cluster id, with n4 before n3 among the
-        learners, with n4 twice among the outgoing servers, and of the versions 1 and 3 of the protocol
+        learners, with n4 twice among the outgoing servers, and with the protocol versions 1 and 3
     expect: no success for them; success for one with all four lists and the version 2
     why: servers that read a configuration differently count different majorities
     """
@@ -208,12 +209,12 @@ async def wrong_configurations_are_refused(env: CaseEnv) -> None:
 
 
 @case("J-19", "MEMBERS-11", "ERROR-3", harm=Harm.LIVENESS)
-async def not_a_member_stops_no_member(env: CaseEnv) -> None:
+async def member_survives_a_not_a_member_error(env: CaseEnv) -> None:
     """A server that is in its own configuration keeps running after ERROR NOT_A_MEMBER.
 
     given: n1, with an election timeout of 400 ms, follows n2
     when: n3, which was down during a change, sends ERROR NOT_A_MEMBER on all its connections
-    expect: n1 accepts the next entry of n2. Later it campaigns, and asks n3, too
+    expect: n1 accepts n2's next entry. When it later campaigns, it requests a pre-vote from n3 as well
     why: the sender's configuration may be out of date. Two such errors would leave a three-member cluster
         without a majority
     """
@@ -226,8 +227,13 @@ async def not_a_member_stops_no_member(env: CaseEnv) -> None:
 
 
 async def _between_two_clusters(env: CaseEnv, *, eager: bool) -> tuple[Peer, list[Entry]]:
-    """n1 is fresh, and has heard from n2, which leads term 1. Returns the leader of another cluster in that
-    term, and its log."""
+    """Start a node with no log, and send it a heartbeat from n2, which leads term 1 of one cluster.
+
+    With `eager`, the node has a short election timeout.
+
+    Returns:
+        The peer n3, which leads term 1 of a different cluster, and that cluster's log.
+    """
     scripted = await env.scripted(eager=eager)
     n2, n3 = scripted.peers
     n2.cluster_id = env.rng.randbytes(16)

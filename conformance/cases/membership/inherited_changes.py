@@ -15,13 +15,13 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Configuration, Entry, decode_configuration
 
 ALL = 2**32
-"""What a peer has stored that acknowledges every entry."""
+"""The value of `Peer.stored` that makes a scripted peer acknowledge every entry."""
 
 
 async def take_over(scripted: ScriptedCluster, configuration: Entry, *voters: Peer) -> None:
-    """n1 gets this configuration as entry 2, which is not committed, and is elected by these peers.
+    """Replicate `configuration` to the node under test as the uncommitted entry 2, and let `voters` elect it.
 
-    Its first entry as the leader has index 3. The peers acknowledge nothing yet.
+    The new leader's first entry gets index 3. The peers do not acknowledge any entries yet.
     """
     await scripted.replicate(scripted.peers[0], (1, 1), [configuration], commit=1)
     await scripted.elect(*voters)
@@ -30,7 +30,11 @@ async def take_over(scripted: ScriptedCluster, configuration: Entry, *voters: Pe
 async def next_configuration(
     scripted: ScriptedCluster, peer: Peer, index: int
 ) -> tuple[Received, Configuration]:
-    """The configuration that the leader sends to this peer as the entry `index`, with the request."""
+    """Wait until the leader sends `peer` the entry `index`, and return the request and that configuration.
+
+    Raises:
+        ExpectationFailed: The entry is not a configuration entry.
+    """
     received = await append_with(scripted, peer, index)
     entry = received["entries"][index - received["prev_log_index"] - 1]
     if entry.kind != "members":
@@ -39,7 +43,7 @@ async def next_configuration(
 
 
 def ids(servers: Sequence[tuple[str, bytes]]) -> str:
-    """Their node ids, separated by spaces."""
+    """Return the node ids of (node id, storage id) pairs, separated by spaces."""
     return " ".join(node_id for node_id, _ in servers)
 
 
@@ -53,7 +57,10 @@ async def expect_configuration(
     learners: str = "",
     newcomers: str = "",
 ) -> None:
-    """The leader sends this peer the entry `index` with these lists of node ids."""
+    """Require that the entry `index`, as the leader sends it to `peer`, is the given configuration.
+
+    Each list of servers is a string of node ids separated by spaces, such as "n1 n2 n3".
+    """
     received, found = await next_configuration(scripted, peer, index)
     wanted = (voters, outgoing, learners, newcomers)
     got = tuple(map(ids, found[1:]))
@@ -68,7 +75,8 @@ async def new_leader_completes_a_change(env: CaseEnv) -> None:
 
     given: n1 is the leader. Entry 2 begins to replace the voters n1, n2 and n3 with n1, n2 and n4, and n5
         is a learner
-    when: n1 gets no answer at first. Then n2 and n4 acknowledge the entry, and only n4 the later ones
+    when: no peer acknowledges anything at first. Then n2 and n4 acknowledge the entry, and only n4 the later
+        ones
     expect: no entry 4 at first; then entry 4 with the voters n1, n2 and n4, no outgoing server, and the
         learner. It is committed by n1 and n4
     why: the leader that began the change may never come back. If the last step comes too early, the old and
@@ -100,7 +108,7 @@ async def new_leader_removes_newcomers(env: CaseEnv) -> None:
 
 
 @case("J-33", "MEMBERS-6", "MEMBERS-3")
-async def learners_get_the_log_and_commit_nothing(env: CaseEnv) -> None:
+async def learners_get_the_log_but_do_not_count(env: CaseEnv) -> None:
     """A leader sends the log to learners and newcomers, but does not count their acknowledgments.
 
     given: n1 is the leader. Entry 2 has the voters n1, n2 and n3, the learner n4 and the newcomer n5
@@ -120,7 +128,7 @@ async def learners_get_the_log_and_commit_nothing(env: CaseEnv) -> None:
 
 
 @case("J-34", "MEMBERS-3", "MEMBERS-10", "TRANSFER-1")
-async def removed_leader_counts_others_and_leaves(env: CaseEnv) -> None:
+async def demoted_leader_does_not_count_itself(env: CaseEnv) -> None:
     """A demoted leader does not count itself, and transfers leadership once its demotion is committed.
 
     given: n1 is the leader. Entry 2, which is not committed, has the voters n2, n3 and n4, and the learner
@@ -128,8 +136,8 @@ async def removed_leader_counts_others_and_leaves(env: CaseEnv) -> None:
     when: n2 acknowledges all entries; later n3 does, too
     expect: leader_commit stays below 2 until n3 has them. Then n1 sends TIMEOUT_NOW to n2 or n3, and not to
         n4, which lacks entries
-    why: n3 and n4 could elect a leader without these entries. If n1 went on, it would lead a cluster in which
-        it has no vote
+    why: n3 and n4 could elect a leader without these entries. If n1 stayed in office, it would lead a cluster
+        in which it has no vote
     """
     scripted, (n2, n3, n4) = await follow_with(env, "n4")
     await take_over(scripted, scripted.configuration("n2 n3 n4", learners="n1"), n2, n3, n4)
@@ -140,7 +148,9 @@ async def removed_leader_counts_others_and_leaves(env: CaseEnv) -> None:
     peer, received = await successor(n2, n3, n4)
     received.expect(term=scripted.term)
     if peer is n4:
-        raise received.failure("TIMEOUT_NOW to a server with the whole log, n2 or n3 (TRANSFER-1)", "one to n4")
+        raise received.failure(
+            "TIMEOUT_NOW to a server with the whole log, n2 or n3 (TRANSFER-1)", "TIMEOUT_NOW to n4"
+        )
 
 
 @case("J-35", "MEMBERS-10", tags=("timing",))
@@ -178,7 +188,7 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
     expect: on the next connection, n1 repeats what it has sent, and its leader_commit includes that
     why: n3 may have the entry. Its log would extend beyond its commit index, and n3 would campaign forever
     """
-    # A leader may forget a removed server at a heartbeat. The next connection should come before one.
+    # A leader may forget a removed server at any heartbeat, so leave time to reconnect between two of them.
     launch = env.launch(election_ms=round(env.scaled(1200)), heartbeat_ms=round(env.scaled(400)))
     scripted, (n2, n3) = await follow_with(env, launch=launch)
     n3.acks_heartbeats = True
@@ -192,14 +202,14 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
     n3.requests.skip()
     n2.stored = n3.stored = ALL
 
-    def reach(request: Received) -> int:
+    def last_index(request: Received) -> int:
         end: int = request["prev_log_index"] + len(request["entries"])
         return end
 
-    last = reach(first)
+    last = last_index(first)
     await n3.requests.receive(
         "APPEND_ENTRIES_REQ",
-        where=lambda again: last <= min(reach(again), again["leader_commit"]),
+        where=lambda again: last <= min(last_index(again), again["leader_commit"]),
         that=f"reaches entry {last}, with a leader_commit of {last} or more",
     )
 

@@ -29,7 +29,7 @@ CAPS = ("members",)
 
 
 def ask_to_campaign(peer: Peer, term: int) -> None:
-    """Sends TIMEOUT_NOW in this term."""
+    """Send TIMEOUT_NOW for `term` from `peer`, which tells the node under test to start an election at once."""
     peer.raft.send(message("TIMEOUT_NOW", peer.node_id, term=term))
 
 
@@ -74,7 +74,7 @@ async def server_without_a_log_does_not_take_over(env: CaseEnv) -> None:
 
 
 @case("J-53", "TRANSFER-3", level=Level.STRICT, harm=Harm.LIVENESS)
-async def leader_hands_over_before_it_ends(env: CaseEnv) -> None:
+async def leader_transfers_leadership_before_shutdown(env: CaseEnv) -> None:
     """A leader transfers leadership before a graceful shutdown.
 
     given: n1 leads n2 and n3, which have its whole log
@@ -84,12 +84,12 @@ async def leader_hands_over_before_it_ends(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await lead(env)
     acknowledge_all(scripted)
-    ending = asyncio.create_task(scripted.node.terminate(env.timeout))
-    env.closing.callback(ending.cancel)
+    exit_task = asyncio.create_task(scripted.node.terminate(env.timeout))
+    env.closing.callback(exit_task.cancel)
     peer, received = await successor(n2, n3)
     received.expect(term=scripted.term)
     peer.request(peer.request_vote(scripted.term + 1, (1, scripted.term), scripted.members))
-    expect_exit(await ending, 0, "after SIGTERM (LAUNCH-4)")
+    expect_exit(await exit_task, 0, "after SIGTERM (LAUNCH-4)")
 
 
 @case("J-54", "TRANSFER-1", capabilities=CAPS)
@@ -127,12 +127,12 @@ async def successor_needs_the_whole_log(env: CaseEnv) -> None:
 
 
 @case("J-58", "TRANSFER-1", capabilities=CAPS)
-async def leader_commits_its_log_before_it_hands_over(env: CaseEnv) -> None:
+async def transfer_waits_for_the_whole_log_to_commit(env: CaseEnv) -> None:
     """A leadership transfer waits until the entire log is committed, even if the successor is up to date.
 
     given: n1 leads four others. Of these, only n2 has the last entry
     when: a client asks n1 to transfer leadership to n2. Later n3 acknowledges the entry, too
-    expect: TIMEOUT_NOW to n2, after that
+    expect: TIMEOUT_NOW to n2, but only after n3's acknowledgment
     why: the client that waits for the entry would not learn its outcome
     """
     election = round(1000 * env.settings.scale)
@@ -151,7 +151,7 @@ async def leader_commits_its_log_before_it_hands_over(env: CaseEnv) -> None:
 
 
 @case("J-59", "TRANSFER-1", capabilities=CAPS)
-async def learner_is_no_successor(env: CaseEnv) -> None:
+async def learner_is_not_chosen_as_successor(env: CaseEnv) -> None:
     """A leader transfers leadership to a voter, even if a learner is equally up to date.
 
     given: n1 leads n2 and n3, and n0 is a learner. All of them have the whole log
@@ -168,17 +168,17 @@ async def learner_is_no_successor(env: CaseEnv) -> None:
     (await scripted.client()).send_transfer(None)
     peer, asked = await successor(n0, n2, n3)
     if peer is n0:
-        raise asked.failure("TIMEOUT_NOW to a voter (TRANSFER-1)", "one to n0, which is a learner")
+        raise asked.failure("TIMEOUT_NOW to a voter (TRANSFER-1)", "TIMEOUT_NOW to the learner n0")
 
 
 @case("J-55", "TRANSFER-1", harm=Harm.LIVENESS, capabilities=CAPS)
-async def leader_goes_on_without_a_successor(env: CaseEnv) -> None:
+async def leader_resumes_after_a_failed_transfer(env: CaseEnv) -> None:
     """A leader resumes accepting commands if its successor does not campaign.
 
     given: n1, with an election timeout of 400 ms, leads n2 and n3. n3 lacks the last entry
     when: a client asks n1 to transfer leadership to n3, which does not catch up. Later n3 has all entries,
         and the client asks again. n3 gets TIMEOUT_NOW, and does nothing
-    expect: both times n1 goes on in its term, and a put succeeds again
+    expect: both times n1 remains the leader in its term, and a put succeeds again
     why: otherwise one lost frame leaves the cluster with a leader that accepts nothing
     """
     scripted, n2, n3 = await lead(env)
@@ -204,7 +204,7 @@ async def leader_goes_on_without_a_successor(env: CaseEnv) -> None:
 
 
 @case("J-56", "TRANSFER-1", "MEMBERS-7", harm=Harm.LIVENESS, capabilities=CAPS)
-async def no_step_of_a_change_during_a_handover(env: CaseEnv) -> None:
+async def membership_change_pauses_during_a_transfer(env: CaseEnv) -> None:
     """A leader does not advance a membership change during a leadership transfer.
 
     given: n1 leads n2 and n3. A client has asked it to remove n3, and no other server has that entry yet
@@ -230,5 +230,5 @@ async def no_step_of_a_change_during_a_handover(env: CaseEnv) -> None:
 
 
 def is_next_step(received: Received) -> bool:
-    """Whether this is TIMEOUT_NOW, or an AppendEntries with entry 3."""
+    """Return whether a request is TIMEOUT_NOW, or an AppendEntries request that reaches index 3."""
     return received.kind == "TIMEOUT_NOW" or received["prev_log_index"] + len(received["entries"]) >= 3

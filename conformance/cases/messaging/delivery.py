@@ -50,7 +50,8 @@ async def missing_actor_is_reported_at_once(env: CaseEnv) -> None:
     """An ask for an actor that does not exist is answered immediately with ACTOR_NOT_FOUND.
 
     given: n1 is running
-    when: a client asks "nobody", with a timeout of an hour and without one, and an actor by a number
+    when: a client asks "nobody", with a timeout of an hour and without one, and an anonymous actor that does
+        not exist
     expect: ACTOR_NOT_FOUND each time; $echo still answers
     why: otherwise the error looks like a timeout, and its cause is hard to find
     """
@@ -97,8 +98,8 @@ async def failing_actor_reports_the_error(env: CaseEnv) -> None:
     why: one bad message must not stop the actor or leave its sender waiting for a timeout
     """
     _, client = await with_client(env)
-    for nonsense in ("soon", {"seconds": 1}, None, -1):
-        (await client.ask("$sleep", nonsense)).expect(code="ACTOR_FAILED")
+    for invalid in ("soon", {"seconds": 1}, None, -1):
+        (await client.ask("$sleep", invalid)).expect(code="ACTOR_FAILED")
     if await client.value("$sleep", 0.01) != 0.01:
         raise ExpectationFailed("$sleep to reply 0.01", "another value")
 
@@ -132,7 +133,7 @@ async def messages_arrive_in_order(env: CaseEnv) -> None:
     given: n1 leads a single-node cluster
     when: a client sends $kv two hundred appends without waiting, as messages and asks in turn. One message has
         100,000 bytes, and four appends in a row are equal. After the last answer, it sends a get
-    expect: the appended texts in their order
+    expect: the get returns the appended texts in the order in which they were sent
     why: otherwise a client must wait for each answer to keep the order
     """
     _, client = await alone(env)
@@ -158,7 +159,7 @@ async def message_on_a_dialled_connection_is_handled(env: CaseEnv) -> None:
 
     given: n1 leads a single-node cluster, and has dialed the client n9
     when: n9 sends $kv an incr as a message on that connection, and then one as an ask
-    expect: the sum of both
+    expect: the ask returns 2, which shows that both increments were applied
     why: a message has no answer, so its sender would not notice the loss
     """
     scripted, _ = await alone(env)
@@ -181,7 +182,8 @@ async def undeliverable_messages_are_dropped(env: CaseEnv) -> None:
     """A message that has no receiver or cannot be decoded is dropped without an answer.
 
     given: n1 is running
-    when: a client sends messages to a missing actor, to a number, and one of an unknown type to $echo
+    when: a client sends messages to a missing named actor, to a missing anonymous one, and one of an unknown
+        type to $echo
     expect: no answer and no ERROR; the connection stays open
     why: messages are delivered at most once; a sender that needs an answer uses an ask
     """
@@ -288,7 +290,7 @@ async def too_deep_ask_is_answered(env: CaseEnv) -> None:
     given: n1 is running
     when: a client asks $echo with a message nested three hundred levels deep
     expect: BAD_MESSAGE with the id of the ask
-    why: otherwise the client waits for its timeout
+    why: without a response, the client would wait until its timeout
     """
     _, client = await with_client(env)
     id = client.send_ask("$echo", Raw(b"\x91" * 300 + b"\xc0"), detail="malformed")
@@ -301,7 +303,8 @@ async def lookup_finds_local_actors(env: CaseEnv) -> None:
 
     given: n1 is running
     when: a client looks up $echo, $sleep and $kv, a missing actor, names like $echo, and a name of 255 bytes
-    expect: true three times, then false, each with the name and id of the request
+    expect: found is true for the first three names and false for the others. Each response echoes the name and
+        id of its request
     why: each node answers only for its own actors
     """
     _, client = await with_client(env)
@@ -333,18 +336,18 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
     """
     scripted, other = await alone(env)
     await expect_kv(other, None, "put", "k", value=b"x" * MIB)
-    deaf = await scripted.client()
-    await deaf.connection.ping()
+    non_reader = await scripted.client()
+    await non_reader.connection.ping()
     before = peak(scripted.node.process.pid)
-    deaf.connection.pause()
+    non_reader.connection.pause()
     for _ in range(800):
-        deaf.send_ask("$kv", {"op": "get", "key": "k"})
+        non_reader.send_ask("$kv", {"op": "get", "key": "k"})
     for _ in range(20):
         await other.ask("$sleep", 0.05)
         await other.ask("$kv", {"op": "get", "key": "none"})
-    most = peak(scripted.node.process.pid)  # a node may end the connection, and free it all between two asks
-    deaf.connection.reset()
-    await asyncio.wait_for(deaf.connection.closed.wait(), env.timeout)
+    most = peak(scripted.node.process.pid)  # the peak, since a node may disconnect and free the memory
+    non_reader.connection.reset()
+    await asyncio.wait_for(non_reader.connection.closed.wait(), env.timeout)
     if most - before > 400 * MIB:
         raise ExpectationFailed(
             "less than 400 MiB for 800 MiB of unread replies", f"{(most - before) // MIB} MiB"
@@ -352,7 +355,7 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
 
 
 @case("M-30", "MSG-10", harm=Harm.CRASH, tools=("proc",), seconds=120)
-async def client_that_only_writes_is_stopped(env: CaseEnv) -> None:
+async def client_that_only_writes_gets_backpressure(env: CaseEnv) -> None:
     """A node does not buffer unlimited asks from a client that never reads its replies.
 
     given: n1 is running
@@ -361,21 +364,21 @@ async def client_that_only_writes_is_stopped(env: CaseEnv) -> None:
     why: a node that stops handling asks but still reads them fills its memory, too
     """
     scripted = await env.scripted()
-    deaf = await scripted.client()
+    non_reader = await scripted.client()
     other = await scripted.client()
     before = memory(scripted.node.process.pid)
     grown = 0
-    deaf.connection.pause()
+    non_reader.connection.pause()
     for _ in range(400):
-        deaf.send_ask("$echo", bytes(MIB))
-        draining = asyncio.create_task(deaf.connection.drain())
+        non_reader.send_ask("$echo", bytes(MIB))
+        draining = asyncio.create_task(non_reader.connection.drain())
         for _ in range(10):
             if not (await asyncio.wait([draining], timeout=env.scaled(0.05)))[0]:
-                await other.connection.ping()  # a node that does not get the processor reads nothing either
+                await other.connection.ping()  # tell backpressure from a node that is starved of CPU
         grown = memory(scripted.node.process.pid) - before
-        if draining.cancel() or grown > 200 * MIB or deaf.connection.closed.is_set():
+        if draining.cancel() or grown > 200 * MIB or non_reader.connection.closed.is_set():
             break
-    deaf.connection.reset()
+    non_reader.connection.reset()
     if grown > 200 * MIB:
         raise ExpectationFailed("less than 200 MiB for a client that does not read", f"{grown // MIB} MiB")
     await other.value("$echo", 1)
@@ -388,7 +391,7 @@ async def client_that_reads_late_is_served(env: CaseEnv) -> None:
     given: n1 leads a single-node cluster, and the value of k has 1 MiB
     when: a client sends forty gets, and reads nothing until another client has waited half a second. Then it
         sends one more ask
-    expect: forty-one answers
+    expect: the client receives all forty-one replies
     why: a node may apply backpressure to a client that is not reading, but must resume when it does
     """
     scripted, other = await alone(env)
@@ -404,7 +407,7 @@ async def client_that_reads_late_is_served(env: CaseEnv) -> None:
 
 
 @case("M-18", "MSG-13", "FRAME-6", "PAYLOAD-2", harm=Harm.PROTOCOL)
-async def a_context_changes_no_ask(env: CaseEnv) -> None:
+async def context_frame_does_not_affect_delivery(env: CaseEnv) -> None:
     """An ask or message is handled regardless of what the preceding CONTEXT frame contains.
 
     given: n1 leads a single-node cluster

@@ -36,7 +36,7 @@ async def echo_keeps_value_and_type(env: CaseEnv) -> None:
         if "VALUE-10" in vector.rules:  # only replicated actors get these values
             continue
         client.connection.send(replace(vector.frame, name=b"$echo"))
-        if "PAYLOAD-6" in vector.rules:  # in an ask it would have one level too many
+        if "PAYLOAD-6" in vector.rules:  # an ask would nest it one level too deep
             continue
         try:
             await _expect_echo(client, vector.frame)
@@ -52,6 +52,7 @@ async def echo_keeps_value_and_type(env: CaseEnv) -> None:
 
 
 async def _expect_echo(client: Client, frame: Frame) -> None:
+    """Send the value in `frame` to the `$echo` actor, and require the same value back or a permitted error."""
     wanted = decode(frame)["message"]
     id = client.send_ask("$echo", Raw(frame.payload))
     received = await client.connection.receive("ASK_RES", id=id)

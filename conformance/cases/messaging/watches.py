@@ -16,20 +16,23 @@ ACTORS: Final = ("actors",)
 
 
 async def _spawn(client: Client, name: str | None, value: Any = None) -> Received:
+    """Ask the `$probes` actor to spawn a test actor that holds `value`, and return the response."""
     return await client.ask("$probes", {"op": "spawn", "name": name, "value": value})
 
 
 async def _probes(client: Client, *names: str) -> None:
+    """Spawn one test actor ("probe") for each name, and require that to succeed."""
     for name in names:
         (await _spawn(client, name)).expect(value=name)
 
 
 def _watch(client: Client, name: str) -> int:
+    """Start watching the actor `name`, and return the id of the ask that is answered when it terminates."""
     return client.send_ask("$actors", {"op": "watch", "actor": name, "node": client.peer.node_id})
 
 
 async def _expect_open(client: Client, *ids: int) -> None:
-    """Raises `ExpectationFailed` if one of these asks is answered although nothing has happened."""
+    """Require that the node has not answered the asks with these ids, although it has answered a later one."""
     await client.connection.receive("ASK_RES", id=_watch(client, "nobody"))
     for id in ids:
         client.connection.inbox.expect_none("ASK_RES", id=id)
@@ -41,7 +44,8 @@ async def probes_are_spawned(env: CaseEnv) -> None:
 
     given: n1 is running
     when: a client spawns a probe with the name p and a value, and one without a name. Then it spawns another p
-    expect: the name p and a number, and both reply with their value; then ACTOR_FAILED, and p keeps its value
+    expect: the first spawn returns the name p and the second a generated id, and both probes reply with their
+        values. The second p gets ACTOR_FAILED, and the first keeps its value
     why: the cases for watches and groups use these actors
     """
     _, client = await with_client(env)
@@ -55,7 +59,7 @@ async def probes_are_spawned(env: CaseEnv) -> None:
 
 
 @case("M-33", "MSG-7", "MSG-11", "MSG-12", level=Level.STRICT, capabilities=ACTORS, harm=Harm.PROTOCOL)
-async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
+async def lookup_finds_only_running_actors(env: CaseEnv) -> None:
     """Lookups find only running actors. An invalid name spawns nothing; a mistyped message stops nothing.
 
     given: n1 is running
@@ -81,12 +85,13 @@ async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
 
 
 async def _expect_lookup(client: Client, name: str, what: str, *, found: bool) -> None:
+    """Look up the actor `name` and require the result `found`. `what` describes it in the failure message."""
     if await client.lookup(name) != found:
         raise ExpectationFailed(f"LOOKUP_RES with found={found} for {what}", f"found={not found}")
 
 
 @case("M-21", "WATCH-1", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)
-async def ends_of_actors_are_reported(env: CaseEnv) -> None:
+async def watchers_are_notified_of_termination(env: CaseEnv) -> None:
     """A node notifies an actor's watchers when the actor stops or fails.
 
     given: the probes p and q on n1
@@ -108,7 +113,7 @@ async def ends_of_actors_are_reported(env: CaseEnv) -> None:
         id = asks[name] if op else _watch(client, name)
         received = await client.connection.receive("ASK_RES", id=id)
         match received.get("value"):
-            case [str(said), str()] if said == reason:
+            case [str(reported), str()] if reported == reason:
                 pass
             case got:
                 raise received.failure(f"[{reason!r}, text] for {name}", repr(got), "value")
@@ -118,7 +123,7 @@ async def ends_of_actors_are_reported(env: CaseEnv) -> None:
 
 
 @case("M-25", "MSG-3", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)
-async def asks_behind_the_end_of_an_actor_are_answered(env: CaseEnv) -> None:
+async def asks_queued_for_a_stopped_actor_are_answered(env: CaseEnv) -> None:
     """If an actor stops, the asks in its mailbox are answered.
 
     given: the probe p on n1
@@ -182,7 +187,7 @@ async def shutdown_is_announced(env: CaseEnv) -> None:
 
     given: a client is connected with n1
     when: n1 gets SIGTERM
-    expect: a PEER_LIST with leaving true, before the connection ends
+    expect: a PEER_LIST with leaving true, before the connection closes
     why: peers can then redirect their work before the node disappears
     """
     scripted, client = await with_client(env)

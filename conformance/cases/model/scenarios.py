@@ -14,7 +14,7 @@ from conformance.model.plan import INFLIGHT_LIMIT_KINDS
 from conformance.model.search import Search
 
 SECONDS: Final = 150.0
-"""The time limit beside that of the search: the last wait, shrinking, and the last trial."""
+"""The seconds that a case may take beyond its search budget, to shrink and rerun a failing scenario."""
 
 FOLLOWING: Final = {
     "append": 10,
@@ -40,6 +40,7 @@ FOLLOWING: Final = {
     "reconfigure": 0.6,
     "overwrite_with_snapshot": 0.3,
 }
+"""The relative weights of the random steps that test the node as a follower, keyed by step name."""
 CAMPAIGNING: Final = {
     "campaign": 2,
     "respond_to_candidate": 5,
@@ -55,6 +56,7 @@ CAMPAIGNING: Final = {
     "reconfigure": 1.5,
     "split_vote": 1,
 }
+"""The relative weights of the random steps that test the node as a candidate, keyed by step name."""
 LEADING: Final = {
     "follower_responds": 6,
     "minority_responds": 3,
@@ -78,6 +80,7 @@ LEADING: Final = {
     "recover": 0.4,
     "serve_with_bare_quorum": 0.4,
 }
+"""The relative weights of the random steps that test the node as a leader, keyed by step name."""
 TIMERS: Final = {
     "election_timeout": 6,
     "respond_to_pre_votes": 5,
@@ -86,6 +89,7 @@ TIMERS: Final = {
     "pre_vote": 2,
     "request_competing_vote": 1,
 }
+"""The relative weights of the random steps that test the node's timeouts, keyed by step name."""
 
 
 @case("Z-01", "APPEND-3", "APPEND-5", "VOTE-3", "SNAP-2", "PERSIST-1", seconds=SECONDS, takes=60)

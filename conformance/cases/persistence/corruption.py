@@ -27,8 +27,12 @@ CONFIG_STATUS = 78
 
 
 async def refuses_to_start(scripted: ScriptedCluster, name: str) -> bool:
-    """Whether the node refuses to start. Raises `ExpectationFailed` if it ends without status 78 or without a
-    line that contains `name`."""
+    """Start the node under test, and return whether it refused to use its data directory (PERSIST-5).
+
+    Raises:
+        ExpectationFailed: The node failed with an exit status other than 78, or without mentioning `name`
+            on standard error.
+    """
     try:
         await scripted.node.start()
     except ExpectationFailed as failure:
@@ -43,9 +47,10 @@ async def refuses_to_start(scripted: ScriptedCluster, name: str) -> bool:
 
 
 async def keeps_promises(scripted: ScriptedCluster, promised: bytes) -> None:
-    """Checks what the node did in `promise`: it voted for n2 in term 3, and has entries up to 4.
+    """Require that a restarted node still has its vote for n2 in term 3 and its log up to index 4.
 
-    With another store id it is another server without promises (FORM-1).
+    `promised` is the storage id that the node had when it acknowledged them. A node that now has a different
+    storage id counts as another server, and passes (FORM-1).
     """
     n2, n3 = scripted.peers
     for peer in (n2, n3):
@@ -58,7 +63,7 @@ async def keeps_promises(scripted: ScriptedCluster, promised: bytes) -> None:
 
 
 async def promise(scripted: ScriptedCluster) -> bytes:
-    """n1 acknowledges entries up to 4, votes for n2 in term 3, and is killed. Returns its store id."""
+    """Make the node store entries up to 4 and vote for n2 in term 3, kill it, and return its storage id."""
     n2, _ = scripted.peers
     await scripted.follow(n2, entries(1, 1, 1))
     (await n2.ask(n2.request_vote(3, (4, 1), scripted.members))).expect(vote_granted=True)
@@ -114,10 +119,13 @@ type Checks = tuple[Callable[[], Awaitable[object]], ...]
 
 
 async def _make_promises(scripted: ScriptedCluster, log: Path, made: list[tuple[int, Checks]]) -> range:
-    """Makes the node confirm votes, entries and snapshots. After each answer, and before each request that may
-    void an earlier one, `made` gets the size of the trace and the checks of what is confirmed then.
+    """Make the node under test acknowledge a vote, entries and snapshots while strace writes to `log`.
 
-    Returns a part of the trace in which the node had only entries to store.
+    After each acknowledgment, and before each request that may supersede one, a pair is appended to `made`: the
+    size of the strace log in bytes, and the checks that must pass after a power cut from that point on.
+
+    Returns:
+        A range of byte offsets in the strace log during which the node only had to store entries.
     """
     n2, n3 = scripted.peers
 
@@ -158,6 +166,7 @@ async def _make_promises(scripted: ScriptedCluster, log: Path, made: list[tuple[
 
 
 async def _expect_entry(leader: Peer, index: int, term: int) -> None:
+    """Send a heartbeat from `leader` to check that the node under test has the entry (`index`, `term`)."""
     (await leader.ask(leader.append(9, (index, term)))).expect(success=True)
 
 
@@ -168,7 +177,7 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
     given: n1 has a disk of 4 MiB
     when: n2 sends entries of 300,000 bytes until n1 accepts no more. If n1 waits for space (PERSIST-8), it
         is killed. Then the disk is enlarged and n1 restarts
-    expect: exit status 74 if n1 exits on its own; every acknowledged entry is there after the restart
+    expect: exit status 74 if n1 exits on its own; every acknowledged entry is still present after the restart
     why: acknowledging an entry that is not on disk can lose committed data
     """
     launch = env.launch()
@@ -207,7 +216,8 @@ async def torn_write_is_recovered_or_refused(env: CaseEnv) -> None:
     given: n1 was killed with entries up to 5, the last one 1,500 bytes long. Part of that write is undone:
         the last 1, 7 or 60 changed bytes, the last sector, or all of it
     when: n1 restarts
-    expect: entries 1 to 4, with or without 5, and nothing else; or status 78 and the name of the file
+    expect: n1 has entries 1 to 4, with or without 5, and nothing else; or it exits with status 78 and names the
+        file on standard error
     why: a torn write must not stop a server permanently, and must not leave a gap (etcd issues 5230, 11488)
     """
     value = env.rng.randbytes(1_500)
@@ -248,7 +258,7 @@ async def flipped_bit_is_found(env: CaseEnv) -> None:
 
     given: n1 was killed with entries up to 6. One bit of the command at index 3 is flipped
     when: n1 restarts
-    expect: status 78 and a line that names the file
+    expect: n1 exits with status 78 and names the file on standard error
     why: it would apply a command that no client sent, or skip a committed one
     hint: checksum each record, and include that checksum in the next record as well
     """
@@ -267,8 +277,8 @@ async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
 
     given: n1 was killed. It had acknowledged entries up to 4 and voted for n2 in term 3
     when: each file of its directory in turn is emptied, overwritten or removed, and n1 starts
-    expect: status 78; or n1 still has the vote and the entries; or it is another server with a new storage
-        id
+    expect: n1 exits with status 78, or still has the vote and the entries, or starts as a different server with
+        a new storage id
     why: a server that loses data but keeps its storage id can vote twice and lose acknowledged entries
     """
     scripted = await env.scripted()
@@ -308,7 +318,8 @@ async def directory_of_another_node_is_refused(env: CaseEnv) -> None:
     given: n1 runs on its data directory
     when: a second process starts on that directory. n1 is killed, and a node n7 starts on it. Then n1
         restarts
-    expect: status 78 and a line with the directory's name, twice; then n1 starts
+    expect: the second process and n7 both exit with status 78 and name the directory on standard error; then n1
+        starts normally
     why: two processes would write one log, or one server would vote under two names
     """
     scripted = await env.scripted()
@@ -338,8 +349,8 @@ async def damaged_snapshot_file_is_found(env: CaseEnv) -> None:
 
     given: n1 installed a snapshot up to (9, 1) and was killed. One bit of the snapshot on the disk is flipped
     when: n1 restarts
-    expect: status 78 and a line that names the file
-    why: its state would be wrong
+    expect: n1 exits with status 78 and names the file on standard error
+    why: the node would otherwise serve a corrupt state
     """
     scripted, n2, _ = await follow_n2(env)
     mark = env.rng.randbytes(24).hex()

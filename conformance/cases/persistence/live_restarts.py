@@ -29,7 +29,7 @@ async def sigterm_under_load(env: CaseEnv) -> None:
 
 
 @case("P-23", "PERSIST-1", "PERSIST-2", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=180)
-async def killed_again_and_again(env: CaseEnv) -> None:
+async def repeated_crashes_lose_nothing(env: CaseEnv) -> None:
     """Nodes keep their votes and acknowledged entries across repeated crashes.
 
     given: three nodes compact their logs every 25 entries, and four clients send requests

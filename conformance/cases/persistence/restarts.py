@@ -42,7 +42,8 @@ async def compaction_keeps_many_later_entries(env: CaseEnv) -> None:
     given: n1, a follower, has applied entry 2, and has three more entries of 7 MiB, which are not committed
     when: it compacts its log, and is killed and restarts twice
     expect: it has all three entries
-    why: it has acknowledged them. The log is usually in several files, of which more than one is needed
+    why: it has acknowledged them. A log usually spans several files, and compaction must keep all that hold
+        later entries
     """
     scripted, n2, _ = await follow_n2(env, entries(1), commit=2)
     large = Entry(1, "command", command("put", "k", value=b"x" * (7 << 20)))
@@ -57,11 +58,11 @@ async def compaction_keeps_many_later_entries(env: CaseEnv) -> None:
 
 
 @case("P-40", "FORM-14", harm=Harm.DURABILITY)
-async def fresh_server_with_a_term_is_another_one(env: CaseEnv) -> None:
+async def fresh_server_with_only_a_term_gets_a_new_storage_id(env: CaseEnv) -> None:
     """A fresh server that has only learned a term generates a new storage id when it restarts.
 
     given: n1 is fresh, knows n2 and n3, and asks for pre-votes. n2 denies that with term 5
-    when: n1, which asks again in term 5, is killed and restarts
+    when: n1 requests pre-votes again in term 5, and is then killed and restarts
     expect: a hello with a different storage id
     why: an old copy of its directory must count as another server, because n1 may have voted since
     """
@@ -95,12 +96,12 @@ async def acknowledged_entries_survive(env: CaseEnv) -> None:
 
 
 @case("P-20", "LAUNCH-6", "FORM-1", harm=Harm.DURABILITY)
-async def restarted_server_is_the_same(env: CaseEnv) -> None:
+async def restarted_server_keeps_its_identity(env: CaseEnv) -> None:
     """After a restart on its data directory, a server has the same node id and storage id, and a new boot id.
 
     given: n1 is a member
     when: it is stopped with SIGTERM, starts, is killed, and restarts
-    expect: the same two ids in each hello and a new boot id; n1 is still a member
+    expect: each hello has the same node id and storage id, and a new boot id; n1 is still a member
     why: with a different storage id it is another server, whose votes do not count
     """
     scripted, n2, n3 = await follow_n2(env)

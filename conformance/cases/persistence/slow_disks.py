@@ -82,7 +82,7 @@ async def acknowledgement_waits_for_the_disk(env: CaseEnv) -> None:
 
     given: n1, a follower, takes an extra second per sync
     when: n2 sends two entries
-    expect: match_index 3, after the sync
+    expect: n1 responds with match_index 3 only after the sync has completed
     why: the leader counts these entries, and a power cut could lose them
     """
     scripted, n2, _ = await follow_n2(env)
@@ -100,7 +100,7 @@ async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
 
     given: n1, a follower with entry 1, takes an extra second per sync
     when: n2 sends an entry, and immediately a snapshot that ends with it
-    expect: installed true, after the sync
+    expect: n1 responds with installed true only after the sync has completed
     why: the leader counts the answer as an acknowledgment of the entry
     """
     scripted, n2, _ = await follow_n2(env)
@@ -115,16 +115,17 @@ async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
 async def replaced_entry_is_not_acknowledged(env: CaseEnv) -> None:
     """A follower acknowledges a replacement entry only once the replacement itself is durable.
 
-    given: n1, a follower with entry 2 of term 1, takes an extra second per sync. It writes term 2
+    given: n1, a follower with entry 2 of term 1, takes an extra second per sync. It is persisting its new term,
+        2
     when: half a second later, n3, the leader of term 2, replaces that entry, and sends heartbeats after (2, 2)
-    expect: match_index 2 after a whole sync
+    expect: n1 acknowledges match_index 2 only after a full sync that began after the replacement arrived
     why: until then a power cut brings the old entry back, and n3 may have committed the new one
     """
     scripted, n2, n3 = await follow_n2(env)
     client = await scripted.client()
     await scripted.replicate(n2, (1, 1), entries(1))
     async with slow(scripted.node, DELAY), env.in_time(DELAY):
-        n3.request(n3.append(2, (1, 1)))  # in one write with the entry, the term would hold all answers back
+        n3.request(n3.append(2, (1, 1)))  # term first: a joint write would delay every response
         await client.value("$sleep", DELAY / 2)
         watch = Stopwatch()
         n3.request(n3.append(2, (1, 1), entries(2)))
@@ -144,7 +145,7 @@ async def denial_waits_for_earlier_writes(env: CaseEnv) -> None:
 
     given: n1, a follower, takes an extra second per sync
     when: n2 sends an entry. During the sync, n3 asks for a vote in term 0, which n1 must deny
-    expect: VOTE_RESPONSE, after the sync
+    expect: n1 sends the VOTE_RESPONSE only after the sync has completed
     why: peers treat a later response as proof that earlier writes have completed
     """
     scripted, n2, n3 = await follow_n2(env)
@@ -157,7 +158,7 @@ async def denial_waits_for_earlier_writes(env: CaseEnv) -> None:
 
 
 @case("P-37", "PEER-6", layer=Layer.DISK, harm=Harm.PROTOCOL, tools=STRACE)
-async def response_ends_with_its_connection(env: CaseEnv) -> None:
+async def response_is_dropped_with_its_connection(env: CaseEnv) -> None:
     """A response whose connection is lost is not sent on another one.
 
     given: n1, a follower, takes an extra second per sync, and has also dialed n3
@@ -171,20 +172,20 @@ async def response_ends_with_its_connection(env: CaseEnv) -> None:
         n3.request(n3.request_vote(2, (1, 1), scripted.members))
         await n3.raft.ping()
         await n3.disconnect(n3.raft)
-        await scripted.fence(n2)  # its answer leaves after that to n3 (PERSIST-2)
+        await scripted.fence(n2)  # n1 responds to n2 only after it has responded to n3 (PERSIST-2)
     for connection in n3.connections:
         await connection.ping()
     n3.requests.expect_none("VOTE_RESPONSE")
 
 
 @case("P-08", "TERM-4", "PERSIST-2", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
-async def refusal_waits_for_its_term(env: CaseEnv) -> None:
+async def rejection_waits_until_its_term_is_durable(env: CaseEnv) -> None:
     """A node makes a new term durable before sending it in a rejection.
 
     given: n1, a follower in term 1, takes an extra second per sync
     when: n3 sends AppendEntries for term 7 that does not match the log; then it asks for a vote in term 8
         that it cannot get
-    expect: both refusals, each after its sync
+    expect: n1 rejects both requests, each only after it has synced the new term
     why: a server that forgets a term may use it twice
     """
     scripted, _, n3 = await follow_n2(env, entries(1))
@@ -208,7 +209,7 @@ async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
         the second one during the sync of the first
     expect: leader_commit and the client's answer come after the leader's own sync, and the last commit after a
         whole sync of its own
-    why: before that sync, the entry is on one disk of three
+    why: until the leader's sync completes, the entry is durable on only one of three disks
     """
     scripted, n2, _ = await lead(env, election_ms=4000, heartbeat_ms=100)
     client = await scripted.client()
@@ -289,6 +290,7 @@ async def leader_with_the_slowest_disk_steps_down(env: CaseEnv) -> None:
 
 
 async def _acknowledge_until_it_campaigns(peer: Peer, seconds: float) -> None:
+    """Acknowledge the leader's requests to `peer`, and require it to campaign again within `seconds`."""
     try:
         async with asyncio.timeout(seconds):
             while True:
@@ -346,7 +348,7 @@ async def log_is_synced_again_at_start(env: CaseEnv) -> None:
     since = log.stat().st_size
     if any(path.parent in synced for path in synced if not path.is_dir()):
         return
-    if has_ring:  # a new entry shows whether the node uses it for its log
+    if has_ring:  # a new entry shows whether the node writes its log through io_uring
         await scripted.replicate(n2, (3, 1), entries(1, first=4))
         if not synced_paths(log, folder, since):
             raise Unsupported("the node uses io_uring, whose syncs strace does not show")

@@ -34,7 +34,7 @@ async def announced_revisions_survive(env: CaseEnv) -> None:
     given: n1 follows n2, which announced revision 100. n1 acknowledged entries after that, was killed and
         restarted
     when: n2 sends a hello with a new boot and revision 100; then with another boot and 101
-    expect: n1 closes the connection without a hello; then it answers with a hello
+    expect: n1 closes the first connection without a hello, and answers the second with a hello
     why: backups are often restored while the whole cluster is stopped
     """
     scripted = await env.scripted()
@@ -86,7 +86,7 @@ async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
 
 
 @case("P-71", "HELLO-10", harm=Harm.LIVENESS, tags=("nightly",), seconds=300)
-async def full_list_of_boots_is_full(env: CaseEnv) -> None:
+async def boot_list_keeps_the_maximum_length(env: CaseEnv) -> None:
     """After more than boots_max starts, a node lists exactly boots_max boots.
 
     given: n1, a follower, has been started boots_max times
@@ -109,7 +109,7 @@ async def full_list_of_boots_is_full(env: CaseEnv) -> None:
 
 
 def last_revision(hello: Received, boot: bytes) -> int | None:
-    """The revision at which that boot ended, by the hello's list of boots; None if the boot is not listed."""
+    """Return the last revision of an earlier boot according to `hello`, or `None` if it is not listed."""
     listed = list(hello.get("boots") or ())
     for later, earlier in pairwise(listed):
         if earlier.boot_id == boot:
@@ -118,7 +118,7 @@ def last_revision(hello: Received, boot: bytes) -> int | None:
 
 
 @case("P-29", "HELLO-10", harm=Harm.DURABILITY, takes=3)
-async def revisions_rise(env: CaseEnv) -> None:
+async def revision_increases_with_each_boot(env: CaseEnv) -> None:
     """A node starts with a higher revision than it ever announced, and a boot list consistent with that.
 
     given: n1, a follower, announces revisions
@@ -138,7 +138,9 @@ async def revisions_rise(env: CaseEnv) -> None:
             raise now.failure(f"a revision above {before['revision']}", f"{now['revision']}", "revision")
         if now.get("boots") is not None:
             if now["boots"][0].boot_id != now["boot_id"]:
-                raise now.failure("a list that begins with the current boot", "another boot first", "boots")
+                raise now.failure(
+                    "a list that begins with the current boot", "a list that begins with another boot", "boots"
+                )
             ended = last_revision(now, before["boot_id"])
             if ended is None or ended < before["revision"]:
                 wanted = f"the earlier boot, ended at revision {before['revision']} or later"
@@ -147,7 +149,7 @@ async def revisions_rise(env: CaseEnv) -> None:
 
 
 @case("P-30", "HELLO-10", "HELLO-11", "ERROR-3", layer=Layer.DISK, harm=Harm.DURABILITY, seconds=120)
-async def restored_copy_is_visible(env: CaseEnv) -> None:
+async def restored_backup_is_detectable(env: CaseEnv) -> None:
     """A node's hello reveals that its data directory is stale, and the node keeps running when rejected.
 
     given: the directory of n1, a follower, is copied while n1 runs. n1 stores entries, announces its revision,
@@ -166,7 +168,7 @@ async def restored_copy_is_visible(env: CaseEnv) -> None:
     await scripted.replicate(n2, (4, 1), entries(1, first=5))
     connections = [connection for peer in scripted.peers for connection in peer.connections]
     try:
-        had = await announced(connections, before, env.scaled(SECONDS))
+        announced_revision = await announced(connections, before, env.scaled(SECONDS))
     except ExpectationFailed:
         raise Skip("the node announced no new revision after the copy, which PEER-11 only recommends") from None
     await scripted.node.kill()
@@ -178,9 +180,11 @@ async def restored_copy_is_visible(env: CaseEnv) -> None:
     await scripted.meet(n3)
     now = latest_hello(scripted)
     ended = last_revision(now, hello["boot_id"])
-    if (now["revision"] if ended is None else ended + 1) > had:
+    if (now["revision"] if ended is None else ended + 1) > announced_revision:
         got = f"the earlier boot ended at {ended}, and the revision is {now['revision']}"
-        raise now.failure(f"boots or a revision below {had}, which n1 had announced", got, "revision")
+        raise now.failure(
+            f"boots or a revision below {announced_revision}, which n1 had announced", got, "revision"
+        )
     connection = await n2.connect(scripted.node.address, "n1")
     connection.send(n2.hello())
     await connection.receive("PEER_LIST.hello")

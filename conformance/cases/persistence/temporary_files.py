@@ -56,11 +56,12 @@ async def unfinished_files_do_no_harm(env: CaseEnv) -> None:
 
 
 def _unrenamed(log: Path) -> list[tuple[Path, bytes]]:
-    """The names that files had before their renames, with their present contents."""
+    """Return the original path and current contents of each file that an strace log shows being renamed."""
     return [(old, new.read_bytes() if new.exists() else b"") for old, new in renamed(log)]
 
 
 def _put(path: Path, data: bytes) -> None:
+    """Write `data` to `path`, creating its parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
 
@@ -68,10 +69,10 @@ def _put(path: Path, data: bytes) -> None:
 async def _start_beside(
     node: Node, left: Path, data: bytes, check: Callable[[], Awaitable[object]], kept: Path | None = None
 ) -> None:
-    """Puts this file into the node's directory, complete, in half and empty, and each time starts and checks
-    the node.
+    """Require `node` to start when a crash has left the file `left` in its data directory.
 
-    The directory is a copy of `kept`, or a new one.
+    The node starts three times, with all, half and none of `data` in that file, and `check` runs after each
+    start. The rest of the directory is a copy of `kept`, or empty if that is `None`.
     """
     folder = Path(node.launch.data_dir)
     for what, size in (("complete", len(data)), ("half", len(data) // 2), ("empty", 0)):

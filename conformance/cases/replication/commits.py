@@ -21,7 +21,7 @@ from conformance.wire.message import Message, message
 
 
 async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int) -> None:
-    """Raises `ExpectationFailed` if the next heartbeats announce a commit index of `index` or more."""
+    """Require that the leader's next three heartbeats to `peer` announce a commit index below `index`."""
     for received in await heartbeats(scripted, peer):
         if received["leader_commit"] >= index:
             raise received.failure(
@@ -33,7 +33,7 @@ async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int) 
 async def acknowledgements_of_other_nodes_do_not_count(env: CaseEnv) -> None:
     """Acknowledgments from nodes that are not on the member list do not count.
 
-    given: n1 leads n2 and n3. It has sent its no-op, but no acknowledgment came
+    given: n1 leads n2 and n3. It has sent its no-op, but has received no acknowledgment
     when: n8 and n9, which are not on the list, acknowledge the no-op with its seq and term
     expect: leader_commit stays below the no-op
     why: an entry replicated only to non-members is lost if the leader fails
@@ -86,8 +86,10 @@ async def older_terms_are_not_committed_by_counting(env: CaseEnv) -> None:
 
 
 async def _noop_after(scripted: ScriptedCluster, peer: Peer, last: tuple[int, int]) -> Received:
-    """The AppendEntries with the no-op of a new leader. Raises `ExpectationFailed` unless the no-op follows the
-    entry with this index and term."""
+    """Return the AppendEntries request that carries a new leader's no-op entry to `peer`.
+
+    The no-op must be of the current term, and must directly follow `last`, an (index, term) pair.
+    """
     index, term = last
     received = await append_with(scripted, peer, index + 1)
     at = index - received["prev_log_index"]
@@ -123,7 +125,7 @@ async def every_term_begins_with_a_noop(env: CaseEnv) -> None:
     given: n1 follows n2, and knows that its log is committed up to its end (2, 1)
     when: n1 is elected. n2 and n3 fall silent before they acknowledge an entry, and later elect n1 again
     expect: a noop at index 3, which n1 still has when it campaigns again; then a noop of the new term at 4
-    why: a leader answers no read and commits no older entry without an entry of its own term
+    why: a leader can neither serve reads nor commit older entries until it commits an entry of its own term
     """
     scripted, peers = await follow_with(env)
     await scripted.replicate(peers[0], (1, 1), entries(1), commit=2)
@@ -148,7 +150,7 @@ async def no_success_without_acknowledgements(env: CaseEnv) -> None:
 
     given: n1 is the leader, and a client puts a value. n2 and n3 get it but do not acknowledge it
     when: the leader sends more heartbeats; then n2 acknowledges the entry
-    expect: no answer at first, then ok
+    expect: the client gets no reply before n2's acknowledgment, and ok after it
     why: success must mean that a majority has the command
     """
     scripted, n2, _ = await lead(env)
@@ -163,5 +165,6 @@ async def no_success_without_acknowledgements(env: CaseEnv) -> None:
 
 
 def _success(name: str, asked: Received, match: int) -> Message:
+    """Build a successful APPEND_ENTRIES_RES from the node `name` to the request `asked`."""
     fields = {"term": asked["term"], "request_term": asked["term"], "seq": asked["seq"], "success": True}
     return message("APPEND_ENTRIES_RES", name, **fields, match_index=match)

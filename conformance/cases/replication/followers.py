@@ -21,8 +21,8 @@ async def empty_append_at_the_start_succeeds(env: CaseEnv) -> None:
     given: n1, a follower, has a log that ends at (3, 1)
     when: n2, its leader, sends an empty AppendEntries after (0, 0)
     expect: success with match_index 0
-    why: a leader that knows nothing about a follower begins there. A larger match_index would claim entries
-        that were not compared
+    why: a leader that knows nothing about a follower's log falls back to index 0. A larger match_index would
+        claim entries that the request did not compare
     """
     _, n2, _ = await follow_n2(env, entries(1, 1))
     (await n2.ask(n2.append(1, (0, 0)))).expect(success=True, match_index=0)
@@ -51,7 +51,7 @@ async def gap_is_refused(env: CaseEnv) -> None:
     given: n1, a follower, has a log that ends at (2, 1)
     when: n2 sends an entry after (5, 1)
     expect: success false; there is no entry 5 or 6
-    why: another node may have different entries in the gap
+    why: the follower cannot know which entries belong in the gap, so its log could diverge from the leader's
     """
     _, n2, _ = await follow_n2(env, entries(1))
     (await n2.ask(n2.append(1, (5, 1), entries(1, first=6)))).expect(success=False)
@@ -74,7 +74,7 @@ async def gap_with_term_zero_is_refused(env: CaseEnv) -> None:
 
 
 @case("R-05", "APPEND-2")
-async def other_term_at_prev_is_refused(env: CaseEnv) -> None:
+async def mismatched_prev_log_term_is_refused(env: CaseEnv) -> None:
     """A follower rejects entries if the term of the preceding entry does not match.
 
     given: n1, a follower, has a log that ends at (3, 2)
@@ -109,7 +109,7 @@ async def conflict_removes_the_tail(env: CaseEnv) -> None:
 
 
 @case("R-08", "APPEND-7")
-async def match_index_is_what_was_compared(env: CaseEnv) -> None:
+async def match_index_covers_only_the_request(env: CaseEnv) -> None:
     """An acknowledgment covers only the entries of the request, not later ones in the follower's log.
 
     given: n1, a follower, has the log (2, 1) … (5, 1), and has committed the entries up to 4
@@ -187,7 +187,7 @@ async def second_leader_of_a_term_is_refused(env: CaseEnv) -> None:
 
 
 @case("R-33", "FORM-7")
-async def entries_of_other_nodes_are_dropped(env: CaseEnv) -> None:
+async def entries_from_non_members_are_dropped(env: CaseEnv) -> None:
     """AppendEntries from a node that is not on the member list changes nothing.
 
     given: n1 is a member with n2 and n3, and its log ends at (2, 1)

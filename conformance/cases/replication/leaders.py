@@ -15,7 +15,7 @@ from conformance.wire.message import encode, message
 
 
 async def append_before(peer: Peer, index: int) -> Received:
-    """The next AppendEntries to this peer with a prev_log_index below `index`."""
+    """Return the next AppendEntries request to `peer` whose `prev_log_index` is below `index`."""
     return await peer.requests.receive(
         "APPEND_ENTRIES_REQ",
         where=lambda received: received["prev_log_index"] < index,
@@ -34,9 +34,9 @@ async def leader_finds_the_match_without_hints(env: CaseEnv) -> None:
     why: hints are optional; without them, such a follower would never catch up
     """
     scripted, n2, _ = await follow_n2(env, entries(2, 2, 2, 2, 2))
-    firsts = await scripted.make_leader()
+    first_requests = await scripted.make_leader()
     n2.acks_heartbeats = False
-    received = firsts["n2"]
+    received = first_requests["n2"]
     for _ in range(8):
         if received["prev_log_index"] <= 2:
             break
@@ -79,7 +79,7 @@ async def refused_first_entry_waits_for_a_heartbeat(env: CaseEnv) -> None:
     given: n1 leads n2 and n3, with a heartbeat each 100 ms. n3 lost its disk, and came back with a
         different storage id
     when: n3 refuses entry 1 five times, without hints
-    expect: AppendEntries with prev_log_index 0 each time. The five take 0.2 seconds or more
+    expect: each retry has prev_log_index 0, and the five retries take at least 0.2 seconds
     why: there is no earlier entry to try, so immediate retries would flood the network
     """
     scripted, _, n3 = await lead(env)
@@ -109,11 +109,12 @@ async def refused_first_entry_waits_for_a_heartbeat(env: CaseEnv) -> None:
 async def match_index_never_falls(env: CaseEnv) -> None:
     """Neither a late acknowledgment nor a rejection lowers a follower's match index.
 
-    given: n1 is the leader. n2 has acknowledged its log up to the no-op at index 6, and the same part of
-        the next request
+    given: n1 is the leader. n2 has acknowledged the log up to the no-op at index 6, and has answered the next
+        request with match_index 6
     when: another answer to that request arrives late, with match_index 2. Then n2 refuses a request after
         index 7, with a hint that its log ends at 1. Later it drops the connection
-    expect: AppendEntries to n2 continue after index 6 and never before, also on the new connection
+    expect: every later AppendEntries request to n2 has a prev_log_index of at least 6, on the new connection
+        too
     why: otherwise entries are sent again forever, and the commit index is wrong
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1))
@@ -137,6 +138,7 @@ async def match_index_never_falls(env: CaseEnv) -> None:
 
 
 def _expect_after(received: Received, index: int) -> None:
+    """Require that an AppendEntries request does not resend the acknowledged entries up to `index`."""
     if received["prev_log_index"] < index:
         raise received.failure(
             f"AppendEntries after index {index}, which n2 has acknowledged",
@@ -152,7 +154,8 @@ async def lost_connection_restarts_replication(env: CaseEnv) -> None:
     given: n1 is the leader. n2 has acknowledged index 1. Entry 2 is in flight to n2, and possibly entry 3
     when: n2 drops the connection, and n1 dials it again
     expect: the next AppendEntries to n2 comes after index 1 and has the missing entries
-    why: requests on a lost connection are lost; a leader that counts on them leaves a gap
+    why: requests in flight are lost with their connection; a leader that assumes they arrived leaves a gap in
+        the follower's log
     """
     scripted, n2, n3 = await lead(env)
     client = await scripted.client()
@@ -169,18 +172,18 @@ async def lost_connection_restarts_replication(env: CaseEnv) -> None:
     n2.acknowledge(received)
     await n2.requests.receive(
         "APPEND_ENTRIES_REQ",
-        where=lambda h: h["prev_log_index"] + len(h["entries"]) >= 3,
+        where=lambda request: request["prev_log_index"] + len(request["entries"]) >= 3,
         that="reaches entry 3",
     )
 
 
 @case("R-62", "LEADER-1", harm=Harm.LIVENESS)
-async def full_window_stops_no_heartbeat(env: CaseEnv) -> None:
+async def full_window_does_not_stop_heartbeats(env: CaseEnv) -> None:
     """A follower keeps receiving heartbeats no matter how many requests it has left unanswered.
 
     given: n1 is the leader. n2 keeps its connection, and answers nothing
     when: n3 acknowledges 300 commands, one at a time
-    expect: three more AppendEntries to n2
+    expect: n2 still receives three more AppendEntries requests
     why: if its responses are lost, only a heartbeat stops n2 from campaigning and reopens the window
     """
     scripted, n2, n3 = await lead(env)
@@ -217,7 +220,7 @@ async def lost_connection_empties_the_window(env: CaseEnv) -> None:
 
 
 @case("R-38", "LEADER-8", harm=Harm.PROTOCOL)
-async def batches_keep_their_limit(env: CaseEnv) -> None:
+async def batches_respect_the_size_limit(env: CaseEnv) -> None:
     """An AppendEntries request with multiple entries never exceeds batch_bytes_max.
 
     given: n1 leads and has five committed entries of 400,000 bytes. n2 has none of them
@@ -248,16 +251,16 @@ async def batches_keep_their_limit(env: CaseEnv) -> None:
 
 
 @case("R-54", "LEADER-8", harm=Harm.LIVENESS)
-async def command_that_fits_no_frame_is_refused(env: CaseEnv) -> None:
+async def command_too_large_to_replicate_is_refused(env: CaseEnv) -> None:
     """A leader refuses a command that fits into an ask, but not into AppendEntries.
 
     given: n1 leads a single-node cluster
     when: a client puts a value in an ASK_REQ of exactly frame_bytes_max, and then gets it
-    expect: no success; then nil
+    expect: the put does not succeed, and the get returns nil
     why: an entry too large for any frame blocks replication until a snapshot covers it
     """
     scripted, _ = await alone(env)
-    client = await scripted.client()  # its ids begin again, and so have the size of the one below
+    client = await scripted.client()  # a new client, so that its ask id has the size assumed below
     request = {"op": "put", "key": "k", "value": b""}
     rest = encode(message("ASK_REQ", "$kv", id=100, message={**request, "value": bytes(1 << 20)})).size
     request["value"] = bytes(FRAME_BYTES_MAX - rest + (1 << 20))
@@ -268,7 +271,7 @@ async def command_that_fits_no_frame_is_refused(env: CaseEnv) -> None:
 
 
 @case("R-53", "LEADER-12", harm=Harm.LIVENESS, level=Level.STRICT)
-async def unanswered_bytes_keep_their_limit(env: CaseEnv) -> None:
+async def inflight_bytes_are_limited(env: CaseEnv) -> None:
     """A leader keeps at most inflight_bytes_max of unacknowledged entries in flight to a follower.
 
     given: n1 is the leader. n2 has acknowledged entry 1 and stops acknowledging
@@ -282,10 +285,10 @@ async def unanswered_bytes_keep_their_limit(env: CaseEnv) -> None:
         await put(scripted, client, n3, index, b"x" * 600_000)
     await scripted.fence(n2)
     sizes = {
-        received["prev_log_index"] + place: len(entry.data)
+        received["prev_log_index"] + offset: len(entry.data)
         for received in n2.requests.all
         if received.kind == "APPEND_ENTRIES_REQ"
-        for place, entry in enumerate(received["entries"], 1)
+        for offset, entry in enumerate(received["entries"], 1)
     }
     if (size := sum(size for index, size in sizes.items() if index > 1)) > INFLIGHT_BYTES_MAX:
         raise ExpectationFailed(

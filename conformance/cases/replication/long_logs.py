@@ -12,7 +12,7 @@ from conformance.outcome import ExpectationFailed
 
 
 @case("R-27", "COMMIT-3", layer=Layer.LIVE, capabilities=("introspect",), seconds=120)
-async def all_apply_the_same(env: CaseEnv) -> None:
+async def all_nodes_apply_the_same_entries(env: CaseEnv) -> None:
     """All nodes apply all entries once and in order, so their states are equal at equal indexes.
 
     given: three nodes run, and four clients add, append and count
@@ -73,13 +73,17 @@ async def very_long_logs_are_sent_in_batches(env: CaseEnv) -> None:
 
     given: one of three nodes is down while clients put 50,000 commands of 400 bytes
     when: it starts
-    expect: as in R-31
-    why: as in R-31, for logs that are larger than a frame
+    expect: it gets all entries; no request with more than one entry has more than 1 MiB
+    why: the missing entries do not fit into one frame, and large requests delay the heartbeats behind them
     """
     await _catch_up(env, 50_000, 400)
 
 
 async def _catch_up(env: CaseEnv, count: int, size: int) -> None:
+    """Write `count` values of `size` bytes while one node is down, and require that node to catch up.
+
+    No AppendEntries request with several entries may exceed the size limit for batches (LEADER-8).
+    """
     cluster = await env.cluster(election_ms=1000)
     await cluster.put("before", 1)
     behind = env.rng.choice(cluster.names)

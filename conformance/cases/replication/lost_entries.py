@@ -13,7 +13,7 @@ from conformance.outcome import ExpectationFailed, Unsupported
 
 
 async def return_without_log(scripted: ScriptedCluster, peer: Peer) -> None:
-    """Restarts the peer. It refuses the first AppendEntries, and the node must close its connection."""
+    """Restart `peer` without its log, and require the leader to disconnect it (LEADER-10)."""
     received = await dialled_after_restart(scripted, peer)
     if not 0 < received["prev_log_index"] <= peer.stored:
         wanted = f"AppendEntries after an entry from 1 to {peer.stored}, which {peer.node_id} has acknowledged"
@@ -39,8 +39,8 @@ async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
     for peer in (n2, n3):
         peer.acknowledge(await append_with(scripted, peer, 1))
     await return_without_log(scripted, n2)
-    told = [h for connection in n2.connections for h in connection.inbox.all if h.kind == "ERROR"]
-    for error in told:
+    errors = [each for connection in n2.connections for each in connection.inbox.all if each.kind == "ERROR"]
+    for error in errors:
         if error["code"] != "STALE_DATA":
             raise error.failure("ERROR STALE_DATA", str(error["code"]), "code")
     await expect_stale(scripted, n2)
@@ -61,7 +61,8 @@ async def follower_is_excluded_again(env: CaseEnv) -> None:
     given: n1 is the leader. n2 acknowledged everything, came back with a new boot and without its log, and
         was excluded
     when: n2 comes back with another boot, and refuses the first AppendEntries again
-    expect: that request continues what n2 acknowledged with its first boot, and n1 closes the connection again
+    expect: that request follows the entries that n2 acknowledged in its first boot, and n1 closes the
+        connection again
     why: n2 may have granted a vote that it has forgotten. Another restart does not change that
     """
     scripted, n2, _ = await lead(env)
@@ -96,7 +97,7 @@ async def acknowledgements_of_earlier_boots_do_not_count(env: CaseEnv) -> None:
 async def late_refusal_is_ignored(env: CaseEnv) -> None:
     """A leader ignores the rejection of a request that it sent before an acknowledgment arrived.
 
-    given: n1 is the leader. Two requests are in flight to n2; the second continues the first
+    given: n1 is the leader. Two pipelined AppendEntries requests are in flight to n2
     when: n2 acknowledges the first and then refuses the second, with a hint that its log is shorter
     expect: n2's connections stay open, and n1 sends the entries after the acknowledged ones
     why: on two connections the second request may arrive first; a healthy member must not be excluded
@@ -119,7 +120,7 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
     n2.stored = 2
     n2.acks_heartbeats = True
     received = await n2.requests.receive(
-        "APPEND_ENTRIES_REQ", where=lambda h: h["prev_log_index"] >= 2, that="begins after entry 2"
+        "APPEND_ENTRIES_REQ", where=lambda request: request["prev_log_index"] >= 2, that="begins after entry 2"
     )
     n2.acknowledge(received)
     n2.acknowledge(await append_with(scripted, n2, 3))

@@ -20,18 +20,24 @@ from conformance.wire.value import pack
 
 NAME: Final = "$counter"
 INDEX: Final = b"c$counter\0"
+"""The prefix of the store keys that index the changes of `$counter` by revision."""
 SWITCH: Final = b"f$counter"
+"""The store key that holds the state of the change feed of `$counter`."""
 
 type Seen = list[tuple[str, object]]
-"""The key of each item, with its reply, or else its status."""
+"""The items of a change feed, each as its actor's key paired with the query's reply or an error status."""
 
 
 async def _request(client: Client, cursor: bytes | None, name: str = NAME) -> Response:
+    """Request the page that follows `cursor` in the change feed of the actor type `name`, without waiting."""
     return await client.request("changes", name, COUNTER_QUERY, None, cursor, False)
 
 
 def _page_in(response: Response) -> tuple[Seen, list[bytes], bool]:
-    """The items, their cursors with that of the page at the end, and up_to_date."""
+    """Decode a page of a change feed into its items, its cursors and its `up_to_date` flag.
+
+    There is one cursor for each item, followed by the cursor for the end of the page.
+    """
     page: Any = response.value if response.status == "ok" else None
     try:
         items, end, is_up_to_date = page
@@ -44,7 +50,7 @@ def _page_in(response: Response) -> tuple[Seen, list[bytes], bool]:
 
 
 async def _expect_changes(client: Client, cursor: bytes | None, wanted: Seen) -> list[bytes]:
-    """Reads pages until one is up to date. Returns all their cursors."""
+    """Read the change feed from `cursor` until it is up to date, require `wanted`, and return all cursors."""
     seen: Seen = []
     cursors: list[bytes] = []
     is_up_to_date = False
@@ -67,7 +73,8 @@ async def reader_gets_the_actors_in_the_order_of_their_changes(env: CaseEnv) -> 
         is elected
     when: a client reads all changes and waits for more. It adds 10 to b, then rereads from its first item
         and from the start. It also reads the changes of a different actor type
-    expect: a, c and b, in the order of their versions; then b with the new value. Then c and b; a, c and b; and
+    expect: first a, c and b, in the order of their versions, and then b with its new value. Rereading gives c
+        and b from the first item, and a, c and b from the start. The other actor type fails with
         $ActorNotFoundError
     why: a mirror in another database must not miss any actor, whichever member is the leader
     """
@@ -87,20 +94,21 @@ async def reader_gets_the_actors_in_the_order_of_their_changes(env: CaseEnv) -> 
 
 
 @case("Q-86", "CHANGES-2", "CHANGES-1", capabilities=CAPS)
-async def cursor_before_a_forgotten_deletion_expires(env: CaseEnv) -> None:
+async def cursor_before_an_expired_tombstone_expires(env: CaseEnv) -> None:
     """A feed reader sees every deletion since it started, or is told that its cursor has expired.
 
     given: n2 has written a change index in which the tombstone for x has expired and the one for y has not.
         Then n1 is elected
     when: a client reads all changes. It then resumes from a cursor that started and stopped before x, from
         one that did so between x and y, and from one that belongs to a different feed
-    expect: no items; $CursorExpiredError after a short while; the tombstone for y; and $CursorExpiredError
+    expect: the first read returns no items. The cursor before x soon fails with $CursorExpiredError, the one
+        between x and y returns the tombstone for y, and the foreign one fails with $CursorExpiredError
     why: the first reader's mirror would keep x forever
     """
     keys = {SWITCH: pack([stamp(1, 1), None, b""]), b"l$counter": stamp(1, 5)}
     for key, number, expires in ((b"x", 3, 1000), (b"y", 5, now_ms() + 60 * MINUTE_MS)):
-        place = INDEX + stamp(1, number)
-        keys |= {place: b"-" + key, b"e" + expires.to_bytes(8) + place: b""}
+        index_key = INDEX + stamp(1, number)
+        keys |= {index_key: b"-" + key, b"e" + expires.to_bytes(8) + index_key: b""}
     _, client = await succeed(env, keys)
     feed = (await _expect_changes(client, None, []))[-1][:8]
     expired = failed("$CursorExpiredError")

@@ -16,7 +16,10 @@ REQUESTS_VERSION: Final = 4
 
 
 async def light_client(env: CaseEnv, scripted: ScriptedCluster, name: str = "web", address: str = "") -> Client:
-    """Connects a new process with this node id in its hello. Its name in the trace is always web."""
+    """Connect a client whose hello has `light: true`, the node id `name` and the advertised `address`.
+
+    The trace calls every such client "web", whatever node id it claims.
+    """
     peer = env.peer("web", member=False)
     node = scripted.node
     connection = await peer.connect(node.address, node.node_id)
@@ -28,7 +31,7 @@ async def light_client(env: CaseEnv, scripted: ScriptedCluster, name: str = "web
 
 
 @case("Q-50", "CLIENT-3", harm=Harm.PROTOCOL, capabilities=("light",))
-async def light_clients_are_no_peers(env: CaseEnv) -> None:
+async def light_clients_stay_out_of_the_mesh(env: CaseEnv) -> None:
     """A node serves clients with any node id, and keeps them out of the mesh.
 
     given: n1 follows n2
@@ -51,7 +54,9 @@ async def light_clients_are_no_peers(env: CaseEnv) -> None:
     await scripted.join(late)
     await late.raft.ping()
     if hidden.connections:
-        raise ExpectationFailed(f"no connection to {address}, which only clients have named", "one")
+        raise ExpectationFailed(
+            f"no connection to {address}, which only clients have advertised", "a connection"
+        )
     for received in (*late.raft.inbox.all, *late.requests.all, *n2.raft.inbox.all, *n2.requests.all):
         if received.kind == "PEER_LIST.peers" and any(at == address for _, at in received["peers"]):
             raise received.failure("no peer list with the address of a client", address, "peers")
@@ -72,14 +77,14 @@ async def light_client_learns_of_each_leader(env: CaseEnv) -> None:
     members = [(peer.node_id, peer.address) for peer in (n2, n3)]
     for leader in (n2, n3):
         await scripted.replicate(leader, (1, 1), [], commit=1)
-        told = await connection.receive("PEER_LIST.peers", leader=leader.node_id)
-        if sorted(told.expect(cluster_id=scripted.cluster_id)["peers"]) != members:
-            raise told.failure(f"the other members, {members}", repr(told["peers"]), "peers")
+        peer_list = await connection.receive("PEER_LIST.peers", leader=leader.node_id)
+        if sorted(peer_list.expect(cluster_id=scripted.cluster_id)["peers"]) != members:
+            raise peer_list.failure(f"the other members, {members}", repr(peer_list["peers"]), "peers")
         scripted.term += 1
 
 
 @case("Q-56", "CLIENT-3", harm=Harm.PROTOCOL, capabilities=("light",))
-async def light_client_with_other_requests_is_refused(env: CaseEnv) -> None:
+async def light_client_with_another_request_version_is_refused(env: CaseEnv) -> None:
     """A node rejects a client that uses a different version of the request protocol.
 
     given: n1 follows n2

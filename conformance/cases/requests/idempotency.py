@@ -17,7 +17,7 @@ from conformance.wire.value import Dataclass, pack
 
 
 def _expect_error(data: bytes) -> None:
-    """Raises `ExpectationFailed` unless this is the encoded error of `[reject]`."""
+    """Require `data` to be the encoded application error with which a counter answers `[reject]`."""
     match error := Response("ok", data).value:
         case Dataclass("casty:Error", {"value": [str(), "no", list(), dict()]}):
             pass
@@ -31,7 +31,8 @@ async def application_error_is_a_value(env: CaseEnv) -> None:
 
     given: n1 leads a single-node cluster
     when: a client sends reject to a counter, in a session and by an ASK_REQ
-    expect: rejected, and ACTOR_FAILED with the field error. Both hold casty:Error. The counter is still 0
+    expect: the status `rejected` in the session, and ACTOR_FAILED with the field error for the ask. Both carry
+        a casty:Error value. The counter is still 0
     why: clients need to catch the error by its type
     """
     _, client = await alone(env)
@@ -57,8 +58,9 @@ async def message_with_a_key_runs_once(env: CaseEnv) -> None:
     when: it adds 5 with a key, and retries in the other session using a longer msgpack encoding. It reuses
         the key to add 6, and for another counter. It sends fail and reject with new keys, and then adds 1
         with each of those keys. Finally it sends an empty key, and keys of 256 and 255 bytes
-    expect: 5, 5, $IdempotencyKeyReusedError and 6. The key sent with fail remains unused, but the one sent
-        with reject is consumed. Then invalid twice, and 7
+    expect: the add and its retry both return 5. Reusing the key fails with $IdempotencyKeyReusedError for the
+        same counter, and works for the other. The key sent with fail remains unused, but the one sent with
+        reject is consumed. The empty and 256-byte keys get `invalid`, and the 255-byte key works
     why: a retried HTTP request may reach a different worker process
     """
     _, client = await alone(env)
@@ -78,10 +80,13 @@ async def message_with_a_key_runs_once(env: CaseEnv) -> None:
 
 
 def _record(key: str, expires: int) -> dict[bytes, bytes]:
-    """The keys that say: the message `[add, 1]` with this idempotency key has got the reply stored."""
-    place = f"y{COUNTER}\0{key}".encode()
+    """Return the store entries which record that the message `[add, 1]` with this key got the reply "stored".
+
+    `expires` is the record's expiry time in milliseconds since the Unix epoch (SESSION-10).
+    """
+    record_key = f"y{COUNTER}\0{key}".encode()
     value = pack([expires, pack(["add", 1]), "ok", pack("stored")])
-    return {place: value, b"e" + expires.to_bytes(8) + place: b""}
+    return {record_key: value, b"e" + expires.to_bytes(8) + record_key: b""}
 
 
 @case("Q-68", "SESSION-10", "REPLICA-6", capabilities=CAPS)
@@ -91,7 +96,8 @@ async def new_leader_knows_the_idempotency_keys(env: CaseEnv) -> None:
     given: n2 has written a counter with the value 5, and two idempotency keys. One expires in an hour, and the
         other has just expired. Then n1 is elected
     when: a client retries the message of the first key, and twice that of the second
-    expect: the stored answer; then 6 and 6
+    expect: the stored reply for the first key. The message with the expired key runs once more, so both of its
+        retries return 6
     why: clients retry after a failover, and the new leader may be a different implementation
     """
     keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 5)}
@@ -99,5 +105,5 @@ async def new_leader_knows_the_idempotency_keys(env: CaseEnv) -> None:
     _, client = await succeed(env, keys)
     session = await open_session(client)
     await session.expect(ok("stored"), item(1, ["add", 1], key="recent"))
-    for serial in (2, 3):
-        await session.expect(ok(6), item(serial, ["add", 1], key="old"))
+    for sequence_number in (2, 3):
+        await session.expect(ok(6), item(sequence_number, ["add", 1], key="old"))

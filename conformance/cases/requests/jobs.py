@@ -22,22 +22,23 @@ from conformance.wire.describe import said
 from conformance.wire.value import Dataclass, pack
 
 JOB: Final = (b"i" * 16, COUNTER, pack(Dataclass("shop:Charge", {"cents": 250})), None)
-"""Its id, its actor, the job and its context. The node does not know this type."""
+"""Every test job's id, actor, payload and context. The node does not know the payload's type."""
 TIMEOUT_MS: Final = 3_600_000
 SINCE: Final = 1000
+"""The time at which the test jobs were enqueued, in milliseconds since the Unix epoch."""
 GRACE_SECONDS: Final = 10
 """How long a new leader waits before it considers any attempt lost (JOB-9)."""
 
 
 def _row(table: int, key: bytes | str, value: object) -> dict[bytes, bytes]:
-    """REPLICA-6, REPLICA-7."""
+    """Return the store entry for one row in a table of the job queue's actor (REPLICA-6, REPLICA-7)."""
     tagged = b"s" + key.encode() if isinstance(key, str) else b"b" + key
-    place = tagged.replace(b"\0", b"\0\xff") + b"\0\0"
-    return {f"r{QUEUE}\0".encode() + table.to_bytes(2) + place: pack([pack(key), pack(value)])}
+    encoded_key = tagged.replace(b"\0", b"\0\xff") + b"\0\0"
+    return {f"r{QUEUE}\0".encode() + table.to_bytes(2) + encoded_key: pack([pack(key), pack(value)])}
 
 
 def _revision(job: int) -> bytes:
-    """Return the revision of the job with this position in `_queue`. That of job 0 is `STAMP`."""
+    """Return the revision that identifies the test job at the zero-based position `job` in its queue."""
     return stamp(1, 2 + job)
 
 
@@ -49,9 +50,9 @@ def _queue(
     The jobs' actor takes no outcome, and their retry delay is 1 ms.
     """
     counts = pack({"waiting": len(job_keys), "running": 0, "paused": 0, "failed": 0})
-    figures = dict.fromkeys(("attempts", "failures", "served", "per_key"), pack(0))
+    statistics = dict.fromkeys(("attempts", "failures", "served", "per_key"), pack(0))
     tables = {"entries": 0, "progress": 1, "line": 2, "keys": 3, "backlog": 4, "ranking": 5}
-    attributes = {**tables, "counts": counts, "bucket": pack([*bucket]), **figures}
+    attributes = {**tables, "counts": counts, "bucket": pack([*bucket]), **statistics}
     keys = {f"a{QUEUE}".encode(): _revision(len(job_keys)) + pack(attributes)}
     for job, job_key in enumerate(job_keys):
         revision = _revision(job)
@@ -72,7 +73,7 @@ def _queue(
 
 
 class _Worker:
-    """A session with the queue."""
+    """A scripted job worker that sends requests to the test queue through a client session."""
 
     def __init__(
         self,
@@ -87,20 +88,24 @@ class _Worker:
         self._serials = count(1)
 
     def item(self, *message: object) -> list[Any]:
+        """Build the session's next request, which sends `message` to the queue."""
         return item(next(self._serials), message, to=QUEUE)
 
     async def expect(self, reply: object, *message: object) -> None:
+        """Send `message` to the queue, and require `reply`."""
         await self._session.expect(ok(reply), self.item(*message))
 
     async def heartbeat(self, *attempts: object, stops: Sequence[object] = ()) -> None:
+        """Send a heartbeat for `attempts`, and require the queue to name `stops` as the attempts to stop."""
         response = await self._session.client.request("heartbeat", QUEUE, pack(["heartbeat", *attempts]))
         expect_response(response, ok([*stops]), "heartbeat")
 
     async def take_nothing(self) -> None:
+        """Try to claim jobs, and require the queue to hand out none."""
         await self.expect([], "take", 10, *self._limits)
 
     async def take(self, serial: int, number: int, *, job: int = 0, progress: bytes | None = None) -> None:
-        """Wait for a job and claim it. Raise `ExpectationFailed` unless the attempt has these fields."""
+        """Wait for a job and claim it, requiring this attempt serial, attempt number and saved progress."""
         client = self._session.client
         end = time.monotonic() + client.peer.timeout
         while (await _status(client))[0] == 0 and time.monotonic() < end:
@@ -109,10 +114,12 @@ class _Worker:
         await self.expect([attempt], "take", 1, *self._limits)
 
     async def report(self, serial: int, outcome: str, data: bytes = b"") -> None:
+        """Report the outcome of the attempt `serial` of the first job."""
         await self._session.expect(ok(None), self.item("report", STAMP, serial, outcome, data))
 
 
 async def _status(client: Client) -> list[Any]:
+    """Return the test queue's status as `[waiting, running, paused, since, attempts]` (JOB-1)."""
     response = await client.request("query", QUEUE, pack(["status"]), None)
     match response.status == "ok" and response.value:
         case [int(), int(), int(), int() | None, int()]:
@@ -122,12 +129,13 @@ async def _status(client: Client) -> list[Any]:
 
 
 async def _expect_status(client: Client, *wanted: int | None) -> None:
+    """Require the test queue's status to be `wanted`: waiting, running, paused, since and attempts (JOB-1)."""
     if (status := await _status(client)) != [*wanted]:
         raise ExpectationFailed(f"the status {said([*wanted])} (JOB-1, JOB-4)", said(status))
 
 
 async def _dead_letters(client: Client) -> list[Any]:
-    """The dead letters, when no message waits."""
+    """Wait until the outbox has no pending messages, and return its dead letters."""
     end = time.monotonic() + client.peer.timeout
     while True:
         match outbox := await client.value("$replicas", {"op": "outbox"}):
@@ -147,8 +155,9 @@ async def job_has_one_attempt_at_a_time(env: CaseEnv) -> None:
     when: a client tries to cancel the job. It claims the job, tries to claim another, and releases the
         first. It claims it again and reports failures for the earlier attempt and the current one. It
         claims it once more and reports a result twice
-    expect: a failure; serial 1 with number 1, and no job; serial 2 with number 1, which runs until its own
-        report; serial 3 with number 2; and an empty queue
+    expect: the cancellation fails. The first claim gets serial 1 and attempt number 1, and the second gets no
+        job. After the release comes serial 2 with number 1, which keeps running until its own failure is
+        reported, then serial 3 with number 2. The queue ends up empty
     why: two workers would act at the same time, and a worker in another language needs these fields
     """
     _, client = await succeed(env, _queue(None))
@@ -170,14 +179,15 @@ async def job_has_one_attempt_at_a_time(env: CaseEnv) -> None:
 
 
 @case("Q-91", "JOB-5", "JOB-4", "REPLICA-12", capabilities=CAPS)
-async def failure_that_no_actor_takes_is_a_dead_letter(env: CaseEnv) -> None:
+async def unhandled_job_failure_becomes_a_dead_letter(env: CaseEnv) -> None:
     """A failed job whose actor does not handle the failure becomes a dead letter that can be retried.
 
     given: n2 has written a queue with one job, limited to one attempt, whose actor does not handle job
         outcomes. Then n1 is elected
     when: a client claims the job and reports a failure. It retries the dead letter, claims the job, and
         reports a result
-    expect: a dead letter from the actor to the queue; the same job with the same id; and no dead letter
+    expect: the failure creates a dead letter from the actor to the queue. Retrying it yields the same job with
+        the same id, and after the result no dead letter remains
     why: a payment that has failed must not disappear
     """
     _, client = await succeed(env, _queue(1))
@@ -199,14 +209,15 @@ async def failure_that_no_actor_takes_is_a_dead_letter(env: CaseEnv) -> None:
 
 
 @case("Q-92", "REPAIR-2", level=Level.STRICT, capabilities=CAPS)
-async def new_leader_holds_paused_work(env: CaseEnv) -> None:
+async def new_leader_keeps_work_paused(env: CaseEnv) -> None:
     """A leader suspends a paused actor's timers, stored messages and jobs, but still serves its clients.
 
     given: n2 has written a counter with a due timer that adds 10, a stored message that adds 100, and a job.
         It has paused all actors. Then n1 is elected
     when: a client adds 1 and tries to claim a job. It resumes all actors, tries again, and observes the
         counter
-    expect: 1 and no job; then the job, and the value 111
+    expect: while paused, the add returns 1 and no job can be claimed. After the resume, the job can be claimed
+        and the counter reaches 111
     why: a restored cluster must not repeat a payment before its operator has looked at it
     """
     keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"u": b"restore"}
@@ -229,7 +240,8 @@ async def job_keys_take_turns_within_their_limit(env: CaseEnv) -> None:
 
     given: n2 has written a queue with three jobs of the key a, and then one of b. Then n1 is elected
     when: a client claims jobs with a limit of 2 per key. The first job fails once, and then succeeds
-    expect: jobs of a, b and a, and no more; the retry, and no more; then the last job of a
+    expect: the client gets jobs with the keys a, b and a, and no more. After the failure it gets only that
+        job's retry, and after the success the last job of a
     why: one tenant's backlog would block the others, or a job would overtake an earlier one
     """
     _, client = await succeed(env, _queue(None, "aaab"))
@@ -295,7 +307,7 @@ async def burst_is_a_tenth_of_the_rate(env: CaseEnv) -> None:
 
     given: n2 has written a queue with five jobs, and a bucket with 20 tokens. Then n1 is elected
     when: a client claims ten jobs with a limit of 20 attempts per second
-    expect: one or two jobs
+    expect: the claim starts only one or two jobs
     why: a full bucket and its refill would start almost twice the limit within one second
     """
     _, client = await succeed(env, _queue(None, "abcde", bucket=[20, 20.0, SINCE, 0, b""]))
@@ -339,7 +351,7 @@ async def next_attempt_gets_the_progress(env: CaseEnv) -> None:
     given: n2 has written a queue with one job, limited to one attempt, and its progress. Then n1 is elected
     when: a client claims the job and reports stopped. It claims it again, sends progress for the current
         attempt and then for the earlier one, and reports retry. It claims it once more
-    expect: the stored progress twice, and then that of the second attempt
+    expect: the first two claims carry the stored progress, and the third the progress of the second attempt
     why: a restart would fail healthy jobs, and a stale worker would overwrite newer progress
     """
     _, client = await succeed(env, _queue(1) | {b"h" + STAMP: stamp(1, 4) + pack("stored")})

@@ -33,7 +33,8 @@ async def lease_has_one_holder(env: CaseEnv) -> None:
     when: a node with a different storage id tries to acquire it with its token. The holder's next boot
         tries without the token, then with it. Both tokens are renewed and released. Then the client
         requests the lease for more than an hour, and for exactly an hour
-    expect: 0, 0, and a higher token. Only that one is renewed and released. Then a failure, and a higher token
+    expect: the first two attempts return 0, and the third a higher token. Only the new token can be renewed and
+        released. The request for more than an hour fails, and the one for an hour gets a still higher token
     why: two holders would act at the same time, and an external service could not tell which is newer
     """
     _, client = await alone(env)
@@ -54,12 +55,13 @@ async def lease_has_one_holder(env: CaseEnv) -> None:
 
 
 @case("Q-81", "LEASE-3", "LEASE-4", capabilities=CAPS)
-async def leader_frees_a_lease_after_its_holder_has_ended(env: CaseEnv) -> None:
+async def lease_expires_only_after_its_duration(env: CaseEnv) -> None:
     """The leader expires a lease 5/4 of its duration after the last renewal, and no earlier.
 
     given: n1 leads a single-node cluster, and a client has acquired a lease for 800 ms
     when: the client asks the lease to expire. It renews it after 400 ms, and then observes it
-    expect: a failure. The lease is free 1,000 ms after the renewal was sent, or later
+    expect: the client's request to expire the lease fails. The lease becomes free no earlier than 1,000 ms
+        after the renewal was sent
     why: a free lease can be acquired immediately, so the previous holder must have stopped by then
     """
     _, client = await alone(env)
@@ -84,7 +86,8 @@ async def broken_lease_gets_a_higher_token(env: CaseEnv) -> None:
 
     given: n1 leads a single-node cluster, and a client holds a lease for an hour
     when: it breaks the lease using its token and acquires it again. Then it retries the break request
-    expect: found true; a higher token; found false
+    expect: the first break reports found true, the new acquisition gets a higher token, and the retried break
+        reports found false
     why: a retried request must not break the next holder's lease
     """
     _, client = await alone(env)

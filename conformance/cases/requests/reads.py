@@ -19,8 +19,7 @@ GET: Final = {"op": "get", "key": "k2"}
 
 
 async def expect_open(client: Client, *reads: int) -> None:
-    """Raises `ExpectationFailed` if one of these reads has an answer, after the node has handled everything
-    that this client sent before."""
+    """Require that the node has not answered the asks `reads`, although it has answered a later ask."""
     await client.value("$echo", None)
     for id in reads:
         client.connection.inbox.expect_none("ASK_RES", id=id)
@@ -123,7 +122,7 @@ async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
 
     given: n1 is the leader, and k2 is 2. n2 and n3 do not answer its heartbeats
     when: a client reads k2. n2 answers with a higher term, and n3 answers as before
-    expect: an answer without a value
+    expect: the read fails instead of returning a value
     why: a later leader may have changed k2
     """
     scripted, n2, n3 = await lead(env)
@@ -146,7 +145,7 @@ async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
 
 
 @case("Q-26", "READ-2", "LEADER-10", capabilities=CAPS)
-async def lost_log_confirms_no_read(env: CaseEnv) -> None:
+async def follower_that_lost_its_log_cannot_confirm_a_read(env: CaseEnv) -> None:
     """A response revealing that a follower lost its log does not count toward confirming a read.
 
     given: n1 is the leader, and n2 and n3 have acknowledged its log. n2 comes back with a new boot, and n3
@@ -172,7 +171,7 @@ async def lost_log_confirms_no_read(env: CaseEnv) -> None:
 
 
 @case("Q-23", "READ-4", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",), takes=3)
-async def reads_wait_for_no_heartbeat(env: CaseEnv) -> None:
+async def reads_do_not_wait_for_a_heartbeat(env: CaseEnv) -> None:
     """A leader starts confirming a read immediately, and batches concurrent reads.
 
     given: n1 is the leader
@@ -216,6 +215,7 @@ async def leader_gives_read_indexes(env: CaseEnv) -> None:
 
 
 async def _expect_of_log(client: Client, op: str, **wanted: object) -> None:
+    """Send the operation `op` to the `$log` actor, and require a reply that includes the fields in `wanted`."""
     answer = await client.value("$log", {"op": op})
     if not is_dict(answer) or not wanted.items() <= answer.items():
         raise ExpectationFailed(f"$log to answer {op} with {wanted}", repr(answer))

@@ -53,11 +53,12 @@ MINUTE_MS: Final = 60_000
 
 
 def now_ms() -> int:
+    """Return the wall clock time in milliseconds since the Unix epoch."""
     return time.time_ns() // 1_000_000
 
 
 async def follow_log(env: CaseEnv, *log: Entry) -> ScriptedCluster:
-    """Starts n1 as a follower of n2, and waits until it has applied this log from index 2 on."""
+    """Start the node under test as a follower of n2, and wait until it has applied `log` from index 2 on."""
     scripted, n2, _ = await follow_n2(env)
     env.setup.end()  # how the node handles these entries is part of the test
     await scripted.replicate(n2, (1, 1), log, commit=1 + len(log))
@@ -66,16 +67,19 @@ async def follow_log(env: CaseEnv, *log: Entry) -> ScriptedCluster:
 
 
 async def expect_sent(scripted: ScriptedCluster, last: int, store: Store, **values: object) -> None:
-    """Elects a follower that has applied its log up to `last`, and lets it compact that log. Raises
-    `ExpectationFailed` unless the snapshot that it sends to n2 has this store and these values of `$kv`."""
+    """Check the state of the node under test by electing it and making it send a snapshot to n2.
+
+    The node must be a follower that has applied its log up to index `last`. The snapshot must contain exactly
+    the replicated store `store` and the `$kv` state `values`.
+    """
     n2, n3 = scripted.peers
-    firsts = await scripted.make_leader()
+    first_requests = await scripted.make_leader()
     n3.stored = 2**32
-    n3.acknowledge(firsts["n3"])
+    n3.acknowledge(first_requests["n3"])
     await scripted.applied(last + 1)
     await (await scripted.client()).raft("snapshot")
     n2.acks_heartbeats = False
-    n2.requests.skip()  # they are answered
+    n2.requests.skip()  # n2 has already answered these requests
     data = await take_snapshot(scripted, n2, last + 1)
     wanted = f"a snapshot with {store} and the values {values}"
     try:
@@ -90,7 +94,7 @@ async def expect_sent(scripted: ScriptedCluster, last: int, store: Store, **valu
 
 
 @case("Q-70", "REPLICA-3", "REQUEST-3", "REQUEST-1", "REQUEST-5", capabilities=INSPECTION)
-async def batch_needs_the_stamp_of_the_store(env: CaseEnv) -> None:
+async def batch_must_be_based_on_the_current_revision(env: CaseEnv) -> None:
     """A batch takes effect only if it is based on the revision of the last batch that took effect.
 
     given: n1 follows n2
@@ -136,10 +140,10 @@ async def snapshot_replaces_the_keys(env: CaseEnv) -> None:
 
 
 @case("Q-71", "REPLICA-2", "COMMIT-5", capabilities=CAPS)
-async def invalid_batch_ends_the_node(env: CaseEnv) -> None:
+async def node_exits_on_invalid_batch(env: CaseEnv) -> None:
     """A node exits rather than ignore an unknown field in a batch.
 
-    given: n1 follows n2 and has a batch with one field more
+    given: n1 follows n2 and has an uncommitted batch with an extra field
     when: n2 commits it
     expect: exit status 74
     why: the field may change what the batch does on a node that knows it
@@ -167,7 +171,7 @@ async def recovered_value_is_applied(env: CaseEnv) -> None:
 
 
 def _batches_for(peer: Peer) -> list[Batch]:
-    """The batches that the leader has sent to this peer, in the order of the log."""
+    """Return the store batches that the leader has sent to `peer` so far, in log order."""
     found: dict[int, Batch] = {}
     for received in peer.requests.all:
         if received.kind != "APPEND_ENTRIES_REQ":
@@ -182,13 +186,16 @@ def _batches_for(peer: Peer) -> list[Batch]:
 
 
 def counter(version: bytes, value: int) -> bytes:
-    """The value of the key of a counter (REPLICA-6)."""
+    """Encode the stored record of a `$counter` actor with this version and value (REPLICA-6)."""
     return version + pack({"value": pack(value)})
 
 
 def shortest(data: bytes) -> bytes:
-    """An encoded value in the shortest formats, also the values that its bins hold. A node may use longer ones
-    (PAYLOAD-3). Bytes that are no value stay as they are."""
+    """Re-encode a msgpack value in its shortest form, including msgpack nested in its binary values.
+
+    This makes values comparable, since nodes may use longer formats (PAYLOAD-3). Bytes that are not valid
+    msgpack are returned unchanged.
+    """
 
     def shortened(value: object) -> object:
         if is_list(value):
@@ -239,7 +246,11 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
 
 
 async def succeed(env: CaseEnv, keys: Mapping[bytes, bytes]) -> tuple[ScriptedCluster, Client]:
-    """Starts n1 as the successor of a leader that has written these keys. Returns the cluster and a client."""
+    """Elect the node under test after a previous leader has written `keys` to the replicated store.
+
+    Returns:
+        The cluster, and a client of the new leader.
+    """
     scripted, _, _ = await follow_n2(env, [batch(0, 99, keys)], commit=2)
     await scripted.commit(await scripted.make_leader())
     return scripted, await serve(scripted)
@@ -253,7 +264,8 @@ async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
         They were last used 50 and 70 minutes ago. Then n1 is elected
     when: a client sends a duplicate in the first session, duplicates in the second, and a new message in
         the first
-    expect: the stored response; expired after a short while; and 6
+    expect: the first duplicate gets the stored response. The second session soon answers `expired`. The new
+        message returns 6
     why: clients retry with the new leader, which may be a different implementation
     """
     recent = b"r" * 16
@@ -274,21 +286,27 @@ async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
 
 
 def timer(number: int, due: int, value: list[object]) -> dict[bytes, bytes]:
-    """The keys of a timer of the counter that runs once (REPLICA-6)."""
-    place = due.to_bytes(8) + stamp(1, number)
+    """Return the store entries of a one-shot timer that sends `value` to the test counter (REPLICA-6).
+
+    `number` identifies the timer, and `due` is its deadline in milliseconds since the Unix epoch.
+    """
+    position = due.to_bytes(8) + stamp(1, number)
     address = COUNTER.encode()
     fields = [pack(value), None, "o", 0, stamp(1, number)]
-    return {b"t" + address + b"\0" + place: pack(fields), b"d" + place + address: b""}
+    return {b"t" + address + b"\0" + position: pack(fields), b"d" + position + address: b""}
 
 
 def stored(number: int, value: object) -> dict[bytes, bytes]:
-    """The key of a message in the outbox. Its id is its stamp (REPLICA-6)."""
+    """Return the store entry of an outbox message that sends `value` to the test counter (REPLICA-6).
+
+    `number` identifies the message.
+    """
     key = f"o{COUNTER}\0$counter/sender\0".encode() + stamp(1, number)
     return {key: (1000).to_bytes(8) + pack([pack(value), None, stamp(1, number), None])}
 
 
 async def observe(client: Client, known: bytes | None, query: Sequence[object] = GET) -> tuple[bytes, Any]:
-    """Waits until the actor has another version than the known one. Returns that version and the reply."""
+    """Wait until an actor's version differs from `known`, and return that version and the query's reply."""
     end = time.monotonic() + client.peer.timeout
     response = Response("unchanged")
     while response.status == "unchanged" and time.monotonic() < end:
@@ -333,7 +351,8 @@ async def operator_sets_and_deletes_an_actor(env: CaseEnv) -> None:
 
     given: n2 has written a counter with a timer for tomorrow. Then n1 is elected
     when: a client sets its value to a str, and to 7. Then it deletes all counters
-    expect: a refusal; the old value 0, and then 7; one deleted actor, the value 0, and no timer
+    expect: the str is refused, and 7 replaces the old value 0. The deletion reports one actor; afterwards the
+        counter is 0 and has no timer
     why: an operator repairs a cluster with the same command, whichever implementation leads
     """
     keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
@@ -360,7 +379,7 @@ async def due_timers_come_before_a_message(env: CaseEnv) -> None:
 
     given: n2 has written a session, and a counter with 2,000 due timers that add 1. Then n1 is elected
     when: a client adds 1 immediately
-    expect: 2,001
+    expect: the reply 2,001, which shows that all timers ran first
     why: for example, an expired seat hold must be released before the next reservation is handled
     """
     session = b"s" * 16
@@ -372,13 +391,14 @@ async def due_timers_come_before_a_message(env: CaseEnv) -> None:
 
 
 @case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=CAPS)
-async def leader_without_the_class_fails_the_message(env: CaseEnv) -> None:
+async def message_to_an_unknown_actor_type_fails(env: CaseEnv) -> None:
     """An invalid address is rejected; a message to an unknown actor type fails and uses its sequence number.
 
-    given: n1 leads a single-node cluster, and has no class with the name event
+    given: n1 leads a single-node cluster, and has no actor type called event
     when: a client sends to three addresses that no actor can have. With the same sequence number, it sends
         a message to an event, and then to a counter. It sends the first as a query, too
-    expect: invalid three times, and then failed with $ActorNotFoundError three times
+    expect: the three addresses get `invalid`. The message to the event, the message that reuses its sequence
+        number, and the query all fail with $ActorNotFoundError
     why: an address with a zero byte would name the keys of another actor
     """
     _, client = await alone(env)
@@ -397,7 +417,7 @@ async def query_waits_for_a_read_index(env: CaseEnv) -> None:
 
     given: n1 is the leader
     when: a client sends a query while n2 and n3 do not answer. Then they answer again
-    expect: no response at first; then 0, and no new entry
+    expect: no response until n2 and n3 answer; then the reply 0, with no new log entry
     why: a leader that is cut off would answer from an old state
     """
     scripted, n2, _ = await lead(env)
@@ -424,8 +444,8 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
     given: n1 leads a single-node cluster
     when: a client observes a counter that does not exist. Another client looks it up, and twice adds 1 by an
         ASK_REQ. Then the first lists the keys, and sends add as a query
-    expect: no version and 0; replicated true; 1 and 2 for both clients, with increasing versions; the key
-        a; and a failure
+    expect: at first an empty version and 0. The lookup has replicated true. Both clients see 1 and then 2, with
+        increasing versions. The only key is a, and add fails as a query
     why: clients can observe an actor without polling, and nodes without sessions can still call it
     """
     scripted, client = await alone(env)

@@ -33,26 +33,30 @@ EARLY: Final = Response("early")
 
 
 async def expect_count(client: Client, wanted: int, address: str = COUNTER) -> None:
-    """Raises `ExpectationFailed` unless a query shows this value of a counter."""
+    """Query the counter actor at `address`, and require its value to be `wanted`."""
     got = await client.request("query", address, COUNTER_QUERY, None)
     expect_response(got, ok(wanted), f"the query of {address}")
 
 
 async def serve(scripted: ScriptedCluster) -> Client:
-    """From now on the peers apply batches, and acknowledge every entry. Returns a client of the leader."""
+    """Let the leader under test commit store batches, and return a client connected to it.
+
+    The scripted peers advertise a replicated store, and acknowledge every entry from now on.
+    """
     acknowledge_all(scripted)
     await tell_machines(scripted, ["", STORE])
     return await scripted.client()
 
 
 @case("Q-01", "SESSION-2", "SESSION-3", "SESSION-5", "KV-9", capabilities=CAPS)
-async def copy_gets_the_stored_response(env: CaseEnv) -> None:
+async def duplicate_gets_the_stored_response(env: CaseEnv) -> None:
     """A duplicate message has no effect and receives the original response.
 
     given: n1 leads a single-node cluster. A client has two sessions
     when: it adds 5 twice, sends a message that fails and one with a reply of 100,000 bytes, and sends
         duplicates of all. Then it adds 1 in the other session
-    expect: 5, 10, ValueError and the large reply, and the same for the duplicates; then 12
+    expect: the replies 5, 10, ValueError and the large value, and the same replies for the duplicates. The
+        other session's add returns 12, so no duplicate took effect
     why: a client retries when it gets no response, so the message would be applied twice
     """
     _, client = await alone(env)
@@ -76,7 +80,8 @@ async def messages_keep_the_order_of_their_client(env: CaseEnv) -> None:
     when: sequence number 2 arrives before 1, and again after it. The client abandons 3 and sends the empty
         request as 4. Then 3 arrives. The client abandons 5, which arrives with first_open 6, and then sends
         6
-    expect: early, 1, 3; ok and outdated; outdated and 67
+    expect: 2 first gets `early`; then 1 and 2 run, and return 1 and 3. The empty request succeeds, the late 3
+        and 5 get `outdated`, and 6 returns 67
     why: after a timeout, a query must show conclusively whether the message took effect
     """
     _, client = await alone(env)
@@ -98,32 +103,34 @@ async def stored_answers_are_deleted(env: CaseEnv) -> None:
         own batch
     when: sequence number 4 has first_open 2, and duplicates of 1 and 2 follow. Then the client sends the
         sequence numbers up to 1,026, and duplicates of 2 and 3
-    expect: outdated and 2; then outdated and 3
+    expect: the duplicate of 1 gets `outdated`, and that of 2 its stored reply. At the end, the duplicate of 2
+        gets `outdated`, and that of 3 its stored reply
     why: otherwise the store would grow with every message
     """
     _, client = await alone(env)
     session = await open_session(client)
-    for serial in (1, 2, 3):
-        await session.expect(ok(serial), item(serial, ["add", 1]))
+    for sequence_number in (1, 2, 3):
+        await session.expect(ok(sequence_number), item(sequence_number, ["add", 1]))
     await session.expect(ok(4), item(4, ["add", 1]), first_open=2)
     await session.expect(OUTDATED, item(1, ["add", 1]))
     await session.expect(ok(2), item(2, ["add", 1]))
-    serials = range(5, 3 + ANSWERS_MAX)
-    ids = session.send(*(item(serial, ["add", 1]) for serial in serials))
-    for serial, id in zip(serials, ids, strict=True):
-        expect_response(await client.response(id), ok(serial), f"serial {serial}")
+    sequence_numbers = range(5, 3 + ANSWERS_MAX)
+    ids = session.send(*(item(sequence_number, ["add", 1]) for sequence_number in sequence_numbers))
+    for sequence_number, id in zip(sequence_numbers, ids, strict=True):
+        expect_response(await client.response(id), ok(sequence_number), f"sequence number {sequence_number}")
     await session.expect(OUTDATED, item(2, ["add", 1]))
     await session.expect(ok(3), item(3, ["add", 1]))
 
 
 @case("Q-62", "SESSION-4", "SESSION-1", capabilities=CAPS)
-async def sessions_end_by_close_and_by_their_number(env: CaseEnv) -> None:
+async def sessions_are_closed_and_evicted(env: CaseEnv) -> None:
     """A client can close its session, and the least recently used session is evicted at the limit.
 
     given: n1 leads a single-node cluster
     when: a client closes a session twice, and uses it. It opens two sessions and then 1,022 others, uses the
         first, and opens one more
-    expect: ok twice, and expired. Then the second session is expired, and the first is not
+    expect: both closes succeed, and the closed session answers `expired`. At the limit, the second session is
+        evicted, and the first, which was used more recently, survives
     why: a client must learn that the leader no longer recognizes its duplicates
     """
     _, client = await alone(env)
@@ -132,7 +139,7 @@ async def sessions_end_by_close_and_by_their_number(env: CaseEnv) -> None:
         await closed.close()
     await closed.expect(EXPIRED, item(1, ["add", 1]))
     first, second = [await open_session(client) for _ in range(2)]
-    await client.value("$sleep", 0.01)  # the time of the store has only milliseconds
+    await client.value("$sleep", 0.01)  # the store's clock has a resolution of 1 ms
     await open_sessions(client, SESSIONS_MAX - 2)
     await first.expect(ok(1), item(1, ["add", 1]))
     await open_session(client)
@@ -141,13 +148,13 @@ async def sessions_end_by_close_and_by_their_number(env: CaseEnv) -> None:
 
 
 @case("Q-04", "SESSION-8", "SESSION-3", harm=Harm.PROTOCOL, capabilities=CAPS)
-async def only_the_leader_takes_requests(env: CaseEnv) -> None:
+async def only_the_leader_executes_requests(env: CaseEnv) -> None:
     """A non-leader answers not_executed to every request that requires a batch.
 
     given: n1 follows n2
     when: a client opens a session, sends a message, closes a session, renews a lease, and sends a heartbeat
     expect: not_executed five times; n1's log has no new entry
-    why: the client then asks the leader, and knows that nothing has happened
+    why: the client can then retry with the leader, knowing that the request had no effect
     """
     scripted, n2, _ = await follow_n2(env)
     client = await scripted.client()
@@ -170,7 +177,7 @@ async def requests_of_one_frame_keep_their_order(env: CaseEnv) -> None:
     given: n1 leads a single-node cluster, and a client has a session
     when: one frame holds a message that adds 1, its duplicate, one that adds 2, one that is out of order,
         and one with the largest sequence number
-    expect: 1, 1, 3, early and 11, each with the id of its request
+    expect: the replies 1, 1 and 3, the status `early`, and the reply 11, each with the id of its request
     why: a client batches concurrent messages and relies on their order
     """
     _, client = await alone(env)
@@ -184,7 +191,7 @@ async def requests_of_one_frame_keep_their_order(env: CaseEnv) -> None:
     )
     ids = session.send(*(sent for sent, _ in steps))
     for id, (sent, wanted) in zip(ids, steps, strict=True):
-        expect_response(await client.response(id), wanted, f"request {id} with serial {sent[0]}")
+        expect_response(await client.response(id), wanted, f"request {id} with sequence number {sent[0]}")
 
 
 @case("Q-63", "SESSION-8", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -194,7 +201,8 @@ async def malformed_frame_runs_nothing(env: CaseEnv) -> None:
     given: n1 leads a single-node cluster, and a client has a session
     when: it sends the invalid requests of the vectors, a frame with a valid message before an invalid one,
         and a large and a small one with 4,097 requests. Then it adds 1 with the first sequence number
-    expect: BAD_PAYLOAD for each frame, and no response; then 1
+    expect: BAD_PAYLOAD for each frame, and no response. The final add returns 1, so none of the messages took
+        effect
     why: a client could not tell which of the messages have taken effect
     """
     scripted, client = await alone(env)
@@ -209,9 +217,11 @@ async def malformed_frame_runs_nothing(env: CaseEnv) -> None:
 
 
 def _stop_acknowledging(scripted: ScriptedCluster) -> None:
-    """The peers still answer, but only for the entries that one of them has got so far."""
-    appends = [it for peer in scripted.peers for it in peer.requests.all if it.kind == "APPEND_ENTRIES_REQ"]
-    last = max(it["prev_log_index"] + len(it["entries"]) for it in appends)
+    """Make the scripted peers keep responding to the leader, but acknowledge no entry sent after this call."""
+    appends = [
+        each for peer in scripted.peers for each in peer.requests.all if each.kind == "APPEND_ENTRIES_REQ"
+    ]
+    last = max(each["prev_log_index"] + len(each["entries"]) for each in appends)
     for peer in scripted.peers:
         peer.stored = last
 
@@ -254,7 +264,7 @@ async def deposed_leader_does_not_know_the_outcome(env: CaseEnv) -> None:
 
     given: n1 is the leader, and has sent the batch of a message to n2, which does not acknowledge it
     when: n3 sends a heartbeat of the next term
-    expect: uncertain
+    expect: the message gets the status `uncertain`
     why: n2 may commit the batch. After not_executed, the client would believe that it has no effect
     """
     scripted, n2, n3 = await lead(env)

@@ -28,23 +28,23 @@ FILES: Final = (
     "values-plain",
 )
 INTERESTING: Final = bytes.fromhex("00017f80a0c0c1c2c3c4c7cacbcccfd3d4d8d9dbdcdddedfe0ff")
-"""First bytes of every kind of msgpack value, and of the ends of its ranges."""
+"""The msgpack type bytes that the fuzzer inserts: every kind of value, and the bounds of each range."""
 _KINDS: Final[tuple[Any, ...]] = (
     *(None, True, False, 0, 1, -1, 2**63, 2**64 - 1, 1.0),
     *("", "id", b"", bytes(16), [], {}, (1,), {1: 2}),
 )
 REPLACEMENTS: Final = [pack(value) for value in _KINDS]
-"""Values of every kind, which replace values in a payload."""
+"""Encoded values of every msgpack type, which the fuzzer substitutes for values in a payload."""
 
 
 def seeds() -> list[Frame]:
-    """The valid vectors with a small payload, from which damaged frames are made."""
+    """Return the fuzzer's inputs: the frames of all valid golden vectors with a payload under 600 bytes."""
     frames = [vector.frame for vector in valid(*FILES)]
     return [frame for frame in frames if frame is not None and len(frame.payload) < 600]
 
 
 def mutant(frame: Frame, rng: Random) -> Frame:
-    """The frame with bytes of its payload changed, removed, added or repeated, or with one value replaced."""
+    """Return a copy of `frame` with payload bytes changed, removed, added or repeated, or a value replaced."""
     payload = bytearray(frame.payload)
     for _ in range(rng.choice((1, 1, 1, 2, 4))):
         at = rng.randrange(len(payload) + 1)
@@ -65,7 +65,7 @@ def mutant(frame: Frame, rng: Random) -> Frame:
 
 
 def with_replaced_value(payload: bytes, rng: Random) -> bytearray:
-    """The payload with one of its values or keys replaced; unchanged if it is not msgpack."""
+    """Return `payload` with a random value or map key replaced, or unchanged if it is not valid msgpack."""
     nodes: list[Node] = []
     try:
         todo = [read(payload)]
@@ -79,10 +79,10 @@ def with_replaced_value(payload: bytes, rng: Random) -> bytearray:
 
 
 def is_malformed(frame: Frame) -> bool:
-    """Whether every receiver must refuse it.
+    """Return whether every conforming node must reject `frame`.
 
-    Receivers may differ in what they make of text that is not UTF-8 (PAYLOAD-1), of a repeated key (PAYLOAD-5),
-    and of wrong keys in the maps of entries.
+    This is false where the specification lets nodes differ: for text that is not UTF-8 (PAYLOAD-1), for
+    repeated keys (PAYLOAD-5), and for invalid keys in the maps of log entries.
     """
     problems = check(frame)
     if any((problem.stage, problem.rule) == ("msgpack", "PAYLOAD-4") for problem in problems):
@@ -93,7 +93,10 @@ def is_malformed(frame: Frame) -> bool:
 
 
 def repeats_a_key(payload: bytes) -> bool:
-    """Whether a map has a key twice, also in the data of entries; false for bytes that are no msgpack."""
+    """Return whether any map in `payload`, or in msgpack nested in its binary values, has a duplicate key.
+
+    The result is false if the payload is not valid msgpack.
+    """
     try:
         todo = [read(payload)]
     except PackedError:
@@ -116,9 +119,10 @@ async def damaged_payloads_have_no_effect(env: CaseEnv) -> None:
     given: n3 is a member in term 1, and its log ends at (2, 1)
     when: n1 sends three thousand randomly corrupted golden vectors, twenty at a time, skipping any that are
         still valid
-    expect: no answer but ERRORs and codes; the connection stays open; term, vote and log do not change
+    expect: no response other than ERROR frames and error codes; the connection stays open; term, vote and log
+        do not change
     why: fuzzing finds bugs that handwritten tests miss
-    hint: the same seed makes the same frames again; the trace contains them
+    hint: the same seed reproduces the same frames; the trace contains them
     """
     scripted, n1 = await vector_cluster(env)
     chosen = seeds()
@@ -132,13 +136,13 @@ async def damaged_payloads_have_no_effect(env: CaseEnv) -> None:
 
 
 @case("X-13", "FRAME-4", "FRAME-8", "ERROR-3", harm=Harm.CRASH, seconds=120)
-async def damaged_streams_end_alone(env: CaseEnv) -> None:
+async def corrupt_stream_affects_only_its_connection(env: CaseEnv) -> None:
     """Corruption anywhere in a stream, including length fields, affects only that connection.
 
     given: n3 is a member in term 1
     when: eighty clients send a hello, send ten valid frames with one to four changed bytes, and close the
         connection
-    expect: their connections end; n3 still answers n1 and n2; term, vote and log do not change
+    expect: n3 closes their connections; n3 still answers n1 and n2; term, vote and log do not change
     why: after a corrupt length, every later byte is misinterpreted
     """
     scripted, _ = await vector_cluster(env)
@@ -152,5 +156,5 @@ async def damaged_streams_end_alone(env: CaseEnv) -> None:
         connection.finish()
         await connection.expect_closed("the connection to be closed after its stream ended")
     if not scripted.node.runs:
-        raise ExpectationFailed("the node to keep running", "its process ended")
+        raise ExpectationFailed("the node to keep running", "its process exited")
     await expect_untouched(scripted)

@@ -1,5 +1,4 @@
-"""Cases for hostile and broken peers: random bytes, deep nesting, huge sizes, large numbers and many
-connections."""
+"""Cases for hostile and broken peers: random bytes, deep nesting, huge sizes and connection floods."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ GARBAGE: Final = {
     "zeros": bytes(64),
     "ones": b"\xff" * 64,
 }
-"""Data that may arrive at any open port."""
+"""Traffic that any open port may receive from scanners and misconfigured clients, keyed by description."""
 
 
 @case("X-01", "HELLO-1", "ERROR-3", harm=Harm.CRASH)
@@ -39,7 +38,7 @@ async def other_protocols_are_refused(env: CaseEnv) -> None:
     given: n1 follows n2
     when: an HTTP, a Redis, an SSH and a TLS client connect; others send zeros, ones, and random bytes
     expect: n1 closes each connection without a hello, and still follows n2
-    why: every open port is scanned
+    why: any open port receives traffic from scanners and misconfigured clients
     """
     scripted, _, n3 = await follow_n2(env)
     random = {f"random {at}": env.rng.randbytes(8192) for at in range(10)}
@@ -81,7 +80,7 @@ async def deep_nesting_does_no_harm(env: CaseEnv) -> None:
 
 
 @case("X-03", "PAYLOAD-6", "ERROR-3", harm=Harm.CRASH, tools=("proc",), takes=3)
-async def announced_elements_cost_no_memory(env: CaseEnv) -> None:
+async def declared_element_counts_allocate_no_memory(env: CaseEnv) -> None:
     """A node allocates no memory for elements or bytes that a value declares but does not contain.
 
     given: n1 follows n2
@@ -141,21 +140,26 @@ async def largest_numbers_are_valid(env: CaseEnv) -> None:
     given: n1 follows n2 in term 1
     when: n2 sends AppendEntries after index 2^63-1, and with leader_commit 2^63-1. n3 asks for a vote in
         term 2^63-1 with the last entry (2^63-1, 2^63-1), and sends AppendEntries for that term
-    expect: refused; accepted; granted; accepted in that term
+    expect: n1 rejects the first AppendEntries and accepts the second. It grants the vote, and accepts n3's
+        AppendEntries in that term
     why: numbers that become negative, or lose digits as a float, can elect a wrong leader
     """
     scripted, n2, n3 = await follow_n2(env)
-    most = NUMBER_MAX
-    (await n2.ask(n2.append(1, (most, 1)))).expect(success=False, term=1)
-    (await n2.ask(n2.append(1, (most - 1, 1), entries(1, first=most)))).expect(success=False, term=1)
-    (await n2.ask(n2.append(1, (1, 1), commit=most))).expect(success=True, match_index=1)
-    (await n3.ask(n3.request_vote(most - 1, (most, most - 1), scripted.members))).expect(vote_granted=True)
-    vote = await n3.ask(n3.request_vote(most, (most, most), scripted.members))
-    vote.expect(vote_granted=True, term=most, request_term=most)
-    (await n2.ask(n2.request_vote(most - 1, (most, most), scripted.members))).expect(
-        vote_granted=False, term=most
+    largest = NUMBER_MAX
+    (await n2.ask(n2.append(1, (largest, 1)))).expect(success=False, term=1)
+    (await n2.ask(n2.append(1, (largest - 1, 1), entries(1, first=largest)))).expect(success=False, term=1)
+    (await n2.ask(n2.append(1, (1, 1), commit=largest))).expect(success=True, match_index=1)
+    (await n3.ask(n3.request_vote(largest - 1, (largest, largest - 1), scripted.members))).expect(
+        vote_granted=True
     )
-    (await n3.ask(n3.append(most, (1, 1), entries(most)))).expect(success=True, term=most, match_index=2)
+    vote = await n3.ask(n3.request_vote(largest, (largest, largest), scripted.members))
+    vote.expect(vote_granted=True, term=largest, request_term=largest)
+    (await n2.ask(n2.request_vote(largest - 1, (largest, largest), scripted.members))).expect(
+        vote_granted=False, term=largest
+    )
+    (await n3.ask(n3.append(largest, (1, 1), entries(largest)))).expect(
+        success=True, term=largest, match_index=2
+    )
 
 
 @case("X-06", "PAYLOAD-1", "PAYLOAD-2", "ERROR-3", harm=Harm.CRASH)
@@ -216,7 +220,7 @@ async def unusual_batches_are_accepted(env: CaseEnv) -> None:
     """A node stores ten thousand empty entries in one request, and one entry of eight megabytes.
 
     given: n1 follows n2
-    when: n2 sends both
+    when: n2 sends an AppendEntries request with ten thousand no-op entries, and another with one entry of 8 MiB
     expect: success for all entries
     why: a node must accept everything that another node may send in one frame
     """
@@ -256,7 +260,7 @@ async def node_without_descriptors_recovers(env: CaseEnv) -> None:
 
 
 async def _expect_new_client(env: CaseEnv, scripted: ScriptedCluster) -> None:
-    """Waits until the node accepts a new client; it may refuse some attempts."""
+    """Retry connecting a new client until the node under test accepts it, and fail if that takes too long."""
     n2 = scripted.peers[0]
     try:
         async with asyncio.timeout(env.timeout):
@@ -301,15 +305,16 @@ async def frames_in_another_name_are_refused(env: CaseEnv) -> None:
         message("APPEND_ENTRIES_REQ", "", **beat),
         message("APPEND_ENTRIES_REQ", "N3", **beat),
     ]
-    for said in forged:
+    for forgery in forged:
         connection = await n3.dial(scripted.node.address, "n1")
-        connection.send(said, detail="malformed")
-        await connection.expect_closed(f"n3's connection to be closed for a {said.kind} of {said.name!r}")
+        connection.send(forgery, detail="malformed")
+        await connection.expect_closed(f"n3's connection to be closed for a {forgery.kind} of {forgery.name!r}")
         _expect_no_answer(connection)
     await expect_follower(scripted)
 
 
 def _expect_no_answer(connection: Connection) -> None:
+    """Require that the node has sent no response on `connection`, which carried a frame with a forged name."""
     for received in connection.inbox.all:
         if received.kind.endswith(("_RESPONSE", "_RES")):
             raise received.failure("no answer to a frame in another node's name", summary(received.message))

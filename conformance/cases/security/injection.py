@@ -18,7 +18,7 @@ from conformance.wire.value import Dataclass, EnumMember
 
 
 async def expect_unknown(client: Client, *values: Any) -> None:
-    """Sends $echo these values as messages and asks; each ask must be answered with UNKNOWN_TYPE."""
+    """Send each value to the `$echo` actor as a message and as an ask, and require UNKNOWN_TYPE for the ask."""
     for value in values:
         client.connection.send(message("ACTOR_MSG", "$echo", message=value))
         (await client.ask("$echo", value)).expect(code="UNKNOWN_TYPE")
@@ -150,6 +150,7 @@ async def names_are_not_used_as_paths(env: CaseEnv) -> None:
 
 
 def _files(folder: Path) -> set[Path]:
+    """Return the relative paths of all files and directories under `folder`."""
     return {path.relative_to(folder) for path in folder.rglob("*")}
 
 
@@ -177,7 +178,11 @@ async def node_listens_on_loopback_only(env: CaseEnv) -> None:
 
 
 def _own_address() -> str:
-    """An address of this machine that is not loopback. The lookup sends no packet."""
+    """Return a non-loopback IP address of this machine, without sending a packet.
+
+    Raises:
+        Skip: The machine has only loopback addresses.
+    """
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
             sock.connect(("192.0.2.1", 9))
@@ -194,7 +199,7 @@ async def texts_of_peers_are_escaped_in_the_log(env: CaseEnv) -> None:
     """A node truncates and escapes text from peers before logging it.
 
     given: n1 is running
-    when: a client sends an ERROR whose code, rule and text have line ends, terminal escapes and a megabyte of
+    when: a client sends an ERROR whose code, rule and text contain newlines, terminal escapes and a megabyte of
         text
     expect: standard error has no such line and no such escape, and less than 100,000 bytes
     why: otherwise a peer could forge log lines

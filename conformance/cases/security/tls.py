@@ -1,4 +1,4 @@
-"""Cases for TLS: a node refuses peers without TLS, a valid certificate or a role (T-04 … T-06, T-12 … T-16)."""
+"""Cases for TLS: a node rejects peers that lack TLS, a valid certificate or the required role."""
 
 from __future__ import annotations
 
@@ -34,11 +34,14 @@ from conformance.wire.message import message
 from conformance.wire.value import pack
 
 BAD: Final = ("wrong-authority", "expired", "not-yet-valid")
-"""Certificates for n3 that a node must reject."""
+"""The names of test certificates that are issued to n3, but that a node must reject."""
 
 
 async def secured(env: CaseEnv, *, check_node_id: bool = False) -> ScriptedCluster:
-    """n1 has a certificate and follows n2 in term 1. All connections use TLS, in both directions."""
+    """Start the node under test with a certificate, as a follower of n2 in term 1, and return the cluster.
+
+    All connections use TLS. With `check_node_id`, the node matches each peer's node id against its certificate.
+    """
     scripted = await env.scripted(environment=environment("n1", check_node_id=check_node_id))
     for peer in scripted.peers:
         peer.credentials = Credentials(peer.node_id)
@@ -48,7 +51,10 @@ async def secured(env: CaseEnv, *, check_node_id: bool = False) -> ScriptedClust
 
 
 async def expect_no_access(scripted: ScriptedCluster, peer: Peer) -> None:
-    """The peer sends a correct hello and AppendEntries of term 9. The node must close without an answer."""
+    """Require that the node under test closes a connection from `peer` without sending any frame.
+
+    The peer sends a valid hello and an AppendEntries request for term 9, which must not change the node's term.
+    """
     beat = message("APPEND_ENTRIES_REQ", peer.node_id, seq=1, **peer.append(9, (1, 1)).fields)
     try:
         connection = await peer.connect(scripted.node.address, scripted.node.node_id)
@@ -63,7 +69,7 @@ async def expect_no_access(scripted: ScriptedCluster, peer: Peer) -> None:
 
 
 def expect_certificate(connection: Connection, way: str) -> None:
-    """Raises `ExpectationFailed` unless the node showed its own certificate on this connection."""
+    """Require that n1 presented its own certificate on `connection`, whose peer `way` describes."""
     if connection.certificate != certificate("n1"):
         shown = "no certificate" if connection.certificate is None else "another certificate"
         raise ExpectationFailed(f"n1 to show its own certificate to {way}", shown)
@@ -152,20 +158,19 @@ async def nothing_is_sent_to_an_invalid_server(env: CaseEnv) -> None:
     """
     scripted = await secured(env)
     n2, _ = scripted.peers
-    told: dict[str, socket.socket] = {}
+    listeners: dict[str, socket.socket] = {}
     for name in BAD:
         listening = env.closing.enter_context(socket.create_server(("127.0.0.1", 0)))
         listening.setblocking(False)
-        told[name] = listening
-    addresses = [f"127.0.0.1:{listening.getsockname()[1]}" for listening in told.values()]
+        listeners[name] = listening
+    addresses = [f"127.0.0.1:{listening.getsockname()[1]}" for listening in listeners.values()]
     n2.raft.send(n2.peers(*((f"n{number}", address) for number, address in enumerate(addresses, 4))))
-    await asyncio.gather(*(_offer(env, name, listening) for name, listening in told.items()))
+    await asyncio.gather(*(_offer(env, name, listening) for name, listening in listeners.items()))
     await expect_follower(scripted)
 
 
 async def _offer(env: CaseEnv, name: str, listening: socket.socket) -> None:
-    """Accepts the node's connection with this certificate; raises `ExpectationFailed` if the handshake
-    succeeds."""
+    """Accept the node's connection on `listening`, and require it to reject the certificate called `name`."""
     loop = asyncio.get_running_loop()
     protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader())
     expected = f"n1 to dial the server with the certificate {name}, and to stop during the handshake"
@@ -208,7 +213,7 @@ async def a_client_cannot_act_as_a_member(env: CaseEnv) -> None:
 
 
 async def _clients_of_one(env: CaseEnv, *certificates: str) -> list[Client]:
-    """Starts n1 with a certificate as the leader of a cluster of one. Returns a client for each certificate."""
+    """Start a single-node cluster that uses TLS, and return one connected client for each named certificate."""
     launch = env.launch(size=1, election_ms=round(env.scaled(EAGER_MS)))
     scripted = await env.scripted(1, launch=launch, environment=environment("n1"))
     clients: list[Client] = []
@@ -221,6 +226,7 @@ async def _clients_of_one(env: CaseEnv, *certificates: str) -> list[Client]:
 
 
 OWNERS: Final = ("mtls", "roles", "replicas")
+"""The capabilities that a node needs to tie sessions, leases and jobs to a certificate's identity."""
 
 
 @case("T-14", "SESSION-1", "SESSION-4", harm=Harm.SECURITY, capabilities=OWNERS)
@@ -230,7 +236,8 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
     given: n1 leads a single-node cluster. The member n3 has a session, and has added 5
     when: the client n3 and the member n2 send a duplicate in that session, and close it. The client opens
         1,024 sessions. Then the member n3 sends the duplicate on another connection
-    expect: expired for both, and the client's first session is evicted. The member receives 5
+    expect: both get `expired`, and the client's own first session is evicted. The member n3 gets its stored
+        reply, 5
     why: a client could read another client's replies, or make the outcome of its requests unknown
     """
     owner, again, client, member = await _clients_of_one(env, "n3", "n3", "client", "n2")
@@ -241,7 +248,7 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
         await Session(other, session.id).expect(EXPIRED, add)
         await Session(other, session.id).close()
     first = await open_session(client)
-    await client.value("$sleep", 0.01)  # the time of the store has only milliseconds
+    await client.value("$sleep", 0.01)  # the store's clock has a resolution of 1 ms
     await open_sessions(client, SESSIONS_MAX - 1)
     await first.expect(EXPIRED, add)
     await Session(again, session.id).expect(ok(5), add)
@@ -255,7 +262,8 @@ async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
     when: the client n3, knowing the holder's token and storage id, tries to renew the lease, release it,
         and acquire it as the next boot. Both try to acquire a lease whose name starts with $. The client
         sends a forward request, and asks n1 to acquire that lease in n1's own session
-    expect: false, false and 0. Only the member gets the other lease. Then invalid, and NOT_PERMITTED
+    expect: the renewal and the release return false, and the acquisition 0. Only the member gets the `$` lease.
+        The forward request gets `invalid`, and the ask NOT_PERMITTED
     why: a client could stop a singleton permanently, or let it run twice
     """
     member, client = await _clients_of_one(env, "n3", "client")
@@ -279,7 +287,8 @@ async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
     given: n1 leads a single-node cluster
     when: the member n3 and the client n3 each send take, report, heartbeat and progress in a session. The
         client also sends a heartbeat without one, and asks n1 to send take in n1's own session
-    expect: ok for the member; $NotPermittedError each time, and NOT_PERMITTED for the client
+    expect: the member's requests succeed. The client's fail with $NotPermittedError, and its ask with
+        NOT_PERMITTED
     why: a client could read pending payments, or mark them as paid
     """
     member, client = await _clients_of_one(env, "n3", "client")
@@ -291,9 +300,9 @@ async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
         (["heartbeat", [STAMP, 1]], [[STAMP, 1]]),
         (["progress", [STAMP, 1, pack(1)]], []),
     )
-    for serial, (sent, reply) in enumerate(steps, 1):
-        await own.expect(ok(reply), item(serial, sent, to=QUEUE))
-        await other.expect(failed("$NotPermittedError"), item(serial, sent, to=QUEUE))
+    for sequence_number, (sent, reply) in enumerate(steps, 1):
+        await own.expect(ok(reply), item(sequence_number, sent, to=QUEUE))
+        await other.expect(failed("$NotPermittedError"), item(sequence_number, sent, to=QUEUE))
     response = await client.request("heartbeat", QUEUE, pack(["heartbeat", [STAMP, 1]]))
     expect_response(response, failed("$NotPermittedError"), "heartbeat")
     (await client.ask(QUEUE, ["take", 1])).expect(code="NOT_PERMITTED")

@@ -1,5 +1,4 @@
-"""Cases for `$kv`, `$echo` and `$sleep`, the actors that the suite uses, and for the log of `$kv` (KV-1, -2,
--4)."""
+"""Cases for the test actors `$kv`, `$echo` and `$sleep`, and for the log entries of `$kv` (KV-*)."""
 
 from __future__ import annotations
 
@@ -45,7 +44,7 @@ async def put_get_and_delete(env: CaseEnv) -> None:
     when: a client puts, gets and deletes a value of each kind; then it deletes and gets the missing key
     expect: nil for put, the value for get, true for delete, then false and nil; put returns increasing
         indexes
-    why: most cases use these answers
+    why: most other cases rely on these operations
     """
     _, client = await alone(env)
     index = 0
@@ -63,12 +62,12 @@ async def put_get_and_delete(env: CaseEnv) -> None:
 
 @case("K-02", "KV-1", "KV-2", harm=Harm.PROTOCOL)
 async def compare_and_set(env: CaseEnv) -> None:
-    """cas sets a value only if the current value matches the expected one, and reports whether it did.
+    """The `cas` operation sets a value only if the current one is as expected, and reports whether it did.
 
     given: n1 leads a single-node cluster, and k is 1
-    when: a client calls cas with 2 → 3, 1 → 2 and 1 → 4
+    when: a client calls cas to change 2 to 3, then 1 to 2, then 1 to 4
     expect: false, true, false; k is 2
-    why: clients build locks and counters with it
+    why: clients build locks and counters on compare-and-set
     """
     _, client = await alone(env)
     await expect_kv(client, None, "put", "k", value=1)
@@ -79,12 +78,13 @@ async def compare_and_set(env: CaseEnv) -> None:
 
 @case("K-03", "KV-1", "KV-2", harm=Harm.PROTOCOL)
 async def increment_and_append(env: CaseEnv) -> None:
-    """incr adds to a number and append to a str; a missing key counts as 0 or as an empty str.
+    """The operation `incr` adds to a number, and `append` to a str. A missing key counts as 0 or as empty.
 
     given: n1 leads a single-node cluster
     when: a client adds 5, -7 and 1.5 to n, and appends "ab" and "c" to t. Then it uses both on values of wrong
         types
-    expect: 5, -2, -0.5; 2, 3; then bad_request with definite true, and unchanged values
+    expect: incr returns 5, -2 and -0.5, and append returns 2 and 3. The other requests get bad_request with
+        definite true, and change nothing
     why: if only some nodes accept a request, their states differ
     """
     _, client = await alone(env)
@@ -181,13 +181,13 @@ FOREIGN: Final[Sequence[bytes]] = (
     pack("put"),
     pack(7),
 )
-"""Commands that another implementation may have appended."""
+"""Encoded `$kv` commands, both valid and invalid, that a leader of another implementation might append."""
 FOREIGN_STATE: Final = {"a": 7, "b": "xyz", "größe": -1.5}
-"""The state after these commands."""
+"""The `$kv` state that results from applying the commands in `FOREIGN`."""
 
 
 def foreign_log() -> list[Entry]:
-    """These commands as entries of term 1, from index 2 on."""
+    """Return log entries of term 1 with `$kv` commands that a leader of another implementation might append."""
     return [Entry(1, "command", data) for data in FOREIGN]
 
 
@@ -235,23 +235,23 @@ async def appended_commands_are_portable(env: CaseEnv) -> None:
         received = await append_with(scripted, n2, index)
         n2.acknowledge(received)
         entry: Entry = received["entries"][index - received["prev_log_index"] - 1]
-        said: object = value_in(entry.data)
-        if entry.kind != "command" or not is_dict(said):
-            raise received.failure(f"a command with a map of {request}", f"{entry.kind} {said!r}", "entries")
-        ours = {name: said.get(name, "absent") for name in request}
+        logged: object = value_in(entry.data)
+        if entry.kind != "command" or not is_dict(logged):
+            raise received.failure(f"a command with a map of {request}", f"{entry.kind} {logged!r}", "entries")
+        ours = {name: logged.get(name, "absent") for name in request}
         if pack(ours) != pack(request):
-            raise received.failure(f"a map with {request}", repr(said), "entries")
+            raise received.failure(f"a map with {request}", repr(logged), "entries")
 
 
 @case("K-25", "PEER-16", capabilities=("replicas",), harm=Harm.PROTOCOL)
-async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
+async def member_advertises_its_state_machines(env: CaseEnv) -> None:
     """A member advertises which commands it can read before sending anything else.
 
     given: n1, which has `$kv` and a store
     when: n2 and n3 connect; then n2 reconnects
     expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty str and $store4,
         and nil or a map of types
-    why: a leader must know it before it appends a command
+    why: a leader must know that every member can apply a command before it appends one
     """
     scripted, n2, n3 = await start_n1(env)
     for peer in (n2, n3, n2):
@@ -272,8 +272,8 @@ async def unreadable_commands_are_not_appended(env: CaseEnv) -> None:
     given: n1 is the leader. n2 and n3 have advertised that they have only an apply callback
     when: a client opens a session. Then both advertise a store as well, and the client retries. Then n3
         returns with an older version that advertises nothing, and the client opens another session
-    expect: unsupported, ok, and unsupported
-    why: they could not apply it, nor any later entry
+    expect: the first and last attempts get `unsupported`, and the retry in between succeeds
+    why: those members could apply neither the batch nor any later entry
     """
     scripted, _, n3 = await lead(env)
     client = await scripted.client()
@@ -289,16 +289,17 @@ async def unreadable_commands_are_not_appended(env: CaseEnv) -> None:
 
 
 async def _expect_unsupported(client: Client) -> None:
+    """Try to open a session, and require the status `unsupported`, because a member has no replicated store."""
     expect_response(await client.request("open"), "unsupported", "open, because a member has no store")
 
 
 @case("K-27", "REQUEST-6", capabilities=("replicas",))
-async def absent_members_count(env: CaseEnv) -> None:
+async def offline_members_restrict_commands(env: CaseEnv) -> None:
     """A leader does not append a command that an offline member was last known to be unable to read.
 
     given: n1 is the leader. n3 has advertised that it has only an apply callback, and has exited
     when: some seconds later, n2 advertises that it has a store. A client opens a session
-    expect: unsupported
+    expect: the request gets `unsupported`
     why: when n3 comes back, it could apply neither the batch nor any later entry
     """
     scripted, n2, n3 = await lead(env)
@@ -312,7 +313,7 @@ async def absent_members_count(env: CaseEnv) -> None:
 
 
 @case("K-28", "PEER-16", capabilities=("replicas",))
-async def member_with_another_form_of_log_is_refused(env: CaseEnv) -> None:
+async def member_with_an_incompatible_log_format_is_refused(env: CaseEnv) -> None:
     """A member rejects another member that advertises $replicas, $leases or $store.
 
     given: n1 runs, and n2 and n3 are connected

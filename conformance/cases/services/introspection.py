@@ -34,20 +34,20 @@ STATE: Final[Mapping[str, Any]] = {
     "𝄞": -1,
     "\ufdfd": 0,  # comes before the key above, but after it in UTF-16
 }
-"""Keys whose order by UTF-8 bytes differs from other orders."""
+"""A `$kv` state whose keys sort differently by UTF-8 bytes than by UTF-16 units or by locale."""
 
 
-def hashed(said: object) -> str:
-    """A SHA-256 as lower-case hex; `$raft` may also send bytes or upper case."""
-    return said.hex() if isinstance(said, bytes) else str(said).lower()
+def hashed(reported: object) -> str:
+    """Return a SHA-256 digest as lowercase hex. A node may report it as bytes, or as hex in either case."""
+    return reported.hex() if isinstance(reported, bytes) else str(reported).lower()
 
 
 async def expect_digest(client: Client, state: Mapping[str, Any], applied: int) -> None:
-    """Raises `ExpectationFailed` unless `$raft digest` returns the digest of this state, at this index."""
-    said = await client.raft("digest")
+    """Require `$raft digest` to report the hash of the `$kv` state `state` and the applied index `applied`."""
+    reported = await client.raft("digest")
     wanted = {"last_applied": applied, "sha256": sha256(state_bytes(state)).hexdigest()}
-    if {"last_applied": said.get("last_applied"), "sha256": hashed(said.get("sha256"))} != wanted:
-        raise ExpectationFailed(f"$raft digest of {dict(state)!r}: {wanted}", repr(said))
+    if {"last_applied": reported.get("last_applied"), "sha256": hashed(reported.get("sha256"))} != wanted:
+        raise ExpectationFailed(f"$raft digest of {dict(state)!r}: {wanted}", repr(reported))
 
 
 @case("K-10", "KV-3", harm=Harm.PROTOCOL, capabilities=("introspect",))
@@ -73,9 +73,9 @@ async def status_is_correct(env: CaseEnv) -> None:
         last_log_term=3, snapshot_index=0, snapshot_term=0, cluster_id=scripted.cluster_id, voted_for=None
     )
     status = await scripted.status()
-    said = (str(status.get("role")).lower(), str(status.get("standing")).lower())
-    if said != ("follower", "member"):
-        raise ExpectationFailed("role follower and standing member", repr(said))
+    reported = (str(status.get("role")).lower(), str(status.get("standing")).lower())
+    if reported != ("follower", "member"):
+        raise ExpectationFailed("role follower and standing member", repr(reported))
 
 
 @case("K-11", "KV-3", harm=Harm.PROTOCOL, capabilities=("introspect",))
@@ -85,7 +85,7 @@ async def log_lists_the_entries(env: CaseEnv) -> None:
     given: n1 follows n2 and has entries 1 to 4
     when: a client asks for the entries 2 to 3, 0 to 99 and 5 to 9
     expect: their indexes, terms and the SHA-256 of kind, a zero byte and data; missing entries are left out
-    why: the suite compares logs with it
+    why: the suite uses this operation to compare logs
     """
     log = entries(1, 2, 2)
     scripted, _, _ = await follow_n2(env, log)
@@ -93,15 +93,16 @@ async def log_lists_the_entries(env: CaseEnv) -> None:
     rows = [_row(index, entry) for index, entry in enumerate(log, start=2)]
     client = await scripted.client()
     for begin, end, wanted in ((2, 3, rows[:2]), (0, 99, None), (5, 9, [])):
-        said = await client.raft("log", **{"from": begin, "to": end})
-        got = [(index, term, hashed(digest)) for index, term, digest in said]
+        reported = await client.raft("log", **{"from": begin, "to": end})
+        got = [(index, term, hashed(digest)) for index, term, digest in reported]
         if wanted is None:
             wanted = [(1, 1, sha256(b"members\0" + first).hexdigest()), *rows]
         if got != wanted:
-            raise ExpectationFailed(f"the entries from {begin} to {end}: {wanted}", repr(said))
+            raise ExpectationFailed(f"the entries from {begin} to {end}: {wanted}", repr(reported))
 
 
 def _row(index: int, entry: Entry) -> tuple[int, int, str]:
+    """Return the (index, term, hash) triple that `$raft log` must report for `entry`."""
     return index, entry.term, sha256(entry.kind.encode() + b"\0" + entry.data).hexdigest()
 
 
@@ -132,8 +133,8 @@ async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
 
     given: n1 leads a single-node cluster and has a state
     when: it takes a snapshot, is killed and restarts
-    expect: ok true; snapshot_index equals last_applied; the log has no earlier entries, and a get still names
-        the last applied one; the values are there
+    expect: ok true; snapshot_index equals last_applied; the log has no earlier entries, and a get still reports
+        the index and term of the last applied one; all values survive the restart
     why: compaction must remove only the history, not the state
     """
     scripted, client = await alone(env)
@@ -144,11 +145,13 @@ async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
         raise ExpectationFailed("$raft snapshot to answer ok true", "another answer")
     await scripted.expect_status(snapshot_index=before["last_applied"], snapshot_term=before["last_log_term"])
     answer = await client.kv("get", "b")
-    place = (before["last_applied"], before["last_log_term"])
-    if (answer.get("index"), answer.get("term")) != place:
-        raise ExpectationFailed(f"get with the index and term of the last entry, {place} (KV-2)", repr(answer))
+    last_entry = (before["last_applied"], before["last_log_term"])
+    if (answer.get("index"), answer.get("term")) != last_entry:
+        raise ExpectationFailed(
+            f"get with the index and term of the last entry, {last_entry} (KV-2)", repr(answer)
+        )
     if await client.raft("log", **{"from": 1, "to": before["last_applied"]}) != []:
-        raise ExpectationFailed("no entries in the log up to snapshot_index", "some")
+        raise ExpectationFailed("no entries in the log up to snapshot_index", "at least one entry")
     await scripted.restart()
     client = await scripted.client()
     while (await client.kv("get", "b")).get("code") == "not_leader":

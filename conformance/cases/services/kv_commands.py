@@ -1,5 +1,4 @@
-"""Cases for the commands of `$kv`: the results of cas, incr and append (KV-6), and unreadable commands
-(KV-4)."""
+"""Cases for `$kv` commands: the results of cas, incr and append (KV-6), and undecodable commands (KV-4)."""
 
 from __future__ import annotations
 
@@ -12,22 +11,22 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command
 from conformance.wire.message import Entry
 
-MOST = 2**64 - 1
-LEAST = -(2**63)
+INTEGER_MAX = 2**64 - 1
+INTEGER_MIN = -(2**63)
 
 
 @case("K-20", "KV-6", harm=Harm.SAFETY)
 async def cas_compares_kind_and_value(env: CaseEnv) -> None:
-    """cas compares both type and value, and nil also matches a missing key.
+    """The `cas` operation compares both type and value, and nil also matches a missing key.
 
     given: n1 leads a single-node cluster
     when: a client calls cas with an expected value of another type, with 0.0 for -0.0, and with nil for a
         missing key and for a key that holds nil
-    expect: false if the types differ, else true
+    expect: cas returns false if the types differ, and true if type and value match
     why: a node that treats true as 1 diverges from the others
     """
     _, client = await alone(env)
-    for present, expected, done in (
+    for current, expected, done in (
         (1, True, False),
         (1, 1.0, False),
         (True, 1, False),
@@ -42,9 +41,9 @@ async def cas_compares_kind_and_value(env: CaseEnv) -> None:
         (None, None, True),
         (2**63, 2**63, True),
     ):
-        await expect_kv(client, None, "put", "k", value=present)
+        await expect_kv(client, None, "put", "k", value=current)
         await expect_kv(client, done, "cas", "k", expect=expected, value="swapped")
-        await expect_kv(client, "swapped" if done else present, "get", "k")
+        await expect_kv(client, "swapped" if done else current, "get", "k")
     await expect_kv(client, True, "cas", "not there", expect=None, value=1)
     await expect_kv(client, False, "cas", "not there either", expect=0, value=1)
     await expect_kv(client, None, "get", "not there either")
@@ -52,7 +51,7 @@ async def cas_compares_kind_and_value(env: CaseEnv) -> None:
 
 @case("K-21", "KV-6", harm=Harm.SAFETY)
 async def incr_adds_exactly(env: CaseEnv) -> None:
-    """incr returns an integer for two integers, otherwise a float, and rejects invalid sums.
+    """The `incr` operation returns an integer for two integers, otherwise a float, and rejects invalid sums.
 
     given: n1 leads a single-node cluster
     when: a client adds numbers near the 64-bit limits, floats to integers, integers to 0.0, and
@@ -64,34 +63,35 @@ async def incr_adds_exactly(env: CaseEnv) -> None:
     sums: list[tuple[Any, Any, Any]] = [
         (None, 5, 5),
         (2**53, 1, 2**53 + 1),
-        (MOST - 1, 1, MOST),
-        (LEAST + 1, -1, LEAST),
+        (INTEGER_MAX - 1, 1, INTEGER_MAX),
+        (INTEGER_MIN + 1, -1, INTEGER_MIN),
         (1, 1.5, 2.5),
         (1, 1.0, 2.0),
         (0.5, 1, 1.5),
         (0.0, 5, 5.0),
         (1e308, 1e308, float("inf")),
     ]
-    for present, by, total in sums:
-        await expect_kv(client, None, "put", "n", value=present)
+    for current, by, total in sums:
+        await expect_kv(client, None, "put", "n", value=current)
         await expect_kv(client, total, "incr", "n", value=by)
         await expect_kv(client, total, "get", "n")
-    no_sums: list[tuple[Any, Any]] = [(MOST, 1), (LEAST, -1), (float("inf"), float("-inf"))]
-    for present, by in (*no_sums, (True, 1), (False, 1), ("1", 1), ("", 1)):
-        await expect_kv(client, None, "put", "n", value=present)
+    invalid_sums: list[tuple[Any, Any]] = [(INTEGER_MAX, 1), (INTEGER_MIN, -1), (float("inf"), float("-inf"))]
+    for current, by in (*invalid_sums, (True, 1), (False, 1), ("1", 1), ("", 1)):
+        await expect_kv(client, None, "put", "n", value=current)
         await expect_refusal(client, "bad_request", {"op": "incr", "key": "n", "value": by})
-        await expect_kv(client, present, "get", "n")
+        await expect_kv(client, current, "get", "n")
     await expect_kv(client, 7, "incr", "not there", value=7)
 
 
 @case("K-22", "KV-6", harm=Harm.SAFETY)
 async def lengths_count_code_points(env: CaseEnv) -> None:
-    """append returns the new length in code points. delete returns true for a key that holds nil.
+    """The `append` operation returns the new length in code points. `delete` returns true for a nil value.
 
     given: n1 leads a single-node cluster
     when: a client appends characters of one to four bytes, puts nil under a key and deletes it twice, and puts
         NaN
-    expect: lengths in code points, not in bytes or UTF-16 units; true, then false; bad_request
+    expect: append returns lengths in code points, not in bytes or UTF-16 units. The first delete returns true
+        and the second false. Putting NaN gets bad_request
     why: results must be the same on every node
     """
     _, client = await alone(env)
@@ -108,10 +108,10 @@ async def lengths_count_code_points(env: CaseEnv) -> None:
 
 
 @case("K-23", "KV-4", harm=Harm.SAFETY)
-async def unreadable_command_ends_the_node(env: CaseEnv) -> None:
+async def node_exits_on_undecodable_command(env: CaseEnv) -> None:
     """A node exits rather than apply a command that is not valid msgpack.
 
-    given: n1 follows n2 and has such a command
+    given: n1 follows n2 and has such a command in its log, not yet committed
     when: n2 commits it
     expect: exit status 74
     why: if one node skips the command and another does not, their states differ
@@ -123,13 +123,14 @@ async def unreadable_command_ends_the_node(env: CaseEnv) -> None:
 
 
 @case("K-29", "KV-4", "REQUEST-1", harm=Harm.SAFETY, capabilities=("replicas",))
-async def unreadable_value_ends_the_node(env: CaseEnv) -> None:
+async def node_exits_on_truncated_command(env: CaseEnv) -> None:
     """A node exits rather than apply a truncated application command.
 
     given: n1 follows n2 and has a put without its last byte
     when: n2 commits it
     expect: exit status 74
-    why: a node with a store reads the command of K-23 as a batch, so that case does not reach its callback
+    why: applying part of a command would make the nodes' states diverge. K-23 does not test this path, because
+        a node with a replicated store takes that case's command for a batch
     """
     scripted, n2, _ = await follow_n2(env, [Entry(1, "command", command()[:-1])])
     n2.request(n2.append(1, (2, 1), commit=2))
@@ -140,10 +141,10 @@ async def unreadable_value_ends_the_node(env: CaseEnv) -> None:
 async def only_the_named_entry_is_skipped(env: CaseEnv) -> None:
     """A node skips an unreadable command only if it was told the command's index, term and checksum.
 
-    given: n1 follows n2. It has a command that is not msgpack, and a good one after it
+    given: n1 follows n2. It has a command that is not msgpack, followed by a valid one
     when: n1 runs four times: with no command to skip, with the wrong checksum, with the wrong term, and
         with the command correctly identified. Each time n2 commits both commands
-    expect: exit status 74 three times; then the good command is applied
+    expect: exit status 74 three times; then the valid command is applied
     why: if one node skips the command and another does not, their states differ permanently
     """
     data = b"\xc1"

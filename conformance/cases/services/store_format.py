@@ -11,10 +11,11 @@ from conformance.wire.batch import FORMAT_KEY
 
 
 @case("K-30", "FORMAT-3", "FORMAT-1", capabilities=(*CAPS, "introspect"))
-async def unsupported_format_ends_the_node(env: CaseEnv) -> None:
+async def node_exits_on_unsupported_format(env: CaseEnv) -> None:
     """A node exits when a store format that it does not support becomes active.
 
-    given: n1 follows n2, and has passed a batch that names format 1000 but has no effect
+    given: n1 follows n2, and has skipped a batch that would activate format 1000 but is based on the wrong
+        revision
     when: n2 commits a batch that activates format 1000
     expect: exit status 74
     why: the node would misread the records that follow

@@ -58,7 +58,7 @@ async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
     scripted, client = await compacted_leader(env)
     n2, n3 = scripted.peers
     n2.acks_heartbeats = False
-    n2.requests.skip()  # they are answered
+    n2.requests.skip()  # n2 has already answered these requests
     data = await take_snapshot(scripted, n2, 5)
     if data != pack([[f"k{index}", index] for index in range(2, 6)]):
         raise ExpectationFailed("a snapshot of k2 … k5 in the form of KV-5", data[:80].hex())
@@ -71,7 +71,7 @@ async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
 
 
 @case("S-57", "SNAP-8", "TERM-1", harm=Harm.LIVENESS, capabilities=INSPECTION)
-async def leader_stays_a_leader_during_a_transfer(env: CaseEnv) -> None:
+async def leader_heartbeats_and_checks_terms_during_a_transfer(env: CaseEnv) -> None:
     """A leader continues its heartbeats while it sends a snapshot, and steps down for a higher term.
 
     given: n1 leads and has compacted the entries up to 5. n2 has only entry 1
@@ -83,7 +83,7 @@ async def leader_stays_a_leader_during_a_transfer(env: CaseEnv) -> None:
     scripted, _ = await compacted_leader(env)
     n2, _ = scripted.peers
     n2.acks_heartbeats = False
-    n2.requests.skip()  # they are answered
+    n2.requests.skip()  # n2 has already answered these requests
     received = await next_chunk(n2)
     for _ in range(3):
         await n2.requests.receive("APPEND_ENTRIES_REQ")
@@ -92,29 +92,29 @@ async def leader_stays_a_leader_during_a_transfer(env: CaseEnv) -> None:
 
 
 @case("S-53", "SNAP-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=INSPECTION)
-async def leader_asks_for_the_missing_part(env: CaseEnv) -> None:
+async def leader_asks_for_the_resume_offset(env: CaseEnv) -> None:
     """A leader asks for the resume offset before sending a large snapshot, and again after reconnecting.
 
     given: n1 leads and has compacted three values of 600,000 bytes. n2 has only entry 1
     when: n2 asks for an offset in the middle, drops the connection at the first chunk, and refuses the next
         AppendEntries
-    expect: each time an empty chunk at offset 0. Before the cut, a chunk at the offset that n2 asked for; after
-        it, the same snapshot
-    why: a large snapshot would never arrive over a slow link
+    expect: each time an empty chunk at offset 0. Before the connection drops, a chunk at the offset that n2
+        asked for; after it, a chunk with the same snapshot's checksum
+    why: if every transfer started over, a large snapshot would never arrive over an unreliable link
     """
     scripted, _ = await compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()
-    question = await next_chunk(n2)
-    question.expect(offset=0, data=b"")
-    n2.answer(question, last_included_index=4, offset=1_000_000, installed=False)
+    probe = await next_chunk(n2)
+    probe.expect(offset=0, data=b"")
+    n2.answer(probe, last_included_index=4, offset=1_000_000, installed=False)
     received = await n2.requests.receive("INSTALL_SNAPSHOT_REQ")
     check_chunk(scripted, received, 4)
     received.expect(offset=1_000_000)
     cut_requests(n2)
     again = await next_chunk(n2)
-    again.expect(offset=0, data=b"", checksum=question["checksum"])
+    again.expect(offset=0, data=b"", checksum=probe["checksum"])
 
 
 @case("S-64", "SNAP-8", "SNAP-2", "SNAP-3", harm=Harm.LIVENESS, capabilities=INSPECTION)
@@ -275,7 +275,7 @@ async def kept_entries_are_sent_instead_of_a_snapshot(env: CaseEnv) -> None:
     while True:
         received = await n2.requests.receive("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
         if received.kind == "INSTALL_SNAPSHOT_REQ":
-            raise received.failure("the entries from 2 on, which n1 keeps", "a snapshot")
+            raise received.failure("the entries from 2 on, which n1 still has", "a snapshot")
         if received["prev_log_index"] == 1 and received["entries"]:
             return
         n2.answer(received, success=False, match_index=0, conflict_index=2)

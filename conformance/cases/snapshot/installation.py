@@ -82,7 +82,7 @@ async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
     given: n1, a follower, has entries up to (5, 1) and then (6, 2). Only entry 1 is committed
     when: n2 sends a snapshot up to (4, 1)
     expect: installed true; entries 5 and 6 are still there
-    why: the leader may have counted them (Figure 13, step 6)
+    why: the leader may already have counted them as replicated (Raft Figure 13, step 6)
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1, 2))
     await install(scripted, n2, (4, 1))
@@ -138,7 +138,8 @@ async def received_chunks_are_kept(env: CaseEnv) -> None:
     when: n3, the leader of term 2, sends an empty chunk of the same snapshot at offset 0, and then the second
         half
     expect: n1 asks for the offset after the first half, and then installs the snapshot
-    why: otherwise a large snapshot never arrives over a slow link
+    why: if every interruption restarted the transfer, a large snapshot would never arrive over an unreliable
+        link
     """
     scripted, n2, n3 = await follow_n2(env)
     half = len(STATE) // 2
@@ -216,7 +217,7 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     given: n1 is fresh, with an election timeout of 400 ms. n2 has announced the id of its cluster
     when: n2 sends a snapshot up to (9, 1) whose origin is n1, n2 and n3, and then one whose origin is n2, n3
         and n4, and whose configuration has the voter n1, too. Then n2 is silent
-    expect: installed false; installed true; then n1 campaigns
+    expect: n1 refuses the first snapshot and installs the second. Then it campaigns
     why: the leader of a long-running cluster no longer has entry 1. But every founding member has voted, so
         a fresh server with a founder's node id and storage id has a stale data directory
     """
@@ -254,7 +255,7 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
 
 
 @case("S-72", "PERSIST-1", "VOTE-2", harm=Harm.DURABILITY, capabilities=INSPECTION, seconds=90)
-async def vote_outlives_a_long_log(env: CaseEnv) -> None:
+async def vote_survives_compaction(env: CaseEnv) -> None:
     """A vote survives the compaction of a long log written after it.
 
     given: n1 has voted for n3 in term 2
@@ -284,7 +285,7 @@ async def snapshot_of_a_second_leader_is_refused(env: CaseEnv) -> None:
     given: n1 follows n2 in term 1
     when: n3 sends a snapshot up to (9, 1) in term 1
     expect: installed false, possibly with ERROR TWO_LEADERS; n1 still follows n2
-    why: one of the two broke the rules, and its state may be wrong
+    why: one of the two leaders has violated the protocol, so its state may be wrong
     """
     scripted, n2, n3 = await follow_n2(env)
     (await n3.ask(chunk(scripted, n3, (9, 1)))).expect(installed=False)

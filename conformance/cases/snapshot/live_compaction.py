@@ -23,7 +23,7 @@ from conformance.outcome import ExpectationFailed
 
 
 @case("S-12", "SNAP-9", layer=Layer.LIVE, harm=Harm.LIVENESS, capabilities=INSPECTION, seconds=180)
-async def logs_are_compacted_again_and_again(env: CaseEnv) -> None:
+async def logs_are_compacted_periodically(env: CaseEnv) -> None:
     """A node compacts its log at the configured interval.
 
     given: three nodes compact their logs every 200 applied entries
@@ -54,13 +54,13 @@ async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
     cluster = await env.cluster(1, snapshot_every=20)
     await cluster.put("before", 1)
     untraced = {"n1": cluster.nodes["n1"].address}
-    hand = Hand(1, untraced, env.trace.now, env.rng, size=1, attempt_seconds=env.timeout)
+    client = Hand(1, untraced, env.trace.now, env.rng, size=1, attempt_seconds=env.timeout)
     sizes: list[int] = []
     for _ in range(2):
-        outcomes = [(await hand.run("put", "k", env.rng.randbytes(250_000))).outcome for _ in range(400)]
+        outcomes = [(await client.run("put", "k", env.rng.randbytes(250_000))).outcome for _ in range(400)]
         env.require(outcomes.count("ok") >= 300, f"only {outcomes.count('ok')} of 400 puts have succeeded")
         sizes.append(sum(path.stat().st_size for path in files(cluster.nodes["n1"].launch.data_dir)))
-    await hand.close()
+    await client.close()
     if sizes[1] - sizes[0] > 50_000_000:
         raise ExpectationFailed(
             "disk usage to grow by less than 50,000,000 bytes", f"{sizes[0]:,} bytes, then {sizes[1]:,}"
@@ -107,7 +107,7 @@ async def large_snapshots_are_sent_in_chunks(env: CaseEnv) -> None:
 
 
 def _expect_heartbeats(cluster: Cluster, node: str, since: int) -> None:
-    """Raises `ExpectationFailed` unless this node got a heartbeat between the chunks of its snapshot."""
+    """Require that `node` received a heartbeat between the first and last snapshot chunks after `since`."""
     sent = [
         seen.record.frame.type
         for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_REQ, since=since)

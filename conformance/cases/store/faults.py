@@ -14,13 +14,17 @@ from conformance.store.mixed import play_mixed
 from conformance.store.store import WRITES_MIN, Store, together
 
 ROUNDS = 60
-"""Of `contention`."""
+"""The number of rounds in which the clients of the case `contention` compete for one key."""
 
 
 def store_case(
     id: str, name: str, *rules: str, harm: Harm, level: Level = Level.CORE, has_cas: bool = False
 ) -> Callable[[CaseFunction], CaseFunction]:
-    """A case that its name selects, too."""
+    """Return a decorator that registers a case of the `store` profile, selectable by its id or by `name`.
+
+    `rules` defaults to DICT-1 and DICT-2. With `has_cas`, the case needs an adapter that offers
+    compare-and-set.
+    """
     tools = ("namespaces", "seccomp") if "power" in name or name == "mixed" else ("namespaces",)
     return case(
         id,
@@ -83,7 +87,7 @@ async def isolate(env: CaseEnv) -> None:
     when: each node in turn is cut off from the others: both ways, then one way. The others overwrite
         its last write. Its clients still reach it, and then ask it to read and to write that key
     expect: a linearizable history, and all nodes serve again
-    why: the others elect a leader and go on, while the old one may still believe that it leads
+    why: the others elect a leader and continue, while the old one may still believe that it leads
     hint: a read must confirm the leadership with a majority, or go through the log
     """
     async with Store.started(env) as store, store.load():
@@ -110,6 +114,10 @@ async def pause(env: CaseEnv) -> None:
 
 
 async def crash_each_then_all(store: Store, *, cuts_power: bool) -> None:
+    """Kill and restart each node in turn, then all at once, and require progress after every step.
+
+    With `cuts_power`, a killed node also loses the data that it has not synced.
+    """
     for nodes in [*([node] for node in store.nodes), store.nodes]:
         await store.kill(*nodes, cuts_power=cuts_power)
         if len(nodes) == 1:
