@@ -63,7 +63,7 @@ def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace
             place.mkdir(parents=True, exist_ok=True)  # it does not exist if the start failed early
             with (place / "argv.txt").open("a", encoding="utf-8") as file:
                 file.write(f"{record.text}\n")
-    if case.profile == "store":
+    if case.profile != "protocol":
         return  # it has no frames
     write_capture(trace[: trace.written], trace.header, folder / "wire.pcap")
     picture = page(build_timeline(trace[-DRAWN_MAX:]), title=f"{case.id}  {case.title}")

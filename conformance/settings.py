@@ -45,6 +45,8 @@ class Settings:
     """
     model_plan: str = ""
     """A saved trial, in JSON, that a `model` case replays instead of generating random trials."""
+    trials: int = 0
+    """The number of trials in each `library` case, or 0 for the case's own default."""
     mixed_seconds: float = MIXED_SECONDS
     """The minimum duration of the store case `mixed`, in seconds."""
     mixed_nodes: int = 3

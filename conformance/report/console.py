@@ -34,6 +34,10 @@ _LABELS: Final = (
     "rule", "given", "when", "expect", "wanted", "got", "reason", "note", "why", "hint", "kept",
     "again", "rerun", "cases", "maybe",
 )  # fmt: skip
+_SEARCHES: Final = ("model", "library")
+"""The groups whose passed cases report how much they explored."""
+_QUIET_PROGRESS_SECONDS: Final = 10.0
+"""The interval between lines about long cases if the output is not a terminal."""
 _WIDTH_MIN: Final = 60
 _LISTED_CASES_MAX: Final = 6
 _QUIET_STEP: Final = 25
@@ -60,6 +64,8 @@ class Console:
         self._playing: list[str] = []
         self._failed_steps: set[str] = set()
         self._began = time.monotonic()
+        self._case_progress: Mapping[str, str] = {}
+        self._progress_due = self._began + _QUIET_PROGRESS_SECONDS
         self._is_heard = True
 
     def begin(
@@ -101,6 +107,25 @@ class Console:
         if not self._live and not self._verbose and seen % _QUIET_STEP == 0 and seen < self._selected:
             self._say(f"{seen}/{self._selected}  {self._tally()}".rstrip())
 
+    def show_progress(self, progress: Mapping[str, str]) -> None:
+        """Show how far the running cases have come, given a phrase for each artifact directory's name.
+
+        Another thread may call this method, because it writes its line in one piece.
+        """
+        self._case_progress = {name: text for name, text in progress.items() if text and self._is_running(name)}
+        self._progress()
+        if not self._live and self._case_progress and time.monotonic() >= self._progress_due:
+            self._progress_due = time.monotonic() + _QUIET_PROGRESS_SECONDS
+            self._say(self._running_cases())
+
+    def _is_running(self, artifact_name: str) -> bool:
+        return artifact_name.partition(".")[0] in self._playing
+
+    def _running_cases(self) -> str:
+        """Return the progress of the running cases, or just their ids if they report none."""
+        phrases = [f"{name}: {text}" for name, text in self._case_progress.items()]
+        return "; ".join(phrases) or " ".join(self._playing[-8:])
+
     def end(self, outcomes: Sequence[Outcome], seconds: float, verdict: str, reports: Iterable[str]) -> None:
         """Prints the setup failures, then the summary: safety properties, totals, verdict and report paths."""
         self._clear()
@@ -111,7 +136,7 @@ class Console:
         if outcomes:
             self._table(outcomes)
         for outcome in sorted(outcomes, key=lambda outcome: outcome.case):
-            if self._cases[outcome.case].group == "model" and outcome.state is State.PASS and outcome.notes:
+            if self._cases[outcome.case].group in _SEARCHES and outcome.state is State.PASS and outcome.notes:
                 self._say(f"{outcome.case}: {outcome.notes[0]}")
         total = Counter(outcome.state for outcome in outcomes)
         ran = len(outcomes) - total[State.UNSUPPORTED] - total[State.SKIP]
@@ -193,7 +218,7 @@ class Console:
         """Rewrites the progress line."""
         if self._live:
             passed = round(time.monotonic() - self._began)
-            playing = " ".join(self._playing[-8:])
+            playing = self._running_cases()
             seen = f"{self._states.total()}/{self._selected}"
             text = "  ".join(filter(None, (seen, self._tally(), f"{passed // 60}:{passed % 60:02d}", playing)))
             self._write(f"\r\x1b[K{text[: max(1, shutil.get_terminal_size().columns - 1)]}")

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from conformance import artifacts
 from conformance.harness.node.process import last_words
+from conformance.library.diagram import DIAGRAM_FILE
 from conformance.outcome import State
 from conformance.report.html import text
 from conformance.trace.picture import svg
@@ -57,6 +58,9 @@ class Evidence:
         if not outcome["artifacts"] or outcome["state"] == State.PASS:
             return
         kept = self._folder / outcome["artifacts"]
+        if case["group"] == "library":
+            yield from _schedule(kept, outcome)
+            return
         records = list(artifacts.records(kept))
         is_store = case["group"] == "store"
         if not is_store:
@@ -103,6 +107,22 @@ def _remark(record: Record, outcome: Mapping[str, Any]) -> Marked:
     """A line in the picture at the moment when the case failed."""
     said = outcome["expected"] or outcome["reason"]
     return Marked(record.time, None, outcome["state"], f"wanted {said}" if outcome["expected"] else said)
+
+
+def _schedule(kept: Path, outcome: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the evidence of a `library` case: its schedule as a diagram and as text, and how to replay it."""
+    if (diagram := kept / DIAGRAM_FILE).exists():
+        yield "<h3>The schedule</h3>"
+        yield f'<div class="scrolls" tabindex="0">{diagram.read_text(encoding="utf-8")}</div>'
+    if outcome["steps"]:
+        yield "<details><summary>The schedule as text</summary>"
+        yield f"<pre>{text(chr(10).join(outcome['steps']))}</pre></details>"
+    yield from _said(kept)
+    folder = text(outcome["artifacts"])
+    yield (
+        f'<p>Saved in <a href="{folder}/">{folder}</a>. '
+        f"Replay: <code>conformance replay {text(shlex.quote(str(kept)))}</code></p>"
+    )
 
 
 def _carets(dump: str) -> str:

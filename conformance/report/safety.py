@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from conformance.case import Case, Harm
+from conformance.library.properties import SAFETY_PROPERTIES
 from conformance.outcome import Outcome, State
 from conformance.report.deviations import STRICTER_CASES, Deviation, harmless_checks
 from conformance.trace.invariants import INVARIANTS
@@ -65,6 +66,13 @@ PROPERTIES: Final = (
 )
 
 
+LIBRARY_PROPERTIES: Final = tuple(
+    SafetyProperty(each.name, f"{each.statement.capitalize()}.", rules=(each.rule,), invariants=())
+    for each in SAFETY_PROPERTIES
+)
+"""The properties in the summary of the `library` profile, which checks each one directly."""
+
+
 @dataclass(frozen=True, slots=True)
 class Assessment:
     """What a run showed about one safety property. Each case id is in at most one list."""
@@ -98,6 +106,8 @@ def assess(cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> list[Asses
     """Assesses every safety property. The list is empty for the store profile, which cannot observe Raft."""
     if all(cases[outcome.case].profile == "store" for outcome in outcomes):
         return []
+    if all(cases[outcome.case].profile == "library" for outcome in outcomes):
+        return [_assess(subject, cases, outcomes) for subject in LIBRARY_PROPERTIES]
     return [_assess(subject, cases, outcomes) for subject in PROPERTIES]
 
 

@@ -80,7 +80,10 @@ def run_cases(
     try:
         with _interruptible(), _plain_environment():
             plugin = _Listener(run, work, listener, stop_at)
-            status = pytest.main(_arguments(work, workers, junit), plugins=[plugin])
+            arguments = _arguments(work, workers, junit)
+            if any(case.profile == "library" for case in cases):
+                arguments.append("--capture=no")  # The console shows progress while such a case runs.
+            status = pytest.main(arguments, plugins=[plugin])
         run.interrupted = status == pytest.ExitCode.INTERRUPTED and not run.is_stopped
         if status in (pytest.ExitCode.INTERNAL_ERROR, pytest.ExitCode.USAGE_ERROR):
             run.trouble.append(f"pytest exited with {pytest.ExitCode(status).name}")

@@ -162,7 +162,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         outcome.reason = str(reason)
         outcome.stalled = isinstance(reason, Stalled)
     except Exception as error:
-        if isinstance(error, TimeoutError) and limit.expired() and case.profile == "store":
+        if isinstance(error, TimeoutError) and limit.expired() and case.profile != "protocol":
             outcome.state = State.INCONCLUSIVE  # DICT-2 has its own limit
             outcome.reason = f"the case did not finish within {bound:.0f} s; is the adapter slow? Try --scale"
         elif isinstance(error, TimeoutError) and limit.expired():
@@ -182,6 +182,8 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
             strays = (
                 [] if case.profile == "store" else await _end_strays(env, mark)
             )  # they end with the sandbox
+    if case.profile == "library":
+        strays = []  # They have been killed, and say nothing about the library.
     _look_back(case, env, outcome, watchdog, strays)
     if outcome.state in (State.FAIL, State.INCONCLUSIVE) and not outcome.invariant:
         _apply_stall(outcome, env.lag.stall_before(failure))

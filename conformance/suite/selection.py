@@ -44,6 +44,9 @@ def select(
             if profile == "store":
                 names = ", ".join(tag for case in cases for tag in case.tags)
                 raise SelectionError(f"{pattern!r} matches no case; give an id (V-01) or a name: {names}")
+            if profile == "library":
+                ids = ", ".join(case.id for case in cases)
+                raise SelectionError(f"{pattern!r} matches no case; the library profile has {ids}")
             known = ", ".join(dict.fromkeys(case.group for case in cases))
             raise SelectionError(
                 f"{pattern!r} matches no case; give an id (E-06), a pattern (E-*), a rule (VOTE-3) or a group: "

@@ -11,7 +11,19 @@ from typing import Any
 SCALARS = ("u63", "u64", "bool", "str", "bin", "bin16", "value")
 FRAME_NAMES = ("actor", "node", "empty", "any")
 PAYLOADS = ("value", "any")
-PAGES = ("wire", "messaging", "cluster", "raft", "replicas", "storage", "launch", "actors", "store", "leader")
+PAGES = (
+    "wire",
+    "messaging",
+    "cluster",
+    "raft",
+    "replicas",
+    "storage",
+    "launch",
+    "actors",
+    "store",
+    "library",
+    "leader",
+)
 LEADER_PAGE = "casty/docs/internals/leader.md"
 """The path of the page "leader". Its rules are not normative, so it is the only page outside `spec`."""
 LEVELS = ("MUST", "SHOULD")
