@@ -1,18 +1,24 @@
-"""Model-based testing: sends random events to one node and checks each response against a model.
+"""Model-based testing: send random events to one node, and check each of its messages against a model of Raft.
 
-The model is pure code. Read it in this order, next to `spec/raft.md`:
+The model does no I/O. Read its modules in this order, next to `spec/raft.md`:
 
 1. `basics`: logs, configurations and quorums
-2. `server`: followers, voters and candidates
+2. `server`: the behavior of followers, voters and candidates
 3. `leader`: what a leader may send and commit
-4. `machine`: `$kv`, the store and the content of a snapshot
-5. `clients`: what a client may be told
+4. `machine`: the state that a log produces, and the contents of a snapshot
+5. `clients`: the responses that a client may receive
 
-The rest drives a process. `plan` draws steps and shrinks them. `world` invents leaders and their logs.
-`stage` has the process and its peers, and `trial` gives their messages to the model. The steps are in `steps`.
-`search` runs one plan after the other.
+The other modules drive the node under test. A *trial* starts a new node and runs one *plan*, which is a list of
+random *steps* such as "a leader sends entries" or "the power fails".
 
-Hypothesis is not used. It requires that the same choices lead to the same state, and reports anything else as a
-flaky test. Real processes differ in each run. Its shrinker also expects hundreds of cheap attempts, but each
-attempt here starts a process. And the suite needs no further package this way.
+- `plan` generates plans, and shrinks those that fail.
+- `cluster` starts the node and connects the simulated peers to it.
+- `cluster_history` makes up the other leaders and their logs.
+- `trial` passes the node's messages to the model.
+- `steps` implements each kind of step.
+- `search` runs trials until one fails or the budget is spent.
+
+We do not use Hypothesis. It requires the same choices to lead to the same state and reports anything else as a
+flaky test, but a real process behaves differently in each run. Its shrinker also expects hundreds of cheap
+attempts, whereas each attempt here starts a process.
 """

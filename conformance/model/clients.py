@@ -1,4 +1,4 @@
-"""Models the replies that `$kv`, `$log` and `$cluster` may give to clients (spec/launch.md)."""
+"""Checks the responses that the actors `$kv`, `$log` and `$cluster` give to clients (spec/launch.md)."""
 
 from __future__ import annotations
 
@@ -17,53 +17,61 @@ _NO_EFFECT = ("not_leader", "overloaded", "bad_request")
 
 @dataclass(slots=True)
 class ClientRequest:
-    """A request of a client."""
+    """A request that a client sent to one of the node's actors, and its response once that has arrived."""
 
     actor: str
     request: dict[str, Any]
     leadership: Leadership | None
-    """None if the node did not lead when it was asked."""
+    """The node's leadership when the request was sent, or None if the node was not the leader."""
     after: int
-    """The length of the log at that time."""
+    """The length of the node's log when the request was sent. The request's entry must have a higher index."""
     read: Read | None = None
-    """None unless it reads without an entry."""
+    """The state of the request if it is a read that bypasses the log, and otherwise None."""
     answer: dict[str, Any] | None = None
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether it has an answer that is no refusal."""
+        """Whether the node has responded that the request succeeded."""
         return self.answer is not None and ("index" in self.answer or _reports_change_done(self, self.answer))
 
     @property
     def is_command(self) -> bool:
-        """Whether it needs an entry of kind command."""
+        """Whether the leader must append a command entry to serve the request."""
         return self.actor != "$cluster" and self.read is None
 
     def is_in(self, entry: Entry) -> bool:
-        """Whether this entry holds the request (KV-4)."""
+        """Return whether the log entry `entry` contains this request as its command (KV-4)."""
         if entry.kind != "command" or self.actor != "$kv":
             return False
         command = read_command(entry.data)
         return is_dict(command) and self.request.items() <= command.items()
 
     def is_appended(self, log: Log) -> bool:
-        """Whether the log has got the request."""
+        """Return whether `log` contains an entry for this request."""
         return any(map(self.is_in, log[self.after :]))
 
 
 def is_ahead_of_model(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> bool:
-    """Whether a leader's answer may depend on entries that no peer has seen. The only voter needs none."""
+    """Return whether a response to a client may depend on log entries that the model has not seen yet.
+
+    The model learns a leader's log from its AppendEntries requests. A sole voter can commit an entry and
+    respond
+    before it sends the entry to anyone, so the check of such a response has to wait.
+    """
     if _reports_change_done(ask, answer):
         return configuration(server.log).voters == (server.me,) and not _is_change_committed(server, ask)
     return bool(answer.get("index", 0) > len(server.log))
 
 
 def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> None:
-    """Checks the answer to a client, unless it `is_ahead`."""
+    """Check the node's response to a client request, and raise `Violation` if it is incorrect.
+
+    Call this only once `is_ahead_of_model` is false, or the node has stopped leading.
+    """
     if ask.actor == "$cluster":
         if _reports_change_done(ask, answer):
             is_right = _is_change_committed(server, ask)
-            require(is_right, "MEMBERS-7", "done only when a new entry with these members is committed")
+            require(is_right, "MEMBERS-7", "done only after the requested configuration is committed")
             server.events.append("change done")
     elif "index" not in answer:
         is_unique = ask.request["op"] != "get"
@@ -79,13 +87,14 @@ def check_answer(server: RaftServer, ask: ClientRequest, answer: dict[str, Any])
 
 
 def _check_read(server: RaftServer, ask: ClientRequest, read: Read, answer: dict[str, Any]) -> None:
-    assert ask.leadership is not None, "only a leader to serve reads"
+    """Check that a read was confirmed by a quorum, and that it is not stale (READ-1, READ-2)."""
+    assert ask.leadership is not None, "only a leader serves reads"
     index = answer["index"]
-    require(read.is_confirmed, "READ-2", "no answer before a quorum has answered a later request")
-    require(server.commit_max >= ask.leadership.first, "READ-1", "no answer before its no-op is committed")
+    require(read.is_confirmed, "READ-2", "no response before a quorum confirms the leadership")
+    require(server.commit_max >= ask.leadership.first, "READ-1", "no response before its no-op is committed")
     low = max(read.index_min, ask.leadership.first)
     high = server.commit_max
-    require(low <= index <= high, "READ-1", f"an index from {low} to {high}")
+    require(low <= index <= high, "READ-1", f"a read index from {low} to {high}")
     if ask.actor == "$kv":
         value = StateMachine(server.log[:index]).values.get(ask.request["key"])
         require_equal(answer.get("value"), value, "READ-1", f"the value at index {index}")
@@ -93,6 +102,7 @@ def _check_read(server: RaftServer, ask: ClientRequest, read: Read, answer: dict
 
 
 def _check_command(server: RaftServer, ask: ClientRequest, answer: dict[str, Any]) -> None:
+    """Check that a successful command is committed, and that its result is correct (COMMIT-3, COMMIT-4)."""
     index: int = answer["index"]
     if ask.leadership is not None and ask.leadership.term == server.term and server.role == "leader":
         ask.leadership.check_commit(index)
@@ -110,7 +120,7 @@ def _reports_change_done(ask: ClientRequest, answer: dict[str, Any]) -> bool:
 
 
 def _is_change_committed(server: RaftServer, ask: ClientRequest) -> bool:
-    """A change is done when its last entry is committed (MEMBERS-7)."""
+    """Return whether the final configuration of the requested membership change is committed (MEMBERS-7)."""
     request = ask.request
     for index in range(ask.after + 1, server.commit_max + 1):
         members = configuration(server.log[:index])

@@ -1,4 +1,4 @@
-"""The node's process and its simulated peers. All messages from the node go into one queue."""
+"""The process under test and its simulated peers, which put all messages from the node into one queue."""
 
 from __future__ import annotations
 
@@ -20,22 +20,26 @@ from conformance.wire.message import Entry, Message, encode_configuration, messa
 from conformance.wire.value import pack
 
 LONG_ELECTION_MS: Final = 3_600_000
-"""The usual election timeout. The node then does only what a step makes it do."""
+"""The node's default election timeout. It never expires in a trial, so the node acts only when a step prompts
+it.
+"""
 SHORT_ELECTION_MS: Final = 160
-"""The short election timeout, on a machine of ordinary speed."""
+"""The election timeout for steps that test timers, before it is multiplied by `--scale`."""
 HEARTBEAT_MS: Final = 70
-"""Some steps wait for a heartbeat, but each one costs CPU time."""
+"""The node's heartbeat interval. A shorter one would speed up steps that wait for a heartbeat, but cost CPU
+time.
+"""
 
 
 class PeerWithoutBatches(Peer):
-    """A peer that tells that it applies no batches, so the node appends none (REQUEST-6)."""
+    """A simulated peer without support for store batches, so the node appends none (REQUEST-6)."""
 
     def peers(self, *known: tuple[str, str]) -> Message:
         return message("PEER_LIST.peers", self.node_id, peers=list(known), commands=pack([[""], None]))
 
 
 class _Arrivals(Inbox):
-    """Queues the messages of all connections, with the time of their arrival."""
+    """An inbox that queues the messages from all connections, each with its arrival time."""
 
     def __init__(self) -> None:
         super().__init__("the connections of the peers", 0.0)
@@ -52,13 +56,15 @@ class _Arrivals(Inbox):
 
 
 class TrialCluster:
-    """The node n1, the peers n2, n3 … and the witness."""
+    """The cluster of one trial: the real node n1, the simulated peers n2, n3 and so on, and the observer n9."""
 
     def __init__(self, env: CaseEnv, plan: Plan) -> None:
         self.env = env
         self.arrivals = _Arrivals()
         self.calls = env.folder / "calls.txt"
-        """The system calls of the first process, if it is traced."""
+        """The file in which strace records the system calls of the node's first process, if the
+        plan traces it.
+        """
         choices = Choices(plan.seed, "stage")
         self._founder_count = choices.number("founders", 1, plan.peers)
         self._is_founder = choices.fraction("is founder") < 0.7
@@ -80,20 +86,26 @@ class TrialCluster:
         self.node.fork_server_for_restarts = env.fork_server
         founders = [*self.peers.values()][: self._founder_count]
         self.scripted = ScriptedCluster(self.node, founders, env.trace, env.rng, env.timeout, setup=env.setup)
-        self.scripted.cluster_id = env.rng.randbytes(16)  # a node of another case may dial a port of ours
+        self.scripted.cluster_id = env.rng.randbytes(16)  # another case's node may dial our ports
 
     @property
     def election_seconds(self) -> float:
-        """The shortest election timeout of the running process."""
+        """The minimum election timeout of the running node, in seconds."""
         return self.node.launch.election_ms / 1000
 
     @property
     def has_short_timeout(self) -> bool:
-        """Whether its timers may fire."""
+        """Whether the node's election timeout is short enough to expire during the trial."""
         return self.node.launch.election_ms != LONG_ELECTION_MS
 
     async def begin(self) -> tuple[Entry, bool]:
-        """Starts the node. Returns entry 1, which n2 wrote in term 1, and whether the node has voted for n2."""
+        """Start the node and connect all peers to it.
+
+        Returns:
+            The first log entry, which n2 wrote as the leader of term 1, and whether the node is a founding
+            member.
+            A founding member has voted for n2 and stored that entry; any other node is still empty.
+        """
         scripted = self.scripted
         await self.node.start()
         if self._is_founder:
@@ -108,7 +120,7 @@ class TrialCluster:
         return first, self._is_founder
 
     async def restart_node(self, *, has_short_timeout: bool) -> None:
-        """Starts the killed node, and connects all peers."""
+        """Start the killed node with a short or long election timeout, and reconnect all peers."""
         election_ms = round(self.env.scaled(SHORT_ELECTION_MS)) if has_short_timeout else LONG_ELECTION_MS
         self.node.launch = replace(self.node.launch, election_ms=election_ms)
         self.node.under = ()
@@ -116,7 +128,14 @@ class TrialCluster:
         await self._listen(*self.peers.values())
 
     async def reconnect(self, peer: Peer, loss: str) -> None:
-        """The peer loses its `connections`, also its `process`, or also its `disk` (FORM-1)."""
+        """Disconnect a peer from the node, and connect it again.
+
+        Args:
+            peer: The simulated peer.
+            loss: What the peer loses. With "connections" it keeps its identity, with "process" it gets a new
+            boot
+                id, and with "disk" it also gets a new storage id (FORM-1).
+        """
         boot_id = peer.boot_id
         await peer.restart()
         if loss == "connections":
@@ -136,19 +155,19 @@ class TrialCluster:
             await peer.dialled()
 
     def is_current(self, connection: Connection) -> bool:
-        """Whether this is a connection between the running node and a running peer."""
+        """Return whether `connection` links the node and a peer, neither of which has restarted since."""
         is_node = connection.hello is not None and connection.hello["store_id"] == self.node.store_id
         return is_node and connection in self.peers[connection.peer].connections
 
     def connection_to(self, peer: Peer) -> Connection:
-        """The connection on which the node sends its requests to this peer."""
+        """Return the connection on which the node sends its Raft requests to `peer`."""
         dialled = (
             each for each in reversed(peer.connections) if each is not peer.raft and each.lane != "actor"
         )
         return next((each for each in dialled if self.is_current(each) and not each.closed.is_set()), peer.raft)
 
     async def wait(self, seconds: float) -> None:
-        """Returns when a message is in the queue, or after this time."""
+        """Wait until a message from the node is queued, for at most `seconds`."""
         if not self.arrivals.queue:
             self.arrivals.has_arrivals.clear()
             with contextlib.suppress(TimeoutError):

@@ -1,7 +1,7 @@
-"""The rest of the cluster: leaders that Raft could have elected, with their logs.
+"""Generates the history of the simulated servers: leaders that Raft could have elected, and their logs.
 
-Each term has at most one leader, and its log only grows. Each new leader has all committed entries. After them
-it may have any part of any earlier log, so logs fork.
+Each term has at most one leader, whose log only grows. A new leader has every committed entry, followed by any
+prefix of the uncommitted entries of an earlier log. The logs of different leaders therefore diverge.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from conformance.wire.message import Entry, Server, encode_configuration
 from conformance.wire.value import pack
 
 OBSERVER: Final = "n9"
-"""A learner in every configuration. It acknowledges everything at once, so the suite sees a leader's log."""
+"""The id of a simulated learner that acknowledges every request at once, so that a leader reveals its whole
+log.
+"""
 KEYS: Final = ("a", "b", "text")
 STORE_KEYS: Final = (b"z", b"z\0", b"za", b"zb", b"z\xff")
-"""In rising order. No leader gives them a meaning (REPLICA-6)."""
+"""The keys that generated batches write, in ascending order. They mean nothing to the node (REPLICA-6)."""
 
 
 def large_entries(term: int) -> Log:
@@ -32,21 +34,21 @@ def large_entries(term: int) -> Log:
 
 @dataclass(slots=True)
 class LeaderTerm:
-    """The leader of one term."""
+    """The leader of one term, with its log and commit index, and its progress in replicating to the node."""
 
     term: int
     leader: str
     log: Log
     commit: int
     sent: int = 0
-    """The end of its last AppendEntries."""
+    """The last index that the leader's latest AppendEntries request covered."""
     snapshot: int = 0
-    """The last index of the snapshot that it is sending; 0 for none."""
+    """The last included index of the snapshot that the leader is sending, or 0 if it is sending none."""
     offset: int = 0
 
 
 class ClusterHistory:
-    """All leaders so far, and what they have committed."""
+    """The leaders of a trial so far, including the node under test, and their committed entries."""
 
     def __init__(self, plan: Plan, me: Server, observer: Server, first: Entry, *, has_store: bool) -> None:
         self.committed: Log = (first,)
@@ -58,7 +60,10 @@ class ClusterHistory:
         self._operations = 0
 
     def choose_electable_log(self, choices: Choices, own: Log) -> Log:
-        """The log of a server that could be elected. `own` is that of the node."""
+        """Return a random log with which a server could win an election, because it has every committed entry.
+
+        The result is a prefix of a recent leader's log or of `own`, the log of the node under test.
+        """
         logs = [own, *(leader_term.log for leader_term in reversed(self.leader_terms[-4:]))]
         matching = [log for log in logs if self.is_complete(log)]
         log = choices.pick("log", *matching or [self.committed])
@@ -66,22 +71,25 @@ class ClusterHistory:
         return log[: choices.number("length", least, len(log))] if choices.chance("shorter", 0.5) else log
 
     def is_complete(self, log: Log) -> bool:
-        """Whether the log has all committed entries."""
+        """Return whether `log` contains every committed entry."""
         return log[: len(self.committed)] == self.committed
 
     def elect(self, choices: Choices, term: int, leader: str, log: Log) -> LeaderTerm:
-        """A new leader. It may not know all that is committed."""
+        """Make the server `leader` the leader of `term`, with `log` and a no-op entry, and return it.
+
+        As in a real cluster, the new leader's commit index may lag behind the entries that are committed.
+        """
         commit = max(1, len(self.committed) - choices.pick("unaware", 0, 0, 2))
         self.leader_terms.append(LeaderTerm(term, leader, (*log, Entry(term, "noop", b"")), commit, len(log)))
         return self.leader_terms[-1]
 
     def commit(self, leader_term: LeaderTerm, index: int) -> None:
-        """The latest leader commits up to there."""
+        """Commit the log of `leader_term`, which must be the latest leader, up to `index`."""
         leader_term.commit = max(leader_term.commit, index)
         self.committed = max(self.committed, leader_term.log[:index], key=len)
 
     def record_leadership(self, term: int, log: Log, commit: int) -> None:
-        """The node leads this term."""
+        """Record that the node under test leads `term` with this log and commit index."""
         if self.leader_terms[-1].term != term:
             self.leader_terms.append(LeaderTerm(term, self._me.node_id, log, 0))
         self.leader_terms[-1].log = log
@@ -90,7 +98,10 @@ class ClusterHistory:
     def members(
         self, choices: Choices, term: int, peers: Sequence[Server], *, votes: bool | None = None
     ) -> Entry:
-        """Any configuration of these peers. `votes` says whether the node is a voter."""
+        """Return an entry of `term` with a random configuration of `peers`, the node and the observer.
+
+        `votes` determines whether the node is a voter. If it is None, that is random too.
+        """
 
         def voters(choices: Choices, *, has_me: bool) -> list[Server]:
             least = 0 if has_me and self._plan.may_be_alone else 1
@@ -109,7 +120,12 @@ class ClusterHistory:
         return Entry(term, "members", data)
 
     def operation(self, choices: Choices, *, is_unique: bool = False) -> dict[str, Any]:
-        """A request to `$kv` that every state allows. Most of them show if they are applied twice."""
+        """Return a random `$kv` write that is valid in every state.
+
+        Most are increments and appends, which reveal a command that is applied twice. With `is_unique`, the
+        request
+        differs from all others, so that it can be recognized in the log.
+        """
         self._operations += 1
         key = choices.pick("key", *KEYS)
         op = choices.pick(
@@ -119,7 +135,10 @@ class ClusterHistory:
         return {"op": op, "key": key} | ({} if op == "delete" else {"value": value})
 
     def batch(self, choices: Choices, leader_term: LeaderTerm) -> Batch:
-        """The next batch of a leader. Some name the stamp of an earlier store, and so have no effect."""
+        """Return a random store batch for a leader to append.
+
+        Some batches are based on an outdated revision of the store, so applying them must have no effect.
+        """
         end = len(leader_term.log) - choices.pick("outdated", 0, 0, 0, 0, 1, 3)
         previous = StateMachine(leader_term.log[: max(0, end)]).store.stamp
         ranges = (
@@ -142,7 +161,10 @@ class ClusterHistory:
     def entry(
         self, choices: Choices, leader_term: LeaderTerm, peers: Sequence[Server], *, batches: float
     ) -> Entry:
-        """The next entry of a leader. `batches` is the weight of batches."""
+        """Return a random entry for a leader to append: a configuration, a `$kv` command or a store batch.
+
+        `batches` is the relative weight of store batches.
+        """
         kind = choices.weighted("entry", members=1.5, plain=3, batch=batches * self._has_store)
         if kind == "members":
             return self.members(choices, leader_term.term, peers)

@@ -1,7 +1,7 @@
-"""The model of a leader: what it may send, and what it may conclude from answers (spec/raft.md).
+"""The model of a leader: what it may send, and what it may conclude from responses (spec/raft.md).
 
-A leader has many choices, so the model predicts nothing. It learns the log from the leader's requests. From the
-answers of the followers it computes the highest index that may be committed.
+A leader has many valid choices, so the model does not predict its requests. It learns the leader's log from
+them, and uses the followers' responses to compute the highest index that the leader may commit.
 """
 
 from __future__ import annotations
@@ -30,59 +30,75 @@ from conformance.wire.message import Configuration, Entry, Message, Server, deco
 
 @dataclass(slots=True)
 class Read:
-    """A read of a client."""
+    """A linearizable read that the leader must confirm with a quorum before it responds (READ-2)."""
 
     since: int
-    """Requests with a higher number may have left after the read came."""
+    """The number of requests that the model had seen from the leader when the read was sent."""
     index_min: int
     is_confirmed: bool = False
-    """Whether a quorum has answered such requests (READ-2)."""
+    """Whether a quorum has responded to requests that the leader may have sent after the read arrived."""
 
 
 class Leadership:
-    """One term in which the node leads."""
+    """The model of the node during one term as leader.
+
+    The `on_` methods record input to the leader. The `check_` methods validate its output and raise
+    `Violation`.
+    """
 
     def __init__(self, server: RaftServer) -> None:
         server.on_elected()
         self.server = server
         self.term = server.term
         self.first = len(server.log) + 1
-        """The index of its no-op."""
+        """The index of the no-op entry with which the leader starts its term."""
         self.requests = 0
-        """How many requests it has sent. They are numbered from 1 on."""
+        """The number of requests that the leader has sent. The model numbers them from 1 as they arrive."""
         self.match = Counter[Server]()
-        """What each follower has acknowledged in this term."""
+        """The highest index that each follower has acknowledged in this term."""
         self.answered = Counter[Server]()
-        """The number of the last request that each follower has answered."""
-        self.told = Counter[Server]()
-        """The commit index that each follower knows."""
+        """The number of the latest request that each follower has responded to."""
+        self.known_commit = Counter[Server]()
+        """The highest commit index that each follower has learned from the leader."""
         self.removed: dict[Server, int] = {}
-        """The servers that it has removed, with the index of that entry."""
+        """The servers that this leader has removed, each with the index of the configuration entry that removed
+        it.
+        """
         self.invalid_acks: dict[Server, tuple[str, int]] = {}
-        """Answers that must not count: the rule that says so, and the index that they claim."""
+        """For each follower that sent an invalid acknowledgment, the rule that voids it and the index it
+        claimed.
+        """
         self.reads: list[Read] = []
         self.is_asked_to_change = False
         self.is_asked_to_transfer = False
         self.successor: Server | None = None
-        """The server that got TIMEOUT_NOW."""
+        """The server to which the leader has sent TIMEOUT_NOW, if any."""
 
-    # What the followers answer
+    # Input to the leader
 
     def on_answer(self, follower: Server, number: int, match: int = 0) -> None:
-        """An answer to the request with this number."""
+        """Record that `follower` responded to request `number`, acknowledging entries up to `match`."""
         self.answered[follower] = max(self.answered[follower], number)
         self.match[follower] = max(self.match[follower], match)  # LEADER-6
         self._advance()
 
     def on_read(self, index_min: int) -> Read:
-        """A client reads. `index_min` is the highest index that is known to be committed."""
+        """Record a client's read, and return the object that tracks its confirmation.
+
+        `index_min` is the highest index that was known to be committed when the read was sent.
+        """
         read = Read(self.requests, index_min)
         self.reads.append(read)
         self._advance()
         return read
 
     def _is_quorum(self, followers: Collection[Server]) -> bool:
-        """MEMBERS-3. After a committed joint configuration, the next one may be in force before it is seen."""
+        """Return whether the leader may treat itself and `followers` as a quorum (MEMBERS-3).
+
+        Once a joint configuration is committed, the new voters suffice, because the leader may have appended
+        the final
+        configuration before the model sees it.
+        """
         server = self.server
         members = configuration(server.log)
         if configuration_index(server.log) <= server.commit_max:
@@ -90,7 +106,10 @@ class Leadership:
         return is_quorum(members, {server.me, *followers})
 
     def _advance(self) -> None:
-        """Only an entry of its own term is committed by counting (COMMIT-1)."""
+        """Recompute the highest index that the leader may commit, and which reads are confirmed.
+
+        Only entries of the leader's own term are committed by counting replicas (COMMIT-1).
+        """
         server = self.server
         for index in range(max(self.first, server.commit_max + 1), len(server.log) + 1):
             if self._is_quorum([each for each, match in self.match.items() if match >= index]):
@@ -100,10 +119,10 @@ class Leadership:
             read.is_confirmed = read.is_confirmed or self._is_quorum(fresh)
         self.reads = [read for read in self.reads if not read.is_confirmed]
 
-    # What the leader sends
+    # Output of the leader
 
     def check_commit(self, index: int, field: str = "") -> None:
-        """The leader shows that this index is committed."""
+        """Check the leader's claim, made in the message field `field`, that `index` is committed."""
         server = self.server
         index = min(index, len(server.log))
         if index > server.commit_max:
@@ -113,7 +132,7 @@ class Leadership:
             for follower, (ignoring_rule, claimed) in self.invalid_acks.items():
                 if claimed >= index and is_quorum(members, {follower, *have}):
                     rule = ignoring_rule
-            why = f"only {format_servers(have)} have it, of {format_members(members)}"
+            why = f"only {format_servers(have)} have it in the configuration {format_members(members)}"
             if index < self.first:
                 rule = "COMMIT-1"
                 why = "it is from an earlier term"
@@ -121,7 +140,10 @@ class Leadership:
         server.commit = max(server.commit, index)
 
     def check_append(self, request: Message) -> None:
-        """Its AppendEntries. The model must know the log up to `prev_log_index`."""
+        """Check an AppendEntries request from the leader, and add its new entries to the model's log.
+
+        The model must already know the log up to the request's `prev_log_index`.
+        """
         server = self.server
         prev = request["prev_log_index"]
         entries = request["entries"]
@@ -132,7 +154,7 @@ class Leadership:
         for index, entry in enumerate(entries, prev + 1):
             if index > len(server.log):
                 self._append(entry)
-            require(entry == server.log[index - 1], "LEADER-3", f"entry {index} as it was before", "entries")
+            require(entry == server.log[index - 1], "LEADER-3", f"entry {index} to be unchanged", "entries")
         self.check_commit(request["leader_commit"], "leader_commit")
 
     def _append(self, entry: Entry) -> None:
@@ -151,11 +173,11 @@ class Leadership:
         self._advance()
 
     def _check_configuration_change(self, old: Configuration, new: Configuration) -> None:
-        """One step of a change of the members."""
+        """Check that the leader may append the configuration `new` after `old` (MEMBERS-7 to MEMBERS-9)."""
         server = self.server
         at = configuration_index(self.server.log)
         require(at <= server.commit_max, "MEMBERS-7", f"no configuration before entry {at} is committed")
-        require(new.cluster_id == old.cluster_id, "MEMBERS-1", "the id of its cluster")
+        require(new.cluster_id == old.cluster_id, "MEMBERS-1", "the cluster id to stay the same")
         if old.outgoing:
             is_second = (new.voters, new.outgoing) == (old.voters, ())
             require(
@@ -165,7 +187,7 @@ class Leadership:
             )
             return
         if old.newcomers and new == old._replace(newcomers=()):
-            return  # MEMBERS-9: it gives them up
+            return  # MEMBERS-9: the leader may drop newcomers that do not catch up
         require(self.is_asked_to_change, "MEMBERS-9", f"no change of {format_members(old)} without a request")
         require(server.commit_max >= self.first, "MEMBERS-7", "no change before its no-op is committed")
         if new.voters != old.voters:
@@ -174,10 +196,13 @@ class Leadership:
             )
             for added in set(new.voters) - {*old.voters, *old.learners, server.me}:
                 is_ready = added in old.newcomers and self.match[added] >= at
-                require(is_ready, "MEMBERS-9", f"{added.node_id} to acknowledge first that it is a newcomer")
+                require(is_ready, "MEMBERS-9", f"{added.node_id} to catch up as a newcomer before it votes")
 
     def check_chunk(self, request: Message, part: bytes) -> None:
-        """Its InstallSnapshot. `part` is what the follower has of this snapshot, with this chunk."""
+        """Check an InstallSnapshot request from the leader.
+
+        `part` is the snapshot data that the follower has received so far, including this chunk.
+        """
         server = self.server
         index = request["last_included_index"]
         covered = server.log[:index]
@@ -196,28 +221,28 @@ class Leadership:
         require(is_last or not request["done"], "SNAP-8", "done only in the last chunk", "done")
         if request["done"] and len(part) >= request["size"]:
             is_whole = (len(part), crc32(part)) == (request["size"], request["checksum"])
-            require(is_whole, "SNAP-3", "the size and the checksum of its data", "checksum")
+            require(is_whole, "SNAP-3", "a size and checksum that match the snapshot data", "checksum")
             StateMachine(covered).check_snapshot(part)
             server.events.append("snapshot sent")
 
     def receivers(self) -> set[Server]:
-        """The servers that must get the log (MEMBERS-6)."""
+        """Return the servers to which the leader must replicate its log (MEMBERS-6)."""
         members = configuration(self.server.log)
         return all_servers(members) if self.server.commit else voting_servers(members)
 
     @property
     def is_removed(self) -> bool:
-        """Whether it may know that it has no vote any more (MEMBERS-10)."""
+        """Whether the leader may have committed a configuration in which it has no vote (MEMBERS-10)."""
         server = self.server
         members = configuration(server.log)
         at = configuration_index(server.log)
         return server.me not in members.voters and not members.outgoing and at <= server.commit_max
 
     def check_timeout_now(self, to: Server) -> None:
-        """It hands its leadership over (TRANSFER-1)."""
+        """Check that the leader may send TIMEOUT_NOW to `to`, and record the transfer (TRANSFER-1)."""
         server = self.server
         last = len(self.server.log)
-        require(self.is_asked_to_transfer or self.is_removed, "MEMBERS-10", "no TIMEOUT_NOW yet")
+        require(self.is_asked_to_transfer or self.is_removed, "MEMBERS-10", "no unprompted TIMEOUT_NOW")
         members = configuration(server.log)
         require(to in members.voters + members.outgoing, "TRANSFER-1", "TIMEOUT_NOW only for a voter")
         require(self.match[to] >= last, "TRANSFER-1", f"no TIMEOUT_NOW before {to.node_id} has entry {last}")

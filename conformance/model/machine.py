@@ -13,7 +13,11 @@ from conformance.wire.value import pack, value_in
 
 @lru_cache(maxsize=512)
 def read_command(data: bytes) -> Any:
-    """A `Batch`, or the user's value. Raises `Violation` if the data is neither."""
+    """Decode the data of a command entry into a store `Batch` or a `$kv` command.
+
+    Raises:
+        Violation: The data is neither (KV-4).
+    """
     try:
         return Batch.decode(data) if is_batch(data) else value_in(data)
     except (ValueError, PackedError) as error:
@@ -21,13 +25,13 @@ def read_command(data: bytes) -> Any:
 
 
 class StateMachine:
-    """The state after a log."""
+    """The state of the `$kv` dictionary and the replicated store after applying a whole log."""
 
     def __init__(self, log: Log) -> None:
         self.values: dict[str, Any] = {}
         self.store = Store()
         self.result: object = None
-        """The result of the last command of `$kv`."""
+        """The result of the last `$kv` command in the log."""
         for entry in log:
             if entry.kind != "command":  # COMMIT-3
                 continue
@@ -38,7 +42,10 @@ class StateMachine:
                 self.result = self._execute(command)
 
     def _execute(self, command: Any) -> object:
-        """KV-6, for commands that the state allows. The generator makes no others."""
+        """Apply a `$kv` command and return its result (KV-6).
+
+        Commands that fail, such as incrementing a string, are not modeled, because no step generates them.
+        """
         result: object = None
         match command:
             case {"op": "get", "key": str(key)}:
@@ -57,15 +64,15 @@ class StateMachine:
         return result
 
     def dictionary(self) -> bytes:
-        """The state of `$kv` (KV-5)."""
+        """Return the serialized state of `$kv`, which is a list of key-value pairs sorted by key (KV-5)."""
         return pack([[key, self.values[key]] for key in sorted(self.values)])
 
     def snapshot(self) -> bytes:
-        """The data of a snapshot (REQUEST-5)."""
+        """Return the snapshot data that a correct node would produce for this state (REQUEST-5)."""
         return join_snapshot(self.store.state(), self.dictionary())
 
     def check_snapshot(self, data: bytes) -> None:
-        """Raises `Violation` unless the node's snapshot holds this state."""
+        """Raise `Violation` unless `data`, a snapshot from the node, decodes to this state."""
         try:
             store, dictionary = split_snapshot(data)
         except ValueError as error:

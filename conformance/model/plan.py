@@ -15,15 +15,15 @@ from random import Random
 from typing import Final, NamedTuple, Self
 
 WEIGHT_FACTORS: Final = (0.15, 1.0, 1.0, 3.0)
-"""Each trial multiplies each weight by one of these (swarm testing), so that rare events sometimes coincide."""
+"""Each trial scales each probability by one of these factors, so that rare events coincide (swarm testing)."""
 STEPS_MAX: Final = 160
 RESTARTING_KINDS: Final = frozenset(
     {"restart", "crash", "election_timeout", "respond_to_pre_votes", "check_quorum", "interrupt_snapshot"}
 )
-"""The kinds of steps that may end the first process."""
+"""The kinds of step that may restart the node, and thereby end the tracing of its system calls."""
 INFLIGHT_LIMIT_KINDS: Final = ("exceed_inflight_requests", "exceed_inflight_bytes")
 EXPENSIVE_KINDS: Final = (*INFLIGHT_LIMIT_KINDS, "interrupt_snapshot")
-"""These kinds make each later step slow, so only their sequel follows them."""
+"""The kinds of step that slow down all later steps. A plan ends soon after one of them."""
 
 FOLLOW_UPS: Final[Mapping[str, Sequence[str]]] = {
     "burst_of_requests": ("restart", "restart", "restart request_competing_vote", ""),
@@ -110,13 +110,16 @@ FOLLOW_UPS: Final[Mapping[str, Sequence[str]]] = {
         "",
     ),
 }
-"""One of these sequences follows a step. They are the events that show what a node has got wrong in it."""
+"""For each kind of step, the sequences of steps that are likely to expose a mistake that the node made in it.
+
+The generator appends one of the sequences at random. Each is a space-separated list of kinds, and may be empty.
+"""
 
 type Weights = Mapping[str, float]
 
 
 class Step(NamedTuple):
-    """One event."""
+    """One step of a plan: the name of its kind in `steps.KINDS`, and a number that seeds its random choices."""
 
     kind: str
     number: int
@@ -124,73 +127,80 @@ class Step(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Everything that decides a trial, except the timing of the node."""
+    """The settings and steps of one trial. They determine everything except the node's timing."""
 
     seed: int
     peers: int
-    """How many other servers may vote."""
+    """The number of simulated servers that may be voters."""
     batches: float = 3.0
-    """The weight of batches among the entries of other leaders."""
+    """The relative weight of store batches among the entries that simulated leaders append."""
     may_be_alone: bool = False
-    """Whether the node may be the only voter. It would then elect itself, so its timeout is never short."""
+    """Whether the node may become the sole voter. If so, its election timeout stays long, or it would elect
+    itself.
+    """
     snapshot_every: int = 0
     kept_entries: int = 0
     is_traced: bool = False
-    """Whether the first restart is a power cut."""
+    """Whether the node's first process runs under strace, which turns its first crash into a power cut."""
     sync_ms: int = 0
-    """How much longer each sync takes until then."""
+    """The delay that strace adds to each sync of the traced process, in milliseconds."""
     is_large: bool = False
-    """Whether the state needs several chunks."""
+    """Whether the trial starts with a state whose snapshot needs several chunks."""
     steps: tuple[Step, ...] = ()
 
     def to_json(self) -> str:
-        """One line."""
+        """Serialize the plan as one line of JSON."""
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> Self:
-        """The reverse of `to_json`. Raises `ValueError`, `KeyError` or `TypeError` for other texts."""
+        """Parse the output of `to_json`. Other text raises `ValueError`, `KeyError` or `TypeError`."""
         fields = json.loads(text)
         return cls(**fields | {"steps": tuple(Step(*step) for step in fields["steps"])})
 
 
 @dataclass(frozen=True, slots=True)
 class Choices:
-    """The choices of one step. Each depends on its name, and not on earlier choices."""
+    """The source of random choices for one step.
+
+    Each choice is a hash of the plan's seed, the step, and the name that the caller gives to the choice. It
+    does not
+    depend on earlier choices, so removing steps while shrinking does not disturb those that remain.
+    """
 
     seed: int
     step: str
 
     def part(self, name: object) -> Choices:
-        """Independent choices with the same tastes."""
+        """Return an independent source of choices for a part of this step, such as one iteration of a loop."""
         return Choices(self.seed, f"{self.step}/{name}")
 
     def fraction(self, name: str) -> float:
-        """From 0 to below 1."""
+        """Return a pseudorandom number in [0, 1), which is the same for each use of `name` in a step."""
         return (
             int.from_bytes(blake2b(f"{self.seed}/{self.step}/{name}".encode(), digest_size=6).digest()) / 2**48
         )
 
     def number(self, name: str, low: int, high: int) -> int:
-        """From `low` to `high`, both included."""
+        """Return a pseudorandom integer from `low` to `high`, inclusive."""
         return low + int(self.fraction(name) * (high - low + 1))
 
     def pick[T](self, name: str, *options: T) -> T:
-        """One of the options."""
+        """Return one of `options`, each with equal probability."""
         return options[self.number(name, 0, len(options) - 1)]
 
     def shuffled[T](self, name: str, items: Iterable[T]) -> list[T]:
-        """The items in some order. They must come in the same order in each trial."""
+        """Return `items` in a pseudorandom order, which is reproducible if their original order is."""
         return [
             item for _, item in sorted(enumerate(items), key=lambda each: self.fraction(f"{name}{each[0]}"))
         ]
 
     def chance(self, name: str, usual: float) -> bool:
-        """True with about this probability, by the taste of the trial."""
+        """Return true with the probability `usual` times this trial's factor for `name`, at most 0.9."""
         return self.fraction(name) < min(0.9, usual * self._weight_factor(name))
 
     def weighted(self, name: str, /, **weights: float) -> str:
-        """One of the keywords, by its weight and the taste of the trial."""
+        """Return the name of one keyword argument, chosen by its weight times this trial's factor."""
         scaled = {option: weight * self._weight_factor(option) for option, weight in weights.items()}
         left = self.fraction(name) * sum(scaled.values())
         for option, weight in scaled.items():
@@ -210,9 +220,15 @@ def draw(
     may_trace: bool,
     length: int = STEPS_MAX,
 ) -> Plan:
-    """A plan that goes through the phases again and again. Each has its kinds of steps and its usual length.
+    """Generate a random plan, whose last step checks that the node can still make progress.
 
-    It ends with a check of progress.
+    Args:
+        rng: The source of randomness.
+        phases: The phases that the plan cycles through. Each is a pair of the weights of its kinds of step, and
+            its typical number of steps.
+        batches: The relative weight of store batches among the entries that simulated leaders append.
+        may_trace: Whether the plan may run the node under strace.
+        length: The maximum number of steps.
     """
     seed = rng.getrandbits(32)
     phases = list(phases)
@@ -241,9 +257,10 @@ def draw(
 
 
 def with_power_cut(rng: Random, plan: Plan, cut: str) -> Plan:
-    """A short plan on a slow disk, in which the power fails during a step of the kind `cut`.
+    """Return a short variant of `plan` with a slow disk and a power cut in a step of the kind `cut`.
 
-    Only the first process is traced, because a trace must begin with an empty directory.
+    No step before that one restarts the node. Only its first process is traced, because the recording of system
+    calls must begin with an empty data directory.
     """
     before = [step for step in plan.steps if step.kind not in RESTARTING_KINDS][: rng.choice((0, 3, 8, 20))]
     steps = (*before, Step(cut, rng.getrandbits(32)), *plan.steps[-4:])
@@ -254,10 +271,16 @@ def with_power_cut(rng: Random, plan: Plan, cut: str) -> Plan:
 async def shrink(
     plan: Plan, attempt: Callable[[Plan], Awaitable[Plan | None]], has_time: Callable[[], bool]
 ) -> Plan:
-    """The smallest failing plan that is found in time.
+    """Return the smallest variant of a failing plan that still fails.
 
-    `attempt` runs a plan, and returns its part up to the failure, or None. Short plans are cheap, so the last
-    steps alone are tried first. Then halves are left out, quarters, and finally single steps.
+    Short plans are cheap to run, so this first tries the last few steps alone. It then removes halves of the
+    plan,
+    quarters, and finally single steps.
+
+    Args:
+        plan: The failing plan.
+        attempt: Runs a plan, and returns it truncated after the failing step, or None if it passes.
+        has_time: Returns false when shrinking must stop.
     """
 
     async def still_fails(smaller: Plan) -> bool:

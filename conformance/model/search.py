@@ -27,34 +27,38 @@ from conformance.wire.message import Message, decode, encode
 
 PLAN_FILE: Final = "plan.json"
 SHRINK_SECONDS: Final = 25.0
-"""The longest search for a smaller plan, on a machine of ordinary speed."""
+"""The time limit for shrinking a failing plan, before it is multiplied by `--scale`."""
 SHRINK_TIMEOUT_SECONDS: Final = 1.0
-"""The time limit of a wait while a plan is shrunk. The result must fail with the full limit, too."""
+"""The reduced timeout for each response while shrinking. A plan that times out is confirmed with
+the full one.
+"""
 REPLAYS: Final = 5
-"""How many times a saved plan is tried, because the timing of a node varies."""
+"""The maximum number of runs of a saved plan. One run may miss the failure, because the node's
+timing varies.
+"""
 TRANSCRIPT_LINES_MAX: Final = 40
 STEPS_PER_POWER_CUT: Final = 100
-"""A short trial with slow syncs and a power cut is due after so many steps."""
+"""The number of steps after which the search inserts a short trial with slow syncs and a power cut."""
 
 
 @dataclass(slots=True)
 class Result:
-    """What one trial has shown."""
+    """The outcome of one trial, with the evidence for its report."""
 
     plan: Plan
-    """The steps that were run."""
+    """The trial's plan, truncated to the steps that ran."""
     env: CaseEnv
     transcript: Transcript = field(default_factory=list[tuple[str, Message | None]])
     events: list[str] = field(default_factory=list[str])
     reached: set[str] = field(default_factory=set[str])
-    """The kinds of the steps that have done what they are for."""
+    """The kinds of step that exercised their target behavior, rather than being skipped in the node's state."""
     failure: ExpectationFailed | None = None
     stall: str = ""
-    """If the trial failed after the suite stalled, describes both. `failure` is then None."""
+    """If the trial failed after the suite itself stalled, a description of both. `failure` is then None."""
 
 
 class Search:
-    """The trials of one case."""
+    """Runs the random trials of one conformance case, and collects coverage statistics."""
 
     def __init__(self, env: CaseEnv) -> None:
         self._env = env
@@ -67,17 +71,35 @@ class Search:
     async def run(
         self, phases: Sequence[tuple[Weights, int]], *, cuts: Sequence[str], batches: float, pace: float
     ) -> None:
-        """Runs `pace` steps for each of `--model-seconds`, and then the kinds that it has not reached.
+        """Run trials until the step budget is spent and every kind of step has been exercised.
 
-        `cuts` are the kinds of steps in which the power fails, if this machine allows that.
-        Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if the time ends before that.
+        If the settings contain a saved plan, replay that plan instead.
+
+        Args:
+            phases: The phases that each plan cycles through. Each is a pair of the weights of its kinds of
+            step,
+                and its typical number of steps.
+            cuts: The kinds of step that simulate a power cut. They are left out if strace is unavailable.
+            batches: The weight of store batches among the entries that simulated leaders append.
+            pace: The step budget for each second of `--model-seconds`.
+
+        Raises:
+            ExpectationFailed: A trial failed. The exception describes the smallest failing plan that was found.
+            Inconclusive: The time limit expired before the search was complete.
         """
         env = self._env
         settings = self._env.settings
         env.lag.stop()  # each trial has its own meter, since a stall cannot affect the nodes of later trials
         if settings.model_plan:
+            plan = Plan.from_json(settings.model_plan)
+            unknown = sorted({step.kind for step in plan.steps} - KINDS.keys())
+            if unknown:
+                raise Inconclusive(
+                    f"the saved plan has unknown kinds of step: {', '.join(unknown)};"
+                    " replay it with the version of the suite that wrote it"
+                )
             for _ in range(REPLAYS):
-                self._report(await self._run_with_retry(Plan.from_json(settings.model_plan)))
+                self._report(await self._run_with_retry(plan))
             return
         allowed = {name for name, kind in KINDS.items() if settings.caps.issuperset(kind.needs)}
         phases = [({kind: weights[kind] for kind in weights if kind in allowed}, n) for weights, n in phases]
@@ -117,9 +139,9 @@ class Search:
         return time.monotonic() < self._began + self._env.settings.model_limit
 
     async def _run_with_retry(self, plan: Plan) -> Result:
-        """Runs a trial, and reruns it once if it fails after the suite stalled.
+        """Run a trial, and rerun it once if it fails after the suite stalled.
 
-        Another plan is no substitute: this one may be the only one in which the node hangs.
+        The rerun uses the same plan, because it may be the only one that makes the node hang.
 
         Raises:
             Stalled: The rerun also failed after a stall, or the search ran out of time during it.
@@ -138,7 +160,10 @@ class Search:
     async def _run_trial(
         self, plan: Plan, timeout_seconds: float, has_time: Callable[[], bool] = lambda: True
     ) -> Result:
-        """Runs one trial with a new node."""
+        """Run `plan` against a new node, stopping early once `has_time` returns false.
+
+        `timeout_seconds` limits each wait for the node. A failure is returned in the result rather than raised.
+        """
         outer = self._env
         self._trials = self._trials + 1
         folder = outer.folder / "trials" / str(self._trials)
@@ -179,6 +204,7 @@ class Search:
         return result
 
     async def _shrink(self, found: Result) -> Result:
+        """Shrink the plan of a failed trial, and return the result of the smallest plan that still fails."""
         env = self._env
         best = found
         end = time.monotonic() + env.scaled(SHRINK_SECONDS)
@@ -203,7 +229,7 @@ class Search:
         return best
 
     def _report(self, result: Result) -> None:
-        """If the trial has failed, makes its evidence that of the case, and raises the failure."""
+        """If the trial failed, save its plan, trace and node directories, and raise its failure."""
         env = self._env
         if result.failure is None:
             return
@@ -227,6 +253,7 @@ class Search:
         raise result.failure
 
     def _count(self, result: Result) -> None:
+        """Add a trial's steps and events to the coverage statistics."""
         self._steps += len(result.plan.steps)
         self._events.update(result.events)
         events = [event for event, _ in groupby(result.events)]
@@ -235,7 +262,7 @@ class Search:
             self._after[event].add(after)
 
     def _coverage(self, seconds: float, missing_tool: str) -> list[str]:
-        """A summary, then each event with those that came directly after it."""
+        """Return the coverage report: a summary, then each event with its count and successors."""
         pairs = sum(map(len, self._after.values()))
         cuts = self._events["power cut"]
         why = missing_tool or "strace does not show how the node writes"
@@ -252,6 +279,7 @@ class Search:
 
 
 def _breaks_invariant(trace: Trace) -> bool:
+    """Return whether `trace` proves that the node broke an invariant, which no stall can excuse."""
     checker = Checker()
     for record in trace:
         checker.feed(record)
@@ -259,7 +287,7 @@ def _breaks_invariant(trace: Trace) -> bool:
 
 
 async def _start_trial(cluster: TrialCluster, plan: Plan, timeout_seconds: float, result: Result) -> Trial:
-    """The node becomes a member, and gets a configuration with the witness."""
+    """Start the node, and replicate to it a committed configuration that includes the observer."""
     first, has_voted = await cluster.begin()
     trial = Trial(cluster, plan, first, timeout_seconds)
     result.transcript = trial.transcript
@@ -284,7 +312,12 @@ async def _start_trial(cluster: TrialCluster, plan: Plan, timeout_seconds: float
 
 
 async def _run_step(trial: Trial, name: str, choices: Choices) -> bool:
-    """Returns whether the step has done what its kind is for."""
+    """Run one step of the kind `name`, and compare the node's state with the model.
+
+    Returns:
+        Whether the step exercised its target behavior. It does not if the node lacks a capability, or is in a
+        state in which the step does nothing.
+    """
     kind = KINDS[name]
     events = trial.server.events
     if trial.in_flight and not kind.may_burst:

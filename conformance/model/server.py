@@ -1,7 +1,8 @@
-"""The model of a server that follows, votes and campaigns (spec/raft.md).
+"""The model of a Raft server as a follower, voter and candidate (spec/raft.md).
 
-Each method `on_…` gets a request and the node's answer. It checks the answer, and then changes the state as the
-rules say. The model follows the node where the rules leave a choice.
+A method that takes a request and the node's response checks the response, raising `Violation` if it is
+incorrect,
+and then updates the model's state. Where the rules allow several behaviors, the model adopts the node's.
 """
 
 from __future__ import annotations
@@ -26,12 +27,15 @@ from conformance.model.basics import (
 from conformance.wire.message import Message, Server
 
 _SNAPSHOT_FIELDS = ("last_included_index", "last_included_term", "configuration", "size", "checksum")
-"""Chunks belong to one snapshot if these fields are equal (SNAP-2)."""
+"""The InstallSnapshot fields that identify a snapshot. They are equal in all of its chunks (SNAP-2)."""
 
 
 @dataclass(slots=True)
 class LastRules:
-    """The rules that last decided about each part of the state. A difference there breaks that rule."""
+    """For each part of the server's state, the id of the rule that last determined it.
+
+    If the node's state later differs from the model's, the failure is attributed to that rule.
+    """
 
     term: str = "TERM-1"
     log: str = "APPEND-4"
@@ -42,7 +46,7 @@ class LastRules:
 
 @dataclass(slots=True)
 class RaftServer:
-    """What the node must know. A pre-candidate counts as a follower."""
+    """The Raft state that the node under test must have. A pre-candidate is modeled as a follower."""
 
     me: Server
     origin: tuple[Server, ...]
@@ -52,26 +56,28 @@ class RaftServer:
     role: Literal["follower", "candidate", "leader"] = "follower"
     leader: Server | None = None
     commit: int = 0
-    """The commit index is at least this."""
+    """A lower bound on the node's commit index."""
     commit_max: int = 0
-    """The commit index is at most this. Both differ at a leader, and after a restart."""
+    """An upper bound on the node's commit index. It can exceed `commit` on a leader and after a restart."""
     votes: set[Server] = field(default_factory=set[Server])
     pre_vote_round: int | None = None
-    """The seq of the pre-vote requests whose grants may still count."""
+    """The seq of the node's current round of pre-vote requests, or None if no grant may count."""
     pre_votes: set[Server] = field(default_factory=set[Server])
     may_start_election: bool = False
     chunks: dict[object, bytes] = field(default_factory=dict[object, bytes])
-    """The parts of snapshots that the node may have."""
+    """The data that the node may have received of each incomplete snapshot, keyed by the snapshot's
+    identity.
+    """
     receiving: object = None
-    """The snapshot whose part it must still have."""
+    """The key in `chunks` of the snapshot whose partial data the node must not discard, or None."""
     last_rules: LastRules = field(default_factory=LastRules)
     events: list[str] = field(default_factory=list[str])
-    """What has happened, for the report."""
+    """Short descriptions of what has happened, in order, for the coverage report."""
 
     # Terms
 
     def see_term(self, term: int) -> None:
-        """A higher term in a request or a response makes it a follower without a vote (TERM-1)."""
+        """If `term` is higher than the current term, adopt it and become a follower (TERM-1)."""
         if term > self.term:
             if self.role != "follower":
                 self.events.append(f"{self.role} deposed")
@@ -82,7 +88,10 @@ class RaftServer:
             self._forget_term()
 
     def restart(self, rule: str) -> None:
-        """Term, vote and log survive (PERSIST-1). The commit index may start again."""
+        """Reset the volatile state after a restart. The term, vote and log survive (PERSIST-1).
+
+        `rule` is blamed if the node turns out to have lost any of them.
+        """
         self._forget_term()
         self.commit = 0
         self.last_rules = LastRules(term=rule, log=rule, commit="COMMIT-3")
@@ -105,7 +114,12 @@ class RaftServer:
     def _accept_leader(
         self, sender: Server, request: Message, answer: Message, success_field: str, stale_rule: str
     ) -> bool:
-        """Whether the sender leads the current term. If not, the field `yes` of the answer must be false."""
+        """Process the term of a leader's request, and return whether `sender` is the current leader.
+
+        If it is not, `success_field` must be false in the response. `stale_rule` is the rule that requires this
+        for a
+        request from an earlier term.
+        """
         self.see_term(request["term"])
         if request["term"] < self.term:
             require(
@@ -132,7 +146,10 @@ class RaftServer:
         return (request["term"], sender) == (self.term, self.leader)
 
     def on_append(self, sender: Server, request: Message, answer: Message) -> None:
-        """AppendEntries. `answer` is the last one, if there are two (APPEND-8)."""
+        """Check the node's response to an AppendEntries request, and update the log and commit index.
+
+        If the node responded more than once, `answer` is its final response (APPEND-8).
+        """
         if not self._accept_leader(sender, request, answer, "success", "APPEND-1"):
             return
         prev = request["prev_log_index"]
@@ -157,10 +174,10 @@ class RaftServer:
         self._commit(min(request["leader_commit"], end), "APPEND-5")
 
     def _check_refusal(self, index: int, answer: Message) -> None:
-        """The logs differ at this index."""
+        """Check the rejection, and its hints, of a request that conflicts with the log at `index`."""
         rule = self.last_rules.log = self.last_rules.commit = "APPEND-6" if index <= self.commit else "APPEND-2"
         require(not answer["success"], rule, f"a refusal, because the logs differ at index {index}", "success")
-        self.events.append("committed entry defended" if index <= self.commit else "entries refused")
+        self.events.append("committed entry kept" if index <= self.commit else "entries refused")
         hint = answer.get("conflict_index")
         term = term_at(self.log, index)
         if hint is None or index <= self.commit_max:
@@ -177,12 +194,17 @@ class RaftServer:
         self.last_rules.commit = rule
 
     def on_chunk(self, sender: Server, request: Message, answer: Message, covered: Log) -> None:
-        """InstallSnapshot. `covered` are the entries that the snapshot replaces."""
+        """Check the node's response to an InstallSnapshot request, and install the snapshot if it is complete.
+
+        `covered` holds the log entries that the snapshot replaces.
+        """
         if not self._accept_leader(sender, request, answer, "installed", "SNAP-1"):
             return
         index = len(covered)
         if index <= self.commit or (index <= self.commit_max and answer["installed"]):
-            require(answer["installed"], "SNAP-7", f"installed, because {index} is committed", "installed")
+            require(
+                answer["installed"], "SNAP-7", f"installed, because entry {index} is committed", "installed"
+            )
             self.last_rules.log = "SNAP-7"
             self.receiving = None
             self._commit(index, "SNAP-7")
@@ -202,11 +224,11 @@ class RaftServer:
         self._commit(len(covered), self.last_rules.log)
 
     def _assemble(self, request: Message, answer: Message) -> bool:
-        """Returns whether this chunk completes its snapshot."""
+        """Add a chunk to its snapshot, check the response, and return whether the snapshot is complete."""
         snapshot = tuple(request[name] for name in _SNAPSHOT_FIELDS)
         parts = [self.chunks.get(snapshot, b"")]
         if request["offset"] == 0 or snapshot != self.receiving:
-            parts.append(b"")  # it may start again, and SNAP-12 is only a SHOULD
+            parts.append(b"")  # the node may restart the transfer, since SNAP-12 is only a SHOULD
         choices = [_with_chunk(part, request) for part in parts]
         got = None if answer["installed"] else answer["offset"]
         matching = [(part, rule) for part, rule in choices if (part if part is None else len(part)) == got]
@@ -223,7 +245,7 @@ class RaftServer:
     # The voter
 
     def _denial_reason(self, request: Message) -> tuple[str, str] | None:
-        """The rule and the reason against a vote or a pre-vote."""
+        """Return the rule and reason for denying a candidate on its term, members or log, if any."""
         if request["term"] < self.term:
             return "VOTE-1", f"its term is {self.term}"
         if tuple(request["members"]) != self.origin:
@@ -233,7 +255,7 @@ class RaftServer:
         return None
 
     def on_vote_request(self, sender: Server, request: Message, answer: Message) -> None:
-        """RequestVote."""
+        """Check that the node granted a vote request exactly if no rule forbids it, and record the vote."""
         self.see_term(request["term"])
         denial = self._denial_reason(request)
         if denial is None and self.voted_for not in (None, sender):
@@ -255,7 +277,12 @@ class RaftServer:
         self.events.append("vote granted")
 
     def on_pre_vote_request(self, request: Message, answer: Message, *, hears_leader: bool | None) -> None:
-        """A pre-vote changes nothing (PREVOTE-1). `hears_leader` is None if the clocks do not decide it."""
+        """Check the response to a pre-vote request, which changes no state (PREVOTE-1, PREVOTE-2).
+
+        `hears_leader` says whether the node has heard from a leader within its election timeout. If the timing
+        is too
+        close to tell, it is None, and the node may grant or deny an otherwise valid request.
+        """
         denial = self._denial_reason(request)
         reason = (
             denial[1] if denial else "it is the leader or has recently heard from one" if hears_leader else ""
@@ -277,33 +304,39 @@ class RaftServer:
     # The candidate
 
     def may_campaign(self) -> bool | None:
-        """MEMBERS-5. None if that depends on a commit index that is not known."""
+        """Return whether the node's configuration allows it to start an election (MEMBERS-5).
+
+        The result is None if that depends on the node's exact commit index, which the model does not know.
+        """
         if self.me in voting_servers(configuration(self.log)) or len(self.log) > self.commit_max:
             return True
         return None if len(self.log) > self.commit else False
 
     def on_timeout_now(self, sender: Server, term: int) -> None:
-        """Only the leader of its term can make it campaign without a pre-vote (TRANSFER-2)."""
+        """Record a TIMEOUT_NOW, which permits an election only if the leader sent it (TRANSFER-2)."""
         is_of_leader = (term, sender) == (self.term, self.leader)
         self.may_start_election |= is_of_leader and self.may_campaign() is not False
         self.last_rules.campaign = "MEMBERS-5" if is_of_leader else "TRANSFER-2"
 
     def on_pre_vote_round(self, seq: int) -> None:
-        """Its election timer has fired in the current term."""
+        """Record that the node sent a pre-vote request with `seq`. A new seq starts a new round."""
         if seq != self.pre_vote_round:
             self.role = "follower"
             self.pre_vote_round = seq
             self.pre_votes = {self.me}
 
     def on_pre_vote(self, sender: Server, seq: int) -> None:
-        """A grant counts only for the current round (PREVOTE-1)."""
+        """Count the pre-vote that `sender` granted, if `seq` belongs to the current round (PREVOTE-1)."""
         self.last_rules.campaign = "PREVOTE-1"
         if seq == self.pre_vote_round:
             self.pre_votes.add(sender)
             self.may_start_election |= is_quorum(configuration(self.log), self.pre_votes)
 
     def on_campaign(self, term: int) -> None:
-        """The node shows a term that no other server has told it."""
+        """Check that the node was allowed to start an election in `term`, and make it a candidate.
+
+        Call this when the node reveals a term that it cannot have learned from another server.
+        """
         require(self.may_start_election, self.last_rules.campaign, f"no election, and term {self.term}", "term")
         require(term == self.term + 1, "ELECT-3", f"an election in term {self.term + 1}", "term")
         self.see_term(term)
@@ -315,17 +348,21 @@ class RaftServer:
         self.events.append("campaign")
 
     def check_candidacy(self, request: Message) -> None:
-        """Its request for a vote or a pre-vote."""
+        """Check the last entry and the initial members in the node's vote or pre-vote request."""
         term, index = last_term_and_index(self.log)
         require(request["last_log_index"] == index, "ELECT-3", f"its last index, {index}", "last_log_index")
         require(request["last_log_term"] == term, "ELECT-3", f"its last term, {term}", "last_log_term")
         require(
-            tuple(request["members"]) == self.origin, "MEMBERS-4", f"its origin, {format_servers(self.origin)}"
+            tuple(request["members"]) == self.origin,
+            "MEMBERS-4",
+            f"its initial members, {format_servers(self.origin)}",
         )
-        require(not request["formation"], "FORM-3", "no formation, because it is a member", "formation")
+        require(
+            not request["formation"], "FORM-3", "formation to be false, because it is a member", "formation"
+        )
 
     def on_vote(self, sender: Server) -> None:
-        """A grant for its open request. Each server counts once (VOTE-6)."""
+        """Record that `sender` granted the node's current vote request. Each server counts once (VOTE-6)."""
         members = configuration(self.log)
         if self.role != "candidate":
             self.last_rules.victory = "VOTE-7"
@@ -336,13 +373,13 @@ class RaftServer:
 
     @property
     def has_won(self) -> bool:
-        """Whether a quorum has voted for it in this term."""
+        """Whether a quorum has voted for the node in the current term."""
         return bool(self.votes) and is_quorum(configuration(self.log), self.votes)
 
     def on_elected(self) -> None:
-        """The node acts as the leader of its term."""
+        """Check that the node, which has started to act as leader, won the election, and make it the leader."""
         members = format_members(configuration(self.log))
-        expected = f"no leadership with the votes {format_servers(self.votes)} of {members}"
+        expected = f"no leadership with only the votes {format_servers(self.votes)} among {members}"
         require(self.has_won and self.leader is None, self.last_rules.victory, expected)
         self.role = "leader"
         self.leader = self.me
@@ -352,7 +389,11 @@ class RaftServer:
 
 
 def _with_chunk(part: bytes, request: Message) -> tuple[bytes | None, str]:
-    """What a receiver has of a snapshot after this chunk, and by which rule. None is the whole snapshot."""
+    """Apply an InstallSnapshot request to `part`, the snapshot data that a follower has received so far.
+
+    Returns:
+        The follower's data afterward, or None if the snapshot is complete, and the rule that determines this.
+    """
     if request["offset"] != len(part):
         return part, "SNAP-2"
     part += request["data"]

@@ -1,7 +1,8 @@
-"""Runs one trial, passing each message from the node to the model, and provides helpers for steps.
+"""Runs one trial: passes each message from the node to the model, and provides the operations that steps use.
 
-A wrong response fails immediately; a missing one fails only after the full timeout. To verify that
-something does not happen, a step sends a fence request and waits for its response.
+An incorrect response fails immediately, but a missing one fails only after the full timeout. To verify that
+something does not happen, a step sends a *fence*: a harmless request whose response proves that the node has
+handled everything before it.
 """
 
 from __future__ import annotations
@@ -37,29 +38,29 @@ _LEADER_REQUESTS: Final = ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
 
 type Transcript = list[tuple[str, Message | None]]
 type PendingResponse = tuple[str, str] | None
-"""The rule by which the node still owes something, and what that is."""
+"""What the suite is waiting for from the node, as a rule id and a description, or None if it has arrived."""
 
 
 class TrialAbandoned(Exception):
-    """The model cannot know the state of the node any more. The trial ends without a failure."""
+    """The model can no longer determine the node's state, so the trial ends early without failing."""
 
 
 @dataclass(slots=True)
 class SentRequest:
-    """A request to the node."""
+    """A Raft request that a simulated peer sent to the node, and the node's latest response to it."""
 
     peer: Peer
     request: Message
     covered: Log = ()
-    """The entries that a snapshot replaces."""
+    """For an InstallSnapshot request, the log entries that the snapshot replaces."""
     at: float = field(default_factory=time.monotonic)
     pre_vote_round: int | None = None
-    """The node's round when the request left."""
+    """The seq of the node's round of pre-votes when the request was sent, if it was in one."""
     answer: Received | None = None
 
     @property
     def is_answered(self) -> bool:
-        """Whether the last answer has come (APPEND-8)."""
+        """Whether the final response has arrived, rather than a partial acknowledgment (APPEND-8)."""
         answer = self.answer
         request = self.request
         if answer is None or not answer.get("success"):
@@ -70,21 +71,21 @@ class SentRequest:
 
 @dataclass(slots=True)
 class Follower:
-    """A peer while the node leads."""
+    """The state of a simulated peer while the node under test is its leader."""
 
     log: Log
     open: list[tuple[int, Received]] = field(default_factory=list[tuple[int, Received]])
-    """The requests that it has not answered, with their numbers."""
+    """The leader's requests that the peer has not responded to, oldest first, each with its request number."""
     requests: int = 0
     sent: int = 0
-    """The highest index that it was sent."""
+    """The highest log index that the leader has sent to the peer."""
     snapshot: tuple[int, bytes] = (0, b"")
-    """Checksum and first part of the snapshot that it is getting."""
+    """The checksum of the snapshot that the peer is receiving, and the data that it has so far."""
     last_answer: tuple[Received, dict[str, Any]] | None = None
 
 
 class Trial:
-    """The node, the model of it, and the world around it."""
+    """One run of a plan, which connects the node under test, its model and the simulated peers."""
 
     def __init__(self, cluster: TrialCluster, plan: Plan, first: Entry, timeout_seconds: float) -> None:
         self.cluster = cluster
@@ -98,43 +99,50 @@ class Trial:
             plan, self.server.me, self.observer.server, first, has_store="replicas" in self.caps
         )
         self.transcript: Transcript = []
-        """What the steps did, for people."""
+        """A readable account of the steps so far, for the failure report."""
         self.in_flight: list[SentRequest] = []
         self.past_requests: list[SentRequest] = []
-        """Requests that may come once more."""
+        """Earlier requests to the node, which a step may send again as duplicates."""
         self.compacted = 0
-        """No snapshot that a step has caused ends after this index."""
+        """An upper bound on the last index of any snapshot that a step has made the node take or install."""
         self.durable_point = 0
-        """The moment in the trace of system calls of the last `promise`."""
+        """The earliest position in the recorded system calls at which a simulated power cut may happen."""
         self.leadership: Leadership | None = None
-        """That of the current term and boot, also after the node has stepped down."""
+        """The node's leadership in its current term and process, if any. It remains after the node
+        steps down.
+        """
         self.followers: dict[Server, Follower] = {}
         self.node_requests: list[tuple[Received, float]] = []
-        """The Raft requests of this boot, with the time of their arrival."""
+        """The Raft requests that the node has sent since it last started, each with its arrival time."""
         self.asks: dict[int, ClientRequest] = {}
         self.heard = self.timer = (0.0, 0.0)
-        """Between these times the node last heard its leader, and last restarted its election timer."""
+        """The earliest and latest time at which the node may last have heard from its leader.
+
+        `timer` holds the same bounds for the last reset of its election timer.
+        """
         self.has_lost_leader = False
-        """Whether a leader has closed its connections during this boot of the node."""
+        """Whether a leader has closed its connections to the node since the node last started."""
         self.reconnections = Counter[str]()
         self._ids = count(100)
         self._sent: dict[int, SentRequest] = {}
         self._replies: dict[int, Received] = {}
         self._out_of_order: list[Received] = []
-        """Requests of the leader that continue entries which the model has not seen yet."""
+        """Requests from the leader that cannot be checked until the model has seen the entries before them."""
         self._seqs = set[int]()
         self._inspected: object = None
         self._uninspected: list[tuple[str, str]] = []
-        """For each request since the last inspection, the rules that decided about log and commit index."""
+        """For each request since the last `inspect`, the rules that determined the log and the commit index."""
         self._unknown_outcome: list[ClientRequest] = []
-        """Asks that ended without an outcome. Their entries may be in the node's log, and in no request."""
+        """Client requests whose outcome is unknown. The node may have appended them without sending them to
+        anyone.
+        """
 
     def record(self, text: str, about: Message | None = None) -> None:
-        """Adds a sentence to the story. It ends with the message, if there is one."""
+        """Add a line to the failure report's transcript: `text`, then a summary of the message `about`."""
         self.transcript.append((text, about))
 
     def on_killed(self, rule: str) -> None:
-        """The node was killed."""
+        """Reset the model's volatile state after a kill. `rule` is blamed if durable state is lost."""
         self.server.restart(rule)
         self.has_lost_leader = False
         self.leadership = None
@@ -167,7 +175,7 @@ class Trial:
     # What the node sends
 
     def read_arrivals(self) -> None:
-        """Gives everything that has arrived to the model."""
+        """Pass all queued messages from the node to the model, and raise if one of them violates a rule."""
         queue = self.cluster.arrivals.queue
         while queue:
             received, at = queue.popleft()
@@ -187,6 +195,7 @@ class Trial:
                     self._read_reply(self.asks.pop(id), answer)
 
     def _read(self, received: Received, at: float) -> None:
+        """Dispatch one message from the node, which arrived at the time `at`."""
         kind = received.kind
         if kind == "MALFORMED":
             raise Violation(received["error"].rule, "a valid frame", got=str(received["error"]))
@@ -196,7 +205,7 @@ class Trial:
             require(received["code"] != "STALE_DATA", "LEADER-10", "no STALE_DATA, because no data was lost")
         elif kind in _RESPONSES:
             sent = self._sent.get(received["seq"])
-            require(sent, "TERM-3", "the seq of a request", "seq")
+            require(sent, "TERM-3", "the seq of a request that was sent", "seq")
             if sent is not None and not sent.is_answered:
                 sent.answer = received
                 self.record_durable_point()
@@ -205,10 +214,11 @@ class Trial:
             self._read_request(received)
 
     def record_durable_point(self) -> None:
-        """The model relies on what the node has said so far. So the power can fail only later."""
+        """Forbid simulated power cuts before this moment, since the model relies on the node's responses."""
         self.durable_point = moment(self.cluster.calls) if self.cluster.node.under else 0
 
     def _read_request(self, received: Received) -> None:
+        """Check a Raft request from the node, and update the model with what it reveals."""
         server = self.server
         kind = received.kind
         if kind == "PRE_VOTE_REQUEST":
@@ -234,7 +244,7 @@ class Trial:
                     ask.leadership = self.leadership
                     ask.read = self.leadership.on_read(ask.read.index_min)
         if kind != "TIMEOUT_NOW":
-            require(received["seq"] not in self._seqs, "LEADER-8", "a new seq", "seq")
+            require(received["seq"] not in self._seqs, "LEADER-8", "a seq that it has not used before", "seq")
             self._seqs.add(received["seq"])
             if self.sender(received) is self.observer and received.get("prev_log_index", 0) > len(server.log):
                 self.observer.answer(received, success=False, match_index=0, conflict_index=len(server.log) + 1)
@@ -249,6 +259,8 @@ class Trial:
         self.leadership = None
 
     def _read_in_order(self, leadership: Leadership) -> None:
+        """Check the leader's queued requests whose preceding entries the model now knows."""
+
         def is_due(received: Received) -> bool:
             begin = received.get("prev_log_index", received.get("last_included_index"))
             return bool(begin <= len(self.server.log))
@@ -272,6 +284,7 @@ class Trial:
                 follower.open.append((leadership.requests, received))
 
     def _read_reply(self, ask: ClientRequest, answer: dict[str, Any]) -> None:
+        """Check the response to a client request, and infer from it whether the leader has stepped down."""
         check_answer(self.server, ask, answer)
         ask.answer = answer
         leadership = ask.leadership
@@ -280,17 +293,17 @@ class Trial:
         if leadership is None or leadership is not self.leadership or leadership.is_asked_to_transfer:
             return
         if ask.read is not None and not self.may_step_down:
-            return  # it may give up a read that has waited long
+            return  # a leader may reject a read that has waited too long
         if answer.get("code") == "not_leader" and self.server.role == "leader" and not self.in_flight:
             self.on_step_down()
 
     def _value(self, id: int) -> Any:
         reply = self._replies[id]
-        require(reply.get("code") is None, "KV-1", "a reply of the actor", "code")
+        require(reply.get("code") is None, "KV-1", "a reply from the actor, not an error", "code")
         return reply.get("value")
 
     def on_step_down(self) -> None:
-        """The node no longer leads, although its term is the same."""
+        """Check that the leader was allowed to step down within its term, and make it a follower."""
         require(
             self.may_step_down,
             "LEADER-4",
@@ -301,15 +314,18 @@ class Trial:
 
     @property
     def may_step_down(self) -> bool:
-        """Whether the leader may give up at any moment (LEADER-4, MEMBERS-10)."""
+        """Whether the leader may step down at any time, on a timeout or removal (LEADER-4, MEMBERS-10)."""
         return self.cluster.has_short_timeout or (self.leadership is not None and self.leadership.is_removed)
 
     def sender(self, received: Received) -> Peer:
-        """The peer that got this message."""
+        """Return the simulated peer that received a request from the node, and so sends the response."""
         return self.cluster.peers[received.connection.peer]
 
     def follower(self, peer: Peer) -> Follower:
-        """At first it has the node's log, a part of it, or that of an earlier leader."""
+        """Return the state of `peer` as a follower of the node, creating it on first use in this term.
+
+        A new follower starts with the node's log, a prefix of that log, or the log of an earlier leader.
+        """
         assert self.leadership is not None, "the node leads"
         if peer.server not in self.followers:
             choices = Choices(self.plan.seed, peer.node_id)
@@ -326,19 +342,33 @@ class Trial:
     # Waiting
 
     async def wait_until(self, pending: Callable[[], PendingResponse]) -> None:
-        """Reads messages until the node owes nothing. Raises `ExpectationFailed` after the time limit."""
+        """Process messages from the node until `pending` returns None.
+
+        Raises:
+            ExpectationFailed: The timeout expired, the node exited, or it sent an incorrect message.
+        """
         began = time.monotonic()
         self.read_arrivals()
         while (awaited := pending()) is not None:
             await self.wait_for(awaited, began)
 
     async def wait_for(self, awaited: tuple[str, str], began: float) -> None:
-        """Waits a moment for what the node owes since `began`. Raises `ExpectationFailed` if it is too late."""
+        """Wait briefly for messages from the node and process them, as one iteration of a polling loop.
+
+        Args:
+            awaited: The rule and the description of what the loop is waiting for.
+            began: The value of `time.monotonic()` when the loop started.
+
+        Raises:
+            ExpectationFailed: The timeout has expired since `began`, the node exited, or a message is
+            incorrect.
+        """
         rule, expected = awaited
         limit = self.timeout_seconds
-        # Silence tests no rule: a stopped timer causes it, too, or a request that is not repeated.
+        # A timeout does not identify one rule: a stopped timer or a missing retry causes it too.
         others = ["LEADER-1", "LEADER-7"] if self.server.role == "leader" else ["ELECT-1"]
-        others += ["MEMBERS-2"] * rule.startswith("MEMBERS")  # the node may have another configuration
+        if rule.startswith("MEMBERS"):
+            others.append("MEMBERS-2")  # the node may be using another configuration
         rules = tuple(dict.fromkeys([rule, *others]))
         if not self.cluster.node.runs:
             got = f"the node exited with status {self.cluster.node.process.status}"
@@ -350,7 +380,7 @@ class Trial:
         self.read_arrivals()
 
     async def read_for(self, seconds: float, is_done: Callable[[], object] = lambda: False) -> None:
-        """Reads messages for at most this time. No failure follows from its end."""
+        """Process the node's messages until `is_done` returns true or `seconds` pass, without failing."""
         end = time.monotonic() + seconds
         self.read_arrivals()
         while not is_done() and (left := end - time.monotonic()) > 0:
@@ -362,7 +392,10 @@ class Trial:
     def post(
         self, peer: Peer, request: Message, via: Connection | None = None, covered: Log = ()
     ) -> SentRequest:
-        """Sends a Raft request. The model does not judge its answer."""
+        """Send a Raft request from `peer` with a new seq, without having the model check the response.
+
+        `via` selects a connection other than the peer's default one.
+        """
         seq = next(self._ids)
         request = message(request.kind, peer.node_id, **{**request.fields, "seq": seq})
         self._sent[seq] = SentRequest(peer, request, covered, pre_vote_round=self.server.pre_vote_round)
@@ -370,7 +403,7 @@ class Trial:
         return self._sent[seq]
 
     async def response_to(self, sent: SentRequest) -> Received:
-        """The last answer to a request."""
+        """Wait for the node's final response to a request, and return it."""
 
         def pending() -> PendingResponse:
             if sent.answer is None:
@@ -383,27 +416,32 @@ class Trial:
         return sent.answer
 
     def send(self, peer: Peer, request: Message, covered: Log = ()) -> SentRequest:
-        """Sends a Raft request, which `finish` judges. All requests in flight must be of one peer."""
+        """Send a Raft request from `peer`, and leave it in flight until `finish` checks the response.
+
+        All requests in flight must come from the same peer, so that their order is known.
+        """
         sent = self.post(peer, request, covered=covered)
-        self.record(f"{peer.node_id} sends{' at once' * bool(self.in_flight)}", sent.request)
-        self.server.events += ["burst"] * bool(self.in_flight)
+        action = "sends without waiting" if self.in_flight else "sends"
+        self.record(f"{peer.node_id} {action}", sent.request)
+        if self.in_flight:
+            self.server.events.append("burst")
         self.in_flight.append(sent)
         return sent
 
     async def finish(self) -> None:
-        """Judges the answers to all requests in flight."""
+        """Wait for the responses to all requests in flight, and check each against the model."""
         while self.in_flight:
             sent = self.in_flight[0]
             term = max(self.server.term, sent.request["term"])
             is_overtaken = any(later.covered or _deposes(later.request, term) for later in self.in_flight[1:])
-            if is_overtaken:  # responses have the order of their requests (PERSIST-2)
+            if is_overtaken:  # responses come in the order of their requests (PERSIST-2)
                 await self.response_to(self.post_fence(sent.peer.raft))
             answer = sent.answer if is_overtaken and sent.answer else await self.response_to(sent)
             fields = dict(answer.message.fields)
             if is_overtaken and answer.get("success"):  # a later request may have removed some (APPEND-7)
                 end = sent.request["prev_log_index"] + len(sent.request["entries"])
                 fields["match_index"] = max(end, answer["match_index"])
-            if is_overtaken:  # it may have left in a later term
+            if is_overtaken:  # the node may have sent the response in a later term
                 fields["term"] = min(term, answer["term"])
             with checking(answer):
                 self._check_response(sent, message(answer.kind, answer.message.name, **fields))
@@ -411,11 +449,16 @@ class Trial:
             del self.in_flight[0]
 
     def post_fence(self, via: Connection) -> SentRequest:
-        """Sends a request of term 0. Its denial shows the term, and promises all earlier writes."""
+        """Send a vote request of term 0 on the connection `via`, as a fence.
+
+        The node must deny it. The denial reveals its term, and implies that its earlier writes are durable
+        (PERSIST-2).
+        """
         request = self.observer.request_vote(0, (0, 0), self.server.origin)
         return self.post(self.cluster.peers[via.peer], request, via)
 
     def _check_response(self, sent: SentRequest, answer: Message) -> None:
+        """Check the node's response to a Raft request against the model, and track its election timer."""
         server = self.server
         request = sent.request
         sender = sent.peer.server
@@ -438,14 +481,19 @@ class Trial:
         self.see_term(server.term)
 
     def see_term(self, term: int) -> None:
-        """The node has been told this term."""
+        """Record that the node has received `term`, which ends any leadership of an earlier term."""
         self.server.see_term(term)
         if self.leadership is not None and self.leadership.term < term:
             self.leadership = None
             self._out_of_order.clear()
 
     def _hears_leader(self, sent_at: float, answered: float) -> bool | None:
-        """PREVOTE-2. The node measured some time between the shortest and the longest that is possible."""
+        """Return whether the node had recently heard from a leader when it handled a pre-vote request.
+
+        It handled the request between the times `sent_at` and `answered`. The result is None if that interval
+        allows
+        both possibilities (PREVOTE-2).
+        """
         server = self.server
         election = self.cluster.election_seconds
         if server.leader == server.me:
@@ -455,8 +503,12 @@ class Trial:
         return True if answered - self.heard[0] < 0.8 * election else None
 
     async def fence(self, *connections: Connection) -> None:
-        """Returns when the node has handled all that was sent on these connections, by default on those that it
-        has dialled. The fence is a request of term 0, and its denial shows the term (TERM-2)."""
+        """Wait until the node has handled everything that was sent on `connections`, and check its term.
+
+        The default is every connection on which the node sends its own requests. Each gets a vote request of
+        term 0,
+        whose denial reveals the node's term (TERM-2).
+        """
         server = self.server
         cluster = self.cluster
         fences = [
@@ -475,13 +527,13 @@ class Trial:
                     self._on_campaign(answer["term"])
 
     def ask(self, actor: str, request: dict[str, Any]) -> int:
-        """Sends an ask, and returns its id."""
+        """Send a client request to one of the node's actors, and return the id that its response will have."""
         id = next(self._ids)
         self.observer.raft.send(message("ASK_REQ", actor, id=id, message=request))
         return id
 
     async def introspect(self, *requests: dict[str, Any]) -> list[Received]:
-        """The replies of `$raft`."""
+        """Send `requests` to the node's introspection actor `$raft`, and return the responses in order."""
         ids = [self.ask("$raft", request) for request in requests]
         await self.wait_until(
             lambda: None if self._replies.keys() >= {*ids} else ("KV-3", "a reply from $raft")
@@ -494,7 +546,7 @@ class Trial:
     # The state of the node
 
     def may_append(self) -> bool:
-        """Whether the leader may append an entry without a further event."""
+        """Return whether the leader may append an entry unknown to the model without further input."""
         log = self.server.log
         members = configuration(log)
         is_due = (members.outgoing or members.newcomers) and configuration_index(log) <= self.server.commit_max
@@ -503,9 +555,12 @@ class Trial:
         return bool(is_due or self._out_of_order) or not all(ask.is_appended(log) for ask in waiting)
 
     async def settle_log(self) -> None:
-        """Makes sure that the model knows the whole log, so that another leader can follow.
+        """Ensure that the model knows the node's whole log, so that a simulated leader can succeed the node.
 
-        A leader that may still append is deposed. Raises `Abandoned` if it has entries that no peer has seen.
+        If the node is a leader that may still append entries, depose it with a vote request of a higher term.
+
+        Raises:
+            TrialAbandoned: The node has entries that it never sent to any peer.
         """
         leadership = self.leadership
         server = self.server
@@ -525,7 +580,10 @@ class Trial:
         self.history.record_leadership(leadership.term, server.log, server.commit_max)
 
     async def inspect(self) -> None:
-        """Compares what `$raft` shows with the model (KV-3)."""
+        """Compare the state that the actor `$raft` reports with the model (KV-3).
+
+        Do nothing if the node lacks the capability `introspect`, or if requests are in flight.
+        """
         if "introspect" not in self.caps or self.in_flight:
             return
         try:
@@ -541,6 +599,7 @@ class Trial:
         self._uninspected.clear()
 
     async def _compare(self) -> None:
+        """Compare the node's status, log and state digest with the model, waiting for it to catch up."""
         server = self.server
         began = time.monotonic()
         while True:
@@ -563,6 +622,7 @@ class Trial:
                 self._check_digest(digest["value"])
 
     def _check_status(self, status: dict[str, Any], commit_min: int) -> PendingResponse:
+        """Check the node's status, and return what it must still commit or apply to reach `commit_min`."""
         server = self.server
         last_rules = self.server.last_rules
         commit = status["commit_index"]
@@ -575,7 +635,7 @@ class Trial:
             if status["role"] == "follower" and server.role == "leader":
                 self.on_step_down()
             if status["last_log_index"] > len(server.log):
-                return None  # the entries are on their way
+                return None  # the model has not received the new entries yet
             self.leadership.check_commit(commit)
         elif server.has_won and server.leader is None:
             return None  # it may lead at any moment
@@ -605,7 +665,7 @@ class Trial:
         for row, index in zip(reversed(rows), range(len(server.log), 0, -1), strict=False):
             term, kind, data = server.log[index - 1]
             wanted = [index, term, sha256(kind.encode() + b"\0" + data).hexdigest()]
-            require_equal(list(row), wanted, rule, "index, term and hash of an entry")
+            require_equal(list(row), wanted, rule, "the index, term and hash of an entry")
 
     def _check_digest(self, digest: dict[str, Any]) -> None:
         server = self.server
@@ -618,6 +678,7 @@ class Trial:
 
 
 def _deposes(request: Message, term: int) -> bool:
+    """Return whether `request` makes a leader of `term` step down."""
     return request.kind != "PRE_VOTE_REQUEST" and request["term"] > term
 
 
@@ -627,7 +688,7 @@ def _name(server: Server | None) -> str | None:
 
 @contextlib.contextmanager
 def checking(received: Received) -> Generator[None]:
-    """Turns a `Violation` into a failure that shows this message."""
+    """Convert a `Violation` in the block into an `ExpectationFailed` that points to the message `received`."""
     try:
         yield
     except Violation as broken:

@@ -157,6 +157,13 @@ def test_each_choice_depends_on_the_seed() -> None:
     assert {Choices(seed, "stage").pick("is founder", True, False) for seed in range(20)} == {True, False}
 
 
+def test_plan_with_an_unknown_step_is_inconclusive(tmp_path: Path) -> None:
+    plan = Plan(seed=0, peers=2, steps=(Step("usurp", 1),))
+    outcome = run_case(load()["Z-01"], settings_for(("false",), tmp_path, model_plan=plan.to_json()))
+    assert outcome.state is State.INCONCLUSIVE
+    assert "unknown kinds of step: usurp" in outcome.reason
+
+
 def test_every_kind_of_step_is_drawn() -> None:
     rare = {
         "power_cut_during_append",

@@ -11,12 +11,12 @@ from conformance.model.trial import Trial
 
 
 class Kind(NamedTuple):
-    """What a step does, and the capabilities that it needs."""
+    """A kind of step: the function that runs it, and the capabilities that the node must have for it."""
 
     run: Callable[[Trial, Choices], Awaitable[None]]
     needs: tuple[str, ...] = ()
     may_burst: bool = False
-    """Whether it may begin while requests are in flight."""
+    """Whether the step may start while the requests of earlier steps still await their responses."""
 
 
 KINDS: Final = {
@@ -75,29 +75,31 @@ KINDS: Final = {
 
 REQUIRED_EVENTS: Final = {
     "follower_responds": "answer",
-    "respond_to_candidate": "ballot",
+    "respond_to_candidate": "votes answered",
     "campaign": "campaign",
     "check_quorum": "quorum lost",
     "compact": "log compacted",
-    "overwrite_committed_entry": "committed entry defended",
-    "power_cut_during_append": "outage",
-    "power_cut_after_commit": "outage",
-    "power_cut_during_snapshot": "outage",
-    "power_cut_during_vote": "outage",
-    "exceed_inflight_requests": "flood",
-    "exceed_inflight_bytes": "flood",
+    "overwrite_committed_entry": "committed entry kept",
+    "power_cut_during_append": "recovered from a power cut",
+    "power_cut_after_commit": "recovered from a power cut",
+    "power_cut_during_snapshot": "recovered from a power cut",
+    "power_cut_during_vote": "recovered from a power cut",
+    "exceed_inflight_requests": "in-flight limit exceeded",
+    "exceed_inflight_bytes": "in-flight limit exceeded",
     "higher_term": "higher term",
     "interrupt_snapshot": "snapshot interrupted",
-    "resend_old_request": "late request",
+    "resend_old_request": "duplicate request",
     "ask_non_leader": "client refused",
     "reconnect": "peer ",
     "split_vote": "split vote",
-    "slow_follower": "late follower",
+    "slow_follower": "slow follower",
     "respond_to_pre_votes": "pre-votes",
     "stray_timeout_now": "stray",
     "tear_last_write": "torn write",
     "election_timeout": "election timeout",
     "append_from_second_leader": "second leader refused",
-    "invalid_acknowledgment": "void answer",
+    "invalid_acknowledgment": "invalid acknowledgment",
 }
-"""These kinds do nothing in some states. Such a step counts as reached only with an event that begins so."""
+"""For kinds of step that do nothing in some states, the prefix of the event that proves that they
+took effect.
+"""

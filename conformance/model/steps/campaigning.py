@@ -1,4 +1,4 @@
-"""Steps in which the node campaigns: because its leader tells it to, or because its timer fires."""
+"""Steps in which the node starts an election, after TIMEOUT_NOW or an election timeout."""
 
 from __future__ import annotations
 
@@ -15,26 +15,29 @@ from conformance.wire.message import Server, message
 
 
 def choose_quorum(trial: Trial, choices: Choices, *, almost: bool = False) -> list[Peer]:
-    """Just enough peers for a quorum with the node. With `almost`, as many as possible that are no quorum."""
+    """Return a random minimal set of peers that forms a quorum together with the node.
+
+    With `almost`, return a maximal set that does not form one.
+    """
     members = configuration(trial.server.log)
     chosen = list[Peer]()
 
-    def decide(peers: Collection[Peer]) -> bool:
+    def forms_quorum(peers: Collection[Peer]) -> bool:
         return is_quorum(members, {trial.server.me, *(peer.server for peer in peers)})
 
     for peer in choices.shuffled("quorum", trial.peers):
-        if not decide([*chosen, peer]):
+        if not forms_quorum([*chosen, peer]):
             chosen.append(peer)
     if not almost:
         chosen = list[Peer](trial.peers)
         for peer in choices.shuffled("quorum", trial.peers):
-            if decide(rest := [each for each in chosen if each is not peer]):
+            if forms_quorum(rest := [each for each in chosen if each is not peer]):
                 chosen = rest
     return chosen
 
 
 def _requests(trial: Trial, kind: str, seq: int | None = None) -> dict[Server, Received]:
-    """The node's last requests of this kind in its term, by their receivers."""
+    """Return the node's latest request of `kind` to each server in this term, filtered by any `seq`."""
     return {
         trial.sender(received).server: received
         for received, _ in trial.node_requests
@@ -45,13 +48,17 @@ def _requests(trial: Trial, kind: str, seq: int | None = None) -> dict[Server, R
 
 
 def _missing_requests(trial: Trial, kind: str, seq: int | None = None) -> PendingResponse:
+    """Describe the reachable voters that still lack the node's request of `kind`, or return None if none do."""
     present = {peer.server for peer in trial.peers}
     missing = (voting_servers(configuration(trial.server.log)) & present) - _requests(trial, kind, seq).keys()
     return ("MEMBERS-5", f"a {kind} for {format_servers(missing)}") if missing else None
 
 
 async def _prepare(trial: Trial, choices: Choices, *, must_win: bool) -> Peer:
-    """Gives the node a leader. If it must win, or could win alone, it also gets a log that can."""
+    """Make the node follow a leader that can tell it to campaign, and return that leader.
+
+    If `must_win` is true or the node is a quorum by itself, first give it a log and configuration that can win.
+    """
     peer, leader_term = await following.leader(trial, choices)
     server = trial.server
     history = trial.history
@@ -70,6 +77,7 @@ async def _prepare(trial: Trial, choices: Choices, *, must_win: bool) -> Peer:
 
 
 async def _timeout_now(trial: Trial, peer: Peer, term: int) -> None:
+    """Send TIMEOUT_NOW from `peer`, and wait for the election if the node must start one."""
     server = trial.server
     trial.record(f"{peer.node_id} sends TIMEOUT_NOW term={term}")
     is_due = (term, peer.server) == (server.term, server.leader) and server.may_campaign()
@@ -86,26 +94,26 @@ async def _timeout_now(trial: Trial, peer: Peer, term: int) -> None:
 
 
 async def _await_candidacy(trial: Trial) -> None:
-    """Waits for the requests of the candidate, and for its leadership if it has won."""
+    """Wait for a candidate's vote requests and, if it has won, for its first AppendEntries and no-op entry."""
     server = trial.server
     await trial.wait_until(
         lambda: _missing_requests(trial, "VOTE_REQUEST") if server.role == "candidate" else None
     )
     rule = "MEMBERS-3" if configuration(server.log).outgoing else "VOTE-6"
-    pending = rule, f"AppendEntries of a leader with the votes {format_servers(server.votes)}"
+    pending = rule, f"AppendEntries from the node, which has the votes {format_servers(server.votes)}"
     await trial.wait_until(lambda: pending if server.role == "candidate" and server.has_won else None)
     if (leadership := trial.leadership) is not None:
-        pending = "LEADER-2", "its no-op, also for the learner"
+        pending = "LEADER-2", "the leader to send its no-op entry to the learner"
         await trial.wait_until(lambda: pending if len(server.log) < leadership.first else None)
 
 
 async def campaign(trial: Trial, choices: Choices) -> None:
-    """The leader tells the node to campaign."""
+    """Send TIMEOUT_NOW from the current leader, and check that the node starts an election (TRANSFER-2)."""
     await _timeout_now(trial, await _prepare(trial, choices, must_win=False), trial.server.term)
 
 
 async def stray_timeout_now(trial: Trial, choices: Choices) -> None:
-    """TIMEOUT_NOW comes from the leader in other terms, and from a server that does not lead."""
+    """Send TIMEOUT_NOW with a wrong term or from a non-leader. The node must ignore it (TRANSFER-2)."""
     server = trial.server
     if choices.chance("follows", 0.6):
         await following.replicate(trial, choices)
@@ -122,7 +130,11 @@ async def stray_timeout_now(trial: Trial, choices: Choices) -> None:
 
 
 def _send_invalid_grant(trial: Trial, choices: Choices, request: Received, peer: Peer) -> str:
-    """Sends a grant that must not count, and returns the rule that says so."""
+    """Grant the node's vote or pre-vote `request` with the wrong term, seq or message kind.
+
+    Returns:
+        The id of the rule that forbids the node to count this grant.
+    """
     kind = request.kind.replace("REQUEST", "RESPONSE")
     term = request["term"]
     seq = request["seq"]
@@ -135,13 +147,16 @@ def _send_invalid_grant(trial: Trial, choices: Choices, request: Received, peer:
     else:
         kind = "VOTE_RESPONSE" if kind.startswith("PRE") else "PRE_VOTE_RESPONSE"
     trial.record(f"{peer.node_id} sends a grant for {flaw}")
-    trial.server.events.append("void grant")
+    trial.server.events.append("invalid grant")
     trial.cluster.connection_to(peer).send(message(kind, peer.node_id, **fields))
     return "PREVOTE-1" if flaw == "the other kind" else "TERM-3"
 
 
 async def respond_to_candidate(trial: Trial, choices: Choices) -> None:
-    """Some peers answer the candidate: they grant, also twice or too late, deny, or have no vote."""
+    """Answer the node's vote requests with a random mix of responses, and check that only a quorum elects it.
+
+    The mix includes denials, duplicate, late and invalid grants, and grants from servers that are not voters.
+    """
     server = trial.server
     is_late = server.role == "follower" and server.leader not in (None, server.me)
     if server.role != "candidate" and not (is_late and _requests(trial, "VOTE_REQUEST")):
@@ -150,7 +165,7 @@ async def respond_to_candidate(trial: Trial, choices: Choices) -> None:
     if not requests or server.role == "leader":
         return
     request = next(iter(requests.values()))
-    server.events.append("ballot")
+    server.events.append("votes answered")
     peers = choose_quorum(trial, choices, almost=True) if choices.chance("almost", 0.5) else []
     peers += choices.shuffled("voters", [*trial.peers, *trial.peers, trial.observer])[
         : choices.number("more", 1, 3)
@@ -179,7 +194,7 @@ def _answer_candidate(trial: Trial, peer: Peer, request: Received, *, is_granted
 
 
 async def win(trial: Trial, choices: Choices) -> None:
-    """Makes the node a leader, with just enough votes."""
+    """Make the node the leader, by starting an election and granting it the votes of a minimal quorum."""
     server = trial.server
     began = time.monotonic()
     while True:
@@ -200,11 +215,11 @@ async def win(trial: Trial, choices: Choices) -> None:
         await _await_candidacy(trial)
         if trial.leadership is not None:
             return
-        await trial.wait_for(("VOTE-6", "a leader after the votes of a quorum"), began)
+        await trial.wait_for(("VOTE-6", "the node to lead after a quorum voted for it"), began)
 
 
 async def _await_pre_vote_round(trial: Trial) -> None:
-    """Waits until the node has asked all voters for their pre-votes."""
+    """Wait until the node has sent a pre-vote request to every reachable voter."""
     server = trial.server
 
     def pending() -> PendingResponse:
@@ -216,7 +231,7 @@ async def _await_pre_vote_round(trial: Trial) -> None:
 
 
 async def _grant_pre_votes(trial: Trial, peers: Sequence[Peer], request: Received | None = None) -> None:
-    """These peers grant this request, or that of the current round."""
+    """Have `peers` grant the pre-vote `request`, or by default the request of the node's current round."""
     server = trial.server
     term = trial.server.term
     seq = server.pre_vote_round if request is None else request["seq"]
@@ -236,7 +251,11 @@ async def _grant_pre_votes(trial: Trial, peers: Sequence[Peer], request: Receive
 
 
 async def _shorten_election_timeout(trial: Trial) -> bool:
-    """Gives the node a short election timeout. Returns whether it is a follower that must campaign."""
+    """Restart the node with a short election timeout, unless it has one or may be the sole voter.
+
+    Returns:
+        Whether the node must now ask some peer for a pre-vote when its timeout expires.
+    """
     if not trial.cluster.has_short_timeout:
         await crashing.restart_with_short_timeout(trial, Choices(trial.plan.seed, "hurry"))
     await trial.settle_log()
@@ -250,12 +269,15 @@ async def _shorten_election_timeout(trial: Trial) -> bool:
 
 
 def _has_reachable_voter(trial: Trial) -> bool:
-    """Whether a server that decides is there. All may have lost their disks."""
+    """Return whether any peer is a voter. A peer that has lost its disk has a new identity, and is not one."""
     return not voting_servers(configuration(trial.server.log)).isdisjoint(peer.server for peer in trial.peers)
 
 
 async def respond_to_pre_votes(trial: Trial, choices: Choices) -> None:
-    """Peers answer pre-vote requests: too few of them, for an earlier round, or with a void grant."""
+    """Answer the node's pre-vote requests. It may campaign only if a quorum grants them (PREVOTE-1).
+
+    The grants may be sufficient, too few, invalid, split over two rounds, or meant for a round that has ended.
+    """
     if not await _shorten_election_timeout(trial):
         return
     earlier = [*_requests(trial, "PRE_VOTE_REQUEST").values()]
@@ -283,7 +305,7 @@ async def respond_to_pre_votes(trial: Trial, choices: Choices) -> None:
 
 
 async def _split_pre_votes(trial: Trial, choices: Choices, request: Received) -> None:
-    """Too few peers grant this round, and others grant the next one. Together they may be a quorum."""
+    """Grant a minority of pre-votes in this round and one more in the next. They must not add up."""
     server = trial.server
     few = choose_quorum(trial, choices, almost=True)
     if few:
@@ -296,8 +318,7 @@ async def _split_pre_votes(trial: Trial, choices: Choices, request: Received) ->
 
 
 async def split_vote(trial: Trial, choices: Choices) -> None:
-    """Too few peers grant their votes in one term, and another one in the next. Together they may be a
-    quorum."""
+    """Grant a minority of votes in one term and one more in the next. They must not add up (VOTE-6)."""
     await campaign(trial, choices)
     few = choose_quorum(trial, choices, almost=True)
     for voters in (few, [peer for peer in choices.shuffled("others", trial.peers) if peer not in few][:1]):
@@ -319,7 +340,10 @@ async def split_vote(trial: Trial, choices: Choices) -> None:
 
 
 async def election_timeout(trial: Trial, choices: Choices) -> None:
-    """The election timer fires: not early after a request that restarts it, and despite those that do not."""
+    """Let the node's election timer expire, and check when it does (ELECT-1, ELECT-2).
+
+    The timer must not expire early after a request that resets it, and other requests must not postpone it.
+    """
     await _shorten_election_timeout(trial)
     server = trial.server
     election = trial.cluster.election_seconds
@@ -346,11 +370,13 @@ async def election_timeout(trial: Trial, choices: Choices) -> None:
         await trial.read_for(2.2 * election, rounds)
     while server.may_campaign() and present and not rounds():
         has_sent = await _send_non_resetting_request(trial, choices)
-        await trial.wait_for(("ELECT-2" if has_sent else "ELECT-1", "a pre-vote after its timeout"), began)
+        await trial.wait_for(
+            ("ELECT-2" if has_sent else "ELECT-1", "a pre-vote request after the election timeout"), began
+        )
         await trial.read_for(election / 3, rounds)
     for received, at in rounds()[:1]:
         with checking(received):
-            require(server.may_campaign() is not False, "MEMBERS-5", "no campaign, because it has no vote")
+            require(server.may_campaign() is not False, "MEMBERS-5", "no election, because it is not a voter")
             expected = f"no pre-vote for {election:.3f} s after the timer restarted, not {at - restarted:.3f} s"
             require(at - restarted >= 0.9 * election, "ELECT-2", expected)
             server.check_candidacy(received.message)
@@ -358,7 +384,7 @@ async def election_timeout(trial: Trial, choices: Choices) -> None:
 
 
 async def _send_non_resetting_request(trial: Trial, choices: Choices) -> bool:
-    """Perhaps sends a request that does not restart the timer (ELECT-2)."""
+    """Maybe send a request that must not reset the election timer (ELECT-2). Return true if sent."""
     peer = choices.pick("noisy peer", *trial.peers)
     server = trial.server
     best = len(server.log), server.log[-1].term
@@ -377,7 +403,7 @@ async def _send_non_resetting_request(trial: Trial, choices: Choices) -> bool:
 
 
 async def higher_term(trial: Trial, choices: Choices) -> None:
-    """An answer to one of the node's requests, perhaps an old one, has a higher term (TERM-1)."""
+    """Reject a recent or old request of the node with a higher term, which the node must adopt (TERM-1)."""
     await trial.settle_log()
     node_requests = [
         each
@@ -386,7 +412,7 @@ async def higher_term(trial: Trial, choices: Choices) -> None:
     ]
     if not node_requests:
         return
-    latest = {each.kind: each for each in node_requests}  # so that rare kinds are answered, too
+    latest = {each.kind: each for each in node_requests}  # gives rare kinds of request a fair chance
     received = choices.pick(
         "request",
         *latest.values(),

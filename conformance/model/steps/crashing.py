@@ -23,11 +23,13 @@ from conformance.wire.value import pack
 
 REFUSED_TO_START = "exit status 78"
 RESENDS_MAX = 3
-"""Requests to finish a transfer: one learns the offset, one finds the kept part torn, one starts over."""
+"""The most requests needed to finish a transfer: one to learn the offset, one to find torn data, one to
+restart.
+"""
 
 
 async def compact(trial: Trial, choices: Choices) -> None:
-    """The node takes a snapshot."""
+    """Tell the node to take a snapshot and compact its log."""
     if trial.plan.may_be_alone and trial.leadership is not None and trial.may_append():
         return  # the only voter may commit and discard an entry before the model has seen it
     trial.record("the node is told to compact its log")
@@ -40,7 +42,13 @@ async def compact(trial: Trial, choices: Choices) -> None:
 
 
 async def kill(trial: Trial, choices: Choices) -> str:
-    """Kills the node. If it is traced, the power fails. Returns the rule for what survives."""
+    """Kill the node. If it runs under strace, also discard the writes that a power cut could have lost.
+
+    The power cut happens at a random moment after `trial.durable_point`.
+
+    Returns:
+        The id of the rule that says what must survive: PERSIST-7 after a power cut, and otherwise PERSIST-1.
+    """
     cluster = trial.cluster
     node = trial.cluster.node
     pid = node.process.pid
@@ -66,15 +74,26 @@ async def kill(trial: Trial, choices: Choices) -> str:
     return rule
 
 
-async def start(trial: Trial, rule: str, *, has_short_timeout: bool = False, told: int = 0) -> None:
-    """Starts the killed node. It may have stored the term `told`, or not."""
+async def start(trial: Trial, rule: str, *, has_short_timeout: bool = False, unconfirmed_term: int = 0) -> None:
+    """Start the node again after `kill`, and check that it remembers its term.
+
+    Args:
+        trial: The running trial.
+        rule: The rule to blame if the node fails to start.
+        has_short_timeout: Whether to give the node an election timeout that can expire during the trial.
+        unconfirmed_term: The term of a request that the crash interrupted, or 0. The node may or may not
+            have stored it.
+    """
     try:
         await trial.cluster.restart_node(has_short_timeout=has_short_timeout)
     except ExpectationFailed as failure:
         failure.rules = (rule,) if not trial.cluster.node.runs else failure.rules
         raise
-    if told and (await trial.response_to(trial.post_fence(trial.observer.raft)))["term"] == told:
-        trial.see_term(told)
+    if (
+        unconfirmed_term
+        and (await trial.response_to(trial.post_fence(trial.observer.raft)))["term"] == unconfirmed_term
+    ):
+        trial.see_term(unconfirmed_term)
     await trial.fence()
 
 
@@ -91,13 +110,19 @@ def _announce_rewind(trial: Trial) -> None:
 
 
 async def _crash_during(trial: Trial, choices: Choices, peer: Peer, request: Message) -> str:
-    """The node ends while it handles this request, and starts again. Returns the rule for what survives."""
+    """Send `request`, crash the node while it handles it, and restart the node.
+
+    The model ignores any response, so the request's writes may or may not survive.
+
+    Returns:
+        The id of the rule that says what must survive the crash.
+    """
     is_traced = bool(trial.cluster.node.under)
     if is_traced:
         _announce_rewind(trial)
     durable_point = trial.durable_point
     sent = trial.post(peer, request)
-    trial.record(f"{peer.node_id} gets no answer to", sent.request)
+    trial.record(f"{peer.node_id} gets no response to", sent.request)
     if is_traced:
         # Once the node has responded, strace has recorded every sync, and the power can fail at any of them.
         await trial.response_to(sent)
@@ -105,27 +130,27 @@ async def _crash_during(trial: Trial, choices: Choices, peer: Peer, request: Mes
     else:
         await asyncio.sleep(choices.pick("seconds", 0, 0.001, 0.002))
     rule = await kill(trial, choices)
-    await start(trial, rule, told=request["term"])
+    await start(trial, rule, unconfirmed_term=request["term"])
     return rule
 
 
 async def restart(trial: Trial, choices: Choices, *, has_short_timeout: bool = False) -> None:
-    """The node is killed when it has answered everything, and starts again."""
+    """Kill the node after it has responded to every request, and start it again."""
     await trial.settle_log()
     if trial.leadership is not None or trial.server.role == "candidate":
-        await trial.fence(trial.observer.raft)  # the answer promises all that it has written (PERSIST-2)
+        await trial.fence(trial.observer.raft)  # the response proves that its writes are durable (PERSIST-2)
     await start(trial, await kill(trial, choices), has_short_timeout=has_short_timeout)
     if has_short_timeout:
-        trial.record(f"its election timeout is {trial.cluster.election_seconds} s now")
+        trial.record(f"the node's election timeout is now {trial.cluster.election_seconds} s")
 
 
 async def restart_with_short_timeout(trial: Trial, choices: Choices) -> None:
-    """The node starts again with a short election timeout."""
+    """Restart the node with a short election timeout, unless the plan lets it become the sole voter."""
     await restart(trial, choices, has_short_timeout=not trial.plan.may_be_alone)
 
 
 async def crash(trial: Trial, choices: Choices) -> None:
-    """The node is killed while it stores entries."""
+    """Crash the node while it stores new entries, and check that it keeps those that it had acknowledged."""
     peer, leader_term = await following.leader(trial, choices, change=0.5)
     following.extend_log(trial, choices, leader_term)
     may_campaign = trial.server.role != "follower" or trial.server.may_start_election
@@ -139,25 +164,25 @@ async def crash(trial: Trial, choices: Choices) -> None:
     await find_log(trial, peer, old, merge_entries(old, prev, tuple(request["entries"])), rule)
     known = min(
         leader_term.commit, common_prefix(leader_term.log, trial.server.log)
-    )  # it may have taken a snapshot of it
+    )  # it may have compacted this far
     trial.server.commit_max = max(trial.server.commit_max, known)
 
 
 async def send_heartbeat(trial: Trial, peer: Peer, term: int) -> None:
-    """The node follows this leader."""
+    """Send an empty AppendEntries request, so that the node accepts `peer` as the leader of `term`."""
     trial.send(peer, peer.append(term, (0, 0)))
     await trial.finish()
 
 
 async def power_cut_during_append(trial: Trial, choices: Choices) -> None:
-    """The power fails at some sync while the node stores entries."""
+    """Cut the power while the node stores new entries (PERSIST-7). Do nothing unless it runs under strace."""
     if trial.cluster.node.under:
         await crash(trial, choices)
-        trial.server.events.append("outage of a follower")
+        trial.server.events.append("recovered from a power cut during an append")
 
 
 async def power_cut_during_vote(trial: Trial, choices: Choices) -> None:
-    """The power fails at some sync between two votes. Term and vote change together (PERSIST-1)."""
+    """Cut the power while the node stores a vote in a new term. It must store both or neither (PERSIST-1)."""
     if not trial.cluster.node.under:
         return
     await trial.settle_log()
@@ -171,9 +196,9 @@ async def power_cut_during_vote(trial: Trial, choices: Choices) -> None:
     try:
         await trial.finish()
     except ExpectationFailed as failure:
-        failure.rules = failure.rules if failure.seconds else ("PERSIST-1",)  # it has just voted rightly
+        failure.rules = failure.rules if failure.seconds else ("PERSIST-1",)  # it voted correctly before
         raise
-    server.events.append("outage of a voter")
+    server.events.append("recovered from a power cut during a vote")
 
 
 async def power_cut_during_snapshot(trial: Trial, choices: Choices) -> None:
@@ -227,13 +252,16 @@ async def power_cut_during_snapshot(trial: Trial, choices: Choices) -> None:
     leader_term.log += (Entry(leader_term.term, "noop", b""),)
     await trial.inspect()
     await following.catch_up(trial, peer, leader_term)
-    server.events.append("outage during a snapshot transfer")
+    server.events.append("recovered from a power cut during a snapshot transfer")
 
 
 async def tear_last_write(trial: Trial, choices: Choices) -> None:
-    """The last write is torn (PERSIST-5). The leader has not got its acknowledgement."""
+    """Undo the last bytes of the node's last append, as a torn write would, and restart the node (PERSIST-5).
+
+    The model treats that entry as unacknowledged. The node must keep all earlier entries, or refuse to start.
+    """
     if trial.plan.snapshot_every or trial.cluster.node.under:
-        return  # other writes may be under way
+        return  # other writes may be in progress, so the last one is unknown
     peer, leader_term = await following.leader(trial, choices)
     await following.catch_up(trial, peer, leader_term)
     await trial.inspect()
@@ -249,13 +277,13 @@ async def tear_last_write(trial: Trial, choices: Choices) -> None:
     changed = [file for file in before.keys() & after.keys() if before[file] != after[file]]
     for file in changed:
         file[0].write_bytes(torn(before[file], after[file], undone))
-    trial.record(f"the last {undone} bytes of its last write are lost")
+    trial.record(f"the last {undone} bytes of the node's last write are lost")
     try:
         await start(trial, "PERSIST-5")
     except ExpectationFailed as failure:
         if REFUSED_TO_START not in failure.got:
             raise
-        for file in changed:  # it may take this for damage
+        for file in changed:  # a node may treat a torn write as corruption
             file[0].write_bytes(after[file])
         trial.record("the node refuses to start, so the lost bytes are restored")
         await start(trial, "PERSIST-1")
@@ -264,7 +292,10 @@ async def tear_last_write(trial: Trial, choices: Choices) -> None:
 
 
 def _read_files(folder: str) -> dict[tuple[Path, int], bytes]:
-    """By path and inode, because a renamed file is complete or missing, but never torn."""
+    """Return the contents of each file in `folder`, keyed by path and inode.
+
+    The inode tells a file that was replaced by a rename, which cannot be torn, from one that was modified.
+    """
     found: dict[tuple[Path, int], bytes] = {}
     for path in files(folder):
         with contextlib.suppress(FileNotFoundError):
@@ -273,9 +304,11 @@ def _read_files(folder: str) -> dict[tuple[Path, int], bytes]:
 
 
 async def find_log(trial: Trial, peer: Peer, old: Log, new: Log, rule: str) -> None:
-    """Asks the node which log it has after an interrupted write: a part of the new one, or of the old one.
+    """Probe the node with AppendEntries requests to learn which log it has after a crash, and update the model.
 
-    It must have all that both share.
+    The interrupted write was changing the log from `old` to `new`, so a prefix of either is acceptable. If the
+    node
+    lacks an entry that both have in common, it fails with a violation of `rule`.
     """
     server = trial.server
     same = common_prefix(old, new)
@@ -284,7 +317,7 @@ async def find_log(trial: Trial, peer: Peer, old: Log, new: Log, rule: str) -> N
         probe = peer.append(server.term, (len(log), log[-1].term))
         if (answer := await trial.response_to(trial.post(peer, probe)))["success"]:
             server.log = log
-            trial.record(f"it has the log up to entry {len(log)} of term {log[-1].term}")
+            trial.record(f"the node has the log up to entry {len(log)} of term {log[-1].term}")
             trial.send(peer, probe)
             await trial.finish()
             return

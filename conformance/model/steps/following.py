@@ -1,4 +1,4 @@
-"""Steps in which other servers lead or campaign, and the node answers."""
+"""Steps in which simulated leaders and candidates send requests to the node."""
 
 from __future__ import annotations
 
@@ -18,18 +18,25 @@ from conformance.wire.message import Entry, Message, message
 
 
 def _term(trial: Trial) -> int:
-    """The term of the node after the requests in flight."""
-    told = (sent.request["term"] for sent in trial.in_flight if sent.request.kind != "PRE_VOTE_REQUEST")
-    return max([trial.server.term, *told])
+    """Return the term that the node will have once it has handled the requests in flight."""
+    terms = (sent.request["term"] for sent in trial.in_flight if sent.request.kind != "PRE_VOTE_REQUEST")
+    return max([trial.server.term, *terms])
 
 
 def choose_sender(trial: Trial, choices: Choices) -> Peer:
-    """Any peer. Only requests on one connection have an order, so a burst stays with its peer."""
+    """Return the peer that sends the next request: the sender of the requests in flight, or else a random peer.
+
+    Requests are ordered only within a connection, so a burst must come from a single peer.
+    """
     return trial.in_flight[0].peer if trial.in_flight else choices.pick("speaker", *trial.peers)
 
 
 async def leader(trial: Trial, choices: Choices, *, change: float = 0.0) -> tuple[Peer, LeaderTerm]:
-    """A leader that the node accepts: the present one, or a new one. `change` is the chance of a new one."""
+    """Return a simulated leader whose requests the node will accept, as its peer and its `LeaderTerm`.
+
+    This is the current leader if possible, but a new one is elected anyway with a probability of about
+    `change`.
+    """
     await trial.settle_log()
     server = trial.server
     history = trial.history
@@ -48,7 +55,7 @@ async def leader(trial: Trial, choices: Choices, *, change: float = 0.0) -> tupl
 
 
 def extend_log(trial: Trial, choices: Choices, leader_term: LeaderTerm) -> None:
-    """The leader appends some entries, and perhaps commits."""
+    """Append up to three random entries to a simulated leader's log, and sometimes advance its commit index."""
     peers = [peer.server for peer in trial.peers]
     for number in range(choices.pick("new entries", 0, 1, 1, 2, 3)):
         leader_term.log += (
@@ -62,7 +69,7 @@ def extend_log(trial: Trial, choices: Choices, leader_term: LeaderTerm) -> None:
 
 
 def entries_request(peer: Peer, leader_term: LeaderTerm, prev: int, count: int) -> Message:
-    """The leader's AppendEntries with at most `count` entries."""
+    """Return a simulated leader's AppendEntries request with up to `count` entries after `prev`."""
     entries = leader_term.log[prev : prev + count]
     while len(entries) > 1 and sum(len(entry.data) + 64 for entry in entries) > CHUNK_BYTES_MAX:
         entries = entries[:-1]
@@ -73,7 +80,7 @@ def entries_request(peer: Peer, leader_term: LeaderTerm, prev: int, count: int) 
 
 
 async def catch_up(trial: Trial, peer: Peer, leader_term: LeaderTerm) -> None:
-    """The node gets the whole log of this leader."""
+    """Send AppendEntries requests until the node has the whole log of a simulated leader."""
     await trial.finish()
     while True:
         trial.send(
@@ -88,7 +95,10 @@ async def catch_up(trial: Trial, peer: Peer, leader_term: LeaderTerm) -> None:
 
 
 async def _send(trial: Trial, choices: Choices, peer: Peer, request: Message, covered: Log = ()) -> None:
-    """Sends a request. In a burst, the next one follows before the answer, and meets the node's writes."""
+    """Send a request, and usually wait for its response and check it.
+
+    Sometimes the request stays in flight, so that the next one arrives while the node is still writing.
+    """
     trial.past_requests.append(trial.send(peer, request, covered))
     if not choices.chance("burst", 0.3):
         await trial.finish()
@@ -97,7 +107,7 @@ async def _send(trial: Trial, choices: Choices, peer: Peer, request: Message, co
 
 
 async def append(trial: Trial, choices: Choices) -> None:
-    """A leader sends entries: where the logs part, before that, or after it."""
+    """Send an AppendEntries request that starts at, before or after the point where the two logs diverge."""
     peer, leader_term = await leader(trial, choices, change=0.25)
     extend_log(trial, choices, leader_term)
     same = common_prefix(leader_term.log, trial.server.log)
@@ -111,7 +121,7 @@ async def append(trial: Trial, choices: Choices) -> None:
 
 
 async def probe(trial: Trial, choices: Choices) -> None:
-    """A leader asks for an entry that the node lacks."""
+    """Send an empty AppendEntries request whose previous entry the node lacks, so that it must reject it."""
     peer, leader_term = await leader(trial, choices)
     while common_prefix(leader_term.log, trial.server.log) == len(leader_term.log):
         leader_term.log += (Entry(leader_term.term, "noop", b""),)
@@ -119,7 +129,7 @@ async def probe(trial: Trial, choices: Choices) -> None:
 
 
 async def replicate(trial: Trial, choices: Choices) -> None:
-    """A leader brings the node up to date, and often commits all of it."""
+    """Bring the node up to date with a leader's log, and often commit all of that log."""
     peer, leader_term = await leader(trial, choices, change=0.1)
     extend_log(trial, choices, leader_term)
     if choices.chance("commit all", 0.6):
@@ -128,7 +138,7 @@ async def replicate(trial: Trial, choices: Choices) -> None:
 
 
 async def reconfigure(trial: Trial, choices: Choices) -> None:
-    """A leader sends another configuration, which is not committed."""
+    """Replicate a random configuration entry to the node, without committing it."""
     peer, leader_term = await leader(trial, choices)
     leader_term.log += (
         trial.history.members(choices, leader_term.term, [each.server for each in trial.peers]),
@@ -137,7 +147,7 @@ async def reconfigure(trial: Trial, choices: Choices) -> None:
 
 
 async def overwrite_uncommitted(trial: Trial, choices: Choices) -> None:
-    """A leader with the shortest possible log replaces all that is not committed."""
+    """Elect a leader that has only the committed entries, and let it overwrite the rest of the node's log."""
     await trial.settle_log()
     peer = choose_sender(trial, choices)
     history = trial.history
@@ -156,7 +166,7 @@ def snapshot_fields(trial: Trial, term: int, covered: Log) -> dict[str, Any]:
 
 
 async def snapshot(trial: Trial, choices: Choices) -> None:
-    """A leader sends some chunks of a snapshot. A few are out of order, or belong to a damaged snapshot."""
+    """Send up to four chunks of a snapshot. Some have the wrong offset, size, checksum, data or `done` flag."""
     peer, leader_term = await leader(trial, choices, change=0.15)
     if not leader_term.snapshot or choices.chance("other snapshot", 0.2):
         extend_log(trial, choices, leader_term)
@@ -191,7 +201,7 @@ async def snapshot(trial: Trial, choices: Choices) -> None:
 
 
 async def overwrite_with_snapshot(trial: Trial, choices: Choices) -> None:
-    """A leader with the shortest possible log replaces all that is not committed, by a snapshot."""
+    """Elect a leader that has only the committed entries, and let it send the node a snapshot."""
     await trial.settle_log()
     peer = choose_sender(trial, choices)
     history = trial.history
@@ -205,7 +215,7 @@ async def overwrite_with_snapshot(trial: Trial, choices: Choices) -> None:
 
 
 def vote_request(trial: Trial, choices: Choices, peer: Peer, *, pre: bool) -> Message:
-    """A candidate whose log is about as up to date as the node's, or as the node's once was."""
+    """Return a vote or pre-vote request whose term and last entry are close to those of the node."""
     server = trial.server
     term = max(1, _term(trial) + choices.pick("term", -1, 0, 0, 0, 1, 1, 1, 2))
     last_term, index = last_term_and_index(
@@ -218,20 +228,20 @@ def vote_request(trial: Trial, choices: Choices, peer: Peer, *, pre: bool) -> Me
 
 
 async def vote(trial: Trial, choices: Choices) -> None:
-    """A candidate asks for the node's vote."""
+    """Send the node a random vote request."""
     await trial.settle_log()
     peer = choose_sender(trial, choices)
     await _send(trial, choices, peer, vote_request(trial, choices, peer, pre=False))
 
 
 async def pre_vote(trial: Trial, choices: Choices) -> None:
-    """A server asks for the node's pre-vote."""
+    """Send the node a random pre-vote request."""
     peer = choose_sender(trial, choices)
     await _send(trial, choices, peer, vote_request(trial, choices, peer, pre=True))
 
 
 async def burst_of_requests(trial: Trial, choices: Choices) -> None:
-    """One server sends entries and asks for votes so fast that the node's writes meet."""
+    """Send AppendEntries and vote requests in quick succession, so that the node's writes overlap."""
     for number in range(choices.pick("requests", 2, 3, 4)):
         each = choices.part(number)
         peer, leader_term = await leader(trial, each, change=0.5)
@@ -243,11 +253,11 @@ async def burst_of_requests(trial: Trial, choices: Choices) -> None:
             extend_log(trial, each, leader_term)
             request = entries_request(peer, leader_term, common_prefix(leader_term.log, trial.server.log), 99)
         trial.send(peer, request)
-        time.sleep(each.pick("gap", 0, 0.0001, 0.0003, 0.001))  # noqa: ASYNC251 -- the loop cannot wait so briefly
+        time.sleep(each.pick("gap", 0, 0.0001, 0.0003, 0.001))  # noqa: ASYNC251 -- asyncio cannot sleep this briefly
 
 
 async def probe_election_restriction(trial: Trial, choices: Choices) -> None:
-    """In a new term, a candidate shows logs that are just too old, and then one that is just good enough."""
+    """Request a vote with two logs that are barely out of date, and then with an equal log (VOTE-3)."""
     await trial.settle_log()
     peer = choose_sender(trial, choices)
     server = trial.server
@@ -259,7 +269,7 @@ async def probe_election_restriction(trial: Trial, choices: Choices) -> None:
 
 
 async def request_competing_vote(trial: Trial, choices: Choices) -> None:
-    """A candidate with the best log asks in the node's term, in which it may have voted already."""
+    """Request a vote in the current term, in which the node may already have voted (VOTE-2)."""
     peer = choices.pick("rival", *trial.peers)
     server = trial.server
     trial.send(peer, peer.request_vote(server.term, (len(server.log) + 1, server.term), server.origin))
@@ -267,28 +277,31 @@ async def request_competing_vote(trial: Trial, choices: Choices) -> None:
 
 
 async def resend_old_request(trial: Trial, choices: Choices) -> None:
-    """An earlier request comes once more."""
+    """Send an earlier request again, as if the network had duplicated and delayed it."""
     if trial.past_requests:
         sent = trial.past_requests[-min(len(trial.past_requests), choices.pick("age", 1, 2, 3, 5, 8, 20))]
         if trial.in_flight and trial.in_flight[0].peer is not sent.peer:
             await trial.finish()
-        trial.server.events.append("late request")
+        trial.server.events.append("duplicate request")
         await _send(trial, choices, sent.peer, sent.request, sent.covered)
 
 
 async def append_from_second_leader(trial: Trial, choices: Choices) -> None:
-    """A second leader of the term sends an entry (APPEND-10)."""
+    """Send an entry from a second leader of the current term, which the node must reject (APPEND-10)."""
     server = trial.server
     others = [peer for peer in trial.peers if peer.server != server.leader]
     if server.leader is not None and others:
-        peer = choices.pick("usurper", *others)
+        peer = choices.pick("second leader", *others)
         last = (len(server.log), server.log[-1].term)
         trial.send(peer, peer.append(server.term, last, [Entry(server.term, "noop", b"")], commit=last[0] + 1))
         await trial.finish()
 
 
 async def overwrite_committed_entry(trial: Trial, choices: Choices) -> None:
-    """A broken leader contradicts a committed entry whose term the node still knows (APPEND-6)."""
+    """Have a faulty leader try to overwrite a committed entry, which the node must refuse (APPEND-6).
+
+    Only entries whose term the node still knows after compaction are tried.
+    """
     peer, leader_term = await leader(trial, choices, change=0.5)
     server = trial.server
     await catch_up(trial, peer, leader_term)

@@ -41,13 +41,16 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import said
 
 APPEND_SECONDS = 0.05
-"""How long a step gives the leader to append a command. A leader may take longer."""
+"""How long a step waits for the leader to append a command before moving on. Taking longer is not a failure."""
 LARGE_BYTES = 900_000
-"""A command of this size fits into one request."""
+"""The size of a large command that still fits into one AppendEntries request."""
 
 
 async def lead(trial: Trial, choices: Choices) -> Leadership:
-    """The node's leadership. It gets a new one if it has none, or may be about to lose it."""
+    """Return the node's leadership, after electing the node if it is not the leader.
+
+    A leader that is about to step down is sometimes elected again too.
+    """
     old = trial.leadership
     is_leaving = old is not None and (old.is_removed or old.is_asked_to_transfer)
     if trial.server.role != "leader" or (is_leaving and choices.fraction("again") < 0.3):
@@ -59,6 +62,7 @@ async def lead(trial: Trial, choices: Choices) -> Leadership:
 
 
 def _conflict_hints(log: Log, prev: int) -> dict[str, int]:
+    """Return the hints with which a follower that has `log` rejects a request that follows index `prev`."""
     term = term_at(log, prev)
     if term is None:
         return {"conflict_index": len(log) + 1}
@@ -66,7 +70,10 @@ def _conflict_hints(log: Log, prev: int) -> dict[str, int]:
 
 
 def _reply(trial: Trial, leadership: Leadership, peer: Peer, *, is_partial: bool = False) -> dict[str, Any]:
-    """The peer answers its oldest request like a correct follower. Returns the fields."""
+    """Have `peer` answer its oldest pending request correctly, and return the response's fields.
+
+    With `is_partial`, it acknowledges all but the last entry, and the request remains pending (APPEND-8).
+    """
     follower = trial.follower(peer)
     number, request = follower.open.pop(0)
     if request.kind == "INSTALL_SNAPSHOT_REQ":
@@ -89,7 +96,9 @@ def _reply(trial: Trial, leadership: Leadership, peer: Peer, *, is_partial: bool
         fields = {"success": True, "match_index": end}
         follower.last_answer = request, fields
         leadership.on_answer(peer.server, number, end)
-        leadership.told[peer.server] = max(leadership.told[peer.server], min(end, request["leader_commit"]))
+        leadership.known_commit[peer.server] = max(
+            leadership.known_commit[peer.server], min(end, request["leader_commit"])
+        )
     peer.answer(request, **fields)
     return fields
 
@@ -97,6 +106,7 @@ def _reply(trial: Trial, leadership: Leadership, peer: Peer, *, is_partial: bool
 def _receive_chunk(
     trial: Trial, leadership: Leadership, follower: Follower, request: Received
 ) -> dict[str, Any]:
+    """Check a snapshot chunk from the leader, store it in `follower`, and return the response's fields."""
     index = request["last_included_index"]
     part = follower.snapshot[1]
     part = part if follower.snapshot[0] == request["checksum"] else b""
@@ -113,14 +123,14 @@ def _receive_chunk(
 
 
 def _reply_to_all(trial: Trial, leadership: Leadership, peers: Sequence[Peer]) -> bool:
-    """Returns whether they had any request."""
+    """Have `peers` respond to all their pending requests, and return whether there were any."""
     return bool(
         [_reply(trial, leadership, peer) for peer in peers for _ in range(len(trial.follower(peer).open))]
     )
 
 
 async def follower_responds(trial: Trial, choices: Choices) -> None:
-    """One follower answers its oldest request, a part of it, or all its requests."""
+    """Have one follower respond to some or all of its pending requests, or to part of one."""
     leadership = await lead(trial, choices)
     peer = choices.pick("follower", *trial.peers)
     for _ in range(choices.pick("answers", 1, 1, 2, 99)):
@@ -136,19 +146,23 @@ async def follower_responds(trial: Trial, choices: Choices) -> None:
 
 
 async def invalid_acknowledgment(trial: Trial, choices: Choices) -> None:
-    """Followers send acknowledgements that must not count (TERM-3, LEADER-6), or repeat old ones."""
+    """Send acknowledgments that the leader must not count (TERM-3, LEADER-6).
+
+    They have an old term or an unknown seq, claim entries that were never sent, or duplicate an earlier
+    response.
+    """
     leadership = await lead(trial, choices)
-    flaw = choices.pick("flaw", "of an earlier term", "for no open seq", "for more than it got", "once more")
+    flaw = choices.pick("flaw", "of an earlier term", "with an unknown seq", "for unsent entries", "again")
     for peer in choices.shuffled("followers", trial.peers)[: choices.pick("how many", 1, 9)]:
         follower = trial.follower(peer)
         appends = [each for each in follower.open if each[1].kind == "APPEND_ENTRIES_REQ"]
-        if flaw == "once more" and follower.last_answer is not None:
+        if flaw == "again" and follower.last_answer is not None:
             peer.answer(follower.last_answer[0], **follower.last_answer[1])
-        elif flaw != "once more" and appends:
+        elif flaw != "again" and appends:
             number, request = appends[-1]
             claim = request["prev_log_index"] + len(request["entries"])
             changed = dict[str, int]()
-            if flaw == "for more than it got":
+            if flaw == "for unsent entries":
                 claim = (
                     len(trial.server.log) + (follower.sent >= len(trial.server.log) or bool(trial.asks)) * 50
                 )
@@ -159,13 +173,17 @@ async def invalid_acknowledgment(trial: Trial, choices: Choices) -> None:
             peer.answer(request, success=True, match_index=claim, **changed)
         else:
             continue
-        trial.record(f"{peer.node_id} sends an acknowledgement {flaw}")
-        trial.server.events.append("void answer")
+        trial.record(f"{peer.node_id} sends an acknowledgment {flaw}")
+        trial.server.events.append("invalid acknowledgment")
     await trial.fence()
 
 
 def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -> PendingResponse:
-    """What a leader owes if these followers answer all its requests."""
+    """Return what the leader must still do, given that the followers in `group` respond to every request.
+
+    Returns:
+        The rule and a description of the next expected action, or None if the leader has nothing left to do.
+    """
     server = trial.server
     last = len(trial.server.log)
     members = configuration(server.log)
@@ -197,7 +215,7 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
         )
         return ("TRANSFER-1", "TIMEOUT_NOW, or an answer of $cluster") if is_open and is_all else None
     if members.outgoing:
-        return "MEMBERS-8", f"the second step after {format_members(members)}"
+        return "MEMBERS-8", f"the final configuration after {format_members(members)}"
     for ask in waiting:
         if ask.actor != "$cluster" or is_all:
             rule = "MEMBERS-7" if ask.actor == "$cluster" else "COMMIT-4" if ask.is_command else "READ-2"
@@ -205,7 +223,7 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
     if members.newcomers and not waiting:
         return "MEMBERS-9", f"the newcomers {format_servers(members.newcomers)} to be removed"
     for gone, index in leadership.removed.items():
-        if gone in answering - {server.me} - all_servers(members) and leadership.told[gone] < index:
+        if gone in answering - {server.me} - all_servers(members) and leadership.known_commit[gone] < index:
             return "MEMBERS-6", f"{gone.node_id} to learn that its removal is committed"
     return None
 
@@ -235,7 +253,7 @@ async def _serve(
 
 
 async def quorum_responds(trial: Trial, choices: Choices) -> None:
-    """Just enough followers, or all, answer until the leader has done all its work."""
+    """Have a minimal quorum, or all followers, respond until the leader has finished its pending work."""
     leadership = await lead(trial, choices)
     await _serve(
         trial, leadership, trial.peers if choices.chance("all", 0.4) else choose_quorum(trial, choices)
@@ -244,7 +262,7 @@ async def quorum_responds(trial: Trial, choices: Choices) -> None:
 
 
 async def minority_responds(trial: Trial, choices: Choices) -> None:
-    """As many followers as possible answer, but no quorum."""
+    """Have as many followers respond as possible without forming a quorum, so that nothing new may commit."""
     leadership = await lead(trial, choices)
     await _serve(trial, leadership, choose_quorum(trial, choices, almost=True))
     trial.server.events.append("minority answers")
@@ -253,7 +271,7 @@ async def minority_responds(trial: Trial, choices: Choices) -> None:
 
 
 async def heartbeat(trial: Trial, choices: Choices) -> None:
-    """Each server of the configuration gets another request (LEADER-1)."""
+    """Wait until the leader has sent another request to every server in its configuration (LEADER-1)."""
     leadership = await lead(trial, choices)
     before = {peer: trial.follower(peer).requests for peer in trial.cluster.peers.values()}
 
@@ -271,6 +289,7 @@ async def heartbeat(trial: Trial, choices: Choices) -> None:
 
 
 async def _ask(trial: Trial, actor: str, request: dict[str, Any]) -> ClientRequest:
+    """Send a client request that the model will check, and give the node time to start handling it."""
     trial.read_arrivals()
     server = trial.server
     leadership = trial.leadership
@@ -292,18 +311,20 @@ async def _ask(trial: Trial, actor: str, request: dict[str, Any]) -> ClientReque
 
 
 async def command(trial: Trial, choices: Choices) -> None:
-    """A client writes."""
+    """Send the leader a random `$kv` write, without waiting for it to commit."""
     await lead(trial, choices)
     await _ask(trial, "$kv", trial.history.operation(choices, is_unique=True))
 
 
 async def recover(trial: Trial, choices: Choices) -> None:
-    """All faults end. The node leads, and then must serve each kind of request (LEADER-13)."""
+    """Let all followers respond, and check that the leader serves every kind of request (LEADER-13)."""
     await _retry_until_served(trial, choices, "$kv", lambda: trial.history.operation(choices, is_unique=True))
     await _retry_until_served(trial, choices, "$kv", lambda: {"op": "get", "key": choices.pick("key", *KEYS)})
     if "replicas" in trial.caps:
         await _retry_until_served(trial, choices, "$log", lambda: {"op": "read"})
-    is_changing = any(ask.actor == "$cluster" for ask in trial.asks.values())  # it may wait for a lost server
+    is_changing = any(
+        ask.actor == "$cluster" for ask in trial.asks.values()
+    )  # a change may be waiting for a lost server
     if "members" in trial.caps and not is_changing:
         same: dict[str, Any] = {"op": "change", "add": [], "learn": [], "remove": [], "seconds": 999.0}
         await _retry_until_served(trial, choices, "$cluster", lambda: same)
@@ -311,7 +332,10 @@ async def recover(trial: Trial, choices: Choices) -> None:
 
 
 async def serve_with_bare_quorum(trial: Trial, choices: Choices) -> None:
-    """Only a quorum answers. The node must serve, also after a transfer to a silent voter (LEADER-13)."""
+    """Check that the leader serves writes and reads while only a minimal quorum responds (LEADER-13).
+
+    It must also resume serving after a leadership transfer to an unresponsive voter times out.
+    """
     write = partial(trial.history.operation, choices, is_unique=True)
     await _retry_until_served(trial, choices, "$kv", write, bare_quorum=True)
     group = choose_quorum(trial, choices)
@@ -327,17 +351,22 @@ async def serve_with_bare_quorum(trial: Trial, choices: Choices) -> None:
 
 
 async def exceed_inflight_requests(trial: Trial, choices: Choices) -> None:
-    """Some followers answer nothing while more requests go to them than a leader keeps in flight."""
+    """Give the leader more commands for its unresponsive followers than it may keep requests in flight."""
     await _exceed_inflight_limit(trial, choices, choices.pick("commands", 70, 70, 270), b"")
 
 
 async def exceed_inflight_bytes(trial: Trial, choices: Choices) -> None:
-    """The same with more bytes than may be in flight."""
+    """Give the leader more bytes of commands for its unresponsive followers than it may keep in flight."""
     await _exceed_inflight_limit(trial, choices, 2 + INFLIGHT_BYTES_MAX // LARGE_BYTES, bytes(LARGE_BYTES))
 
 
 async def _exceed_inflight_limit(trial: Trial, choices: Choices, commands: int, filler: bytes) -> None:
-    """The silent followers must get heartbeats (LEADER-1). Then some lose what is in flight (LEADER-7)."""
+    """Commit `commands` writes, each padded with `filler`, while some followers do not respond.
+
+    Those followers must still receive heartbeats (LEADER-1). Most of them then reconnect and lose the requests
+    in
+    flight, which the leader must send again (LEADER-7).
+    """
     if trial.cluster.has_short_timeout or trial.cluster.node.under:
         return  # the leader would step down, or the trace would be very large
     leadership = await _healthy_leadership(trial, choices)
@@ -348,20 +377,20 @@ async def _exceed_inflight_limit(trial: Trial, choices: Choices, commands: int, 
     size = f" of {len(filler):,} bytes" * bool(filler)
     answering = format_servers([peer.server for peer in group])
     trial.record(f"a client sends {commands} commands{size}, and only {answering} answer")
-    told = len(trial.transcript)
+    transcript_length = len(trial.transcript)
     for number in range(commands):
         await _ask(trial, "$kv", {"op": "put", "key": "flood", "value": b"%d" % number + filler})
         await _serve(trial, leadership, group)
-        del trial.transcript[told:]
+        del trial.transcript[transcript_length:]
     await heartbeat(trial, choices)
     for peer in late:
         if choices.part(peer.node_id).fraction("is lost") < 0.8:
             await _reconnect(trial, peer, choices.part(peer.node_id).weighted("loss", connections=4, process=1))
-    trial.server.events.append("flood")
+    trial.server.events.append("in-flight limit exceeded")
 
 
 async def _make_voter(trial: Trial, choices: Choices, peers: Sequence[Peer]) -> None:
-    """Another leader sends a configuration in which the node votes, perhaps with some of these peers."""
+    """Have a simulated leader replicate a configuration whose voters are the node and some of `peers`."""
     peer, leader_term = await following.leader(trial, choices)
     leader_term.log += (
         trial.history.members(choices, leader_term.term, [each.server for each in peers], votes=True),
@@ -374,7 +403,10 @@ def _responding_peers(trial: Trial, choices: Choices, *, bare_quorum: bool) -> S
 
 
 async def _healthy_leadership(trial: Trial, choices: Choices, *, bare_quorum: bool = False) -> Leadership:
-    """A leadership that has no reason to refuse. All followers, or a bare quorum, have answered it."""
+    """Make the node a leader that has no reason to reject requests, and return its leadership.
+
+    All followers, or a minimal quorum if `bare_quorum` is true, respond until it has finished its pending work.
+    """
     server = trial.server
     began = time.monotonic()
 
@@ -385,12 +417,12 @@ async def _healthy_leadership(trial: Trial, choices: Choices, *, bare_quorum: bo
             return None
         is_transferring = (
             now.is_asked_to_transfer and not trial.cluster.has_short_timeout
-        )  # only its timer would end that
+        )  # only a timeout ends a transfer
         return now if is_quorum(configuration(server.log), present) and not is_transferring else None
 
     while True:
         if healthy() is None:
-            if server.me not in configuration(server.log).voters:  # it would hand over again
+            if server.me not in configuration(server.log).voters:  # it would transfer its leadership again
                 await _make_voter(trial, choices, trial.peers)
             await win(trial, choices)
         assert trial.leadership is not None
@@ -408,13 +440,16 @@ async def _retry_until_served(
     *,
     bare_quorum: bool = False,
 ) -> None:
-    """Asks until a request succeeds. A single refusal is always allowed."""
+    """Send `request()` to `actor` repeatedly until one attempt succeeds, and fail on a timeout (LEADER-13).
+
+    A leader may reject any single request, so only persistent rejection is a failure.
+    """
     await _healthy_leadership(trial, choices, bare_quorum=bare_quorum)
     asks = list[ClientRequest]()
     began = time.monotonic()
     while True:
         before = trial.leadership
-        told = len(trial.transcript)
+        transcript_length = len(trial.transcript)
         leadership = (
             await _healthy_leadership(trial, choices, bare_quorum=bare_quorum) if asks else trial.leadership
         )
@@ -423,21 +458,24 @@ async def _retry_until_served(
         asks.append(await _ask(trial, actor, request()))
         await _serve(trial, leadership, group := _responding_peers(trial, choices, bare_quorum=bare_quorum))
         if trial.leadership is leadership and not asks[-1].has_succeeded:
-            _reply_to_all(trial, leadership, group)  # or it steps down, and so forgets why it refuses
+            _reply_to_all(trial, leadership, group)  # otherwise it steps down, which would hide a stuck state
         pause = min(0.02 * len(asks), trial.cluster.election_seconds / 3)
         await trial.read_for(pause, lambda: any(ask.has_succeeded for ask in asks))
         if any(ask.has_succeeded for ask in asks):
             return
         if trial.leadership is before and len(asks) > 1:
-            trial.transcript[told:] = [("the client keeps retrying", None)] * (len(asks) == 2)
-        last = next((said(ask.answer) for ask in reversed(asks) if ask.answer), "silence")
+            trial.transcript[transcript_length:] = [("the client keeps retrying", None)] * (len(asks) == 2)
+        last = next((said(ask.answer) for ask in reversed(asks) if ask.answer), "no response")
         await trial.wait_for(
             ("LEADER-13", f"{actor} to eventually serve {asks[0].request['op']}, not {last}"), began
         )
 
 
 async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
-    """The power fails when the leader shows that a command is committed. A quorum must have it (COMMIT-2)."""
+    """Cut the leader's power as soon as it reports a command as committed.
+
+    If the leader counted itself toward the quorum, it must still have the entry after it restarts (COMMIT-2).
+    """
     server = trial.server
     history = trial.history
     if not trial.cluster.node.under:
@@ -453,13 +491,13 @@ async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
     ask = await _ask(trial, "$kv", history.operation(choices, is_unique=True))
     trial.record(f"{format_servers([peer.server for peer in group])} answer all requests")
 
-    def is_open() -> bool:
+    def is_pending() -> bool:
         return ask.answer is None and server.commit <= len(old)
 
-    while is_open():
+    while is_pending():
         if _reply_to_all(trial, leadership, group) or not group:
             await trial.inspect()
-        if is_open():
+        if is_pending():
             await trial.wait_for(("COMMIT-4", f"an answer to {said(ask.request)}"), began)
     if server.commit < len(server.log) or server.log == old:
         return
@@ -474,22 +512,22 @@ async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
     try:
         await find_log(trial, peer, new if is_needed else old, new, "COMMIT-2" if is_needed else "PERSIST-7")
     except ExpectationFailed as failure:
-        if group and failure.rules == ("COMMIT-2",):  # or it has taken these peers alone for a quorum
+        if group and failure.rules == ("COMMIT-2",):  # it may instead have miscounted the quorum
             failure.rules = ()
             failure.candidates = ("COMMIT-2", "COMMIT-1")
         raise
     server.commit_max = min(server.commit_max, len(server.log))
-    server.events.append("outage of a leader" if group else "outage of the only voter")
+    server.events.append(f"recovered from a power cut as {'the leader' if group else 'the sole voter'}")
 
 
 async def several_commands(trial: Trial, choices: Choices) -> None:
-    """Several clients write."""
+    """Send the leader four `$kv` writes, without waiting for them to commit."""
     for number in range(4):
         await command(trial, choices.part(number))
 
 
 async def slow_follower(trial: Trial, choices: Choices) -> None:
-    """One follower answers each request late: the leader has committed and compacted more meanwhile."""
+    """Delay a follower's responses while the leader commits and compacts. It must still catch up."""
     leadership = await lead(trial, choices)
     group = choose_quorum(trial, choices)
     if not (late := [peer for peer in choices.shuffled("late", trial.peers) if peer not in group][:1]):
@@ -504,7 +542,7 @@ async def slow_follower(trial: Trial, choices: Choices) -> None:
         _reply_to_all(trial, leadership, late)
         await trial.fence()
     await _serve(trial, leadership, late)
-    trial.server.events.append("late follower")
+    trial.server.events.append("slow follower")
 
 
 async def interrupt_snapshot(trial: Trial, choices: Choices) -> None:
@@ -543,7 +581,7 @@ async def interrupt_snapshot(trial: Trial, choices: Choices) -> None:
 
 
 async def read(trial: Trial, choices: Choices) -> None:
-    """A client reads."""
+    """Send the leader a read, either as a `$kv` get or as a request for a read index to `$log`."""
     await lead(trial, choices)
     await _read(trial, choices)
 
@@ -556,7 +594,7 @@ async def _read(trial: Trial, choices: Choices) -> None:
 
 
 async def ask_non_leader(trial: Trial, choices: Choices) -> None:
-    """A client asks a node that does not lead."""
+    """Send a read or write to the node while it is not the leader, and check that it rejects the request."""
     if trial.leadership is not None or trial.server.has_won:
         return
     if choices.chance("reads", 0.6):
@@ -567,7 +605,7 @@ async def ask_non_leader(trial: Trial, choices: Choices) -> None:
 
 
 async def change_members(trial: Trial, choices: Choices) -> None:
-    """An operator changes the members, also while the leader is not ready for it."""
+    """Request a random membership change, even if the leader is not ready for one."""
     leadership = await lead(trial, choices)
     me = trial.server.me.node_id
     lists = {"add": list[str](), "learn": list[str](), "remove": list[str]()}
@@ -587,7 +625,7 @@ async def change_members(trial: Trial, choices: Choices) -> None:
 
 
 async def transfer_leadership(trial: Trial, choices: Choices) -> None:
-    """An operator asks the leader to hand over."""
+    """Ask the leader to transfer its leadership, either to a random peer or to one of its own choice."""
     leadership = await lead(trial, choices)
     leadership.is_asked_to_transfer = True
     to = choices.pick("to", None, *(peer.node_id for peer in trial.peers))
@@ -595,12 +633,13 @@ async def transfer_leadership(trial: Trial, choices: Choices) -> None:
 
 
 async def reconnect(trial: Trial, choices: Choices) -> None:
-    """A peer loses its connections or its process (LEADER-7), or its disk (FORM-1)."""
+    """Reconnect a peer after it loses its connections or process (LEADER-7), or its disk (FORM-1)."""
     loss = choices.weighted("loss", connections=1, process=1, disk=1)
     await _reconnect(trial, choices.pick("peer", *trial.peers), loss)
 
 
 async def _reconnect(trial: Trial, peer: Peer, loss: str) -> None:
+    """Reconnect `peer` after it loses its "connections", "process" or "disk", at most twice per restart."""
     if trial.reconnections[peer.node_id] >= 2 or trial.server.role == "candidate":
         return  # the node waits longer before each further attempt (PEER-2)
     trial.reconnections[peer.node_id] += 1
@@ -619,7 +658,7 @@ async def _reconnect(trial: Trial, peer: Peer, loss: str) -> None:
 
 
 async def check_quorum(trial: Trial, choices: Choices) -> None:
-    """The leader stays while a quorum answers, and steps down when only a minority does (LEADER-4)."""
+    """Check that the leader steps down if, and only if, a quorum stops responding (LEADER-4)."""
     if not trial.cluster.has_short_timeout:
         await restart_with_short_timeout(trial, choices)
     if not trial.cluster.has_short_timeout:
@@ -638,11 +677,17 @@ async def check_quorum(trial: Trial, choices: Choices) -> None:
             ("LEADER-4", f"the node to step down as leader of {format_members(members)}"), began
         )
         await trial.inspect()
-    server.events += ["quorum lost"] * (server.role != "leader")
+    if server.role != "leader":
+        server.events.append("quorum lost")
 
 
 async def _check_stays_leader(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -> None:
-    """A late suite is no quorum. So a failure needs answers that the leader has read just before."""
+    """Check that the leader stays in office while `group` responds for three election timeouts.
+
+    If the suite itself is slow to respond, the leader is right to step down. It therefore fails only if it is
+    known
+    to have received responses from the quorum shortly before.
+    """
     server = trial.server
     election = trial.cluster.election_seconds
     await _serve(trial, leadership, group)
