@@ -87,7 +87,7 @@ async def mismatched_prev_log_term_is_refused(env: CaseEnv) -> None:
     (await n2.ask(n2.append(4, (3, 2)))).expect(success=True, match_index=3)
 
 
-@case("R-06", "APPEND-3", "APPEND-4")
+@case("R-06", "APPEND-3", "APPEND-4", "APPEND-2")
 async def conflict_removes_the_tail(env: CaseEnv) -> None:
     """A conflicting entry and all entries after it are replaced by the new ones.
 
