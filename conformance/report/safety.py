@@ -60,7 +60,7 @@ PROPERTIES: Final = (
     SafetyProperty(
         "persistence",
         "A server keeps its term, its vote and its acknowledged entries, even after a crash (Figure 2).",
-        rules=("TERM-4", "VOTE-4", "SNAP-4", "PERSIST-1", "PERSIST-2", "PERSIST-6", "PERSIST-7"),
+        rules=("TERM-4", "VOTE-4", "SNAP-4", "SNAP-14", "PERSIST-1", "PERSIST-2", "PERSIST-6", "PERSIST-7"),
         invariants=("W3", "W9"),
     ),
 )
