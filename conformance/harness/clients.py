@@ -19,17 +19,17 @@ from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.trace.store import Trace
 
 LOAD: Final = Load(clients=4, keys=3, operations_per_key=60, pause=(0.0, 0.03))
-"""The default load: enough operations to overlap, and few enough for the linearizability check."""
+"""The default workload: enough operations to overlap, but few enough to check for linearizability."""
 EXACT: Final = replace(LOAD, has_sessions=True)
-"""The same load, with replicated counters whose increments take effect exactly once (SESSION-2)."""
+"""The default workload plus replicated counters, whose increments apply exactly once (SESSION-2)."""
 CHECK_SECONDS: Final = 20.0
-"""The time limit for the check of a history, on a machine of ordinary speed."""
+"""The time limit for a linearizability check, before scaling for slow machines."""
 STATES_MAX: Final = 1_000_000
-"""The most states that the check searches for one key; they take about 500 MB."""
+"""The maximum number of states that the linearizability check explores per key (about 500 MB)."""
 
 
 class Clients:
-    """The running clients, and the history of their operations so far."""
+    """A handle on a running client workload, with the history of its operations so far."""
 
     def __init__(self, trace: Trace, timeout: float) -> None:
         self.history: list[Operation] = []
@@ -39,15 +39,14 @@ class Clients:
         self._is_over = False
 
     def committed(self, since: float) -> int:
-        """How many commands that started after the trace time `since` have succeeded. Reads do not count: a
-        leader can answer them while it commits nothing."""
+        """Count the successful writes that started at or after the trace time `since`.
+
+        Reads are excluded, because a leader can serve them without committing anything.
+        """
         return sum(done.op != "get" and done.outcome == "ok" and done.called >= since for done in self.history)
 
     async def progress(self, more: int = 20) -> None:
-        """Returns when `more` commands that start from now on have succeeded.
-
-        Raises `ExpectationFailed` if that takes too long.
-        """
+        """Wait until `more` new writes have succeeded, or fail the case after the timeout."""
         since = self._trace.now()
         try:
             async with asyncio.timeout(self._timeout):
@@ -59,7 +58,7 @@ class Clients:
             raise ExpectationFailed(f"{more} commands to succeed", text) from None
 
     def expect_known(self) -> None:
-        """Raises `ExpectationFailed` if a message in a session has an unknown outcome, or none succeeded."""
+        """Fail the case if a write to a replicated counter has an unknown outcome, or if none succeeded."""
         messages = [done for done in self.history if is_replicated(done.key) and done.op != "get"]
         if not any(done.outcome == "ok" for done in messages):
             raise ExpectationFailed("messages in sessions to succeed (SESSION-3)", f"none of {len(messages)}")
@@ -70,12 +69,12 @@ class Clients:
             )
 
     def enough(self, _: list[Operation]) -> bool:
-        """Whether the clients should stop. They call this after each operation."""
+        """Return whether the workload should stop. Clients call this after each operation."""
         self._operation_done.set()
         return self._is_over
 
     def finish(self) -> None:
-        """Stops each client after its current operation."""
+        """Tell each client to stop after its current operation."""
         self._is_over = True
 
 
@@ -89,7 +88,10 @@ async def run_clients(
     timeout: float,
     load: Load = LOAD,
 ) -> AsyncGenerator[Clients]:
-    """Runs clients until the block ends. After the block, the history is complete."""
+    """Run a client workload against the nodes at `addresses` for the duration of the block.
+
+    On leaving the block, operations in flight are allowed to finish, so that the history is complete.
+    """
     done = Clients(trace, timeout)
     clients = asyncio.create_task(
         run_workload(
@@ -114,7 +116,10 @@ async def run_clients(
 
 
 def check_history(history: list[Operation], trace: Trace, folder: Path, scale: float) -> Verdict:
-    """The verdict. Unless the history is linearizable, writes history.json and timeline.html to the folder."""
+    """Check a history for linearizability, and return the verdict.
+
+    Unless the history is linearizable, write history.json and timeline.html to `folder` as evidence.
+    """
     verdict = check(history, seconds=CHECK_SECONDS * scale, states=STATES_MAX)
     if verdict.result is not Result.LINEARIZABLE:
         write_history(history, folder / "history.json")
@@ -123,8 +128,12 @@ def check_history(history: list[Operation], trace: Trace, folder: Path, scale: f
 
 
 def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, scale: float) -> None:
-    """Raises `ExpectationFailed` if the history is not linearizable, and `Inconclusive` if the check reached
-    its limit."""
+    """Check that a history of client operations is linearizable.
+
+    Raises:
+        ExpectationFailed: The history is not linearizable.
+        Inconclusive: The check reached its time or memory limit.
+    """
     verdict = check_history(history, trace, folder, scale)
     if verdict.result is Result.LINEARIZABLE:
         return
@@ -137,8 +146,7 @@ def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, sc
 
 
 def expect_kept(history: list[Operation], final: Mapping[str, object]) -> None:
-    """Raises `ExpectationFailed` if a final value lacks an acknowledged append or increment, or contains one
-    twice."""
+    """Fail the case if a key's final value has lost an acknowledged append or increment, or has one twice."""
     for key, value in final.items():
         own = [done for done in history if done.key == key]
         if any(done.op not in ("append", "incr", "get") for done in own):

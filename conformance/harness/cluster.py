@@ -29,9 +29,9 @@ INTROSPECTION: Final = "introspect"
 
 
 class Cluster:
-    """The nodes by name, the proxy between them, and an observer of their frames. Clients use the proxy, too.
+    """A cluster of real node processes, with a fault-injecting proxy between them and their clients.
 
-    `timeout` limits each wait. It is long, because a cluster may need several elections.
+    `timeout` bounds each wait, in seconds. It is generous, because a cluster may need several elections.
     """
 
     def __init__(
@@ -71,13 +71,13 @@ class Cluster:
         self._callers: list[Peer] = []
 
     def others(self, *but: str) -> list[str]:
-        """All names except these."""
+        """Return the names of all nodes except the given ones."""
         return [name for name in self.names if name not in but]
 
     # ------------------------------------------------------------------------------------------- nodes' lives
 
     async def start(self, *names: str) -> None:
-        """Starts these nodes at the same time, or all nodes."""
+        """Start the named nodes concurrently, or all nodes if none are named."""
         await asyncio.gather(*(self._start(name) for name in names or self.names))
 
     async def _start(self, name: str) -> None:
@@ -85,31 +85,30 @@ class Cluster:
         self.network.serve(name, self.nodes[name].address)
 
     async def kill(self, *names: str) -> None:
-        """Sends SIGKILL to these nodes, or to all nodes."""
+        """Kill the named nodes with SIGKILL, or all nodes if none are named."""
         for name in names or self.names:
             self.network.serve(name, None)
         await asyncio.gather(*(self.nodes[name].kill() for name in names or self.names))
 
     async def restart(self, *names: str) -> None:
-        """Kills these nodes, or all nodes, and starts them again on their data directories."""
+        """Kill the named nodes (by default, all) and start them again on their existing data directories."""
         await self.kill(*names)
         await self.start(*names)
 
     def pause(self, *names: str) -> None:
-        """SIGSTOP."""
+        """Suspend the named nodes with SIGSTOP."""
         for name in names:
             self.nodes[name].pause()
 
     def resume(self, *names: str) -> None:
-        """SIGCONT."""
+        """Resume the named nodes with SIGCONT."""
         for name in names:
             self.nodes[name].resume()
 
     def drop_raft(self, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """Drops all Raft frames from the sources to the targets from now on.
+        """Start dropping all Raft frames from any of `sources` to any of `targets`.
 
-        The connections stay open, because pings still pass (PEER-9). So the trace shows requests that get no
-        answer.
+        Pings still pass, so the connections stay open (PEER-9) and the trace shows the unanswered requests.
         """
         targets = tuple(targets)
         for source in sources:
@@ -120,17 +119,18 @@ class Cluster:
     # --------------------------------------------------------------------------------------------- commands
 
     async def leader(self, *, excluding: Iterable[str] = (), since: int | None = None) -> LeaderTerm:
-        """The leader from now on, or from record `since` on: see `TraceObserver.leader`.
+        """Wait until a majority acknowledges a running node as leader, and return its term and name.
 
-        Ignores nodes that do not run.
+        Only trace records from index `since` on count (by default, future ones). Nodes in `excluding` are
+        ignored.
         """
         down = {name for name, node in self.nodes.items() if not node.runs}
         return await self.observer.leader(since=since, excluding=down | set(excluding))
 
     async def expect_only_prevotes(self, *names: str, rounds: int = 2) -> None:
-        """Returns when each of these nodes, which cannot win an election, has started `rounds` pre-votes.
+        """Wait until each named node has started `rounds` pre-vote rounds, and fail if it asks for real votes.
 
-        Raises `ExpectationFailed` if one of them asked for votes.
+        The caller must have cut these nodes off from a majority, so that they cannot win a pre-vote.
         """
         await self.observer.rounds(1, *names)  # pre-votes that were granted before no longer count
         since = self.observer.now
@@ -140,12 +140,11 @@ class Cluster:
                 raise seen.failure(f"no election by {seen.source} without a majority (PREVOTE-1)")
 
     async def put(self, key: str, value: object) -> Operation:
-        """Puts a value and retries until it succeeds. Raises `ExpectationFailed` if that takes too long."""
+        """Write a key in the replicated dictionary, retrying until it succeeds or the case times out."""
         return await self._insist("put", key, value)
 
     async def get(self, key: str) -> Operation:
-        """Gets the value of a key and retries until it succeeds. Raises `ExpectationFailed` if that takes too
-        long."""
+        """Read a key from the replicated dictionary, retrying until it succeeds or the case times out."""
         return await self._insist("get", key)
 
     async def _insist(self, op: str, key: str, argument: object = None) -> Operation:
@@ -160,7 +159,7 @@ class Cluster:
                 )
 
     async def client(self, name: str) -> Client:
-        """Connects a client directly to the running process of a node, without the proxy."""
+        """Connect a new client directly to the named node, bypassing the proxy and its faults."""
         self._asked += 1
         caller = Peer(
             f"caller-{self._asked}",
@@ -174,7 +173,7 @@ class Cluster:
         return Client(caller, await caller.dial(self.nodes[name].address, name, "actor"))
 
     async def raft(self, name: str, op: str, **rest: Any) -> Any:
-        """The answer of the node's `$raft` actor (capability `introspect`)."""
+        """Send the operation `op` to a node's `$raft` actor, and return the reply (capability `introspect`)."""
         address = self.nodes[name].address
         known = self._askers.get(name)
         if known is None or known[0] != address or known[1].connection.closed.is_set():
@@ -184,9 +183,10 @@ class Cluster:
     # ---------------------------------------------------------------------------------------- members
 
     async def change(self, *, add: Sequence[str] = (), remove: Sequence[str] = ()) -> None:
-        """Asks the leader to change the members, and repeats that until it is done (capability `members`).
+        """Ask the leader to add and remove voters, retrying until the change is done (capability `members`).
 
-        Raises `ExpectationFailed` if that takes too long.
+        Raises:
+            ExpectationFailed: The change did not complete within the timeout.
         """
         give_up, seconds = self.trace.now() + self.timeout, self.timeout / 3
         while True:
@@ -198,11 +198,11 @@ class Cluster:
                 raise ExpectationFailed(wanted, repr(answer))
 
     async def transfer(self, to: str) -> None:
-        """Asks the leader once to hand over to this node, and waits for its answer, whatever it is."""
+        """Ask the leader once to transfer leadership to the node `to`, and wait for any reply."""
         await self._ask_leader(lambda client: client.send_transfer(to))
 
     async def _ask_leader(self, send: Callable[[Client], int]) -> dict[str, Any]:
-        """The answer of the leader's `$cluster`; uncertain if the leader dies."""
+        """Send a `$cluster` request to the leader. Return its reply, or the result "uncertain" if none."""
         _, leader = await self.leader()
         try:
             client = await self.client(leader)
@@ -213,14 +213,17 @@ class Cluster:
     # -------------------------------------------------------------------------------------- under load
 
     def run_clients(self, load: Load = run_clients.LOAD) -> AbstractAsyncContextManager[Clients]:
-        """Runs clients until the block ends."""
+        """Return a context manager that runs a client workload against this cluster during its block."""
         return run_clients.run_clients(
             self.addresses, self.trace, self._rng, scale=self.scale, timeout=self.timeout, load=load
         )
 
     async def expect_consistent(self, *works: Clients) -> None:
-        """Removes all faults and checks the cluster: commands succeed, all nodes have the same state, no
-        acknowledged command is lost, and the history is linearizable."""
+        """Remove all network faults, then check the cluster against the histories of the given workloads.
+
+        New writes must succeed, all nodes must reach the same state, no acknowledged write may be lost, and the
+        combined history must be linearizable.
+        """
         self.network.heal()
         await self.put("conclusion", "reached")
         history = [done for each in works for done in each.history]
@@ -230,7 +233,7 @@ class Cluster:
         run_clients.expect_linearizable([*history, *reads], self.trace, self._folder, self.scale)
 
     async def expect_equal_states(self) -> None:
-        """Returns when all running nodes have applied the same entries and have the same state (R-27).
+        """Wait until all running nodes have applied the same entries, and fail if their states differ (R-27).
 
         Only nodes with the capability `introspect` are compared. The others must acknowledge a new command.
         """
@@ -262,8 +265,10 @@ class Cluster:
         await self.observer.frame(expected, is_last, APPEND_ENTRIES_RES, since=since)
 
     async def record_digests(self) -> dict[str, tuple[int, str]]:
-        """The last applied index and the state digest of each running node with `introspect`. Both are added
-        to the trace, where invariant W11 compares them."""
+        """Return the last applied index and state digest of each running node that supports `introspect`.
+
+        The values are also recorded in the trace, where the invariant W11 compares them.
+        """
         found: dict[str, tuple[int, str]] = {}
         for name, node in self.nodes.items():
             if node.runs and INTROSPECTION in node.description.caps:

@@ -1,6 +1,6 @@
-"""A connection that speaks the protocol with a node, and the messages received on it.
+"""A protocol connection between the suite and a node, and the queue of messages received on it.
 
-Cases, the clients of a history and the replayer use it. Either side may have dialled.
+Cases, workload clients and the replayer all use it. Either side may have opened the connection.
 """
 
 from __future__ import annotations
@@ -33,39 +33,43 @@ _ENDS: Final = {
     "alert": "was refused by the node, with a TLS alert",
 }
 HARMLESS: Final = frozenset({"PING", "PEER_LIST.peers", "PEER_LIST.hello", "HEARTBEAT"})
-"""Kinds that can arrive at any time and answer no request."""
+"""Message kinds that can arrive at any time, and are therefore left out of failure messages."""
 _RESPONSE_TYPES: Final = frozenset({*REPLIES.values(), RESPONSES}) - {PING}
 
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A message that has arrived, with its frame and its connection."""
+    """A message from a node, together with its raw frame and the connection on which it arrived."""
 
     connection: Connection
     frame: Frame
     message: Message
     request: Message | None = None
-    """The request that it answers, if the case waited for this answer."""
+    """The request that this message responds to, if it was returned by `Peer.ask`."""
 
     @property
     def kind(self) -> str:
-        """The message's kind, or MALFORMED."""
+        """The message kind, such as "VOTE_RESPONSE", or "MALFORMED" if the payload could not be decoded."""
         return self.message.kind
 
     def __getitem__(self, field: str) -> Any:
         return self.message[field]
 
     def get(self, field: str, default: Any = None) -> Any:
-        """The field, or the default if the message has no such field."""
+        """Return the value of a message field, or `default` if the field is absent."""
         return self.message.get(field, default)
 
     def failure(self, expected: str, got: str, path: str = "") -> ExpectationFailed:
-        """An `ExpectationFailed` that points to this frame and to the field at `path`."""
+        """Build an `ExpectationFailed` whose report shows this frame and highlights the field at `path`."""
         start, end = field_range(self.frame, path) if path else (0, 0)
         return ExpectationFailed(expected, got, frame=self.frame, start=start, end=end)
 
     def expect(self, **fields: Any) -> Received:
-        """Returns itself if it has these fields. Raises `ExpectationFailed` for the first that differs."""
+        """Check that the message has the given field values, and return it so that calls can be chained.
+
+        Raises:
+            ExpectationFailed: A field has a different value.
+        """
         for name, wanted in fields.items():
             got = self.message.get(name)
             if got != wanted or isinstance(got, bool) != isinstance(wanted, bool):
@@ -77,18 +81,18 @@ class Received:
 
 
 def _shown(value: object) -> str:
-    """The value of a field. Of a member list, the ids of its servers."""
+    """Format a field value for a failure message, abbreviating a member list to its node and storage ids."""
     servers = [each for each in value if isinstance(each, Server)] if is_tuple(value) else []
     return ",".join(f"{node_id}/{store_id[:4].hex()}" for node_id, store_id in servers) or shown(value)
 
 
 class Inbox:
-    """The messages received on one or more connections, in the order of their arrival."""
+    """A queue of the messages received on one or more connections, in arrival order."""
 
     def __init__(self, name: str, timeout: float) -> None:
         self.name = name
         self.all: list[Received] = []
-        """All messages since the start."""
+        """Every message received so far, including those already consumed or skipped."""
         self._waiting: deque[Received] = deque()
         self._passed: list[Received] = []
         """Messages that `receive` skipped because they did not match."""
@@ -96,7 +100,7 @@ class Inbox:
         self._ended = ""
         self._timeout = timeout
         self.unfinished: Callable[[], bytes] = bytes
-        """Returns the bytes of an incomplete frame."""
+        """A callback that returns the buffered bytes of an incomplete frame, for failure messages."""
 
     def put(self, received: Received) -> None:
         self.all.append(received)
@@ -104,12 +108,12 @@ class Inbox:
         self._changed.set()
 
     def end(self, how: str) -> None:
-        """The connection has ended; `how` says how, for error messages."""
+        """Record that the connection has closed. `how` describes the cause in failure messages."""
         self._ended = how
         self._changed.set()
 
     def skip(self) -> None:
-        """Discards all waiting messages."""
+        """Discard the messages received so far, so that `receive` and `expect_none` see only later ones."""
         self._waiting.clear()
         self._passed.clear()
 
@@ -121,10 +125,17 @@ class Inbox:
         seconds: float | None = None,
         **fields: Any,
     ) -> Received:
-        """The next message of one of these kinds with these fields; other messages are skipped.
+        """Wait for the next matching message and return it, skipping any that do not match.
 
-        `that` says in a failure what `where` selects: ``that="has entry 3"``. Without `kinds`, any kind
-        matches. Raises `ExpectationFailed` if no such message comes within `seconds` or the connection ends.
+        Args:
+            *kinds: Acceptable message kinds. If none are given, any kind matches.
+            where: An additional condition on the message.
+            that: A description of `where` for failure messages, such as "has entry 3".
+            seconds: The timeout, if it differs from the inbox's default.
+            **fields: Field values that the message must have.
+
+        Raises:
+            ExpectationFailed: The wait timed out, the connection closed, or a malformed frame arrived.
         """
         wanted = " or ".join(kinds) or "a message"
         if fields:
@@ -162,10 +173,10 @@ class Inbox:
         self._waiting.extendleft(each for each in reversed(skipped) if each.frame.type in _RESPONSE_TYPES)
 
     def expect_none(self, *kinds: str, **fields: Any) -> None:
-        """Raises `ExpectationFailed` if such a message has come since the last `skip`, unless `receive`
-        returned it.
+        """Fail the case if a matching message that `receive` did not return has arrived since `skip`.
 
-        Call it after a fence: the node has then answered everything before.
+        This does not wait, so first make sure that the node has handled all earlier frames, such as with a
+        ping.
         """
         for received in (*self._passed, *self._waiting):
             if _fits(received, kinds, fields):
@@ -193,7 +204,7 @@ class Inbox:
 
 
 class Connection:
-    """Sends and receives frames, and any other bytes that a case wants to send."""
+    """A TCP connection to a node that sends messages or raw bytes, and records all traffic in the trace."""
 
     def __init__(
         self,
@@ -208,13 +219,13 @@ class Connection:
         self.peer = peer
         """The node id that the suite uses on this connection."""
         self.node = node
-        """The node id at the other end; None until its hello if the node dialled."""
+        """The id of the node under test. On an inbound connection, it is None until the hello arrives."""
         self.hello: Received | None = None
         way = f"{peer}→{node}" if node is not None else f"the connection dialled to {peer}"
         self.inbox = Inbox(f"the connection {way}" if node is not None else way, timeout)
         self.answers_pings = True
         self.on_received: Callable[[Received], bool] = lambda _: False
-        """Called with each message; True keeps it out of the inbox."""
+        """A callback for each incoming message. If it returns True, the message is not added to the inbox."""
         self.closed = asyncio.Event()
         self.closed_how = ""
         self._reader = reader
@@ -237,59 +248,72 @@ class Connection:
         timeout: float,
         tls: ssl.SSLContext | None = None,
     ) -> Self:
-        """Connects to a node, without a hello. Raises `OSError` or `TimeoutError`."""
+        """Open a connection to the node at `address`, without sending a hello.
+
+        Raises:
+            OSError: The connection or the TLS handshake failed.
+            TimeoutError: The connection was not established within `timeout` seconds.
+        """
         async with input_timeout(timeout):
             streams = await asyncio.open_connection(**dial_arguments(address), limit=2**20, ssl=tls)
         return cls(*streams, peer=peer, node=node, trace=trace, timeout=timeout)
 
     @property
     def lane(self) -> str | None:
-        """The lane of the node's hello."""
+        """The traffic class named in the node's hello ("raft", "actor" or "all"), or None before it."""
         return None if self.hello is None else self.hello.get("lane")
 
     @property
     def certificate(self) -> bytes | None:
-        """The certificate of the node under TLS."""
+        """The node's TLS certificate in DER form, or None on a plain TCP connection."""
         tls: ssl.SSLObject | None = self._writer.get_extra_info("ssl_object")
         return None if tls is None else tls.getpeercert(binary_form=True)
 
     def opened(self, dialler: str | None, listener: str, lane: str | None) -> None:
-        """Records the connection in the trace, once both names are known."""
+        """Record in the trace that this connection was opened, and by whom."""
         self._trace.append(Opened(self._trace.now(), self.number, dialler, listener, lane))
 
     def send(self, *what: Message | Frame, detail: str = "") -> None:
-        """Sends messages or frames in one write. `detail="malformed"` marks frames that break the schema on
-        purpose."""
+        """Send messages or frames in a single write.
+
+        Pass `detail="malformed"` for deliberately invalid frames, so that the trace checker ignores them.
+        """
         frames = [encode(one) if isinstance(one, Message) else one for one in what]
         for frame in frames:
             self._trace.append(Sent(self._trace.now(), self.number, self.peer, self.node, frame, detail=detail))
         self._write(b"".join(frame.encode() for frame in frames))
 
     def send_bytes(self, data: bytes, problem: str = "on purpose") -> None:
-        """Sends bytes that are no complete frame."""
+        """Send raw bytes that need not form a complete frame. `problem` describes them in the trace."""
         self._trace.append(Raw(self._trace.now(), self.number, self.peer, self.node, data, problem))
         self._write(data)
 
     async def drain(self) -> None:
-        """Waits until the write buffer is small. Other tasks run meanwhile, also if it is small already."""
+        """Wait until the write buffer has room, always yielding to other tasks at least once."""
         await asyncio.sleep(0)  # else a case that writes to a fast reader answers no pings
         with contextlib.suppress(OSError):
             await self._writer.drain()
 
     def pause(self) -> None:
-        """Stops reading, so that the node's writes block."""
+        """Stop reading from the socket, so that the node's writes eventually block."""
         cast("asyncio.Transport", self._writer.transport).pause_reading()
 
     def resume(self) -> None:
-        """Reads again."""
+        """Resume reading from the socket after `pause`."""
         cast("asyncio.Transport", self._writer.transport).resume_reading()
 
     async def receive(self, *kinds: str, seconds: float | None = None, **fields: Any) -> Received:
-        """As `Inbox.receive`, on this connection."""
+        """Wait for the next message on this connection with one of these kinds and these field values.
+
+        Other messages are skipped. `Inbox.receive` describes the arguments and failures.
+        """
         return await self.inbox.receive(*kinds, seconds=seconds, **fields)
 
     async def ping(self, id: int = 77) -> None:
-        """Sends a ping and waits for the answer: then the node has read everything sent before (PEER-8)."""
+        """Send a ping and wait for its pong, which proves that the node has read all earlier frames (PEER-8).
+
+        Responses that arrive before the pong remain available to `receive`.
+        """
         self.send(message("PING", self.peer, id=id, pong=False))
         try:
             await self.inbox.receive_pong(id)
@@ -300,8 +324,11 @@ class Connection:
     async def expect_closed(
         self, expected: str = "the connection to be closed", seconds: float | None = None
     ) -> str:
-        """Waits until the node closes it; returns "fin", "reset" or, under TLS, "alert". Raises
-        `ExpectationFailed` if it stays open."""
+        """Wait for the node to close the connection, and return how it did: "fin", "reset" or a TLS "alert".
+
+        Raises:
+            ExpectationFailed: The connection is still open after the timeout.
+        """
         bound = self.timeout if seconds is None else seconds
         try:
             async with input_timeout(bound):
@@ -311,23 +338,23 @@ class Connection:
         return self.closed_how
 
     def put_off_acknowledgements(self) -> None:
-        """Delays TCP acknowledgements until something is sent, by about 40 ms on Linux."""
+        """Enable delayed TCP acknowledgments, which Linux holds for about 40 ms unless data is sent."""
         self._writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
 
     def finish(self) -> None:
-        """Sends a FIN and continues to read."""
+        """Half-close the connection: send a FIN, but keep reading."""
         with contextlib.suppress(OSError, RuntimeError):
             self._writer.write_eof()
 
     def reset(self) -> None:
-        """Closes the connection with a RST."""
+        """Abort the connection with a TCP RST."""
         sock = self._writer.get_extra_info("socket")
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._writer.transport.abort()
 
     async def close(self) -> None:
-        """Closes the connection."""
+        """Stop reading and close the connection normally."""
         self._reads.cancel()
         await asyncio.gather(self._reads, return_exceptions=True)
         self._writer.close()
@@ -380,7 +407,7 @@ class Connection:
 
 
 def field_range(frame: Frame, path: str) -> tuple[int, int]:
-    """The start and end of a field in the frame; (0, 0) if there is no such field."""
+    """Return the start and end byte offsets of the field at `path` in a frame, or (0, 0) if it is absent."""
     for line in tree(frame):
         if line.path == path:
             return line.start, line.end
@@ -414,7 +441,7 @@ class DialArguments(TypedDict):
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of ``host:port`` or ``[v6]:port``. Raises `ValueError` for anything else."""
+    """Split ``host:port`` or ``[v6]:port`` into host and port. Raise `ValueError` for any other format."""
     host, colon, port = address.rpartition(":")
     host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if not colon or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
@@ -423,10 +450,13 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def dial_arguments(address: str) -> DialArguments:
-    """Arguments for asyncio that connect to ``host:port``. Raises `ValueError` as `split_address` does.
+    """Return the asyncio keyword arguments for connecting to ``host:port``.
 
-    A host name may have an address that never answers, so the next one is tried after 0.25 s. An IP address
-    gets no such delay, because asyncio may leak the socket of a delayed attempt that is cancelled.
+    A host name may resolve to an address that never responds, so the next one is tried after 0.25 s. An IP
+    address gets no such delay, because asyncio may leak the socket of a delayed attempt that is cancelled.
+
+    Raises:
+        ValueError: The address is not ``host:port`` or ``[v6]:port``.
     """
     host, port = split_address(address)
     try:

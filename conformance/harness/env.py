@@ -1,4 +1,4 @@
-"""The environment of a case: it creates nodes, simulated peers and clusters, and closes them at the end."""
+"""The environment of a case, which creates nodes, simulated peers and clusters, and cleans them up."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from conformance.trace.record import Marked
 from conformance.trace.store import Trace
 
 PASSIVE_MS: Final = 30_000
-"""The election timeout of a node that should not start an election during the case."""
+"""An election timeout long enough that the node never campaigns during a case."""
 TIMEOUT_SECONDS: Final = 10.0
-"""The longest wait for an expected event, on a machine of ordinary speed."""
+"""The timeout for an expected event, before scaling for slow machines."""
 READY_SECONDS: Final = 15.0
 CLUSTER_MS: Final = 500
-"""The election timeout of the nodes of a live cluster, on a machine of ordinary speed."""
+"""The election timeout in a live cluster, before scaling for slow machines."""
 CLUSTER_TIMEOUT_FACTOR: Final = 3
-"""A cluster may need several elections, and nodes wait between two attempts to dial (PEER-2)."""
+"""How much longer a case waits in a live cluster, which may need several elections and reconnects."""
 
 
 class CaseEnv:
-    """Everything that a case needs; `close` ends all of it."""
+    """The factory and owner of one case's nodes, simulated peers and clusters. `close` releases them all."""
 
     def __init__(
         self, settings: Settings, trace: Trace, folder: Path, seed: str, fork_server: ForkServer | None = None
@@ -44,39 +44,43 @@ class CaseEnv:
         self.trace = trace
         self.setup = Setup(trace)
         self.folder = folder
-        """Logs, traces and data directories; kept if the case fails."""
+        """The directory for logs, traces and data directories, which is kept if the case fails."""
         self.rng = Random(seed)
         self.nodes: list[Node] = []
         self.closing = AsyncExitStack()
-        """Closes everything at the end, in reverse order."""
+        """Cleanup callbacks, which run in reverse order when the case finishes."""
         self.fork_server = fork_server
         self.notes: list[str] = []
-        """Lines for the report, also if the case passes."""
+        """Remarks to include in the report, even if the case passes."""
         self.untested: list[str] = []
-        """What had to happen for a verdict, and did not. Such a case may still fail, but it cannot pass."""
+        """Preconditions that were not met. If there are any, the case can fail but cannot pass."""
         self.is_check_deferred = False
         self.lag = LagMeter(self._timeouts_in_effect)
         self.reruns: list[str] = []
-        """Why trials within this case were rerun."""
+        """The reason for each randomized trial that had to be rerun within this case."""
         self._has_peers = False
         self._step_timeouts: list[float] = []
         self._networks: list[Network] = []
 
     @property
     def timeout(self) -> float:
-        """The longest wait for an expected event on this machine, in seconds."""
+        """The timeout for an expected event, in seconds, scaled for this machine's speed."""
         return TIMEOUT_SECONDS * self.settings.scale
 
     def require(self, evidence: object, otherwise: str) -> None:
-        """Without this evidence the case goes on, but ends INCONCLUSIVE at best. `otherwise` is the reason."""
+        """Prevent the case from passing if `evidence` is false, giving `otherwise` as the reason.
+
+        The case continues and can still fail. If it does not, it is reported as INCONCLUSIVE.
+        """
         if not evidence:
             self.untested.append(otherwise)
 
     @asynccontextmanager
     async def in_time(self, seconds: float) -> AsyncGenerator[None]:
-        """Marks steps that test something only if they take less than `seconds`, such as those during a sync.
+        """Mark a block whose steps are a valid test only if the suite performs them within `seconds`.
 
-        If the suite stalls relative to that timeout, the case cannot pass. The node may take any time.
+        An example is sending a request during a delayed sync. If the suite itself stalls for most of that time,
+        the case cannot pass. This does not limit how long the node may take.
         """
         start = self.lag.checkpoint()
         self._step_timeouts.append(seconds)
@@ -88,14 +92,17 @@ class CaseEnv:
         self.require(not stall, f"some steps had to finish within {seconds:g} s")
 
     def _timeouts_in_effect(self) -> set[float]:
-        """Returns the timeouts, in seconds, that could expire if the suite stalled now."""
+        """Return the timeouts, in seconds, that could expire if the suite stalled now."""
         timeouts = {self.timeout, PING_DEAD_SECONDS, *self._step_timeouts}
         if self._has_peers or len(self.nodes) > 1:  # a node on its own needs no heartbeats from the suite
             timeouts.update(node.launch.election_ms / 1000 for node in self.nodes if node.runs)
         return timeouts
 
     def missing_evidence(self) -> str:
-        """Why the case cannot pass; empty if it can. Each kind of fault that it has caused must have acted."""
+        """Return why the case cannot count as passed, or "" if it can.
+
+        The reasons are unmet preconditions, and injected faults that never affected a frame or a sync.
+        """
         idle = [name for network in self._networks for name in network.idle_actions()]
         missing = [*self.untested, *(f"the fault {name} did not affect any frame" for name in idle)]
         if (hits := [hit for node in self.nodes for hit in node.disk_faults]) and not any(hits):
@@ -103,15 +110,18 @@ class CaseEnv:
         return "; ".join(dict.fromkeys(missing))
 
     def defer_check(self) -> None:
-        """Checks the invariants only after the case. The check of one large frame cannot be interrupted."""
+        """Postpone checking the trace's invariants until the case is over.
+
+        Cases with large frames need this, because checking one blocks the event loop.
+        """
         self.is_check_deferred = True
 
     def scaled(self, seconds: float) -> float:
-        """Adapts a time for a machine of ordinary speed to this machine."""
+        """Multiply a duration by the scale factor that compensates for a slow machine."""
         return seconds * self.settings.scale
 
     def note(self, text: str) -> None:
-        """Adds a note to the trace."""
+        """Add a free-form note to the trace."""
         self.trace.append(Marked(self.trace.now(), None, "note", text))
 
     def launch(
@@ -128,7 +138,7 @@ class CaseEnv:
         caps: Sequence[str] = (),
         data: str = "data",
     ) -> Launch:
-        """The launch parameters of one node. Its data directory is in the folder of this case."""
+        """Return launch parameters for a node, with a data directory named `data` inside this case's folder."""
         return Launch(
             node_id=node_id,
             data_dir=str(self.folder / "nodes" / node_id / data),
@@ -151,7 +161,7 @@ class CaseEnv:
         under: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
     ) -> Node:
-        """A node that has not started yet. `command` starts another implementation than the one under test."""
+        """Create a node without starting it. Pass `command` to run a different implementation."""
         node = Node(
             command or self.settings.command,
             launch,
@@ -167,7 +177,7 @@ class CaseEnv:
         return node
 
     def peer(self, node_id: str, *, size: int = 3, member: bool = True) -> Peer:
-        """A simulated peer that has not connected yet."""
+        """Create a simulated peer that is not connected yet."""
         peer = Peer(
             node_id,
             size=size,
@@ -181,7 +191,7 @@ class CaseEnv:
         return peer
 
     def add_peer(self, peer: Peer) -> None:
-        """Marks the peer as simulated in the trace, and closes it at the end."""
+        """Record in the trace that `peer` is simulated, and arrange to close it when the case finishes."""
         self.trace.append(Marked(self.trace.now(), peer.node_id, "scripted", ""))
         self._has_peers = True
         self.closing.push_async_callback(peer.close)
@@ -196,10 +206,10 @@ class CaseEnv:
         snapshot_every: int = 0,
         environment: Mapping[str, str] | None = None,
     ) -> ScriptedCluster:
-        """Starts the node n1, or the node of `launch`, and creates the peers n2, n3 …, which do not connect
-        yet.
+        """Start one real node, and create unconnected simulated peers for the rest of a cluster of `size`.
 
-        An `eager` node starts an election after 400 to 800 ms; any other node waits for a leader.
+        The node is n1 unless `launch` names another. If `eager` is true, it starts an election after 400 to
+        800 ms; otherwise it waits for a leader. `under` is a command prefix, such as a tracer.
         """
         if launch is None:
             election = round(LEADER_MS * self.settings.scale) if eager else PASSIVE_MS
@@ -228,11 +238,17 @@ class CaseEnv:
         commands: Mapping[str, Sequence[str]] | None = None,
         is_started: bool = True,
     ) -> Cluster:
-        """The nodes n1, n2 … with a proxy between them; started, unless `is_started` is false. `spares` more
-        nodes are not started.
+        """Create a cluster of real nodes, named n1, n2 and so on, that communicate through a proxy.
 
-        `election_ms` is for a machine of ordinary speed. `seeds` names the seed nodes of each node; by
-        default, all others that are started. `commands` starts other implementations for some nodes.
+        Args:
+            size: The number of initial members.
+            spares: The number of additional nodes, which are created but not started.
+            election_ms: The election timeout, before scaling for slow machines.
+            heartbeat_ms: The heartbeat interval before scaling. By default, it follows the election timeout.
+            snapshot_every: The nodes' `CF_SNAPSHOT_EVERY` setting.
+            seeds: The names of each node's seed nodes. By default, all other initial members.
+            commands: Launch commands for nodes that should run another implementation.
+            is_started: Whether to start the initial members.
         """
         network = Network(self.trace, self.rng)
         self._networks.append(network)
@@ -266,7 +282,7 @@ class CaseEnv:
         return cluster
 
     async def close(self) -> None:
-        """Closes all connections and ends all processes. A cancellation takes effect only afterward."""
+        """Close all connections and kill all processes. If cancelled, finish the cleanup first."""
         cleanup = asyncio.create_task(self.closing.aclose())
         try:
             await asyncio.shield(cleanup)

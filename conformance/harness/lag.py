@@ -20,7 +20,7 @@ from conformance.outcome import ExpectationFailed
 TICK_SECONDS: Final = 0.02
 """The interval between measurements. A delay is underestimated by at most this much."""
 STALL_FRACTION: Final = 0.75
-"""Heartbeats are normally a quarter of a timeout apart, so a shorter delay does not make the timeout expire."""
+"""The fraction of a timeout that counts as a stall. Heartbeats normally use up the remaining quarter."""
 
 
 class _Delay(NamedTuple):
@@ -46,7 +46,7 @@ class LagMeter:
 
     @contextmanager
     def measuring(self) -> Generator[None]:
-        """Measures the running event loop during the block."""
+        """Measure the lag of the running event loop during the block."""
         self._tick()
         try:
             yield
@@ -54,13 +54,13 @@ class LagMeter:
             self.stop()
 
     def stop(self) -> None:
-        """Stops measuring, and keeps the delays recorded so far."""
+        """Stop measuring, but keep the delays recorded so far."""
         self._due = math.inf
         if self._timer is not None:
             self._timer.cancel()
 
     def checkpoint(self) -> float:
-        """Records the delay in progress, if there is one, and returns the current time."""
+        """Record the event loop's current delay, if it is late, and return the monotonic time."""
         now = monotonic()
         if now - self._due > TICK_SECONDS / 5:  # timers are slightly late even on an idle machine
             self._delays.append(_Delay(self._due, now, self._timeouts()))
@@ -68,10 +68,10 @@ class LagMeter:
         return now
 
     def stall_before(self, failure: ExpectationFailed | None) -> str:
-        """Describes the first stall that could explain a failure, or returns an empty string.
+        """Describe the first stall of the suite that could explain `failure`, or return "" if there was none.
 
-        Only delays that ended before the failure count. That leaves out the computation that detected the
-        failure, and all shrinking and cleanup. If `failure` is None, all delays count.
+        Only delays that ended before the failure count, which excludes the computation that detected it, and
+        all shrinking and cleanup. If `failure` is None, all delays count.
         """
         if failure is not None and failure.is_safety_violation:
             return ""
@@ -85,14 +85,14 @@ class LagMeter:
         return ""
 
     def stall_since(self, start: float, timeout: float) -> str:
-        """Describes the first stall relative to `timeout` since a checkpoint, or returns an empty string."""
+        """Describe the first stall since the checkpoint `start` that endangered `timeout`, or return ""."""
         for delay in self._ended_between(start, self.checkpoint()):
             if stall := self._stall_at(delay.end, timeout):
                 return stall
         return ""
 
     def _stall_at(self, end: float, timeout: float) -> str:
-        """Describes the stall in the `timeout` seconds before `end`, or returns an empty string."""
+        """Describe the stall in the `timeout` seconds before `end`, or return "" if there was none."""
         start = end - timeout
         delays = self._ended_between(start, end)
         lost = sum(delay.end - max(delay.start, start) for delay in delays)

@@ -1,7 +1,7 @@
-"""Observes the trace of a live cluster: waits for leaders, elections and connections.
+"""Watches the trace of a live cluster, and waits for leaders, elections and connections.
 
-It never sends a request to a node. A node is the leader while others answer its AppendEntries with success. A
-lost frame shows what its sender did, but its receiver does not know of it.
+The observer never sends requests. It considers a node the leader while others accept its AppendEntries.
+A frame that the proxy dropped is evidence about its sender, but not about its receiver.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ RAFT: Final = frozenset(
         protocol.TIMEOUT_NOW,
     }
 )
-"""The types of Raft frames. Cases duplicate only these, because a duplicated ask would run twice."""
+"""The Raft frame types. Cases duplicate only these, because a duplicated actor request would run twice."""
 LOST: Final = ("dropped", "held")
-"""The fates of frames that did not arrive."""
+"""The values of `Sent.fate` for frames that the proxy did not deliver."""
 
 
 class LeaderTerm(NamedTuple):
@@ -43,7 +43,7 @@ class LeaderTerm(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """A Raft frame in the trace."""
+    """A trace record of a frame, together with its decoded message."""
 
     record: Sent
     said: Message
@@ -57,14 +57,14 @@ class Seen(NamedTuple):
         return self.record.target or ""
 
     def failure(self, expected: str) -> ExpectationFailed:
-        """An `ExpectationFailed` that points to this frame."""
+        """Build an `ExpectationFailed` that reports this frame as the unexpected result."""
         return ExpectationFailed(
             expected, f"{self.source}→{self.target} {summary(self.said)}", frame=self.record.frame
         )
 
 
 class TraceObserver:
-    """Searches a trace and waits for new records, for at most `timeout` seconds."""
+    """Searches a cluster's trace and waits for new records, failing the case after `timeout` seconds."""
 
     def __init__(self, trace: Trace, size: int, timeout: float) -> None:
         self.trace = trace
@@ -73,7 +73,7 @@ class TraceObserver:
 
     @property
     def now(self) -> int:
-        """The index of the next record."""
+        """The index that the next trace record will have, for use as a `since` argument."""
         return len(self.trace)
 
     async def leader(
@@ -84,10 +84,16 @@ class TraceObserver:
         excluding: Collection[str] = (),
         seconds: float | None = None,
     ) -> LeaderTerm:
-        """The first node whose AppendEntries enough others answer with success, from `since` or from now on.
+        """Wait for a node whose AppendEntries are accepted by enough followers, and return its term and name.
 
-        By default, the followers must form a majority with the leader. Nodes in `excluding` do not count,
-        although answers to them may still arrive. Raises `ExpectationFailed` if no leader appears in time.
+        Args:
+            since: The trace index at which to start looking. By default, only future records count.
+            followers: The number of followers required. By default, enough to form a majority with the leader.
+            excluding: Nodes to ignore, such as a dead leader whose responses may still be in flight.
+            seconds: The timeout, if it differs from the observer's default.
+
+        Raises:
+            ExpectationFailed: No leader appeared in time.
         """
         wanted = self.size // 2 if followers is None else followers
         following: defaultdict[LeaderTerm, set[str]] = defaultdict(set)
@@ -115,8 +121,11 @@ class TraceObserver:
         since: int | None = None,
         seconds: float | None = None,
     ) -> Seen:
-        """The first frame of these types for which `wanted` is true. Raises `ExpectationFailed` with the text
-        `expected` if there is none in time."""
+        """Wait for the first frame of one of `types` that satisfies `wanted`, and return it.
+
+        The search starts at the trace index `since`, or by default at the next record. On a timeout, the case
+        fails with `expected` as the description of what was missing.
+        """
         found: list[Seen] = []
 
         def is_it(record: Record) -> bool:
@@ -137,8 +146,11 @@ class TraceObserver:
         since: int | None = None,
         seconds: float | None = None,
     ) -> Record:
-        """The first record for which `wanted` is true, from `since` or from now on. Raises
-        `ExpectationFailed` if there is none in time."""
+        """Wait for the first trace record that satisfies `wanted`, and return it.
+
+        The search starts at the trace index `since`, or by default at the next record. On a timeout, the case
+        fails with `expected` as the description of what was missing.
+        """
         bound = self.timeout if seconds is None else seconds
         start = self.now if since is None else since
         try:
@@ -147,9 +159,9 @@ class TraceObserver:
             raise ExpectationFailed(expected, f"no such event in the trace for {bound:.1f} s") from None
 
     async def wait_for_frames(self, count: int, *types: int) -> None:
-        """Returns after `count` more frames of these types; by default, of all Raft types.
+        """Wait until `count` more frames of the given types (by default, any Raft type) have been sent.
 
-        Cases use it as a clock that follows the speed of the cluster.
+        Cases use this instead of sleeping, because it adapts to the speed of the cluster.
         """
         left = count
 
@@ -161,9 +173,10 @@ class TraceObserver:
         await self.record(f"{count} more frames between the nodes", is_last)
 
     async def rounds(self, count: int, *nodes: str, since: int | None = None) -> dict[str, list[float]]:
-        """Waits until each node has started `count` rounds of pre-votes; returns the start times by node.
+        """Wait until each node has started `count` pre-vote rounds, and return the rounds' start times by node.
 
-        Raises `ExpectationFailed` if that takes too long.
+        Raises:
+            ExpectationFailed: A node did not start enough rounds in time.
         """
         start = self.now if since is None else since
         begun: dict[str, dict[int, float]] = {node: {} for node in nodes}
@@ -183,8 +196,7 @@ class TraceObserver:
         return {node: list(times.values()) for node, times in begun.items()}
 
     async def connected(self, pairs: Iterable[tuple[str, str]], *, since: int = 0) -> None:
-        """Returns when, in each pair, the first node has dialled the second for Raft. Raises
-        `ExpectationFailed` if one does not."""
+        """Wait until the first node of each pair has opened a Raft connection to the second."""
         missing = set(pairs)
 
         def is_last(record: Record) -> bool:
@@ -201,7 +213,7 @@ class TraceObserver:
             ) from None
 
     async def refused(self, node: str, times: int, *, since: int | None = None) -> None:
-        """Returns after `times` connections that failed because this node does not listen."""
+        """Wait until `times` attempts to connect to `node` have been refused because it is down."""
         left = times
 
         def is_last(record: Record) -> bool:
@@ -212,7 +224,7 @@ class TraceObserver:
         await self.record(f"{times} attempts to dial {node} (PEER-2)", is_last, since=since)
 
     def activity(self, nodes: Collection[str], since: int) -> str:
-        """How many Raft frames of each type these nodes have sent since then, as text."""
+        """Summarize the Raft frames that `nodes` have sent since a trace index, for a failure message."""
         sent = Counter(
             f"{record.source} sent {record.frame.kind}"
             for record in self.trace[since:]
@@ -223,12 +235,12 @@ class TraceObserver:
         )
 
     def frames(self, *types: int, since: int = 0) -> list[Seen]:
-        """All frames of these types so far, from `since` on."""
+        """Return the decoded frames of the given types that were recorded from the trace index `since` on."""
         return [seen for record in self.trace[since:] if (seen := look(record, *types)) is not None]
 
 
 def look(record: Record, *types: int) -> Seen | None:
-    """The frame of a record; None if it has another type or is malformed."""
+    """Decode the frame in a trace record. Return None unless it is a well-formed frame of one of `types`."""
     if not isinstance(record, Sent) or record.frame.type not in types:
         return None
     try:

@@ -25,15 +25,17 @@ _ROUNDS: Final = 50
 
 
 class Stray(NamedTuple):
-    """A process that carries a mark."""
+    """A running process that was started by a run of the suite."""
 
     pid: int
     command: str
 
 
 def marked(*marks: str, but: int | None = None) -> Iterator[Stray]:
-    """The processes that started with one of these marks in their environment, without the calling process and
-    the process `but`."""
+    """Yield the processes whose `CONFORMANCE_RUN` variable is one of `marks`, or is nested under one.
+
+    The calling process and the process with the id `but` are excluded.
+    """
     wanted = [f"\0{MARK}={mark}{end}".encode() for mark in marks for end in ("\0", "/")]
     for pid in filter(str.isdecimal, _listed()):
         if int(pid) in (os.getpid(), but):
@@ -46,7 +48,7 @@ def marked(*marks: str, but: int | None = None) -> Iterator[Stray]:
 
 
 def end(*marks: str, but: int | None = None) -> list[Stray]:
-    """Kills all marked processes, also those that start meanwhile, and returns them."""
+    """Kill and return the processes whose `CONFORMANCE_RUN` matches `marks`, including any forked meanwhile."""
     found: dict[int, Stray] = {}
     for _ in range(_ROUNDS):
         strays = list(marked(*marks, but=but))
@@ -61,7 +63,7 @@ def end(*marks: str, but: int | None = None) -> list[Stray]:
 
 
 class ProcessReaper:
-    """The separate process that watches a run."""
+    """A helper process that kills a run's remaining processes if the suite dies."""
 
     def __init__(self, process: subprocess.Popen[bytes], mark: str, outer: str | None) -> None:
         self.mark = mark
@@ -70,7 +72,7 @@ class ProcessReaper:
 
     @classmethod
     def start(cls) -> Self:
-        """Marks this process and everything it starts from now on, and starts the watching process."""
+        """Start the reaper, and tag all later child processes with an environment variable."""
         mark = os.urandom(8).hex()
         command = [sys.executable, "-m", "conformance.harness.process_reaper", mark]
         unmarked = {name: value for name, value in os.environ.items() if name != MARK}
@@ -80,7 +82,7 @@ class ProcessReaper:
         return cls(process, mark, outer)
 
     def dismiss(self) -> list[Stray]:
-        """Ends the watching process, then kills and returns the remaining processes of the run."""
+        """Kill and return the run's remaining processes, then stop the reaper."""
         if self._outer is None:
             os.environ.pop(MARK, None)
         else:

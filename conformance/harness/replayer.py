@@ -22,28 +22,28 @@ from conformance.wire.frame import Frame
 from conformance.wire.message import Message, PayloadError, decode
 
 _UNASKED: Final = frozenset({"PING", "PEER_LIST.peers", "HEARTBEAT"})
-"""Kinds that depend on the clock: they are no answers."""
+"""Message kinds that a node sends on a timer, and which are therefore not treated as responses."""
 _RANDOM: Final = frozenset({"store_id", "boot_id", "cluster_id", "address", "revision", "boots", "clock"})
-"""Fields that differ between two nodes that behave alike."""
+"""Fields whose values differ between runs even if the node behaves identically."""
 
 
 @dataclass(slots=True)
 class Step:
-    """Bytes that a node was sent, and its answers to them."""
+    """One write to a node in a recording, together with the frames that the node sent in response."""
 
     number: int
-    """Of the record or frame in the recording."""
+    """The position of this write in the recording."""
     connection: int
     source: str
     data: bytes
-    """Empty if the sender closed the connection."""
+    """The bytes that were sent, or empty if the sender closed the connection."""
     frame: Frame | None = None
-    """None if the bytes are not one frame."""
+    """The bytes parsed as a frame, or None if they are not exactly one frame."""
     answers: list[Frame] = field(default_factory=list["Frame"])
 
 
 class Pairing:
-    """Assigns each answer to the step with its `seq` or `id`, or else to the latest step of its connection."""
+    """Matches each response to its request by `seq` or `id`, or else to the latest write on its connection."""
 
     def __init__(self) -> None:
         self._latest: dict[int, Step] = {}
@@ -65,11 +65,14 @@ class Pairing:
 
 
 async def replay(address: str, steps: Iterable[Step], seconds: float) -> AsyncGenerator[tuple[Step, Step]]:
-    """Yields each recorded step with the same step as it went now.
+    """Send recorded steps to the node at `address`, and yield each as a pair of recorded and replayed step.
 
-    Waits at most `seconds` for the answers to a step; later answers are still added to it. Steps on a
-    connection that the node has closed are left out. Raises `OSError` or `TimeoutError` if the node cannot be
-    reached.
+    Each step waits at most `seconds` for its responses, but later ones are still added to it. Steps on a
+    connection that the node has closed are omitted.
+
+    Raises:
+        OSError: The node cannot be reached.
+        TimeoutError: Connecting took longer than `seconds`.
     """
     connections: dict[int, Connection] = {}
     pairing = Pairing()
@@ -105,9 +108,9 @@ async def replay(address: str, steps: Iterable[Step], seconds: float) -> AsyncGe
 
 
 def differences(then: Frame | None, now: Frame | None) -> Iterator[str]:
-    """How the answer `now` differs from the recorded one, a line for each field. None stands for no answer.
+    """Yield a line for each field in which the response `now` differs from the recorded response `then`.
 
-    Fields with random values are not compared.
+    None stands for a missing response. Fields with random values are not compared.
     """
     before, after = (None if frame is None else decoded(frame) for frame in (then, now))
     if before is None or after is None or before.kind != after.kind:
@@ -121,7 +124,7 @@ def differences(then: Frame | None, now: Frame | None) -> Iterator[str]:
 
 
 def decoded(frame: Frame) -> Message | None:
-    """The message, or None if the payload is malformed."""
+    """Decode a frame, or return None if its payload is malformed."""
     try:
         return decode(frame)
     except PayloadError:
@@ -133,6 +136,6 @@ def _number(message: Message) -> Any:
 
 
 def _store_id(answers: Sequence[Frame]) -> bytes:
-    """The store id that a hello among the answers names; empty without a hello."""
+    """Return the storage id from the first hello among `answers`, or empty bytes if there is no hello."""
     hellos = (message for frame in answers if (message := decoded(frame)) and message.kind == "PEER_LIST.hello")
     return next((hello["store_id"] for hello in hellos), b"")

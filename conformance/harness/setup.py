@@ -30,7 +30,7 @@ SERVICE: Final = SetupStep("waiting for the new cluster to serve clients", ("FOR
 
 
 class Setup:
-    """The progress of one case's setup."""
+    """Tracks whether a case is still in its shared setup steps, in order to attribute failures to them."""
 
     def __init__(self, trace: Trace) -> None:
         self.interrupted: SetupStep | None = None
@@ -41,12 +41,12 @@ class Setup:
         self._has_ended = False
 
     def end(self) -> None:
-        """Ends the setup early, for a case that tests the next shared step itself."""
+        """Declare the setup finished, so that later failures are attributed to the case itself."""
         self._has_ended = True
 
     @contextmanager
     def step(self, step: SetupStep) -> Generator[None]:
-        """Attributes a failure in the block to `step`, unless the setup has ended. The innermost step wins."""
+        """Attribute a failure in the block to `step`, unless the setup is over. The innermost step wins."""
         if not self._has_ended and not self._running_steps:
             self._has_ended = any(map(_is_activity, self._trace[self._records_after_last_step :]))
         if self._has_ended:
@@ -67,5 +67,5 @@ class Setup:
 
 
 def _is_activity(record: Record) -> bool:
-    """Whether a record shows an interaction with a node, as opposed to the suite's own bookkeeping."""
+    """Return whether a trace record is an interaction with a node, rather than the suite's own bookkeeping."""
     return not (isinstance(record, Marked) and record.event in ("scripted", "note"))

@@ -8,16 +8,18 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 ITERATIONS: Final = 12
-"""In so many iterations of the event loop, bytes get from the kernel to the task that waits for them. The
-hello on a connection that is not yet accepted takes longest: five on asyncio's loop."""
+"""The number of event loop iterations allowed for received bytes to reach the task that awaits them.
+
+The slowest path is a hello on a connection that has not been accepted yet, which takes five.
+"""
 
 
 @contextlib.asynccontextmanager
 async def input_timeout(seconds: float) -> AsyncGenerator[None]:
-    """Like `asyncio.timeout`, but the block first gets the input that has arrived. Raises `TimeoutError`.
+    """Raise `TimeoutError` after `seconds`, but first let the block process input that has already arrived.
 
-    A late suite finds the answer and the end of the time in the same iteration of its loop.
-    `asyncio.timeout` then drops the answer, although it may have come at once.
+    If the suite runs late, a response and the deadline can be noticed in the same event loop iteration.
+    `asyncio.timeout` would then report a timeout even though the node responded promptly.
     """
     loop = asyncio.get_running_loop()
     handle: asyncio.Handle

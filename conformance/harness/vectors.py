@@ -22,22 +22,22 @@ _EXAMPLE_ADDRESS: Final = re.compile(rb"10\.0\.0\.([0-9]):8001")
 
 @dataclass(frozen=True, slots=True)
 class Vector:
-    """One vector; `spec/vectors/README.md` says what its keys mean."""
+    """A test vector from the specification. `spec/vectors/README.md` defines the fields."""
 
     id: str
     file: str
-    """Its file, as `valid/frames`."""
+    """The vector's file without its extension, such as `valid/frames`."""
     rules: tuple[str, ...]
     chunks: tuple[bytes, ...]
-    """The bytes, split as they should arrive."""
+    """The encoded bytes, split into the pieces in which they should be sent."""
     is_hello: bool
-    """Whether it is the first frame of a connection."""
+    """Whether the vector must be sent as the first frame of a connection."""
     limit: int | None
-    """The frame limit of the receiver; None for the default."""
+    """The receiver's frame size limit that the vector assumes, in bytes, or None for the default."""
     payload: Any
     """The decoded payload of a valid vector, as JSON."""
     codes: frozenset[str]
-    """The error codes that are allowed as the answer to an invalid vector."""
+    """The error codes with which a node may reject an invalid vector."""
     stage: str
     """The decoding stage that rejects an invalid vector."""
     closes: bool
@@ -49,7 +49,7 @@ class Vector:
 
     @property
     def frame(self) -> Frame | None:
-        """The bytes as a frame; None if they are not exactly one frame."""
+        """The vector parsed as a frame, or None if its bytes are not exactly one frame."""
         reader = FrameReader(2**32 + 2**16)
         reader.feed(self.wire)
         frame = reader.next_frame()
@@ -57,13 +57,13 @@ class Vector:
 
     @property
     def fits_every_node(self) -> bool:
-        """Whether it applies to a node with default limits."""
+        """Whether the vector applies to a node with the default frame size limits."""
         return self.limit in (None, FRAME_BYTES_MAX, HELLO_BYTES_MAX)
 
 
 @cache
 def vectors() -> tuple[Vector, ...]:
-    """All vectors, sorted by file. Raises `HarnessError` if they are not installed."""
+    """Load all test vectors, sorted by file. Raise `HarnessError` if they are not installed."""
     return tuple(vector for file in sorted(_folder().glob("*/*.json")) for vector in _read(file))
 
 
@@ -75,23 +75,23 @@ def _folder() -> Path:
 
 
 def invalid_requests() -> list[bytes]:
-    """The contents of REQUESTS frames that break SESSION-8."""
+    """Return the vectors' malformed request batches (SESSION-8), to be sent in REQUESTS frames."""
     content = json.loads((_folder() / "replicas.json").read_text(encoding="utf-8"))
     return [bytes.fromhex(vector["requests"]) for vector in content["vectors"] if "requests" in vector]
 
 
 def valid(*files: str) -> list[Vector]:
-    """The valid vectors of these files."""
+    """Return the vectors in the named files of `spec/vectors/valid`."""
     return _of({f"valid/{file}" for file in files})
 
 
 def invalid(*files: str) -> list[Vector]:
-    """The invalid vectors of these files."""
+    """Return the vectors in the named files of `spec/vectors/invalid`."""
     return _of({f"invalid/{file}" for file in files})
 
 
 def _of(files: set[str]) -> list[Vector]:
-    """Raises `HarnessError` for a file without vectors: a case that sends none would pass."""
+    """Return the vectors in `files`. Raise `HarnessError` if one is empty, as its case would test nothing."""
     if empty := files - {vector.file for vector in vectors()}:
         raise HarnessError(f"no golden vectors in {', '.join(sorted(empty))}")
     return [vector for vector in vectors() if vector.file in files]
@@ -118,5 +118,5 @@ def _vector(file: str, fields: Mapping[str, Any]) -> Vector:
 
 
 def _at_home(wire: bytes) -> bytes:
-    """Replaces addresses by loopback addresses of the same length, so that nodes dial no other machine."""
+    """Replace example addresses with loopback ones of equal length, so that nodes dial only this machine."""
     return _EXAMPLE_ADDRESS.sub(rb"127.0.0.1:80\1", wire)

@@ -1,5 +1,4 @@
-"""The launch contract: the command line and environment that start a node, and the READY line it prints
-(LAUNCH-1, -2)."""
+"""The launch contract: how the suite configures a node, and what the node prints (LAUNCH-1, LAUNCH-2)."""
 
 from __future__ import annotations
 
@@ -20,8 +19,11 @@ _PLACEHOLDER: Final = re.compile(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Launch:
-    """The launch parameters of a node. Each one has a placeholder, an environment variable and a key in the
-    configuration file."""
+    """The settings with which the suite starts a node.
+
+    They are passed as `CF_` environment variables and in a JSON file. Most are also available as placeholders
+    in the node's command line, such as `{node_id}`.
+    """
 
     node_id: str
     data_dir: str
@@ -37,12 +39,12 @@ class Launch:
     caps: tuple[str, ...] = ()
 
     def command(self, template: Sequence[str], config: Path) -> list[str]:
-        """`template` with its placeholders replaced. Other braces stay unchanged."""
+        """Return the command `template` with its placeholders filled in. Other braces are left unchanged."""
         values = self._texts() | {"config": str(config)}
         return [_PLACEHOLDER.sub(lambda match: values[match[1]], word) for word in template]
 
     def environment(self, config: Path, extra: Mapping[str, str]) -> dict[str, str]:
-        """The environment of the suite, with the `CF_` variables of this launch only."""
+        """Return the node's environment: the suite's own, with all `CF_` variables replaced, plus `extra`."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("CF_")}
         ours = {f"CF_{name.upper()}": value for name, value in self._texts().items()}
         ours |= {
@@ -56,7 +58,7 @@ class Launch:
         return inherited | ours | dict(extra)
 
     def write(self, config: Path) -> None:
-        """Writes the configuration file, a JSON object."""
+        """Write the settings to the file `config` as a JSON object."""
         fields = asdict(self) | {"seeds": list(self.seeds), "caps": list(self.caps)}
         config.write_text(json.dumps(fields, indent=1) + "\n", encoding="utf-8")
 
@@ -85,7 +87,7 @@ class Description:
 
 
 def read_ready(line: str) -> Description:
-    """Parses the READY line. Raises `ExpectationFailed` if it breaks LAUNCH-2."""
+    """Parse the READY line that a node prints on startup. Raise `ExpectationFailed` if it violates LAUNCH-2."""
     word, _, rest = line.strip().partition(" ")
     expected = 'one line "READY {listen, node_id, protocol, impl, caps}" (LAUNCH-2)'
     if word != "READY":
@@ -101,7 +103,7 @@ def read_ready(line: str) -> Description:
 
 
 def read_description(text: str) -> Description:
-    """Parses the output of `--describe`. Raises `ExpectationFailed` if it breaks LAUNCH-5."""
+    """Parse a node's output for `--describe`. Raise `ExpectationFailed` if it violates LAUNCH-5."""
     expected = "one JSON object with impl, protocol and caps"
     return _describe(_object(text, expected), expected)
 

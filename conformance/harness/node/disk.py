@@ -23,21 +23,22 @@ SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
 RENAMES: Final = "rename,renameat,renameat2"
 """System calls that rename a file."""
 SECTOR: Final = 512
-"""Bytes that a disk writes as a whole. A torn write ends at such a border."""
+"""The number of bytes that a disk writes atomically. A torn write ends at a multiple of this size."""
 _RENAME: Final = re.compile(r'rename(?:at2?)?\([^"]*"([^"]+)"[^"]*"([^"]+)"')
 _CALL: Final = re.compile(rb"^\d+ +\w+\(", re.MULTILINE)
-"""How strace begins the line of a call. It writes the rest when the call ends, which may be never."""
+"""The start of a system call's line in strace's output. The rest is written only if the call returns."""
 _IO_URING: Final = "anon_inode:[io_uring]"
 _ATTACH_SECONDS: Final = 20.0
 _DETACH_SECONDS: Final = 5.0
-"""Longer than any injected delay, because strace waits for the delayed call."""
+"""The timeout for strace to detach. It exceeds the usual injected delays, because strace waits for them."""
 
 
 @contextlib.asynccontextmanager
 async def traced(node: Node, *options: str, log: Path | None = None) -> AsyncGenerator[None]:
-    """Attaches strace with these options to all threads of the running node until the block ends.
+    """Attach strace with `options` to all threads of a running node for the duration of the block.
 
-    Raises `Skip` if it cannot attach.
+    Raises:
+        Skip: strace cannot attach on this machine.
     """
     tracer = await asyncio.create_subprocess_exec(
         "strace",
@@ -70,10 +71,10 @@ async def _attached(tracer: asyncio.subprocess.Process) -> None:
 
 
 async def _detached(tracer: asyncio.subprocess.Process) -> None:
-    """Detaches strace with a signal. SIGKILL would also end the node.
+    """Detach strace with SIGINT, because SIGKILL would also kill the node.
 
-    If the node is ending at that moment, strace may wait for ever. It is killed then, which cannot harm the
-    node any more.
+    If the node is exiting at that moment, strace may hang. It is then killed, which can no longer harm the
+    node.
     """
     with contextlib.suppress(ProcessLookupError):
         tracer.send_signal(signal.SIGINT)
@@ -87,21 +88,22 @@ async def _detached(tracer: asyncio.subprocess.Process) -> None:
 
 
 def slow(node: Node, seconds: float) -> AbstractAsyncContextManager[None]:
-    """Makes each sync of the running node take `seconds` longer until the block ends."""
+    """Return a context manager that delays each of the running node's syncs by `seconds`."""
     return _injected(node, f"delay_enter={round(seconds * 1_000_000)}")
 
 
 def failing(node: Node) -> AbstractAsyncContextManager[None]:
-    """Makes the next sync of the running node fail. Later ones succeed."""
+    """Return a context manager that makes the running node's next sync fail with EIO. Later syncs succeed."""
     return _injected(node, "error=EIO:when=1")
 
 
 @contextlib.asynccontextmanager
 async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
-    """Injects the fault into the calls by which the node makes data durable.
+    """Apply the strace injection `fault` to the system calls with which the node makes data durable.
 
-    Raises `Unsupported` if the node may have used io_uring instead, which strace does not show. The same holds
-    for msync beside synchronous writes: strace then selects calls by their file, and msync names none.
+    Raises:
+        Unsupported: No call was affected, and the node may be syncing in a way that strace cannot intercept.
+            That is io_uring, or msync combined with synchronous writes, where calls are selected by file.
     """
     options = _options(_open_files(node.process.pid), Path(node.launch.data_dir), fault)
     # Some event loops have a ring, but do not use it for files.
@@ -117,19 +119,18 @@ async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
 
 
 def has_io_uring(node: Node) -> bool:
-    """Whether the running node has a ring. It need not use it for files."""
+    """Return whether the running node has an io_uring instance open, which it may or may not use for files."""
     return _IO_URING in _open_files(node.process.pid).values()
 
 
 def has_mapped(node: Node, part: str = "") -> bool:
-    """Whether the running node has mapped a file whose path has this part; by default, one of its data."""
+    """Return whether the node has memory-mapped a file whose path contains `part` (by default, a data file)."""
     part = part or f"{Path(node.launch.data_dir).resolve()}/"
     return os.fsencode(part) in Path(f"/proc/{node.process.pid}/maps").read_bytes()
 
 
 def _options(files: Mapping[Path, str], data_dir: Path, fault: str) -> list[str]:
-    """Options that inject the fault into syncs, and into writes to the data directory if these are synchronous
-    (O_DSYNC)."""
+    """Return strace options that inject `fault` into syncs, and into writes if a data file uses O_DSYNC."""
     calls, places, folder = SYNCS, list[Path](), data_dir.resolve()
     if any(_is_synchronous(fd) for fd, path in files.items() if Path(path).is_relative_to(folder)):
         calls, places = f"{SYNCS},{WRITES}", [folder, *folder.rglob("*")]
@@ -138,7 +139,7 @@ def _options(files: Mapping[Path, str], data_dir: Path, fault: str) -> list[str]
 
 
 async def _require_injected(log: Path) -> None:
-    """Waits until the log shows a call with a fault. Raises `Unsupported` if it shows none in time."""
+    """Wait until strace's log shows an injected fault. Raise `Unsupported` if none appears in time."""
     try:
         async with asyncio.timeout(_DETACH_SECONDS):
             while not _has_fault(log):
@@ -149,12 +150,12 @@ async def _require_injected(log: Path) -> None:
 
 
 def _has_fault(log: Path) -> bool:
-    """strace shows only the kinds of calls that get the fault, and the first one always gets it."""
+    """Return whether strace's log shows any call, which implies a fault because only those calls are traced."""
     return _CALL.search(log.read_bytes()) is not None
 
 
 def _open_files(pid: int) -> dict[Path, str]:
-    """What the process has open, by descriptor."""
+    """Return a mapping from each of a process's `/proc/PID/fd` entries to the file that it has open."""
     links: dict[Path, str] = {}
     for fd in Path(f"/proc/{pid}/fd").iterdir():
         with contextlib.suppress(OSError):  # it was closed just now
@@ -163,7 +164,7 @@ def _open_files(pid: int) -> dict[Path, str]:
 
 
 def _is_synchronous(fd: Path) -> bool:
-    """Whether each write to this open file is also a sync."""
+    """Return whether the descriptor at this `/proc` path has O_DSYNC set, so that each write is also a sync."""
     with contextlib.suppress(OSError):
         info = (fd.parent.with_name("fdinfo") / fd.name).read_text(encoding="ascii")
         flags = next(line.split()[1] for line in info.splitlines() if line.startswith("flags:"))
@@ -172,13 +173,16 @@ def _is_synchronous(fd: Path) -> bool:
 
 
 def renamed(log: Path) -> list[tuple[Path, Path]]:
-    """The old and new paths in a log of `traced` with `RENAMES`, in order. Relative paths are left out."""
+    """Return the (old, new) paths of the renames in a strace log, in order, omitting relative paths."""
     found = _RENAME.findall(log.read_text(encoding="utf-8", errors="replace"))
     return [(Path(old), Path(new)) for old, new in found if old.startswith("/") and new.startswith("/")]
 
 
 class SmallDisk:
-    """A small file system in memory. Only processes that start with the prefix `under` see it."""
+    """A size-limited tmpfs in a private mount namespace, for testing a node on a full disk.
+
+    Only processes that are started with the command prefix `under` can see it.
+    """
 
     def __init__(self, holder: asyncio.subprocess.Process, place: Path) -> None:
         self._holder = holder
@@ -186,7 +190,7 @@ class SmallDisk:
 
     @classmethod
     async def make(cls, place: Path, size: str) -> Self:
-        """Mounts it at `place` in a new namespace. Raises `Skip` if this machine does not allow that."""
+        """Mount a tmpfs of `size`, such as "4m", at `place`. Raise `Skip` if that is not permitted."""
         holder = await asyncio.create_subprocess_exec(
             "unshare",
             "-rm",
@@ -207,17 +211,16 @@ class SmallDisk:
 
     @property
     def under(self) -> tuple[str, ...]:
-        """The prefix of a command that should see the file system. It keeps the working directory, unlike
-        plain nsenter."""
+        """The command prefix that runs a process in the disk's namespace, keeping the working directory."""
         enter = ("nsenter", "--user", "--mount", "--preserve-credentials", f"--target={self._holder.pid}", "--")
         return (*enter, "sh", "-c", 'cd "$0" && exec "$@"', os.getcwd())
 
     async def resize(self, size: str) -> None:
-        """Changes its size."""
+        """Remount the file system with a new size, such as "64m"."""
         await self._do(f"mount -o remount,size={size} {shlex.quote(str(self.place))}")
 
     async def close(self) -> None:
-        """Releases it. It disappears with its last process."""
+        """Release the namespace. The file system disappears when the last process in it exits."""
         assert self._holder.stdin is not None
         self._holder.stdin.close()
         await self._holder.communicate()
@@ -238,15 +241,16 @@ class SmallDisk:
 
 
 def files(folder: str | Path) -> list[Path]:
-    """All files below a directory, sorted."""
+    """Return the sorted paths of all files in a directory and its subdirectories."""
     return sorted(path for path in Path(folder).rglob("*") if path.is_file())
 
 
 def torn(old: bytes, new: bytes, undone: int) -> bytes:
-    """The new content of a file without the last `undone` changed bytes: all if 0, those in the last sector if
-    `SECTOR`.
+    """Return a file's content after a write that changed it from `old` to `new` was only partly completed.
 
-    If the file also grew by reserved space in the same write, that space stays.
+    `undone` is the number of changed bytes to revert, counting from the end. Two values are special: 0 reverts
+    the whole write, and `SECTOR` reverts the part in its last sector. Space that the write preallocated
+    remains.
     """
     had = old.ljust(len(new), b"\0")
     changed = [at for at, byte in enumerate(new) if at >= len(had) or byte != had[at]] or [len(new)]
@@ -264,9 +268,10 @@ def torn(old: bytes, new: bytes, undone: int) -> bytes:
 
 
 def flip_in(folder: str | Path, mark: bytes) -> Path:
-    """Flips one bit in the first occurrence of these bytes, and returns the path of that file.
+    """Corrupt a file in `folder` by flipping one bit of the first occurrence of `mark`, and return its path.
 
-    Raises `Skip` if no file contains them, because the node encodes its log in another way.
+    Raises:
+        Skip: No file contains `mark`, presumably because the node compresses or encodes its data.
     """
     for path in files(folder):
         data = bytearray(path.read_bytes())

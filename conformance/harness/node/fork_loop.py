@@ -32,7 +32,7 @@ IMPORTED, START, STARTED, ENDED = range(4)
 
 
 def main() -> None:
-    """Serves until the suite closes the socket. In a forked process, runs the node's program instead."""
+    """Fork nodes on request until the suite closes the socket. In each forked child, run the node's program."""
     descriptor, modules, *program = sys.argv[1:]
     is_module = program[0] == "-m"
     if not getattr(sys.flags, "safe_path", sys.flags.isolated):
@@ -54,7 +54,7 @@ def main() -> None:
 
 
 def _serve(suite: socket) -> list[str] | None:
-    """Returns the node's arguments in each forked process, and None in the server."""
+    """Fork a child for each START request. Return the node's arguments in a child, and None in the server."""
     suite.sendall(MESSAGE.pack(IMPORTED, 0))
     while True:
         start, streams, _, _ = recv_fds(suite, MESSAGE.size, 3)
@@ -84,7 +84,10 @@ def _become_node(streams: list[int], environment: dict[str, str]) -> None:
 
 
 def _run(program: str, arguments: list[str], *, is_module: bool) -> None:
-    """Runs the program as `__main__`. `runpy` would put this module back while threads still run."""
+    """Run a script or module as `__main__`.
+
+    `runpy` is unsuitable, because it restores the previous `__main__` while the program's threads still run.
+    """
     main = sys.modules["__main__"] = ModuleType("__main__")
     if is_module:
         spec = find_spec(program)

@@ -28,19 +28,21 @@ _PYTHON: Final = re.compile(r"(.*/)?python[\d.]*t?")
 
 
 class PythonCommand(NamedTuple):
-    """The parts of a command that runs a program in Python."""
+    """A command line that runs a Python program, split into the interpreter and the program."""
 
     interpreter: tuple[str, ...]
-    """With its options."""
+    """The Python executable and its options."""
     program: tuple[str, ...]
-    """A script, or `-m` and a module."""
+    """The script's path, or `-m` and a module name."""
     words: tuple[str, ...]
     """The words of the command before the program's arguments."""
 
     @classmethod
     def of(cls, command: Sequence[str]) -> Self | None:
-        """Reads `python [OPTIONS] (SCRIPT | -m MODULE) …`, or a script whose first line names Python. Returns
-        None for any other command."""
+        """Parse `python [OPTIONS] (SCRIPT | -m MODULE) ...`, or a script with a Python shebang.
+
+        Return None for any other command.
+        """
         words = tuple(command)
         if not _PYTHON.fullmatch(words[0]):
             script = shutil.which(words[0]) or words[0]
@@ -63,7 +65,7 @@ def _interpreter_of(script: str) -> tuple[str, ...]:
 
 
 class ForkedProcess:
-    """A child of the fork server, with the names of `asyncio.subprocess.Process`."""
+    """A node forked by the fork server, with the same interface as `asyncio.subprocess.Process`."""
 
     def __init__(self, pid: int, server: socket.socket) -> None:
         assert pid > 1, f"a signal to the group {pid} would reach other processes"
@@ -74,7 +76,11 @@ class ForkedProcess:
         asyncio.get_running_loop().add_reader(server, self._read_status)
 
     async def wait(self) -> int:
-        """The exit status, negative for a signal. Raises `HarnessError` if the server has ended first."""
+        """Wait for the process to exit, and return its status, which is negative if a signal killed it.
+
+        Raises:
+            HarnessError: The fork server exited first, so the status is unknown.
+        """
         await self._ended.wait()
         if self.returncode is None:
             raise HarnessError(f"the fork server exited before its node (process {self.pid})")
@@ -88,12 +94,16 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """The running server for one command. It runs one node at a time, and may outlive event loops."""
+    """A subprocess that has imported a Python node's modules, and starts nodes quickly by forking.
+
+    It runs one node at a time, and can be reused across event loops.
+    """
 
     def __init__(self, command: Sequence[str], modules: Sequence[str], seconds: float) -> None:
-        """Starts the server and blocks until it has imported the modules. `seconds` limits each wait for it.
+        """Start the server, and block until it has imported `modules`. `seconds` bounds each wait.
 
-        Raises `HarnessError` if the command is no program in Python, or if the imports fail.
+        Raises:
+            HarnessError: The command is not a Python program, or an import failed.
         """
         python = PythonCommand.of(command)
         if python is None:
@@ -102,7 +112,7 @@ class ForkServer:
                 "MODULE`, or a script with a Python shebang"
             )
         self.mark = f"{os.environ.get(MARK, '')}/fork-{os.urandom(8).hex()}"
-        """The mark of the server. The system shows it for all forks, too, whatever environment they set."""
+        """The server's `CONFORMANCE_RUN` value, which `/proc` also shows for every node that it forks."""
         self._words = python.words
         self._node: ForkedProcess | None = None
         self._socket, theirs = socket.socketpair()
@@ -131,20 +141,21 @@ class ForkServer:
 
     @property
     def pid(self) -> int:
-        """The id of the server's process."""
+        """The process id of the fork server itself."""
         return self._process.pid
 
     def can_start(self, command: Sequence[str]) -> bool:
-        """Whether the command runs the server's program, and the server waits for a request."""
+        """Return whether the server is idle and `command` runs the program that it has preloaded."""
         is_free = self._process.poll() is None and (self._node is None or self._node.returncode is not None)
         return is_free and tuple(command[: len(self._words)]) == self._words
 
     def start(
         self, command: Sequence[str], environment: Mapping[str, str], streams: Sequence[int]
     ) -> ForkedProcess:
-        """Forks a node with these descriptors as its standard input, output and error.
+        """Fork a node, with the three descriptors in `streams` as its standard input, output and error.
 
-        Raises `HarnessError` if the server does not answer, or if the fork ends before it runs the program.
+        Raises:
+            HarnessError: The server did not respond, or the child exited before running the program.
         """
         assert self.can_start(command), command
         request = json.dumps([command[len(self._words) :], dict(environment)]).encode()
@@ -158,13 +169,13 @@ class ForkServer:
         return self._node
 
     def close(self) -> None:
-        """Ends the server, but not its node."""
+        """Kill the fork server. A node that it has forked keeps running."""
         with self._process, self._socket:
             self._process.kill()
 
 
 def _receive(server: socket.socket, wanted: int) -> int:
-    """The number in the next message. Raises `OSError` if no message comes, or one of another kind."""
+    """Read a message of the kind `wanted` from the fork server, and return its number, or raise `OSError`."""
     data = server.recv(MESSAGE.size)
     if len(data) < MESSAGE.size:
         raise ConnectionResetError("it exited")

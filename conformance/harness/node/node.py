@@ -14,7 +14,7 @@ from conformance.trace.store import Trace
 
 
 class Node:
-    """The command and the data directory of one server, and its running process, if any."""
+    """One server under test: its launch command, its data directory, and its current process, if any."""
 
     def __init__(
         self,
@@ -30,19 +30,19 @@ class Node:
     ) -> None:
         self.launch = launch
         self.folder = folder
-        """Holds its standard error and its configuration file."""
+        """The directory that holds the node's standard error log and configuration file."""
         self.under = tuple(under)
         """A prefix of the node's command, such as a tracer."""
         self.remarks: list[str] = []
-        """Problems with the end or the output of its processes."""
+        """The node's violations of the launch contract, such as leaked children or extra output."""
         self.crashes: list[int] = []
-        """The exit status of each process that has failed while the case did not wait for its end."""
+        """The exit status of each process that failed when the case did not expect it to exit."""
         self.disk_faults: list[bool] = []
-        """For each time that its syncs were made to be slow or to fail: whether it has made one."""
+        """For each disk fault that was injected, whether it affected at least one sync."""
         self.store_id: bytes | None = None
-        """From its latest hello."""
+        """The storage id from the node's latest hello."""
         self.fork_server_for_restarts: ForkServer | None = None
-        """For a case that restarts the node many times."""
+        """A fork server to speed up restarts. By default, only the first start may use one."""
         self._first_id = launch.node_id
         self._template = tuple(template)
         self._trace = trace
@@ -54,18 +54,18 @@ class Node:
 
     @property
     def node_id(self) -> str:
-        """Its current launch parameter, or the first one if the node must remember its id."""
+        """The node's id. If the current launch omits it, this is the id of the first launch."""
         return self.launch.node_id or self._first_id
 
     @property
     def process(self) -> NodeProcess:
-        """The current process."""
+        """The node's current process. The node must have been started."""
         assert self._process is not None, f"{self.node_id} is not running"
         return self._process
 
     @property
     def runs(self) -> bool:
-        """Whether its process is running."""
+        """Whether the node has a process that has not exited."""
         return self._process is not None and self._process.status is None
 
     @property
@@ -75,13 +75,16 @@ class Node:
 
     @property
     def description(self) -> Description:
-        """The content of its READY line."""
+        """The address, capabilities and other details that the node printed in its READY line."""
         return self.process.description
 
     async def start(
         self, *, under: Sequence[str] | None = None, environment: Mapping[str, str] | None = None
     ) -> None:
-        """Starts the node. Raises `ExpectationFailed` if READY does not come in time."""
+        """Start the node's process and wait for its READY line, failing the case if that does not arrive.
+
+        `under` overrides the command prefix for this start, and `environment` adds variables.
+        """
         assert not self.runs, f"{self.node_id} runs already"
         await self._bury()
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -104,7 +107,7 @@ class Node:
         self._trace.append(Marked(self._trace.now(), self.node_id, "ready", self.address))
 
     async def kill(self) -> None:
-        """Sends SIGKILL and waits for the end of the process."""
+        """Kill the node with SIGKILL, and wait for it to exit."""
         self._record_crash()
         self._mark("kill")
         self.process.signal(signal.SIGKILL)
@@ -112,7 +115,7 @@ class Node:
         await self._bury()
 
     async def terminate(self, seconds: float) -> int:
-        """Sends SIGTERM and returns the exit status, which LAUNCH-4 requires to be 0."""
+        """Send SIGTERM, wait up to `seconds`, and return the exit status, which LAUNCH-4 requires to be 0."""
         self._mark("terminate")
         self.process.signal(signal.SIGTERM)
         status = await self.exited(seconds)
@@ -120,29 +123,28 @@ class Node:
         return status
 
     async def exited(self, seconds: float) -> int:
-        """Waits until the process ends by itself; returns its exit status. Raises `ExpectationFailed` if that
-        takes too long."""
+        """Wait for the node to exit by itself and return its status, or fail the case after `seconds`."""
         status = await self.process.exited(seconds)
         self._is_end_seen = True
         self._mark("exit", f"status {status}")
         return status
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Suspend the node's processes with SIGSTOP."""
         self._mark("pause")
         self.process.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the node's processes with SIGCONT."""
         self._mark("resume")
         self.process.signal(signal.SIGCONT)
 
     async def end(self) -> None:
-        """Kills the remaining processes at the end of the case."""
+        """Kill whatever remains of the node's process group when the case is over."""
         await self._bury()
 
     def last_words(self, lines: int = 8) -> list[str]:
-        """The last lines of its standard error, or the first ones of a crash."""
+        """Return the last `lines` lines of the node's standard error, extended to include its latest error."""
         return last_words(self.folder / "stderr.txt", lines)
 
     def _record_crash(self) -> None:

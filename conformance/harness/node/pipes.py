@@ -13,7 +13,10 @@ from typing import Self
 
 
 class Pipes:
-    """`stdin` and `stdout` are the ends of the process. The suite reads from `output`."""
+    """The pipes for a child's standard input and output.
+
+    `stdin` and `stdout` are the descriptors to give to the child. The suite reads what it prints from `output`.
+    """
 
     def __init__(self, output: asyncio.StreamReader, transport: asyncio.ReadTransport, fds: list[int]) -> None:
         self.output = output
@@ -23,7 +26,7 @@ class Pipes:
 
     @classmethod
     async def open(cls, limit: int) -> Self:
-        """Opens the pipes. `limit` is the largest size of an output line in bytes."""
+        """Create the pipes. `limit` is the maximum length of an output line, in bytes."""
         stdin, input = os.pipe()
         read, stdout = os.pipe()
         loop = asyncio.get_running_loop()
@@ -34,15 +37,15 @@ class Pipes:
         return cls(output, transport, [stdin, stdout, input])
 
     def started(self) -> None:
-        """Closes the suite's copies of the process's ends."""
+        """Close the suite's copies of the child's descriptors, once the child has inherited them."""
         self._close(self.stdin, self.stdout)
 
     def close_input(self) -> None:
-        """Closes the process's standard input."""
+        """Close the write end of the child's standard input, so that it reads end-of-file."""
         self._close(self._input)
 
     def close(self) -> None:
-        """Closes everything, also if another process still has a pipe open."""
+        """Close all of the suite's descriptors, without waiting for other processes to close theirs."""
         self._transport.close()
         self._close(*self._open)
 

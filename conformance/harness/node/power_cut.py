@@ -23,7 +23,7 @@ CALLS: Final = (
     f"{WRITES},read,readv,lseek,open,openat,creat,ftruncate,fallocate,fsync,fdatasync,mmap,msync,"
     "mkdir,mkdirat,rename,renameat,renameat2,link,linkat,unlink,unlinkat,rmdir"
 )
-"""System calls that a trace needs for `power_cuts`."""
+"""The system calls that strace must record for `power_cuts` to reconstruct the disk."""
 
 _TRACER_SECONDS: Final = 20.0
 
@@ -34,25 +34,27 @@ empty if the data directory itself is gone."""
 
 @dataclass(slots=True)
 class PowerCut:
-    """What may be left if the power fails at some moment."""
+    """One state in which a power cut could leave the data directory."""
 
     remains: Remains
     call: str
-    """The last system call before that moment."""
+    """The system call after which this state first became possible, for failure messages."""
     until: int
-    """The last moment with these remains, as a size of the trace in bytes."""
+    """The last moment at which a power cut could leave this state, as a byte offset in the strace log."""
 
 
 def tracing(log: Path, sync_seconds: float = 0.0) -> tuple[str, ...]:
-    """The prefix of a command whose system calls are to be traced into this file. Each sync takes
-    `sync_seconds` longer."""
+    """Return a command prefix that records a process's file operations in `log` with strace.
+
+    Each sync is also delayed by `sync_seconds`.
+    """
     slow = ("-e", f"inject=fsync,fdatasync:delay_enter={round(sync_seconds * 1e6)}") if sync_seconds else ()
     options = ("-f", "--seccomp-bpf", "-y", "-s", str(1 << 25), "-e", "raw=read,readv", "-e", "signal=KILL")
     return ("strace", "-DDD", *options, "-o", str(log), "-e", f"trace={CALLS}", *slow)
 
 
 def moment(log: Path) -> int:
-    """The present moment, as a size of the trace. It excludes a call that has begun and not ended."""
+    """Return the current byte offset in a strace log, excluding a call that is still in progress."""
     size = log.stat().st_size
     with log.open("rb") as file:
         begin = file.seek(max(0, size - 4096))
@@ -60,7 +62,7 @@ def moment(log: Path) -> int:
 
 
 async def complete(log: Path, pid: int) -> None:
-    """Waits until the trace of a killed process is complete, which is a little after its end."""
+    """Wait until strace has logged the exit of the killed process `pid`, so that the log is complete."""
     end = re.compile(rf"^{pid} +\+\+\+ ".encode(), re.MULTILINE)
     try:
         async with asyncio.timeout(_TRACER_SECONDS):
@@ -77,10 +79,11 @@ def _tail(log: Path) -> bytes:
 
 
 def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
-    """All different remains of a power cut during the trace, in their order.
+    """Return each distinct state in which a power cut during the strace log could leave `data_dir`, in order.
 
-    Raises `Unsupported` if the trace shows no write to a file of the directory, or that the node syncs one
-    that it can write to through its memory. A power cut may lose all of such a file that is never synced.
+    Raises:
+        Unsupported: The log shows no write to the directory, or the node syncs a file that it has mapped for
+            writing. A mapped file that is never synced is acceptable, since a power cut may lose all of it.
     """
     disk = _Disk(data_dir)
     synced = PowerCut({}, "the start", 0)
@@ -103,9 +106,9 @@ def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
 
 
 def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
-    """The files and directories in the data directory that were synced, from this offset of the trace on.
+    """Return the paths in `data_dir` that a strace log shows being synced, from the byte offset `since` on.
 
-    msync names no file, so it counts for all that were mapped.
+    msync does not name a file, so it counts as a sync of every mapped file.
     """
     mapped, synced = set[Path](), set[Path]()
     for offset, name, arguments, _ in _calls(log):
@@ -119,7 +122,7 @@ def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
 
 
 def restore(remains: Remains, data_dir: Path) -> None:
-    """Creates the directory with these contents."""
+    """Create `data_dir` with the files and subdirectories that survived a simulated power cut."""
     for name, content in remains.items():
         path = data_dir / name
         if content is None:
@@ -136,7 +139,10 @@ _STRING: Final = re.compile(r'"([^"\\]*(?:\\.[^"\\]*)*)"')
 
 
 def _calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
-    """The successful calls in the order of their ends: the offset of the line, name, arguments and result."""
+    """Yield the byte offset, name, arguments and result of each successful call in a strace log.
+
+    Calls are yielded in the order in which they returned.
+    """
     begun: dict[bytes, bytes] = {}
     end = 0
     for line in log.read_bytes().splitlines(keepends=True):
@@ -156,7 +162,7 @@ def _calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
 
 
 def _shared_file(arguments: str) -> Path | None:
-    """The file that a call of mmap maps, unless changes stay in the process."""
+    """Return the path of the file that an mmap call maps with MAP_SHARED, or None for any other mapping."""
     match = _FD.search(arguments)
     return Path(match[2]) if match is not None and "MAP_SHARED" in arguments else None
 
@@ -197,26 +203,28 @@ class _Open:
 
 
 def _without_removed(folder: _Folder) -> Mapping[str, _File | _Folder]:
-    """The synced names, except those of removed files. A renamed file still has its old name: a rename happens
-    as a whole or not at all."""
+    """Return a directory's synced entries, minus those of files that have since been deleted.
+
+    A renamed file keeps its old name, because a rename is atomic and cannot lose the file.
+    """
     left = set(folder.names.values())
     return {name: at for name, at in folder.synced.items() if name in folder.names or at in left}
 
 
 class _Disk:
-    """The data directory in memory: what the node sees, and what is synced."""
+    """A model of the data directory that tracks both what the node sees and what has been synced."""
 
     def __init__(self, data_dir: Path) -> None:
         self.has_written = False
         self._root = data_dir.parent.resolve()
         self._name = data_dir.name
         self._top = _Folder()
-        """The directory that contains the data directory. The suite has created it."""
+        """The parent of the data directory, which the suite created before the node started."""
         self._open: dict[str, _Open] = {}
         self._mapped: dict[_File, str] = {}
 
     def apply(self, name: str, arguments: str, result: int) -> bool:
-        """Makes the change of a call. Returns whether a power cut now may leave something else than before."""
+        """Apply a traced system call, and return whether it may change what a power cut would leave."""
         match name:
             case "open" | "openat" | "creat":
                 return self._opened(name, arguments, result)
@@ -242,15 +250,18 @@ class _Disk:
                 return self._names_changed(name, arguments)
 
     def _mapped_in(self, name: str, arguments: str) -> str | None:
-        """The name of a mapped file that this call may sync. msync names no file."""
+        """Return the name of a memory-mapped file that this call may sync, if there is one."""
         if name == "msync":
             return next(iter(self._mapped.values()), None)
         opened = self._file(arguments)
         return None if opened is None else self._mapped.get(opened.file)
 
     def remains(self, *, has_new_names: bool) -> Iterator[tuple[bool, Remains]]:
-        """What may be left now: exactly what is synced (true); with new names, also all of them with the synced
-        contents, or only the removals (false)."""
+        """Yield the states that a power cut could leave now, each with whether it is exactly the synced state.
+
+        The synced state comes first. If `has_new_names` is true, two more follow: one in which all unsynced
+        changes to directory entries survive, and one in which only the deletions do.
+        """
         yield True, self._left(lambda folder: folder.synced)
         if has_new_names:
             yield False, self._left(lambda folder: folder.names)
@@ -269,7 +280,7 @@ class _Disk:
         return found
 
     def _place(self, path: str) -> tuple[_Folder, str] | None:
-        """The directory with this path's last name; None if the path leads elsewhere."""
+        """Split a path into its parent and final name. Return None if it is outside the data directory."""
         full = Path(os.path.normpath(path))
         if not full.is_relative_to(self._root / self._name):
             return None
@@ -283,7 +294,7 @@ class _Disk:
         return folder, last
 
     def _paths(self, arguments: str) -> list[str]:
-        """The paths among the arguments, relative ones below the descriptor before them."""
+        """Return the paths in a call's arguments, resolving relative ones against the preceding descriptor."""
         base, found = os.getcwd(), list[str]()
         for match in re.finditer(rf"{_STRING.pattern}|<([^>]*)>", arguments):
             if match[2] is not None:
@@ -310,7 +321,7 @@ class _Disk:
         return is_new
 
     def _file(self, arguments: str) -> _Open | None:
-        """The descriptor that the arguments begin with, if it belongs to a file of the data directory."""
+        """Return the open data file that a call's first argument refers to, or None for other descriptors."""
         match = _FD.match(arguments)
         if match is None:
             return None

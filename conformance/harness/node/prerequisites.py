@@ -1,4 +1,4 @@
-"""Checks whether this machine has the tools and rights that a case needs. Without them, the case is skipped."""
+"""Checks for the programs and permissions that cases need. A case is skipped if one is missing."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from typing import Final
 
 
 def missing(tools: frozenset[str]) -> str:
-    """Why a case that needs these tools cannot run here; empty if it can."""
+    """Return why a case that needs `tools` cannot run on this machine, or "" if it can."""
     return "; ".join(reason for tool in sorted(tools) if (reason := _CHECKS[tool]()))
 
 
 @cache
 def _strace() -> str | None:
-    """strace with fault injection, for slow and failing disks."""
+    """Return why strace cannot inject disk faults on this machine, or None if it can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
     return _tried(
@@ -30,7 +30,7 @@ def _strace() -> str | None:
 
 @cache
 def _tmpfs() -> str | None:
-    """A small file system in a separate user and mount namespace."""
+    """Return why a tmpfs cannot be mounted in a user namespace, or None if it can."""
     if not sys.platform.startswith("linux") or shutil.which("unshare") is None:
         return "unshare is not installed"
     return _tried(
@@ -41,25 +41,25 @@ def _tmpfs() -> str | None:
 
 @cache
 def _proc() -> str | None:
-    """The memory and descriptors of a process from /proc."""
+    """Return why /proc cannot report a process's memory and descriptors, or None if it can."""
     return None if sys.platform.startswith("linux") else "/proc is not available"
 
 
 @cache
 def _quickack() -> str | None:
-    """Control over delayed TCP acknowledgements."""
+    """Return why delayed TCP acknowledgments cannot be controlled, or None if they can."""
     return None if hasattr(socket, "TCP_QUICKACK") else "the Linux socket option TCP_QUICKACK is not available"
 
 
 @cache
 def _prlimit() -> str | None:
-    """Resource limits for one process."""
+    """Return why a process's resource limits cannot be set, or None if they can."""
     return None if shutil.which("prlimit") is not None else "prlimit is not installed"
 
 
 @cache
 def faketime() -> str:
-    """The path of the library that changes the clock of a process; empty if it is not installed."""
+    """Return the path of libfaketime, which shifts a process's clock, or "" if it is not installed."""
     places = ("lib/*/faketime", "lib*/faketime", "local/lib/faketime")  # Debian, other systems, its Makefile
     found = sorted(path for place in places for path in Path("/usr").glob(f"{place}/libfaketime.so.1"))
     return str(found[0]) if found else ""
@@ -70,18 +70,18 @@ def _faketime() -> str | None:
 
 
 UNSHARE: Final = ("unshare", "-Urnmpf", "--mount-proc", "--kill-child")
-"""Runs a command as process 1 of new user, network, mount and process namespaces."""
+"""A command prefix that runs a program as process 1 of new user, network, mount and PID namespaces."""
 
 
 @cache
 def ip_program() -> str:
-    """The path of `ip`; empty if it is not installed. The PATH of most users lacks its folder."""
+    """Return the path of the `ip` program, also searching sbin, or "" if it is not installed."""
     return shutil.which("ip") or shutil.which("ip", path="/usr/sbin:/sbin") or ""
 
 
 @cache
 def _namespaces() -> str | None:
-    """A sandbox for a case of the profile `store`, with virtual links and routing rules."""
+    """Return why the network sandbox of the `store` profile cannot be created, or None if it can."""
     if not sys.platform.startswith("linux"):
         return "Linux namespaces are required; run the suite in a Linux virtual machine"
     if shutil.which("unshare") is None or not ip_program():
@@ -100,7 +100,7 @@ def _namespaces() -> str | None:
 
 @cache
 def _seccomp() -> str | None:
-    """Notifications of a seccomp filter, for power cuts."""
+    """Return why seccomp notifications cannot be used to simulate power cuts, or None if they can."""
     program = Path(__file__).parents[2] / "store" / "seccomp.py"
     return _tried(
         [sys.executable, "-IS", "-c", _INSTALL_FILTER, str(program)],

@@ -22,18 +22,18 @@ type Process = asyncio.subprocess.Process | ForkedProcess
 _UNKNOWN_STATUS: Final = 255
 _EXCERPT_BYTES_MAX: Final = 1 << 20
 STDOUT_MAX: Final = 65536
-"""The most bytes of standard output that are kept."""
+"""The maximum number of bytes of a node's standard output that the suite keeps."""
 
 
 class NodeProcess:
-    """A running command. Its standard error goes to a file."""
+    """A node's running process, which leads its own process group and logs its standard error to a file."""
 
     def __init__(self, process: Process, pipes: Pipes, errors: Path, description: Description) -> None:
         self.description = description
         self.errors = errors
-        """The file with its standard error."""
+        """The path of the file that receives the process's standard error."""
         self.printed = b""
-        """Its standard output after READY; empty if the node keeps LAUNCH-2."""
+        """Anything printed to standard output after the READY line, which LAUNCH-2 forbids."""
         self._process = process
         self._pipes = pipes
         self._watch = asyncio.create_task(self._read_on())
@@ -48,9 +48,11 @@ class NodeProcess:
         ready_seconds: float,
         fork_server: ForkServer | None = None,
     ) -> Self:
-        """Starts the command, through the fork server if that can start it, and waits for its READY line.
+        """Start a node's command, through the fork server if possible, and wait for its READY line.
 
-        Raises `ExpectationFailed` if READY does not come, and `HarnessError` if the command does not exist.
+        Raises:
+            ExpectationFailed: The process did not print a valid READY line within `ready_seconds`.
+            HarnessError: The command could not be executed.
         """
         errors = folder / "stderr.txt"
         pipes = await Pipes.open(STDOUT_MAX)
@@ -75,26 +77,25 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """The id of the process, which is also the id of its group."""
+        """The process id, which is also the id of its process group."""
         return self._process.pid
 
     @property
     def status(self) -> int | None:
-        """The exit status, negative for a signal; None while the process runs."""
+        """The exit status, which is negative if a signal killed the process, or None while it is running."""
         return self._process.returncode
 
     def signal(self, number: signal.Signals) -> None:
-        """Sends a signal to the whole group, which may include a tracer."""
+        """Send a signal to the whole process group, which may include a tracer."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, number)
 
     def close_input(self) -> None:
-        """Closes its standard input (LAUNCH-4)."""
+        """Close the process's standard input, which tells a node to exit (LAUNCH-4)."""
         self._pipes.close_input()
 
     async def exited(self, seconds: float) -> int:
-        """Waits for the end; returns the exit status. Raises `ExpectationFailed` if the process still runs
-        after `seconds`."""
+        """Wait for the process to exit and return its status, or fail the case after `seconds`."""
         try:
             async with asyncio.timeout(seconds):
                 return await _true_status(self.pid, await self._process.wait())
@@ -104,7 +105,7 @@ class NodeProcess:
             ) from None
 
     async def end(self) -> list[str]:
-        """Kills the group and returns the problems that were noticed, as texts."""
+        """Kill the process group, and return descriptions of any leaked children or unexpected output."""
         left = await _end_group(self._process)
         await asyncio.wait([self._watch], timeout=1.0)  # the last output may still be in the pipe
         self._watch.cancel()
@@ -169,7 +170,7 @@ async def _await_ready(
 
 
 async def _true_status(pid: int, status: int) -> int:
-    """The real exit status. asyncio reports 255 while a tracer still holds the dead process."""
+    """Return a process's real exit status, which asyncio reports as 255 while a tracer still holds it."""
     while status == _UNKNOWN_STATUS:
         try:
             ended, raw = os.waitpid(pid, os.WNOHANG)  # noqa: ASYNC222 -- it does not wait
@@ -188,7 +189,7 @@ def _said(errors: Path) -> str:
 
 
 async def _end_group(process: Process) -> bool:
-    """Kills the group. Returns true if other processes of the group ran after its leader had ended."""
+    """Kill a process group, and return whether any of its members had outlived the group's leader."""
     orphans = process.returncode is not None and _group_lives(process.pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
@@ -197,7 +198,7 @@ async def _end_group(process: Process) -> bool:
 
 
 def _group_lives(leader: int) -> bool:
-    """Whether a process of the group runs. Zombies do not count."""
+    """Return whether the process group of `leader` has any member that is not a zombie."""
     try:
         os.killpg(leader, 0)
     except ProcessLookupError:
@@ -233,23 +234,23 @@ def _is_alive(pid: str) -> bool:
 
 
 def _stat(pid: str) -> list[str]:
-    """The fields of `/proc/PID/stat` after the name: state, parent, group …"""
+    """Return the fields of `/proc/PID/stat` that follow the name, starting with state, parent and group."""
     with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
         return file.read().rpartition(")")[2].split()
 
 
 def memory(pid: int) -> int:
-    """The resident memory of the process in bytes."""
+    """Return a process's current resident memory in bytes."""
     return _memory_field(pid, "VmRSS")
 
 
 def peak(pid: int) -> int:
-    """The highest resident memory of the process so far, in bytes."""
+    """Return a process's peak resident memory in bytes."""
     return _memory_field(pid, "VmHWM")
 
 
 def descriptors(pid: int) -> int:
-    """The number of open file descriptors of the process."""
+    """Return the number of file descriptors that a process has open."""
     try:
         return len(os.listdir(f"/proc/{pid}/fd"))
     except OSError as error:

@@ -1,4 +1,4 @@
-"""A client: a connection with `member: false` that asks actors, looks them up, and sends requests."""
+"""A simulated client, which connects to a node as a non-member and sends requests to its actors."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ COUNTER_QUERY: Final = pack(Dataclass("counter:Get", {}))
 
 
 class Response(NamedTuple):
-    """The answer to a request for a replicated actor (SESSION-3)."""
+    """A node's response to a request for a replicated actor (SESSION-3)."""
 
     status: str
     data: bytes = b""
 
     @property
     def value(self) -> Any:
-        """The reply in the data. Raises `ExpectationFailed` if there is none."""
+        """The actor's reply, decoded from `data`. Invalid data fails the case."""
         try:
             return value_in(self.data)
         except PackedError as error:
@@ -33,7 +33,7 @@ class Response(NamedTuple):
 
 
 class Client:
-    """One connection of the actor lane, and the ids of its requests."""
+    """A client connection to a node, which numbers its requests and matches responses to them."""
 
     def __init__(self, peer: Peer, connection: Connection) -> None:
         self.peer = peer
@@ -41,15 +41,18 @@ class Client:
         self._id = 0
         self._responses: dict[int, Response] = {}
         self._seen = 0
-        """How many messages of the connection were searched for responses."""
+        """The number of messages in the inbox that have already been searched for responses."""
 
     def next_id(self) -> int:
-        """An id that no earlier request of this connection has used."""
+        """Return a request id that has not been used on this connection."""
         self._id += 1
         return self._id
 
     def send_ask(self, actor: str, value: Any, *, timeout_ms: int | None = None, detail: str = "") -> int:
-        """Sends an ASK_REQ and returns its id; `detail` as in `Connection.send`."""
+        """Send `value` to an actor in an ASK_REQ without waiting, and return the request id.
+
+        Pass `detail="malformed"` if the request is deliberately invalid.
+        """
         id = self.next_id()
         fields: dict[str, Any] = {"id": id, "message": value}
         if timeout_ms is not None:
@@ -58,12 +61,12 @@ class Client:
         return id
 
     async def ask(self, actor: str, value: Any, *, seconds: float | None = None) -> Received:
-        """Asks an actor and returns the ASK_RES."""
+        """Send `value` to an actor, and wait for the ASK_RES, which may be an error."""
         id = self.send_ask(actor, value)
         return await self.connection.receive("ASK_RES", id=id, seconds=seconds)
 
     async def value(self, actor: str, value: Any, *, seconds: float | None = None) -> Any:
-        """Asks an actor and returns its reply. Raises `ExpectationFailed` if the answer is an error."""
+        """Send `value` to an actor and return its reply. An error response fails the case."""
         received = await self.ask(actor, value, seconds=seconds)
         if received.get("code") is not None:
             raise received.failure(
@@ -74,19 +77,19 @@ class Client:
     def send_requests(
         self, kind: str, *items: Sequence[object], session: bytes = b"", first_open: int = 0
     ) -> list[int]:
-        """Sends a REQUESTS frame (SESSION-8). It puts a new id before each item, and returns these ids."""
+        """Send `items` as a batch in one REQUESTS frame (SESSION-8), and return the ids assigned to them."""
         ids = [self.next_id() for _ in items]
         numbered = [[id, *item] for id, item in zip(ids, items, strict=True)]
         self.connection.send(message("REQUESTS", "", requests=pack([kind, session, first_open, numbered])))
         return ids
 
     async def request(self, kind: str, *item: object, session: bytes = b"", first_open: int = 0) -> Response:
-        """Sends one request, and returns its response."""
+        """Send a REQUESTS frame with a single request, and wait for its response."""
         [id] = self.send_requests(kind, item, session=session, first_open=first_open)
         return await self.response(id)
 
     async def response(self, id: int) -> Response:
-        """Waits for the response to the request with this id. Responses may come in any order."""
+        """Wait for the response to the batched request `id`. Responses may arrive in any order."""
         self._read_responses()
         while id not in self._responses:
             await self.connection.receive("RESPONSES")
@@ -94,8 +97,7 @@ class Client:
         return self._responses.pop(id)
 
     async def expect_no_response(self, *ids: int) -> None:
-        """Raises `ExpectationFailed` if one of these requests has a response, after the node has read all that
-        this client has sent."""
+        """Ping the node, then fail the case if it has already responded to any of these batched requests."""
         await self.connection.ping()
         self._read_responses()
         for id in ids:
@@ -119,16 +121,16 @@ class Client:
                 ) from None
 
     async def kv(self, op: str, key: str, **rest: Any) -> dict[str, Any]:
-        """Sends a request to `$kv` and returns its answer, successful or not (KV-2)."""
+        """Send an operation to the replicated dictionary `$kv`, and return its reply, even an error (KV-2)."""
         return await self.kv_answer(self.send_ask("$kv", {"op": op, "key": key, **rest}))
 
     async def kv_answer(self, id: int) -> dict[str, Any]:
-        """The answer of `$kv` to the request with this id. Raises `ExpectationFailed` if it breaks KV-2."""
+        """Wait for the reply to the `$kv` request `id`, and fail the case if it is malformed (KV-2)."""
         (answer,) = await self.kv_answers(id)
         return answer
 
     async def kv_answers(self, *ids: int) -> list[dict[str, Any]]:
-        """The answers of `$kv` to these requests. They may come in any order (MSG-3)."""
+        """Wait for the replies to several `$kv` requests, and return them in the order of `ids`."""
         found: dict[int, dict[str, Any]] = {}
         while len(found) < len(ids):
             (missing, *_) = [id for id in ids if id not in found]
@@ -151,21 +153,20 @@ class Client:
         return answer
 
     async def raft(self, op: str, **rest: Any) -> Any:
-        """Sends a request to `$raft` and returns its answer (KV-3)."""
+        """Send an operation such as "status" to the introspection actor `$raft`, and return the reply."""
         return await self.value("$raft", {"op": op, **rest})
 
     def send_change(self, add: Sequence[str] = (), remove: Sequence[str] = (), *, seconds: float = 10.0) -> int:
-        """Asks `$cluster` to change the voters, and returns the id of the request."""
+        """Ask the `$cluster` actor to add and remove voters, and return the request id without waiting."""
         request = {"op": "change", "add": [*add], "learn": [], "remove": [*remove], "seconds": float(seconds)}
         return self.send_ask("$cluster", request)
 
     def send_transfer(self, to: str | None) -> int:
-        """Asks `$cluster` to hand the leadership over, and returns the id of the request."""
+        """Ask the `$cluster` actor to transfer leadership, and return the request id without waiting."""
         return self.send_ask("$cluster", {"op": "transfer", "to": to})
 
     async def cluster_answer(self, id: int) -> dict[str, Any]:
-        """The answer of `$cluster` to the request with this id. Raises `ExpectationFailed` if it has no
-        result."""
+        """Wait for the reply to the `$cluster` request `id`, and fail the case if it has no valid `result`."""
         received = await self.connection.receive("ASK_RES", id=id)
         answer = received.get("value")
         if not _is_map(answer) or answer.get("result") not in ("done", "busy", "refused", "uncertain"):
@@ -174,7 +175,7 @@ class Client:
         return answer
 
     async def lookup(self, actor: str) -> bool:
-        """Whether an actor with that name runs on the node (MSG-7)."""
+        """Ask the node whether it runs an actor with this name (MSG-7)."""
         id = self.next_id()
         self.connection.send(message("LOOKUP_REQ", actor, id=id))
         found: bool = (await self.connection.receive("LOOKUP_RES", id=id))["found"]

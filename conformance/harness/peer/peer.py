@@ -26,8 +26,11 @@ class HandshakeError(ExpectationFailed):
 
 
 class Peer:
-    """A simulated peer. It sends requests on the connection that it dialled, and receives requests on
-    connections that the node dialled."""
+    """A simulated Raft server or client, whose messages a case scripts.
+
+    The peer sends its requests on a connection that it dials, and receives the node's requests on connections
+    that the node dials. It handles hellos and pings by itself.
+    """
 
     def __init__(
         self,
@@ -46,22 +49,24 @@ class Peer:
         self.cluster = "casty"
         self.cluster_id: bytes | None = None
         self.address = ""
-        """The address on which it listens; empty if it does not listen."""
+        """The peer's listening address, or empty until `listen` is called."""
         self.member = member
         self.connections: list[Connection] = []
-        """All its connections with the node since its last start."""
+        """The peer's connections in both directions since it last restarted."""
         self.requests = Inbox(f"the connections dialled to {node_id}", timeout)
-        """Everything that the node sends on the connections that the node dialled."""
+        """The messages received on connections that the node dialed."""
         self.credentials: Credentials | None = None
-        """Its TLS certificate; None for plain TCP."""
+        """The peer's TLS configuration, or None for plain TCP."""
         self.answers_hello = True
         self.acks_heartbeats = False
-        """Whether it answers each AppendEntries at once, but acknowledges only what it has stored (APPEND-8).
-        The node then stays leader, and the case decides which entries are acknowledged."""
+        """Whether to respond to each AppendEntries automatically, acknowledging only up to `stored` (APPEND-8).
+
+        This keeps the node in office while the case decides which entries to acknowledge.
+        """
         self.stored = 0
-        """The highest index it has acknowledged."""
+        """The highest log index that the peer has acknowledged."""
         self.revision: int | None = None
-        """The revision of its data directory (HELLO-10); None to leave it out."""
+        """The data directory revision to announce in hellos (HELLO-10), or None to omit the field."""
         self.boots: list[Boot] | None = None
         self.timeout = timeout
         self._setup = setup
@@ -75,17 +80,17 @@ class Peer:
 
     @property
     def server(self) -> Server:
-        """Its pair of node id and store id (FORM-1)."""
+        """The peer's Raft identity: its node id and storage id (FORM-1)."""
         return Server(self.node_id, self.store_id)
 
     @property
     def raft(self) -> Connection:
-        """The connection that it dialled for its Raft requests."""
+        """The outbound connection on which the peer sends its Raft requests."""
         assert self._raft is not None, f"{self.node_id} has not dialled"
         return self._raft
 
     async def listen(self, sock: socket.socket | None = None) -> str:
-        """Accepts connections from the node on a free port, or on a bound socket. Returns the address."""
+        """Start accepting connections on a free port, or on the bound socket `sock`, and return the address."""
         if sock is None:
             tls = None if self.credentials is None else self.credentials.listening()
             self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0, limit=2**20, ssl=tls)
@@ -96,7 +101,7 @@ class Peer:
         return self.address
 
     async def connect(self, address: str, node: str | None) -> Connection:
-        """Connects to the node without a hello. `node` is its expected id."""
+        """Open a connection to the node with the id `node`, without performing the hello exchange."""
         tls = None if self.credentials is None else self.credentials.dialling()
         try:
             connection = await Connection.dial(
@@ -111,7 +116,7 @@ class Peer:
         return connection
 
     async def dial(self, address: str, node: str, lane: str = "raft") -> Connection:
-        """Connects, says hello and waits for the hello of the node."""
+        """Open a connection to the node with the id `node`, and exchange hellos for the given lane."""
         if self._setup is None:
             return await self._handshake(address, node, lane)
         with self._setup.step(HANDSHAKE):
@@ -138,9 +143,10 @@ class Peer:
         return connection
 
     async def dialled(self, lane: str = "raft") -> None:
-        """Waits until the node has dialled this peer and both hellos are exchanged (PEER-2).
+        """Wait until the node has connected to this peer and hellos have been exchanged (PEER-2).
 
-        The lane must be one for Raft, `raft` or `all`; with `lane="any"`, it may also be `actor`.
+        By default, the connection must be able to carry Raft frames. With `lane="any"`, an actor connection
+        counts too.
         """
         try:
             async with input_timeout(self.timeout):
@@ -153,7 +159,7 @@ class Peer:
             ) from None
 
     def hello(self, lane: str = "raft", **changed: Any) -> Message:
-        """Its hello. `changed` replaces fields, to break rules on purpose; None leaves a field out."""
+        """Build the peer's hello message. `changed` overrides its fields, and None omits a field."""
         fields: dict[str, Any] = {
             "version": PROTOCOL_VERSION,
             "cluster": self.cluster,
@@ -171,17 +177,19 @@ class Peer:
         return message("PEER_LIST.hello", self.node_id, **{k: v for k, v in fields.items() if v is not None})
 
     def peers(self, *known: tuple[str, str]) -> Message:
-        """The second PEER_LIST, with pairs of node id and address."""
+        """Build the PEER_LIST that follows a hello, listing the `known` pairs of node id and address."""
         return message("PEER_LIST.peers", self.node_id, peers=list(known))
 
     def next_seq(self) -> int:
-        """A `seq` that it has not used in this boot (LEADER-8)."""
+        """Return a request sequence number that the peer has not used since it last restarted (LEADER-8)."""
         self._seq += 1
         return self._seq
 
     async def ask(self, request: Message, *, seconds: float | None = None) -> Received:
-        """Sends a Raft request and waits for the response with the same `seq`. Skips an early response that
-        still has the term before the request (APPEND-8)."""
+        """Send a Raft request, and wait for the response with the same `seq`.
+
+        A provisional AppendEntries response that still carries the node's previous term (APPEND-8) is skipped.
+        """
         seq = self.request(request)
         kind = request.kind.replace("REQUEST", "RESPONSE").replace("_REQ", "_RES")
         if kind == request.kind:
@@ -197,7 +205,7 @@ class Peer:
         return replace(received, request=asked)
 
     def request(self, request: Message, detail: str = "") -> int:
-        """Sends a request and returns its `seq`, which is new unless the request has one."""
+        """Send a Raft request without waiting, and return its `seq`, which is assigned here if it has none."""
         seq: int = request.get("seq") or self.next_seq()
         self.raft.send(Message(request.kind, request.name, {**request.fields, "seq": seq}), detail=detail)
         return seq
@@ -211,7 +219,7 @@ class Peer:
         formation: bool = False,
         pre: bool = False,
     ) -> Message:
-        """A VOTE_REQUEST or PRE_VOTE_REQUEST of this peer; `last` is the (index, term) of its last entry."""
+        """Build a vote request, or with `pre` a pre-vote request. `last` is the log's last (index, term)."""
         return message(
             "PRE_VOTE_REQUEST" if pre else "VOTE_REQUEST",
             self.node_id,
@@ -225,7 +233,7 @@ class Peer:
     def append(
         self, term: int, prev: tuple[int, int], entries: Sequence[Entry] = (), *, commit: int = 0
     ) -> Message:
-        """An APPEND_ENTRIES_REQ of this peer as the leader of `term`; `prev` is (index, term)."""
+        """Build an AppendEntries from the leader of `term`. `prev` is the preceding entry's (index, term)."""
         return message(
             "APPEND_ENTRIES_REQ",
             self.node_id,
@@ -237,32 +245,31 @@ class Peer:
         )
 
     def answer(self, received: Received, **fields: Any) -> None:
-        """Answers a Raft request on the same connection. The term, request_term and seq come from the
-        request."""
+        """Send the response to a Raft request. `term`, `request_term` and `seq` default to the request's."""
         kind = received.kind.replace("REQUEST", "RESPONSE").replace("_REQ", "_RES")
         term: int = received["term"]
         given = {"term": term, "request_term": term, "seq": received["seq"]} | fields
         received.connection.send(message(kind, self.node_id, **given))
 
     def grant(self, received: Received) -> None:
-        """Grants the requested vote or pre-vote."""
+        """Grant the vote or pre-vote that `received` asks for."""
         self.answer(received, vote_granted=True)
 
     def acknowledge(self, received: Received) -> None:
-        """Acknowledges all entries of an AppendEntries request."""
+        """Acknowledge all entries of an AppendEntries request, and advance `stored` past them."""
         end = received["prev_log_index"] + len(received["entries"])
         self.stored = max(self.stored, end)
         self.answer(received, success=True, match_index=end)
 
     def follow(self, received: Received) -> None:
-        """Answers an AppendEntries request as a follower that has the leader's log up to `stored`."""
+        """Accept or reject an AppendEntries like a follower that has the leader's log up to `stored`."""
         if received["prev_log_index"] > self.stored:
             self.answer(received, success=False, match_index=0, conflict_index=self.stored + 1)
         else:
             self.acknowledge(received)
 
     async def restart(self) -> None:
-        """Closes all connections and takes a new boot id. Its store id and its address stay."""
+        """Simulate a restart: close all connections and choose a new boot id, but keep the storage id."""
         for connection in self.connections:
             await connection.close()
         self.connections.clear()
@@ -280,12 +287,12 @@ class Peer:
             await self.disconnect(connection)
 
     async def disconnect(self, connection: Connection) -> None:
-        """Closes this connection only."""
+        """Close one of the peer's connections, leaving the others open."""
         self.connections.remove(connection)
         await connection.close()
 
     async def close(self) -> None:
-        """Closes all connections and stops listening."""
+        """Close all of the peer's connections, and stop listening."""
         if self._server is not None:
             self._server.close()
         for connection in self.connections:
@@ -298,7 +305,7 @@ class Peer:
         self.connections.append(connection)
 
         def take(received: Received) -> bool:
-            """Answers the hello. Other messages go into `requests`."""
+            """Respond to hellos and routine queries, and queue other messages in `requests`."""
             if received.kind == "PEER_LIST.hello" and connection.hello is received:
                 if self.answers_hello:
                     connection.send(self.hello(received["lane"]), self.peers())

@@ -31,21 +31,26 @@ from conformance.wire.message import (
 from conformance.wire.value import pack
 
 EAGER_MS: Final = 200
-"""The election timeout of a node that should start an election soon."""
+"""The election timeout for a node that should start an election soon."""
 LEADER_MS: Final = 400
-"""The election timeout of a node that should lead. It steps down after two such timeouts without a majority
-(LEADER-4)."""
+"""The election timeout for a node that should lead.
+
+The leader steps down after two such timeouts without hearing from a majority (LEADER-4).
+"""
 CLUSTER_ID: Final = b"conformance-suit"
-"""The cluster id that a scripted leader chooses in formation."""
+"""The cluster id that a simulated leader chooses when it forms a cluster."""
 
 
 def command(op: str = "put", key: str = "k", **rest: object) -> bytes:
-    """The data of an entry with a `$kv` command (KV-4)."""
+    """Encode a command for the replicated dictionary `$kv` as the data of a log entry (KV-4)."""
     return pack({"op": op, "key": key, **({"value": 1} if op == "put" and not rest else {}), **rest})
 
 
 def entries(*terms: int, first: int = 2) -> list[Entry]:
-    """Entries with these terms. Each value names the term and the index, starting at `first`."""
+    """Build one put entry for each of `terms`, for consecutive log indexes starting at `first`.
+
+    The entry at index 3 with term 2 sets the key "k3" to "2:3", so that different entries are distinguishable.
+    """
     return [
         Entry(term, "command", command("put", f"k{first + at}", value=f"{term}:{first + at}"))
         for at, term in enumerate(terms)
@@ -53,21 +58,24 @@ def entries(*terms: int, first: int = 2) -> list[Entry]:
 
 
 class ScriptedCluster:
-    """The node and its peers. Log indexes start at 1, which is the member list."""
+    """One real node and its simulated peers, with helpers that bring the node into a given Raft state.
+
+    Log indexes start at 1, and entry 1 always holds the initial member list.
+    """
 
     def __init__(
         self, node: Node, peers: Sequence[Peer], trace: Trace, rng: Random, timeout: float, *, setup: Setup
     ) -> None:
         self.node = node
         self.peers = list(peers)
-        """The other servers that form the cluster."""
+        """The simulated servers that are initial members of the cluster."""
         self.joined: list[Peer] = []
-        """Servers that came later."""
+        """The simulated servers that connected after the cluster was formed."""
         self.cluster_id = CLUSTER_ID
         self.term = 0
-        """The term of the latest leader, scripted or not."""
+        """The term of the latest leader, whether that is the node or a simulated peer."""
         self.scale = 1.0
-        """The factor by which election timeouts are longer on this machine."""
+        """The factor by which election timeouts are stretched on a slow machine."""
         self._setup = setup
         self._trace = trace
         self._rng = rng
@@ -77,25 +85,25 @@ class ScriptedCluster:
 
     @property
     def server(self) -> Server:
-        """The node's pair of node id and store id, known from its hello."""
+        """The node's Raft identity: its node id and the storage id from its latest hello."""
         if self.node.store_id is None:
             raise AssertionError("the node has not said hello yet")
         return Server(self.node.node_id, self.node.store_id)
 
     @property
     def members(self) -> tuple[Server, ...]:
-        """The member list of the formation, sorted by node id (FORM-4)."""
+        """The cluster's initial member list, sorted by node id (FORM-4)."""
         return tuple(sorted([self.server, *(peer.server for peer in self.peers)]))
 
     @property
     def first_entry(self) -> Entry:
-        """Entry 1 of a scripted leader of `self.term`: the member list and the cluster id (FORM-6)."""
+        """The first log entry of a simulated leader in `self.term`: the member list and cluster id (FORM-6)."""
         return Entry(self.term, "members", encode_configuration(self.cluster_id, self.members))
 
     def configuration(
         self, voters: str, *, outgoing: str = "", learners: str = "", newcomers: str = ""
     ) -> Entry:
-        """An entry of kind members of `self.term`. Each list has node ids, separated by spaces."""
+        """Build a membership entry in `self.term`. Each argument is a space-separated list of node ids."""
         servers = {peer.node_id: peer.server for peer in (*self.peers, *self.joined)}
         servers[self.node.node_id] = self.server
         first, *others = (
@@ -106,13 +114,13 @@ class ScriptedCluster:
         return Entry(self.term, "members", encode_configuration(self.cluster_id, first, **lists))
 
     def announce(self) -> None:
-        """The peers announce the id of the cluster that they have formed (FORM-7)."""
+        """Have each peer tell the node the id of the cluster that they formed (FORM-7)."""
         for peer in self.peers:
             peer.cluster_id = self.cluster_id
             peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], cluster_id=self.cluster_id))
 
     async def join(self, *peers: Peer) -> None:
-        """Connects servers that came to the cluster after its formation, and so announce its id."""
+        """Connect additional peers that join after the cluster was formed, and so already know its id."""
         self.joined += peers
         for peer in peers:
             peer.cluster_id = self.cluster_id
@@ -120,8 +128,7 @@ class ScriptedCluster:
             await self.meet(*peers, back=True)
 
     async def meet(self, *peers: Peer, back: bool = False) -> None:
-        """Connects these peers to the node, or all peers. With `back`, also waits until the node has dialled
-        them."""
+        """Connect the given peers (by default, all) to the node. With `back`, also wait until it dials them."""
         with self._setup.step(HANDSHAKE):
             # The first peer's failure is reported, not the fastest one, so that each run gives the same report.
             for error in await asyncio.gather(*map(self._meet, peers or self.peers), return_exceptions=True):
@@ -139,7 +146,7 @@ class ScriptedCluster:
         self.node.store_id = connection.hello["store_id"]
 
     async def form(self, leader: Peer, *, term: int = 1) -> None:
-        """Forms the cluster with a peer as the leader, until entry 1 is durable (FORM-3, -5, -6)."""
+        """Elect the peer `leader` in a new cluster, and replicate entry 1 to the node (FORM-3, FORM-6)."""
         self.term = term
         with self._setup.step(FORMATION):
             try:
@@ -157,8 +164,10 @@ class ScriptedCluster:
     async def follow(
         self, leader: Peer, log: Sequence[Entry] = (), *, term: int | None = None, commit: int = 0
     ) -> None:
-        """Connects all peers and forms the cluster with `leader`, which then replicates `log` from index 2
-        on. `term` is by default the term of the last entry."""
+        """Form a cluster in which the node follows the peer `leader` and has `log` from index 2 on.
+
+        The node ends up in the highest of `term` and the terms of those entries.
+        """
         await self.meet()
         await self.form(leader)
         self.term = max([self.term, term or 0, *(entry.term for entry in log)])
@@ -169,8 +178,10 @@ class ScriptedCluster:
     async def replicate(
         self, leader: Peer, prev: tuple[int, int], log: Sequence[Entry], *, commit: int = 0
     ) -> Received:
-        """Sends entries after `prev` in `self.term` and waits until the node has acknowledged all of them
-        (APPEND-7)."""
+        """Send `log` from `leader` in `self.term`, and wait until the node acknowledges all of it (APPEND-7).
+
+        `prev` is the (index, term) of the entry that precedes `log`. Return the final response.
+        """
         received = await leader.ask(leader.append(self.term, prev, log, commit=commit))
         wanted = prev[0] + len(log)
         while received.expect(success=True)["match_index"] < wanted:  # APPEND-8: only a part may be durable
@@ -178,10 +189,10 @@ class ScriptedCluster:
         return received.expect(match_index=wanted)
 
     async def elect(self, *voters: Peer) -> dict[str, Received]:
-        """Grants all votes of these peers, or of all, until the node leads. Returns its first AppendEntries to
-        each of them, by node id.
+        """Grant the node's pre-votes and votes from `voters` (by default, all peers) until it becomes leader.
 
-        After that, the peers answer heartbeats, but the case decides which entries they acknowledge.
+        Return its first AppendEntries to each voter, by node id. From then on, the voters respond to
+        heartbeats, but acknowledge entries only when the case tells them to.
         """
         peers = voters or self.peers
         for peer in peers:
@@ -195,8 +206,7 @@ class ScriptedCluster:
     async def _end_of_rounds(
         self, expected: str, rounds: Iterable[Coroutine[object, object, Received]]
     ) -> list[Received]:
-        """The messages that end the rounds of an election, by peer. Raises `ExpectationFailed` if it never
-        ends."""
+        """Run one voting coroutine per peer and return their results, or fail the case on a timeout."""
         bound = 2 * self._timeout  # if no message comes, the wait for it has ended by then
         try:
             async with asyncio.timeout(bound):
@@ -212,7 +222,7 @@ class ScriptedCluster:
             peer.grant(received)
 
     async def lead(self) -> int:
-        """Connects all peers, elects the node and commits its first entry. Returns the term."""
+        """Connect all peers, elect the node and commit its first entry. Return the term in which it leads."""
         await self.meet(back=True)
         with self._setup.step(ELECTION):
             firsts = await self.elect()
@@ -221,14 +231,17 @@ class ScriptedCluster:
         return self.term
 
     async def make_leader(self, *, election_ms: int = LEADER_MS) -> dict[str, Received]:
-        """Restarts a follower and elects it. Returns its first AppendEntries to each peer, by node id."""
+        """Restart the node and elect it. Return its first AppendEntries to each peer, by node id."""
         with self._setup.step(RESTART):
             await self.restart_eager(election_ms=election_ms)
         with self._setup.step(ELECTION):
             return await self.elect()
 
     async def commit(self, firsts: dict[str, Received]) -> None:
-        """Acknowledges the entries of the node until all of them are committed."""
+        """Acknowledge the leader's entries from every peer until it reports all of them committed.
+
+        `firsts` holds each peer's first unacknowledged AppendEntries by node id, as returned by `elect`.
+        """
         await asyncio.gather(*(self._commit(peer, firsts[peer.node_id]) for peer in self.peers))
 
     async def _commit(self, peer: Peer, received: Received) -> None:
@@ -242,7 +255,7 @@ class ScriptedCluster:
             received = await peer.requests.receive("APPEND_ENTRIES_REQ")
 
     async def status(self) -> dict[str, Any]:
-        """The answer of `$raft` (capability `introspect`)."""
+        """Query the node's Raft status through its `$raft` actor (capability `introspect`)."""
         if self._introspection is None:
             self._introspection = await self.client()
         status: dict[str, Any] = await self._introspection.raft("status")
@@ -251,15 +264,14 @@ class ScriptedCluster:
         return status
 
     async def expect_status(self, **fields: Any) -> None:
-        """Raises `ExpectationFailed` if `$raft status` differs in one of these fields."""
+        """Query the node's Raft status, and fail the case unless it has the given field values."""
         status = await self.status()
         for name, wanted in fields.items():
             if status.get(name) != wanted:
                 raise ExpectationFailed(f"$raft status with {name} {said(wanted)}", said(status.get(name)))
 
     async def applied(self, index: int) -> None:
-        """Waits until `$raft` reports the entry at `index` as applied. Raises `ExpectationFailed` if that
-        takes too long."""
+        """Poll the node until it has applied the entry at `index`, or fail the case after the timeout."""
         try:
             async with asyncio.timeout(self._timeout):
                 while (await self.status())["last_applied"] < index:
@@ -270,13 +282,15 @@ class ScriptedCluster:
             ) from None
 
     async def fence(self, peer: Peer) -> None:
-        """Waits until the node has answered all earlier requests of this peer. Sends a request of term 0,
-        which the node must deny."""
+        """Wait until the node has responded to all earlier Raft requests from `peer`.
+
+        This sends a vote request for term 0, which has no effect, and relies on responses keeping their order.
+        """
         request = peer.request_vote(0, (0, 0), self.members, formation=True)
         (await peer.ask(request)).expect(vote_granted=False)
 
     async def client(self) -> Client:
-        """Connects a client to the node."""
+        """Connect a new simulated client to the node."""
         peer = Peer(
             f"client-{len(self._clients) + 1}",
             size=len(self.peers) + 1,
@@ -290,14 +304,17 @@ class ScriptedCluster:
         return Client(peer, await peer.dial(self.node.address, self.node.node_id, "actor"))
 
     async def restart(self) -> None:
-        """Kills the node and starts it again on the same directory. Connected peers connect again."""
+        """Kill the node, start it on the same data directory, and reconnect the peers that were connected."""
         self._introspection = None
         met = [peer for peer in self.peers if peer.connections]
         await self.node.kill()
         await self.rejoin(*met)
 
     async def rejoin(self, *peers: Peer, environment: Mapping[str, str] | None = None) -> None:
-        """Starts the node on its directory and connects these peers again with new boot ids."""
+        """Start the stopped node on its data directory, and reconnect `peers` (by default, all) to it.
+
+        The given peers get new boot ids. The case fails if the node's storage id has changed.
+        """
         self._introspection = None
         await asyncio.gather(*(peer.restart() for peer in peers))
         before = self.node.store_id
@@ -311,7 +328,7 @@ class ScriptedCluster:
             )
 
     def _has_acknowledged_entries(self) -> bool:
-        """Whether the node has promised to keep any entries, so that it must not restart as a new server."""
+        """Return whether the node has acknowledged any entry, after which it must keep its storage id."""
         for record in self._trace:
             if not isinstance(record, Sent) or record.source != self.node.node_id:
                 continue
@@ -323,8 +340,10 @@ class ScriptedCluster:
         return False
 
     async def restart_eager(self, *peers: Peer, election_ms: int = EAGER_MS) -> None:
-        """Restarts the node with a short election timeout, so that it starts an election, and connects these
-        peers, or all."""
+        """Restart the node with a short election timeout, so that it campaigns, and reconnect the peers.
+
+        Only the given peers reconnect, if any are given.
+        """
         election_ms = round(election_ms * self.scale)
         await self.node.kill()
         heartbeat = max(20, election_ms // 4)
@@ -334,8 +353,10 @@ class ScriptedCluster:
             await asyncio.gather(*(peer.dialled() for peer in peers or self.peers))
 
     async def campaign(self, *voters: Peer) -> dict[str, Received]:
-        """Grants pre-votes until the node asks each of these peers, or all, for its vote. Returns the vote
-        requests by node id."""
+        """Grant pre-votes from `voters` (by default, all peers) until the node becomes a candidate.
+
+        Return its unanswered vote requests by node id.
+        """
         peers = voters or self.peers
         names = ", ".join(peer.node_id for peer in peers)
         expected = f"{self.node.node_id} to ask for votes with the pre-votes of {names} (PREVOTE-1)"
@@ -351,11 +372,11 @@ class ScriptedCluster:
             peer.grant(received)
 
     async def close(self) -> None:
-        """Closes all connections of all peers and clients."""
+        """Close the connections of all peers and clients."""
         await asyncio.gather(*(peer.close() for peer in [*self.peers, *self._clients]))
 
 
 def decode_members(entry: Entry) -> tuple[bytes, list[Server]]:
-    """The cluster id and the members in entry 1."""
+    """Return the cluster id and the voters that a membership entry holds."""
     found = decode_configuration(entry.data)
     return found.cluster_id, list(found.voters)

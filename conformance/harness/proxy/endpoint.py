@@ -1,4 +1,4 @@
-"""One of the two sockets of a relayed connection. It distinguishes a FIN from a RST."""
+"""One of the two sockets of a proxied connection, which distinguishes a FIN from a RST."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from typing import Final, Protocol, cast
 from conformance.harness.proxy.outbox import End
 
 LAST_BYTES_MAX: Final = 1 << 23
-"""The most bytes that are read from a socket after a failed write; more than a kernel buffers."""
+"""The limit on bytes read from a socket after a failed write. It exceeds the kernel's receive buffer."""
 
 
 class Owner(Protocol):
-    """Receives the events of an endpoint."""
+    """The callbacks through which an `Endpoint` reports socket events."""
 
     def endpoint_open(self, endpoint: Endpoint) -> None: ...
     def endpoint_wanted(self, endpoint: Endpoint) -> None: ...
@@ -30,15 +30,15 @@ class Owner(Protocol):
 
 
 class Endpoint(asyncio.Protocol):
-    """A socket that reports its events to its owner. It may not be connected yet."""
+    """One socket of a proxied connection, possibly not yet connected, that reports events to its owner."""
 
     def __init__(self, owner: Owner) -> None:
         self.is_congested = False
-        """Whether the receiver is too slow for what is written."""
+        """Whether the write buffer is full, because the remote side reads too slowly."""
         self.is_lost = False
-        """Whether the socket is closed or was never opened."""
+        """Whether the socket has been closed, or was abandoned before it connected."""
         self.gone = asyncio.Event()
-        """Set when it is lost."""
+        """An event that is set when `is_lost` becomes true."""
         self.has_ended = False
         """Whether the other side has sent a FIN."""
         self._owner = owner
@@ -49,21 +49,21 @@ class Endpoint(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether it can be written to."""
+        """Whether the socket is connected and not closing."""
         return self._transport is not None and not self.is_lost and not self._is_closing
 
     def open(self) -> None:
-        """Asks for the connection that this endpoint is to have."""
+        """Ask the owner to connect this socket, unless it has already been closed."""
         if not self.is_lost:
             self._owner.endpoint_wanted(self)
 
     def write(self, data: bytes) -> None:
-        """Writes, or does nothing if the connection has ended."""
+        """Write to the socket, or silently drop the data if it is closed for writing."""
         if self._transport is not None and self.is_open and not self._has_finished:
             self._transport.write(data)
 
     def end(self, how: End) -> None:
-        """Says FIN or RST. What was written arrives before a FIN, and perhaps not before a RST."""
+        """Send a FIN or a RST. Data already written is delivered before a FIN, but a RST may discard it."""
         if how == "reset":
             self.reset()
         elif self._transport is not None and self.is_open and not self._has_finished:
@@ -72,7 +72,7 @@ class Endpoint(asyncio.Protocol):
                 self._transport.write_eof()
 
     def reset(self) -> None:
-        """Ends both directions at once with a RST. The owner hears no end of it, only that it is lost."""
+        """Abort the connection with a RST. The owner gets `endpoint_lost`, but not `endpoint_end`."""
         self._is_closing = True
         if self._transport is None:
             self._lose()
@@ -83,13 +83,13 @@ class Endpoint(asyncio.Protocol):
             self._transport.abort()
 
     def close(self) -> None:
-        """Closes the socket after both directions have ended."""
+        """Close the socket normally, once both directions have finished."""
         self._is_closing = True
         if self._transport is not None:
             self._transport.close()
 
     def read_while(self, wanted: bool) -> None:
-        """Reads on, or leaves what comes to the kernel, whose window then stops the sender."""
+        """Resume reading if `wanted` is true. Otherwise pause, so that TCP flow control blocks the sender."""
         if self._transport is None or self.is_lost or self.has_ended:
             return
         if wanted:
@@ -141,10 +141,10 @@ class Endpoint(asyncio.Protocol):
         self._owner.endpoint_lost(self)
 
     def _read_the_last(self) -> None:
-        """Gives the owner what arrived before the socket failed.
+        """Pass the owner any data that arrived before the socket failed.
 
-        A node that answers with ERROR and closes may make our next write fail before its answer was read;
-        asyncio would throw that away, and it tells what was wrong.
+        If a node sends ERROR and closes, the proxy's next write may fail before that frame is read. asyncio
+        would discard the frame, although it explains what went wrong.
         """
         assert self._transport is not None
         handle = self._transport.get_extra_info("socket").fileno()
@@ -176,7 +176,7 @@ class ResetWatch:
             self._loop.add_reader(self._poll.fileno(), self._look)
 
     def close(self) -> None:
-        """Stops watching; may be called again."""
+        """Stop watching the socket. It is safe to call this more than once."""
         if self._poll is not None:
             self._loop.remove_reader(self._poll.fileno())
             self._poll.close()

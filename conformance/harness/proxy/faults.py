@@ -18,23 +18,24 @@ from conformance.trace.record import Fate
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """Drops the frame; later frames arrive.
+    """A fault action that discards a frame, but lets later frames through.
 
-    A stream that is not read as frames cannot continue after a gap, so all later bytes are dropped, too.
+    If the stream cannot be parsed as frames, it cannot continue after a gap, so all later bytes are dropped
+    too.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Holds the frame, and everything after it in the same direction, until `Network.release`.
+    """A fault action that holds a frame, and all later ones in its direction, until `Network.release`.
 
-    When 4 MiB wait, the proxy stops reading from the sender, and does not notice its end either.
+    Once 4 MiB are queued, the proxy stops reading from the sender, and so does not notice if it disconnects.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """Delays the frame by `low` to `high` seconds, uniformly distributed. The order stays the same."""
+    """A fault action that delays a frame by a uniformly random `low` to `high` seconds, preserving order."""
 
     low: float
     high: float
@@ -46,12 +47,12 @@ class Delay:
 
 @dataclass(frozen=True, slots=True)
 class Duplicate:
-    """Sends the frame twice. Bytes that are no frames stay unchanged."""
+    """A fault action that delivers a frame twice. It does not affect bytes that are not valid frames."""
 
 
 @dataclass(frozen=True, slots=True)
 class Throttle:
-    """Limits the rate of the frame. Later frames wait for it."""
+    """A fault action that delivers a frame at a limited rate. Later frames queue behind it."""
 
     bytes_per_second: float
 
@@ -65,10 +66,11 @@ type Action = Drop | Hold | Delay | Duplicate | Throttle
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Fault:
-    """An action and the frames that it affects. None means any. Two equal faults act separately.
+    """A network fault: an action, and a filter that selects the frames to which it applies.
 
-    `kinds` are frame types, which bytes that are no frames do not have. Each matching frame is affected with
-    `probability`.
+    Each frame from `source` to `target` whose type is in `kinds` is affected with the given `probability`.
+    None matches anything, and only `kinds=None` matches bytes that are not valid frames. Faults compare by
+    identity, so two equal faults both apply.
     """
 
     action: Action
@@ -100,23 +102,23 @@ class Way(NamedTuple):
 
 @dataclass(slots=True)
 class Plan:
-    """How some bytes are delivered. Several faults may contribute, in the order in which they were added."""
+    """The proxy's decision on how to deliver some bytes, combining all faults that apply to them."""
 
     data: bytes
     fate: Fate = "passed"
     detail: str = ""
     is_lost: bool = False
     hold: Fault | None = None
-    """The bytes wait until this fault is released."""
+    """The fault whose release these bytes must wait for, if any."""
     delay: float = 0.0
-    """Seconds."""
+    """The delay before delivery, in seconds."""
     piece: int = 0
-    """Bytes in a segment; 0 for no splitting."""
+    """The number of bytes to write at a time, or 0 to write them all at once."""
     rate: float = 0.0
-    """Bytes per second; 0 for no limit."""
+    """The rate limit in bytes per second, or 0 for none."""
 
     def note(self, fate: Fate, detail: str = "") -> None:
-        """Records an action: the first one as the fate, all of them as text."""
+        """Record an applied action for the trace. The first becomes `fate`; later ones extend `detail`."""
         told = f"{fate} {detail}".rstrip()
         if self.fate == "passed":
             self.fate, self.detail = fate, detail
@@ -125,20 +127,20 @@ class Plan:
 
 
 FINAL: Final = (Drop, Hold)
-"""After one of these actions, no other fault affects the frame."""
+"""The actions after which no further fault is applied to a frame."""
 
 TRICKLES_A_SECOND: Final = 50
-"""Writes per second of a throttled frame."""
+"""The number of writes per second in which a throttled frame is delivered."""
 
 
 class Faults:
-    """The active faults; `plan` applies them to a frame."""
+    """The set of active network faults, which decides how each frame is delivered."""
 
     def __init__(self, rng: Random) -> None:
         self._base = rng.getrandbits(64)
         self._added = 0
         self.has_acted: dict[type[Action], bool] = {}
-        """For each kind of action that was ever added: whether it has affected a frame."""
+        """For each type of action that was ever added, whether it has affected a frame."""
         self._serials: dict[Fault, int] = {}
         self._rngs: dict[tuple[Fault, Way], Random] = {}
 
@@ -148,7 +150,7 @@ class Faults:
         self._serials[fault] = self._added
 
     def remove(self, fault: Fault) -> None:
-        """Removes the fault. Does nothing if it is not active."""
+        """Deactivate a fault, or do nothing if it is not active."""
         self._serials.pop(fault, None)
         for key in [key for key in self._rngs if key[0] is fault]:
             del self._rngs[key]
@@ -157,20 +159,22 @@ class Faults:
         return iter(tuple(self._serials))
 
     def may_touch(self, target: str) -> bool:
-        """Whether any fault could affect frames to this node."""
+        """Return whether any active fault could affect frames sent to the node `target`."""
         return any(fault.target in (None, target) for fault in self._serials)
 
     def concern(self, way: Way) -> bool:
-        """Whether any fault could affect frames in this direction."""
+        """Return whether any active fault could affect frames in this direction of a connection."""
         return any(_is_on(fault, way) for fault in self._serials)
 
     def concern_kind(self, way: Way, kind: int | None) -> bool:
-        """Whether any fault could affect a frame of this type; None means bytes that are no frame."""
+        """Return whether an active fault could affect frames of type `kind`, or raw bytes if it is None."""
         return any(self._fitting(way, kind))
 
     def plan(self, way: Way, kind: int | None, data: bytes) -> Plan:
-        """The plan for this frame, or for bytes that are no frame if `kind` is None. Uses up random
-        numbers."""
+        """Apply the active faults to a frame of type `kind`, or to unparsable bytes if it is None.
+
+        This consumes random numbers, so call it only once per frame.
+        """
         plan = Plan(data)
         for fault in self._fitting(way, kind):
             if fault.probability == 1 or self._random(fault, way).random() < fault.probability:

@@ -14,9 +14,9 @@ from conformance.trace.store import Trace
 
 
 class Network:
-    """Forwards all frames between the nodes, records them in the trace, and applies the active faults.
+    """A proxy that forwards all frames between nodes, records them in the trace, and injects faults.
 
-    All randomness comes from `rng`. The trace also records each change of the faults.
+    All randomness comes from `rng`. Adding or removing a fault is also recorded in the trace.
     """
 
     def __init__(self, trace: Trace, rng: Random) -> None:
@@ -26,43 +26,47 @@ class Network:
         self._served: dict[str, str | None] = {}
 
     async def listen(self, node: str) -> str:
-        """Starts to listen for this node and returns the address for others. Call it before the node starts."""
+        """Open a proxy port for `node`, and return the address that others should dial to reach it."""
         assert node not in self._relays, f"{node} has a listener already"
         relay = Relay(self._trace, node, self._served.get(node), faults=self._faults)
         self._relays[node] = relay
         return await relay.start()
 
     def serve(self, node: str, address: str | None) -> None:
-        """Sets the address of the node itself for new connections; None refuses them. Open connections stay."""
+        """Forward new connections for `node` to its real `address`, or refuse them if that is None.
+
+        Existing connections are not affected.
+        """
         self._served[node] = address
         if node in self._relays:
             self._relays[node].serve(address)
 
     def add(self, fault: Fault) -> None:
-        """Activates a fault, also for frames that have partly arrived."""
+        """Activate a fault, which applies to all frames that the proxy has not begun to forward."""
         self._faults.add(fault)
         self._mark("fault", str(fault))
 
     def remove(self, fault: Fault) -> None:
-        """Removes a fault and releases what it holds. Does nothing if it is not active."""
+        """Deactivate a fault and release any frames that it holds. Do nothing if it is not active."""
         if fault in tuple(self._faults):
             self._faults.remove(fault)
             self._release(fault)
             self._mark("heal", str(fault))
 
     def heal(self) -> None:
-        """Removes all faults. Frames that are already delayed, split or lost stay so."""
+        """Deactivate all faults. Frames that were already delayed, throttled or dropped are not affected."""
         for fault in self._faults:
             self.remove(fault)
 
     def idle_actions(self) -> list[str]:
-        """The kinds of faults that were added, and have never affected a frame."""
+        """Return the names of the fault actions, such as "Drop", that were added but never affected a frame."""
         return [kind.__name__ for kind, has_acted in self._faults.has_acted.items() if not has_acted]
 
     def partition(self, *groups: Iterable[str]) -> list[Fault]:
-        """Drops all frames between nodes of different groups; returns the faults that do it.
+        """Drop all frames between nodes in different groups, and return the faults that were added to do so.
 
-        New connections between them are accepted, but no frame passes. The ends of connections are delivered.
+        New connections across the partition are accepted but carry no frames. FINs and RSTs are still
+        delivered.
         """
         sets = [tuple(group) for group in groups]
         faults = [
@@ -78,8 +82,7 @@ class Network:
         return faults
 
     async def reset(self, a: str, b: str) -> int:
-        """Resets all connections between two nodes, on both sides. Waits until they are closed; returns their
-        number.
+        """Reset both sides of all connections between nodes `a` and `b`, and return how many there were.
 
         Held or delayed frames are lost. Connections whose hello has not been read stay open.
         """
@@ -92,12 +95,12 @@ class Network:
         return len(found)
 
     async def cut(self, a: str, b: str) -> int:
-        """Resets all connections between a and b, but only on a's side. Returns their number.
+        """Reset only `a`'s side of all connections between nodes `a` and `b`, and return how many there were.
 
-        This simulates a network that loses the RST: a dials again while b still has the old connection. Held
-        or delayed frames from a can then arrive late on it: hold, cut, release. Frames from b on the old
-        connection are lost. b keeps it until it notices the silence (PEER-9) or gets a newer connection
-        (PEER-7), or until `reset`. So release late frames before a's new hello reaches b.
+        This simulates a lost RST: `a` reconnects while `b` still has the old connection. To make frames from
+        `a` arrive late on that connection, hold them, cut, and release them before `a`'s new hello reaches `b`.
+        Frames that `b` sends on it are lost. `b` keeps the connection until it times out (PEER-9), a newer one
+        replaces it (PEER-7), or `reset` is called.
         """
         found = self._between(a, b)
         self._mark("cut", f"{a}, not {b}: {len(found)} connections")
@@ -106,10 +109,10 @@ class Network:
         return len(found)
 
     async def release(self, fault: Fault) -> int:
-        """Releases the frames that this fault holds now, in order; returns their number. It still holds new
-        ones.
+        """Deliver the frames that a `Hold` fault is holding, in order, and return how many there were.
 
-        Waits for connections that must be dialled first, so that the frames have been sent on return.
+        The fault stays active for new frames. This waits for any connection that must be opened to deliver
+        them.
         """
         count = self._release(fault)
         self._mark("release", f"{count} frames of {fault}")
@@ -118,7 +121,7 @@ class Network:
         return count
 
     async def close(self) -> None:
-        """Resets all connections and stops listening."""
+        """Reset all proxied connections, and close the proxy's ports."""
         await asyncio.gather(*(relay.close() for relay in self._relays.values()))
         self._relays.clear()
 

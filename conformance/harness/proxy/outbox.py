@@ -1,4 +1,4 @@
-"""The queue of bytes for one socket: it writes them in order, at the planned time and rate."""
+"""The proxy's send queue for one socket, which writes bytes in order at their planned time and rate."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class _Item:
     due: float = 0.0
     hold: Fault | None = None
     written: int = 0
-    """Bytes of `data` that are already written."""
+    """The number of bytes of `data` that have already been written."""
     piece: int = 0
     rate: float = 0.0
     end: End | None = None
@@ -45,13 +45,16 @@ class _Item:
 
 
 class Outbox:
-    """The queue for a sink. Calls `on_progress` when the queue gets shorter."""
+    """A send queue for one socket that honors delays, holds and rate limits.
+
+    `on_progress` is called whenever bytes have been written or the stream has been closed.
+    """
 
     def __init__(self, sink: Sink, on_progress: Callable[[], None]) -> None:
         self.waiting = 0
-        """Bytes in the queue."""
+        """The number of bytes in the queue."""
         self.is_ended = False
-        """Whether the end was delivered or the receiver is gone."""
+        """Whether the FIN or RST has been sent, or the receiver has disconnected."""
         self._sink = sink
         self._on_progress = on_progress
         self._loop = asyncio.get_running_loop()
@@ -67,13 +70,13 @@ class Outbox:
         return all(item.end for item in self._queue)
 
     def put(self, data: bytes) -> None:
-        """Queues unchanged bytes. `pump` writes them."""
+        """Queue bytes that no fault affects. They are written by the next call to `pump`."""
         if not self.is_ended and data:
             self._queue.append(_Item(data))
             self.waiting += len(data)
 
     def put_planned(self, plan: Plan) -> None:
-        """Queues bytes with their plan, unless the plan drops them."""
+        """Queue a delivery plan's bytes with its delay, hold and rate limit, unless it drops them."""
         if self.is_ended or plan.is_lost or not plan.data:
             return
         due = self._loop.time() + plan.delay if plan.delay else 0.0
@@ -82,14 +85,14 @@ class Outbox:
         self.waiting += len(item.data)
 
     def put_end(self, how: End) -> None:
-        """Queues the end of the stream."""
+        """Queue a FIN or RST, to be sent after all bytes that are already queued."""
         if not self.is_ended:
             self._queue.append(_Item(b"", end=how))
         elif how == "reset" and self._sink.is_open:
             self._sink.end("reset")
 
     def release(self, fault: Fault) -> int:
-        """Releases what this fault holds, in order; returns the number of frames."""
+        """Release the queued frames that `fault` holds, and return how many there were."""
         freed = [item for item in self._queue if item.hold is fault]
         for item in freed:
             item.hold = None
@@ -97,7 +100,7 @@ class Outbox:
         return len(freed)
 
     def discard(self) -> None:
-        """Discards everything, because the receiver is gone."""
+        """Discard everything in the queue and accept nothing more, because the receiver has disconnected."""
         self._queue.clear()
         self.waiting = 0
         self.is_ended = True
@@ -106,7 +109,7 @@ class Outbox:
             self._timer = None
 
     def pump(self) -> None:
-        """Writes everything that is due."""
+        """Write queued items until one is held or not yet due, or the socket is not ready."""
         before = self.waiting
         while (item := self._ready()) is not None:
             if item.end:
@@ -121,7 +124,7 @@ class Outbox:
             self._on_progress()
 
     def _ready(self) -> _Item | None:
-        """The first item, if it is due. Otherwise starts a timer for it."""
+        """Return the first item if it can be written now. Otherwise start any timer or connection it needs."""
         if not self._queue or self._timer is not None:
             return None
         item = self._queue[0]

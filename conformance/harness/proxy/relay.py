@@ -14,10 +14,10 @@ from conformance.harness.proxy.relayed_connection import Recorder, RelayedConnec
 
 
 class Relay:
-    """Accepts connections to the node `listener` and forwards them to its address, `target`.
+    """A proxy port that forwards connections to the node named `listener`, at its real address `target`.
 
-    After a frame over the protocol's limit, the rest of the stream is forwarded as bytes. `faults` decides
-    what happens to each frame.
+    `faults` decides what happens to each frame. After a frame that exceeds the protocol's size limit, the rest
+    of the stream is forwarded as raw bytes.
     """
 
     def __init__(
@@ -31,11 +31,11 @@ class Relay:
         self.serve(target)
 
     def serve(self, target: str | None) -> None:
-        """Sets the target ``host:port`` of new connections; None resets them. Open connections stay."""
+        """Forward future connections to the ``host:port`` in `target`, or reset them if it is None."""
         self._target = target
 
     async def start(self, listen: str = "127.0.0.1:0") -> str:
-        """Starts to listen and returns the address; port 0 takes a free port. Raises `OSError` if it cannot."""
+        """Start listening and return the bound address. Port 0 selects a free port. May raise `OSError`."""
         host, port = split_address(listen)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._accept, host, port)
@@ -43,7 +43,7 @@ class Relay:
         return f"[{name[0]}]:{name[1]}" if ":" in name[0] else f"{name[0]}:{name[1]}"
 
     async def close(self) -> None:
-        """Resets all connections and stops listening. Waits until all sockets are closed."""
+        """Stop listening, reset all connections, and wait until their sockets are closed."""
         if self._server is not None:
             self._server.close()
         left = list(self.connections)
@@ -57,14 +57,14 @@ class Relay:
             await connection.gone.wait()
 
     async def dial(self, endpoint: Endpoint) -> None:
-        """Connects an endpoint to the target. Raises `OSError` if that fails."""
+        """Connect `endpoint` to the target node. Raise `OSError` if the node is down or unreachable."""
         if self._target is None:
             raise ConnectionRefusedError(f"{self.listener} does not listen")
         loop = asyncio.get_running_loop()
         await loop.create_connection(lambda: endpoint, **dial_arguments(self._target))
 
     def forget(self, connection: RelayedConnection) -> None:
-        """Called by a connection that has ended."""
+        """Stop tracking a connection whose sockets have both closed."""
         self.connections.discard(connection)
 
     def _accept(self) -> Endpoint:

@@ -20,15 +20,17 @@ from conformance.wire.frame import Frame, FrameError, FrameReader
 from conformance.wire.message import PayloadError, decode
 
 WAITING_BYTES_MAX: Final = 4 << 20
-"""When so many bytes wait for a receiver, the proxy stops reading from the sender. A direction also holds at
-most one incomplete frame, the last read and duplicates in memory."""
+"""The number of queued bytes at which the proxy stops reading from the sender.
+
+In addition, each direction may buffer one incomplete frame, the last read, and duplicated frames.
+"""
 
 _DONE: Final = Plan(b"")
 """The plan for bytes that have already been forwarded."""
 
 
 class Recorder(Protocol):
-    """Records what happens on connections, as `Trace` does."""
+    """The part of the `Trace` interface that the proxy uses to record traffic."""
 
     def now(self) -> float: ...
     def next_connection(self) -> int: ...
@@ -36,7 +38,7 @@ class Recorder(Protocol):
 
 
 class Host(Protocol):
-    """What a connection needs from its relay."""
+    """The part of the `Relay` interface that a proxied connection uses."""
 
     trace: Recorder
     listener: str
@@ -47,10 +49,10 @@ class Host(Protocol):
 
 
 class RelayedConnection:
-    """A connection accepted from the dialling node and forwarded to the listening node.
+    """A proxied connection, with one socket to the node that dialed and one to the node that listens.
 
-    The listening node is dialled at once. If a fault may affect the connection, it is dialled when the first
-    bytes get through: it must not see a connection whose hello is lost.
+    The listening node is normally dialed immediately. If a fault may affect the connection, dialing waits until
+    the first bytes get through, so that the node never sees a connection whose hello was dropped.
     """
 
     def __init__(self, host: Host) -> None:
@@ -59,9 +61,9 @@ class RelayedConnection:
         self.dialler: str | None = None
         self.lane: str | None = None
         self.is_identified = False
-        """Whether the dialling node is known, or is known to be unknowable."""
+        """Whether the first frame has been examined to learn which node dialed, successfully or not."""
         self.gone = asyncio.Event()
-        """Set when both sockets are closed."""
+        """An event that is set when both sockets are closed."""
         self.dialling: asyncio.Task[None] | None = None
         self.dialler_end = Endpoint(self)
         self.listener_end = Endpoint(self)
@@ -73,7 +75,7 @@ class RelayedConnection:
         self._is_recorded = False
 
     def way(self, *, from_dialler: bool) -> Way:
-        """The source, the target and the lane of a direction."""
+        """Return the source, target and lane of the traffic from the dialing node, or of the traffic to it."""
         source, target = (self.dialler, self.listener) if from_dialler else (self.listener, self.dialler)
         return Way(source, target, self.lane)
 
@@ -81,30 +83,30 @@ class RelayedConnection:
         return {self.dialler, self.listener} == {a, b}
 
     def direction_from(self, node: str) -> Direction:
-        """The direction in which this node sends."""
+        """Return the direction of the connection in which `node` is the sender."""
         return self.out if node == self.dialler else self.back
 
     def identify(self, first: Frame | None) -> None:
-        """Learns the dialling node from the first frame; None if the stream does not begin with one."""
+        """Learn the dialing node's id and lane from its first frame (None if it sent no valid frame)."""
         self.is_identified = True
         self.dialler, self.lane = _introduction(first)
         self._record()
 
     def reset(self) -> None:
-        """Closes both sides with a RST. The trace names no node for it."""
+        """Abort both sockets with a RST, which the trace attributes to neither node."""
         self._record()
         self._trace.append(Closed(self._trace.now(), self._number, None, "reset"))
         self.dialler_end.reset()
         self.listener_end.reset()
 
     def cut(self, node: str) -> Endpoint:
-        """Resets only the side of this node. The other side still gets the bytes that wait for it."""
+        """Reset and return the socket to `node`. Bytes queued for the other node are still delivered."""
         end = self.direction_from(node).source
         end.reset()
         return end
 
     def settle(self) -> None:
-        """Closes sockets that are no longer needed. Called whenever something has ended."""
+        """Close any socket that is no longer needed. Call this whenever a socket or direction finishes."""
         if self.dialler_end.is_lost and self.listener_end.is_lost:
             self.gone.set()
             self._host.forget(self)
@@ -116,7 +118,7 @@ class RelayedConnection:
             self._close_what_is_left(self.back)
 
     def _close_what_is_left(self, direction: Direction) -> None:
-        """After a cut, closes the remaining side once it has ended and nothing waits for it."""
+        """Close the receiving socket once the sender is gone and there is nothing left to forward."""
         if direction.source.is_lost and direction.sink.has_ended and direction.outbox.is_empty:
             direction.sink.close()
 
@@ -199,7 +201,7 @@ class RelayedConnection:
 
 
 def _introduction(first: Frame | None) -> tuple[str | None, str | None]:
-    """The node id and the lane of a hello; None if the frame does not tell them."""
+    """Return the node id and lane from a connection's first frame, each None if it is unknown."""
     if first is None or first.type != PEER_LIST:
         return None, None
     try:
@@ -218,7 +220,7 @@ def _node_id(name: bytes) -> str | None:
 
 
 class Direction:
-    """One direction of a relayed connection, from `source` to `sink`."""
+    """One direction of a proxied connection: parses, records and forwards bytes from `source` to `sink`."""
 
     def __init__(
         self, connection: RelayedConnection, source: Endpoint, sink: Endpoint, *, from_dialler: bool
@@ -228,24 +230,24 @@ class Direction:
         self.from_dialler = from_dialler
         self.outbox = Outbox(sink, self._progress)
         self.swallows = ""
-        """Why this direction no longer delivers anything; empty while it does."""
+        """The reason why this direction discards all further bytes, or empty while it still delivers them."""
         self._connection = connection
         self._reader = FrameReader()
         self._fed = 0
-        """Bytes of the stream that have arrived so far."""
+        """The total number of bytes received from the source."""
         self._settled = 0
         self._kind: int | None = None
-        """The type of the incomplete frame at the end."""
+        """The type of the frame that has only partly arrived."""
         self._problem = ""
-        """Why the stream is no longer read as frames; empty while it is."""
+        """The reason why the stream can no longer be parsed as frames, or empty while it can."""
 
     @property
     def way(self) -> Way:
-        """The source, the target and the lane, as far as they are known."""
+        """This direction's source node, target node and lane, each None if unknown."""
         return self._connection.way(from_dialler=self.from_dialler)
 
     def receive(self, data: bytes) -> None:
-        """Handles the next bytes from the source."""
+        """Parse and record bytes from the source, and forward them as the active faults allow."""
         self._fed += len(data)
         if self._problem:
             self._take_raw(data)
@@ -259,7 +261,7 @@ class Direction:
         self.balance()
 
     def end(self, how: End) -> None:
-        """Handles the end of the source: a FIN for this direction, or a reset."""
+        """Record a FIN or RST from the source, and forward it after any remaining bytes."""
         rest = b"" if self._problem else self._reader.rest
         if rest:
             self._problem = f"the stream ends within a frame, after {len(rest):,} bytes of it"
@@ -269,13 +271,13 @@ class Direction:
         self.outbox.pump()
 
     def abandon(self, why: str) -> None:
-        """The sink is gone: discards all waiting and future bytes."""
+        """Discard all queued and future bytes, because the receiver has disconnected."""
         self.swallows = self.swallows or why
         self.outbox.discard()
         self.balance()
 
     def balance(self) -> None:
-        """Reads from the source only while the sink keeps up."""
+        """Apply backpressure: read from the source only while the receiver keeps up."""
         is_full = self.outbox.waiting >= WAITING_BYTES_MAX
         self.source.read_while(bool(self.swallows) or not (is_full or self.sink.is_congested))
 
@@ -284,7 +286,7 @@ class Direction:
         self._connection.settle()
 
     def _is_free(self) -> bool:
-        """Whether no fault can affect the bytes that arrive now."""
+        """Return whether newly arrived bytes can be forwarded immediately, because no fault can affect them."""
         faults = self._connection.faults
         if self.swallows:
             return False
@@ -298,7 +300,7 @@ class Direction:
         return self.from_dialler and not self._connection.is_identified
 
     def _sort(self, data: bytes) -> None:
-        """Splits the stream into frames; `data` are its latest bytes."""
+        """Feed newly arrived bytes to the frame parser, and handle each frame that they complete."""
         self._reader.feed(data)
         start = self._reader.offset
         try:
@@ -326,7 +328,7 @@ class Direction:
         self.outbox.put_planned(plan)
 
     def _take_part(self, data: bytes) -> None:
-        """Forwards the beginning of an incomplete frame, if no fault can affect it."""
+        """Forward the beginning of an incomplete frame, unless a fault could affect that frame."""
         unfinished = self._fed - self._reader.offset
         if 0 < unfinished <= len(data):
             self._kind = data[-unfinished]
@@ -336,8 +338,7 @@ class Direction:
             self._settled = self._fed
 
     def _is_kept(self, unfinished: int) -> bool:
-        """Whether the incomplete frame, of which `unfinished` bytes have arrived, must wait until it is
-        complete."""
+        """Return whether a frame of which `unfinished` bytes have arrived must be buffered until complete."""
         faults = self._connection.faults
         if self._settled > self._reader.offset:
             return False
@@ -348,7 +349,7 @@ class Direction:
         return bool(self.swallows) or (faults is not None and faults.concern_kind(self.way, self._kind))
 
     def _take_raw(self, data: bytes) -> None:
-        """Handles bytes that are no frames. A part of them may already have been forwarded."""
+        """Record and forward bytes that cannot be parsed as frames. Some may already have been forwarded."""
         if self._awaits_hello():
             self._connection.identify(None)
         unsettled = self._fed - self._settled

@@ -1,4 +1,4 @@
-"""A client of `$kv` that finds the leader and reports an outcome only if it is certain."""
+"""A workload client for the dictionary `$kv`, which finds the leader and records only certain outcomes."""
 
 from __future__ import annotations
 
@@ -16,17 +16,16 @@ from conformance.trace.store import Trace
 from conformance.wire.message import Message
 
 NOT_HANDLED = ("ACTOR_NOT_FOUND", "MAILBOX_FULL", "UNKNOWN_TYPE", "BAD_MESSAGE")
-"""Ask errors after which the message was certainly not handled (spec/messaging.md). After others it may have
-been."""
+"""The error codes that guarantee that a request had no effect (spec/messaging.md)."""
 WORTH_REPEATING = ("not_leader", "ACTOR_NOT_FOUND", "MAILBOX_FULL")
-"""Refusals that another node, or the same node later, may not repeat."""
+"""The error codes after which a retry may succeed, on another node or later."""
 RETRY_SECONDS = (0.01, 0.05)
-"""Seconds between two attempts while no leader is known. An election takes much longer."""
+"""The range of the random delay between attempts while no leader is known, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of one attempt."""
+    """The outcome of one attempt at an operation: "ok", "failed" (no effect) or "unknown"."""
 
     outcome: str
     value: Any = None
@@ -37,12 +36,18 @@ class Answer:
 
 
 class Client:
-    """One client. It runs one operation at a time, on the node that it takes for the leader.
+    """A workload client that runs one operation at a time on the node that it believes to be the leader.
 
-    `addresses` holds the current address of each node; it is read at every attempt, because nodes may move.
-    `now` is the clock of the history. An attempt without an answer within `attempt_seconds` has an unknown
-    outcome and ends the operation; this time should be shorter than an election timeout. If the node certainly
-    did nothing, because it does not lead, the client tries another one for up to `timeout` seconds."""
+    Args:
+        number: The client's number in the history.
+        addresses: Each node's current address, which is looked up again for every attempt.
+        now: The clock for the history's timestamps.
+        rng: The source of all random choices.
+        size: The cluster size to announce in hellos.
+        attempt_seconds: How long to wait for a response before giving up with an unknown outcome. It should
+            be shorter than the election timeout.
+        timeout: How many seconds to keep retrying after errors that guarantee that nothing happened.
+    """
 
     def __init__(
         self,
@@ -57,7 +62,7 @@ class Client:
     ) -> None:
         self.number = number
         self.name = f"client-{number}-{rng.randrange(1 << 32):08x}"
-        """Unique, because a node refuses an id that another process uses (HELLO-7)."""
+        """The client's node id. It is random, because a node rejects an id that is in use (HELLO-7)."""
         self._addresses = addresses
         self._now = now
         self._rng = rng
@@ -66,11 +71,11 @@ class Client:
         trace = Trace(keep=False)
         self._peer = Peer(self.name, size=size, trace=trace, rng=rng, timeout=attempt_seconds, member=False)
         self._clients: dict[str, tuple[str, ActorClient]] = {}
-        """By node, with the address that was dialled."""
+        """The open connection to each node, with the address that was dialed."""
         self._favourite: str | None = None
 
     async def run(self, op: str, key: str, argument: Any = None) -> Operation:
-        """Runs one operation; returns it with the outcome ok, failed or unknown."""
+        """Run one operation, and return its history record with the outcome "ok", "failed" or "unknown"."""
         operation = Operation(self.number, op, key, argument, self._now(), None, "failed")
         request = request_of(op, key, argument)
         give_up = operation.called + self._timeout
@@ -89,7 +94,7 @@ class Client:
         return operation
 
     async def close(self) -> None:
-        """Ends its connections."""
+        """Close the client's connections to all nodes."""
         await self._peer.close()
         self._clients.clear()
 
@@ -99,7 +104,7 @@ class Client:
         return self._rng.choice(sorted(self._addresses))
 
     def _learn(self, node: str, answer: Answer) -> None:
-        """Chooses the next node: the one that answered, the leader that it named, or any."""
+        """Choose where to send the next request: to the node that succeeded, the leader it named, or any."""
         if answer.outcome == "ok":
             self._favourite = node
         elif answer.leader is not None and answer.leader != node:
@@ -116,7 +121,7 @@ class Client:
         return Answer("unknown") if said is None else read_answer(said)
 
     async def _answer(self, client: ActorClient, actor: str, request: dict[str, Any]) -> Message | None:
-        """The answer of an actor; None if none comes in time."""
+        """Send a request to an actor, and return the response, or None if none arrives in time."""
         id = client.send_ask(actor, request, timeout_ms=int(self._attempt_seconds * 1000))
         try:
             return (await client.connection.receive("ASK_RES", id=id)).message
@@ -137,7 +142,7 @@ class Client:
 
 
 def read_answer(said: Message) -> Answer:
-    """The outcome that an ASK_RES of `$kv` shows; unknown if the answer does not follow the contract."""
+    """Interpret a response from `$kv`. The outcome is "unknown" if the response is malformed."""
     code = said.get("code")
     if code is not None:
         return Answer("failed" if code in NOT_HANDLED else "unknown", code=code)

@@ -1,4 +1,4 @@
-"""The random workload of clients on `$kv`: few operations at a time, so that the history can be checked."""
+"""A random workload for `$kv`, with little enough concurrency to check its history for linearizability."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from conformance.history.operation import Operation
 from conformance.history.plan import MIXES, Keys, Plan
 
 CLIENTS_MAX = 6
-"""The time of the check grows exponentially with the number of overlapping operations."""
+"""The maximum number of clients. Checking takes time exponential in the number of concurrent operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """How many clients work, on how many keys, and how fast."""
+    """The shape of a workload: its numbers of clients and keys, and its pace."""
 
     clients: int = 4
     keys: int = 3
-    """Keys in use at the same time"""
+    """The number of keys in use at any time."""
     operations_per_key: int = 150
-    """Then a new key replaces it, so that no key has a long history"""
+    """The number of operations after which a key is replaced, to keep each key's history short."""
     pause: tuple[float, float] = (0.0, 0.01)
-    """Seconds between two operations of a client"""
+    """The range of the random delay between a client's operations, in seconds."""
     has_sessions: bool = False
-    """Whether two of three keys are replicated counters. Each increment of these has a known outcome"""
+    """Whether two thirds of the keys are replicated counters, whose increments apply exactly once."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.clients <= CLIENTS_MAX:
@@ -47,12 +47,12 @@ async def run_workload(
     attempt_seconds: float = 0.5,
     timeout: float = 5.0,
 ) -> list[Operation]:
-    """Lets clients work until `enough` returns True for the history; returns the history in the order of
-    returns.
+    """Run concurrent clients until `enough(history)` is true, and return the operations in completion order.
 
-    If a list is given as `history`, it is filled during the work, so that others can watch it. At the end all
-    open operations are finished. Do not cancel a workload whose history is checked: a cancelled operation is
-    missing."""
+    If a list is passed as `history`, it is filled as operations complete, so that the caller can watch it.
+    Operations in flight at the end are allowed to finish. Do not cancel a workload whose history will be
+    checked, because a cancelled operation would be missing from it.
+    """
     load = load or Load()
     drawn = Random(rng.random())
     kinds = (REPLICATED, REPLICATED, "text") if load.has_sessions else (*MIXES,)

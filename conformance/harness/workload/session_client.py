@@ -14,31 +14,30 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.value import pack
 
 REPLICATED: Final = "$counter"
-"""The kind of the keys that are replicated actors. The other keys are those of `$kv`."""
+"""The prefix of history keys that name replicated counters rather than keys of `$kv`."""
 COPIES: Final = 0.2
-"""The part of the messages that a client sends again although it has the response."""
+"""The fraction of increments that are sent again after their response, to test deduplication."""
 FINAL: Final = ("ok", "failed", "expired", "outdated")
-"""The statuses that another attempt would not change."""
+"""The response statuses that a retry would not change."""
 
 
 def is_replicated(key: str) -> bool:
-    """Whether a key of a history names a replicated counter."""
+    """Return whether a key in a history names a replicated counter."""
     return key.startswith(REPLICATED)
 
 
 class SessionClient(Client):
-    """Like `Client`, but it also uses replicated counters, through any node that may lead.
+    """A workload client that also increments replicated counters exactly once, by retrying in a session.
 
-    The outcome of their increments is unknown only if no node has answered within `timeout`, or if the session
-    has ended.
+    An increment's outcome is unknown only if no node responds within `timeout`, or if the session has expired.
     """
 
     _session = b""
     _serial = 0
-    """Of the latest message."""
+    """The sequence number of the latest message in the session."""
 
     async def run(self, op: str, key: str, argument: Any = None) -> Operation:
-        """Runs one operation; returns it with the outcome ok, failed or unknown."""
+        """Run one operation, and return its history record with the outcome "ok", "failed" or "unknown"."""
         if not is_replicated(key):
             return await super().run(op, key, argument)
         operation = Operation(self.number, op, key, argument, self._now(), None, "failed")
@@ -78,7 +77,7 @@ class SessionClient(Client):
     async def _insist(
         self, send: Callable[[ActorClient], Awaitable[Response]], operation: Operation
     ) -> Response | None:
-        """Repeats a request until it has a final response, and returns that; None if none comes in time."""
+        """Retry a request until it gets a final response and return that, or return None after the timeout."""
         while self._now() < operation.called + self._timeout:
             operation.node = node = self._choose()
             try:
