@@ -65,7 +65,7 @@ def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace
                 file.write(f"{record.text}\n")
     if case.profile != "protocol":
         return  # it has no frames
-    write_capture(trace[: trace.written], trace.header, folder / "wire.pcap")
+    write_capture(trace[: trace.written], trace.header, folder / "wire.pcap", annotate=True)
     picture = page(build_timeline(trace[-DRAWN_MAX:]), title=f"{case.id}  {case.title}")
     (folder / "picture.html").write_text(picture, encoding="utf-8", errors="backslashreplace")
 

@@ -13,6 +13,7 @@ from conformance.harness.node.process import last_words
 from conformance.library.diagram import DIAGRAM_FILE
 from conformance.outcome import State
 from conformance.report.html import text
+from conformance.trace.numbering import frame_numbers
 from conformance.trace.picture import svg
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.timeline import build_timeline
@@ -149,12 +150,14 @@ def _frames(records: Sequence[Record], outcome: Mapping[str, Any]) -> Iterator[s
     yield f"<h3>{'The frames around it' if number >= 0 else 'The last frames'}</h3>"
     yield '<div class="scrolls" tabindex="0"><table class="frames mono"><tbody>'
     yield "<tr><th>#</th><th>time</th><th></th><th>message</th></tr>"
+    numbers = frame_numbers(records)
     for at in around:
         record = records[at]
         kind = "here" if at == number else "" if isinstance(record, Sent | Raw) else "act"
         way, said = _line(record)
         yield (
-            f'<tr class="{kind}"><td class="num">{at}</td><td class="num">{record.time:.3f}</td>'
+            f'<tr class="{kind}"><td class="num">{numbers.get(at, "")}</td>'
+            f'<td class="num">{record.time:.3f}</td>'
             f'<td class="way">{text(way)}</td><td>{text(said)}</td></tr>'
         )
     yield "</tbody></table></div>"

@@ -9,6 +9,7 @@ import shutil
 import time
 import traceback
 from collections.abc import Generator, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Final
 
@@ -36,6 +37,7 @@ from conformance.suite.sandbox import run_in_sandbox
 from conformance.suite.watchdog import Watchdog
 from conformance.trace.excerpt import last_messages
 from conformance.trace.invariants import Violation
+from conformance.trace.numbering import frame_numbers, with_frame_numbers
 from conformance.trace.record import Sent
 from conformance.trace.snapshot_loops import describe_snapshot_loops
 from conformance.trace.store import Trace
@@ -221,6 +223,8 @@ async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
 def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, strays: list[str]) -> None:
     """Add the trace's invariant violations and any unclean process exits to a finished case's outcome."""
     found = watchdog.finish()
+    numbers = frame_numbers(env.trace) if found else {}
+    found = [replace(each, text=with_frame_numbers(each.text, numbers)) for each in found]
     broken = [each for each in found if not each.harness]
     remarks = [f"{node.node_id}: {remark}" for node in env.nodes for remark in node.remarks] + strays
     for node in env.nodes if case.group != "model" else ():  # the model judges each end itself
@@ -334,7 +338,8 @@ def _index(trace: Trace, frame: Frame) -> int:
 def _where(trace: Trace, number: int, frame: Frame) -> str:
     record = trace[number] if number >= 0 else None
     if isinstance(record, Sent):
-        return f"frame #{number} {record.source or '?'}→{record.target or '?'}, {frame.size} B"
+        frame_number = frame_numbers(trace)[number]
+        return f"frame #{frame_number} {record.source or '?'}→{record.target or '?'}, {frame.size} B"
     return f"{frame.kind}, {frame.size} B"
 
 

@@ -22,6 +22,8 @@ ACK: Final = 16
 
 _IP = struct.Struct(">BBHHHBBH4s4s")
 _TCP = struct.Struct(">HHIIBBHHH")
+_UDP = struct.Struct(">HHHH")
+_PROTOCOL_UDP: Final = 17
 _PSEUDO = struct.Struct(">4s4sBBH")
 _WINDOW: Final = 65535
 _SCALED: Final = bytes([3, 3, 14, 1])
@@ -84,6 +86,11 @@ class Conversation:
             yield self._packet(side, RST | ACK)
             side.ended = other.ended = True
 
+    def datagram(self, data: bytes, *, from_listener: bool) -> bytes:
+        """Return a UDP packet with the addresses and ports of one direction of this connection."""
+        side, other = self._sides(from_listener)
+        return udp_packet(side.endpoint, other.endpoint, data)
+
     def _sides(self, from_listener: bool) -> tuple[Side, Side]:
         return (self._listener, self._dialler) if from_listener else (self._dialler, self._listener)
 
@@ -112,6 +119,24 @@ class Conversation:
         ends = side.endpoint.address, other.endpoint.address
         check = checksum(_IP.pack(0x45, 0, size, number, 0x4000, 64, 6, 0, *ends))
         return _IP.pack(0x45, 0, size, number, 0x4000, 64, 6, check, *ends) + segment
+
+
+def udp_packet(source: Endpoint, target: Endpoint, data: bytes) -> bytes:
+    """Return an IPv4 packet that carries `data` in a UDP datagram without a checksum."""
+    datagram = _UDP.pack(source.port, target.port, _UDP.size + len(data), 0) + data
+    size = _IP.size + len(datagram)
+    addresses = source.address, target.address
+    check = checksum(_IP.pack(0x45, 0, size, 0, 0x4000, 64, _PROTOCOL_UDP, 0, *addresses))
+    return _IP.pack(0x45, 0, size, 0, 0x4000, 64, _PROTOCOL_UDP, check, *addresses) + datagram
+
+
+def parse_udp_packet(packet: bytes) -> tuple[Endpoint, Endpoint, bytes] | None:
+    """Return the source, target and data of a packet made by `udp_packet`, or None for any other packet."""
+    if len(packet) < _IP.size + _UDP.size or packet[0] != 0x45 or packet[9] != _PROTOCOL_UDP:
+        return None
+    *_, source, target = _IP.unpack_from(packet)
+    source_port, target_port, _, _ = _UDP.unpack_from(packet, _IP.size)
+    return Endpoint(source, source_port), Endpoint(target, target_port), packet[_IP.size + _UDP.size :]
 
 
 def checksum(data: bytes) -> int:

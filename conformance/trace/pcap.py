@@ -4,6 +4,13 @@ Both hold raw IPv4 packets (LINKTYPE_RAW). The k-th node that appears has the ad
 A node without a name has 10.0.255.254. Connection c is dialled from port
 49152 + c. The capture holds each frame as its sender wrote it, even if it was lost later. pcapng says so in a
 comment; pcap has no comments.
+
+The capture of a case also holds *annotations*, which tell `wire-dump check` what the suite did on purpose. An
+annotation is a UDP packet with one of these texts:
+
+- `casty-trace scripted NODE`: the suite plays this node.
+- `casty-trace tampered NODE`: the suite changed this node's data directory.
+- `casty-trace suite-sends`: from now on, the suite sends the TCP stream with the same addresses and ports.
 """
 
 from __future__ import annotations
@@ -12,9 +19,9 @@ import struct
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import BinaryIO, Final, Protocol, assert_never
+from typing import BinaryIO, Final, NamedTuple, Protocol, assert_never
 
-from conformance.trace.packet import Conversation, Endpoint
+from conformance.trace.packet import Conversation, Endpoint, parse_udp_packet, udp_packet
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Header
 
@@ -26,6 +33,33 @@ DIALLER_PORTS: Final = range(49152, 65536)
 
 UNKNOWN: Final = bytes([10, 0, 255, 254])
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+SUITE_SENDS: Final = "suite-sends"
+"""The event of an annotation which says that the suite sends one direction of a connection."""
+_NODE_EVENTS: Final = ("scripted", "tampered")
+_ANNOTATION_PREFIX: Final = b"casty-trace "
+
+
+class Annotation(NamedTuple):
+    """A statement about what the suite did, as described in the module's docstring."""
+
+    event: str
+    node: str
+    """The node that the event concerns. It is empty for `SUITE_SENDS`."""
+    source: Endpoint
+    target: Endpoint
+
+
+def read_annotation(packet: bytes) -> Annotation | None:
+    """Return the annotation in a raw IPv4 packet, or None if the packet is not an annotation."""
+    datagram = parse_udp_packet(packet)
+    if datagram is None:
+        return None
+    source, target, data = datagram
+    if not data.startswith(_ANNOTATION_PREFIX):
+        return None
+    event, _, node = data.removeprefix(_ANNOTATION_PREFIX).decode(errors="replace").partition(" ")
+    return Annotation(event, node, source, target) if event in (*_NODE_EVENTS, SUITE_SENDS) else None
 
 
 class Capture(Protocol):
@@ -77,8 +111,11 @@ class Pcapng:
 class PcapWriter:
     """Writes records as packets."""
 
-    def __init__(self, capture: Capture, header: Header) -> None:
+    def __init__(self, capture: Capture, header: Header, *, annotate: bool = False) -> None:
         self._capture = capture
+        self._annotate = annotate
+        self._under_test: set[str] = set()
+        self._annotated_streams: set[tuple[int, bool]] = set()
         self._began = header.began
         self._addresses: dict[str, bytes] = {}
         self._open: dict[int, tuple[str, Conversation]] = {}
@@ -91,15 +128,29 @@ class PcapWriter:
             case Opened(time, connection, dialler, listener):
                 self._add(time, self._begin(connection, dialler, listener), "")
             case Sent(time, connection, source, target, frame, fate, detail):
-                self._bytes(time, connection, source, target, frame.encode(), _remark(fate, detail))
+                is_forged = not {"malformed", "scripted"}.isdisjoint(detail.split())
+                remark = _remark(fate, detail)
+                self._bytes(time, connection, source, target, frame.encode(), remark, is_forged=is_forged)
             case Raw(time, connection, source, target, data, problem):
                 self._bytes(time, connection, source, target, data, problem)
             case Closed(time, connection, source, how):
                 self._end(time, connection, source, how)
-            case Marked(_, node, event, text):
+            case Marked(time, node, event, text):
+                if self._annotate and node is not None:
+                    self._annotate_node(time, node, event)
                 self._remarks.append(" ".join(filter(None, (node, event, text))))
             case _:
                 assert_never(record)
+
+    def _annotate_node(self, time: float, node: str, event: str) -> None:
+        if event == "start":
+            self._under_test.add(node)
+        elif event == "scripted":
+            self._under_test.discard(node)
+        if event in _NODE_EVENTS:
+            nowhere = Endpoint(UNKNOWN, LISTENER_PORT)
+            data = _ANNOTATION_PREFIX + f"{event} {node}".encode(errors="backslashreplace")[:4096]
+            self._add(time, [udp_packet(nowhere, nowhere, data)], "")
 
     def _begin(self, connection: int, dialler: str | None, listener: str) -> Iterator[bytes]:
         port = DIALLER_PORTS[connection % len(DIALLER_PORTS)]
@@ -109,13 +160,27 @@ class PcapWriter:
         return conversation.handshake()
 
     def _bytes(
-        self, time: float, connection: int, source: str | None, target: str | None, data: bytes, remark: str
+        self,
+        time: float,
+        connection: int,
+        source: str | None,
+        target: str | None,
+        data: bytes,
+        remark: str,
+        *,
+        is_forged: bool = False,
     ) -> None:
         if connection not in self._open:
             # The trace begins in the middle of this connection.
             self._add(time, self._begin(connection, source, target or ""), "")
         listener, conversation = self._open[connection]
-        self._add(time, conversation.data(data, from_listener=source == listener), remark)
+        from_listener = source == listener
+        is_from_suite = is_forged or (source is not None and source not in self._under_test)
+        if self._annotate and is_from_suite and (connection, from_listener) not in self._annotated_streams:
+            self._annotated_streams.add((connection, from_listener))
+            annotation = _ANNOTATION_PREFIX + SUITE_SENDS.encode()
+            self._add(time, [conversation.datagram(annotation, from_listener=from_listener)], "")
+        self._add(time, conversation.data(data, from_listener=from_listener), remark)
 
     def _end(self, time: float, connection: int, source: str | None, how: str) -> None:
         if connection in self._open:
@@ -142,11 +207,16 @@ class PcapWriter:
         return self._addresses[node]
 
 
-def write_capture(records: Iterable[Record], header: Header, path: str | Path) -> None:
-    """Writes a trace as a capture: pcapng if the path ends in `.pcapng`, else pcap."""
+def write_capture(
+    records: Iterable[Record], header: Header, path: str | Path, *, annotate: bool = False
+) -> None:
+    """Writes a trace as a capture: pcapng if the path ends in `.pcapng`, else pcap.
+
+    With `annotate`, the records must be the whole trace of a case, and the capture includes annotations.
+    """
     path = Path(path)
     with path.open("wb") as file:
-        writer = PcapWriter(Pcapng(file) if path.suffix == ".pcapng" else Pcap(file), header)
+        writer = PcapWriter(Pcapng(file) if path.suffix == ".pcapng" else Pcap(file), header, annotate=annotate)
         for record in records:
             writer.write(record)
 

@@ -119,6 +119,11 @@ class _Connection:
     closed: int = 0
 
 
+def _is_scripted(record: Sent) -> bool:
+    """Return whether the frame's detail says that the suite sent it."""
+    return "scripted" in record.detail.split()
+
+
 class Attribution:
     """Finds the Raft messages in records, and knows how far the trace can be trusted."""
 
@@ -162,7 +167,8 @@ class Attribution:
             return None
         connection = self._connections.get(record.connection)
         found = connection.parties.get(record.source) if connection is not None else None
-        return found or Party(record.source, role=self._role(record.source, member=True))
+        party = found or Party(record.source, role=self._role(record.source, member=True))
+        return replace(party, role=SUITE) if isinstance(record, Sent) and _is_scripted(record) else party
 
     def _sent(self, index: int, record: Sent) -> Observed | None:
         found = examine(record.frame, None)
@@ -221,9 +227,7 @@ class Attribution:
         node = record.source or hello.name
         if node in connection.parties or node != hello.name or record.source == record.target:
             return
-        role = (
-            SUITE if "scripted" in record.detail.split() else self._role(node, member=hello.get("member", True))
-        )
+        role = SUITE if _is_scripted(record) else self._role(node, member=hello.get("member", True))
         connection.parties[node] = Party(
             node,
             Server(node, hello["store_id"]),

@@ -105,8 +105,8 @@ class AppendOnly:
             where = f"entries {old.low} to {old.high} were of term {old.term}"
         text = (
             f"{leader.name}, leader of term {leader.term}, said that {where} "
-            f"(records {old.low_record} and {old.high_record}), then that entry {index} is of term {new.term} "
-            f"(record {seen.index})"
+            f"(record {old.low_record} and record {old.high_record}), "
+            f"then that entry {index} is of term {new.term} (record {seen.index})"
         )
         records = (old.low_record, old.high_record, seen.index)
         yield Violation("W5", ("LEADER-3",), leader.name, seen.time, records, text)

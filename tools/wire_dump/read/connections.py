@@ -7,7 +7,8 @@ from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from conformance.trace.record import Closed, Opened
+from conformance.trace.pcap import LINKTYPE_RAW, SUITE_SENDS, Annotation, read_annotation
+from conformance.trace.record import Closed, Marked, Opened
 from wire_dump.read.capture import Corruption, Packet, SkipCounter
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.links import SkippedPacketError
@@ -36,6 +37,8 @@ class _Direction:
         self.stream = Stream()
         self.splitter: FrameSplitter | None = None
         self.closed = False
+        self.detail = ""
+        """The `detail` of this direction's frames: "scripted" if the conformance suite sends them."""
 
     @property
     def buffered(self) -> int:
@@ -82,6 +85,9 @@ class ConnectionTracker:
                 self._began = packet.nanoseconds
             count += 1
             time = (packet.nanoseconds - self._began) / 1_000_000_000
+            if packet.link == LINKTYPE_RAW and (annotation := read_annotation(packet.data)):
+                yield from self._annotation(annotation, time)
+                continue
             try:
                 segment = find(packet.link, packet.data, packet.size)
             except SkippedPacketError as why:
@@ -96,6 +102,17 @@ class ConnectionTracker:
         fragments = self._packets.fragments
         if lost := fragments.lost + fragments.waiting:
             unread.add("IP fragments of incomplete packets", lost)
+
+    def _annotation(self, annotation: Annotation, time: float) -> Iterator[Event]:
+        """Apply an annotation in a capture of the conformance suite, and yield its mark if it has one."""
+        if annotation.event != SUITE_SENDS:
+            yield Marked(time, annotation.node, annotation.event, "")
+            return
+        source = annotation.source.address + annotation.source.port.to_bytes(2)
+        target = annotation.target.address + annotation.target.port.to_bytes(2)
+        connection = self._open.get(source + target if source < target else target + source)
+        if connection is not None:
+            connection.halves[source].detail = "scripted"
 
     def _segment(self, segment: Segment, nanoseconds: int, time: float) -> Iterator[Event]:
         source = segment.source
@@ -226,6 +243,14 @@ class ConnectionTracker:
     ) -> Iterator[Event]:
         for item in items:
             if isinstance(item, FoundFrame):
-                yield FrameEvent(time, connection.number, half.source, half.target, item.frame, item.offset)
+                yield FrameEvent(
+                    time,
+                    connection.number,
+                    half.source,
+                    half.target,
+                    item.frame,
+                    item.offset,
+                    detail=half.detail,
+                )
             else:
                 yield BadBytes(time, connection.number, half.source, half.target, *item)

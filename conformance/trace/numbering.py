@@ -1,0 +1,37 @@
+"""Numbers the frames of a trace as wire-dump does.
+
+The suite refers to a record by its index in the trace, which starts at 0 and also counts connections and marks.
+Reports show frame numbers instead, which start at 1 and count only frames. A reader can then find the same
+frame with `wire-dump wire.jsonl`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from conformance.trace.record import Record, Sent
+
+_RECORD_REFERENCE: Final = re.compile(r"\brecord (\d+)\b")
+
+
+def frame_numbers(records: Iterable[Record]) -> dict[int, int]:
+    """Return the number of each frame in a whole trace, keyed by the index of its record."""
+    indexes = (index for index, record in enumerate(records) if isinstance(record, Sent))
+    return {index: number for number, index in enumerate(indexes, start=1)}
+
+
+def with_frame_numbers(text: str, numbers: Mapping[int, int]) -> str:
+    """Replace each "record N" in a violation's text with "frame #M", if that record is a frame.
+
+    Args:
+        text: The description of a violation.
+        numbers: The result of `frame_numbers` for the trace that was checked.
+    """
+
+    def replacement(reference: re.Match[str]) -> str:
+        number = numbers.get(int(reference[1]))
+        return reference[0] if number is None else f"frame #{number}"
+
+    return _RECORD_REFERENCE.sub(replacement, text)
