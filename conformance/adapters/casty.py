@@ -103,10 +103,8 @@ if ROLE == "node":
     asyncio.run(serve())
 else:
     client = casty.connect_blocking([f"{HOST}:8001"])
-    name, operations = (
-        " ".join(["Casty", casty.__version__, *SETTINGS]),
-        ["leader", "snapshot", "transfer", "remove", "add"],
-    )
+    name = " ".join(["Casty", casty.__version__, *SETTINGS])
+    operations = ["leader", "snapshot", "transfer", "remove", "add"]
     print(json.dumps({"name": name, "cas": True, "operations": operations}), flush=True)
     for request in map(json.loads, sys.stdin):
         try:

@@ -60,7 +60,10 @@ def manage(op: str, node: int = 1) -> object:
 
 
 def wait_until_added() -> list[str]:
-    """The URLs of all members. A member has no name before its first start."""
+    """Wait until this node has been added to the cluster again, and return the peer URLs of all members.
+
+    A newly added member is recognizable because it has no name until its first start.
+    """
     while True:
         for host in HOSTS.split(","):
             with suppress(Exception):

@@ -53,7 +53,8 @@ print(json.dumps({"name": " ".join(["MongoDB", version, *SETTINGS]), "cas": True
 for line in sys.stdin:
     outcome = "failed"
     try:
-        values, outcome = collection(), "unknown"
+        values = collection()
+        outcome = "unknown"
         result = {"outcome": "ok", "value": perform(values, **json.loads(line))}
     except Exception as error:
         result = {"outcome": outcome, "error": repr(error)}

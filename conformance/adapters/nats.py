@@ -16,7 +16,8 @@ NO_MESSAGE = 10037
 
 
 def call(subject: str, body: str, header: str = "") -> Any:
-    head, inbox = f"NATS/1.0\r\n{header}\r\n", f"_INBOX.{os.urandom(8).hex()}"
+    head = f"NATS/1.0\r\n{header}\r\n"
+    inbox = f"_INBOX.{os.urandom(8).hex()}"
     with socket.create_connection((HOST, 4222)) as connection, connection.makefile("rb") as lines:
         text = f'CONNECT {{"headers":true,"no_responders":true,"verbose":false}}\r\nSUB {inbox} 1\r\n'
         text += f"HPUB {subject} {inbox} {len(head)} {len(head + body)}\r\n{head}{body}\r\n"

@@ -39,7 +39,8 @@ if ROLE == "node":
 
     options = {name: json.loads(value) for name, value in (each.split("=", 1) for each in SETTINGS)}
     conf = library.SyncObjConf(journalFile=f"{DATA}/journal", fullDumpFile=f"{DATA}/dump", **options)
-    others, register = [f"{host}:4321" for host in HOSTS.split(",") if host != HOST], Register()
+    others = [f"{host}:4321" for host in HOSTS.split(",") if host != HOST]
+    register = Register()
     node = library.SyncObj(f"{HOST}:4321", others, conf, consumers=[register])
     ThreadingTCPServer.allow_reuse_address = True
     ThreadingTCPServer((HOST, 8000), Handler).serve_forever()

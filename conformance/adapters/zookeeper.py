@@ -66,7 +66,8 @@ print(json.dumps({"name": " ".join(["ZooKeeper", said.split()[3], *SETTINGS]), "
 for line in sys.stdin:
     outcome = "failed"
     try:
-        client, outcome = session(), "unknown"
+        client = session()
+        outcome = "unknown"
         result = {"outcome": "ok", "value": perform(client, **json.loads(line))}
     except (errors.BadVersionError, errors.NodeExistsError) as error:  # another client was faster
         result = {"outcome": "failed", "error": repr(error)}

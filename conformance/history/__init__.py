@@ -1,7 +1,9 @@
-"""Linearizability of `$kv`: records what clients did and checks whether some order explains all answers.
+"""A linearizability checker for histories of key-value operations.
 
-`Operation` is one request with its outcome, `Client` and `run_workload` send requests to real nodes, `check`
-checks the history, and `timeline` draws it. Nothing here imports pytest."""
+An `Operation` is one request with its outcome. `check` decides whether some sequential order of the operations
+explains all their results, and `timeline` and `page` draw a history. The clients that record histories are in
+`conformance.harness.workload` and `conformance.store`.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from conformance.history.search import Budget, OutOfBudgetError, Search, grows_t
 from conformance.history.shrink import culprit, smaller
 
 STATES_MAX = 2_000_000
-"""The most states in the search for one key; they take up to 1 GB of memory."""
+"""The maximum number of search states for one key. That many take up to 1 GB of memory."""
 
 
 class Result(StrEnum):
@@ -28,36 +28,46 @@ class Result(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a check, and its cost."""
+    """The result of a linearizability check, with a counterexample if it failed."""
 
     result: Result
     text: str
-    """One sentence"""
+    """A one-sentence explanation of the result."""
     key: str | None = None
-    """The failed key; if several fail, the one with the fewest operations"""
+    """The key whose history is not linearizable. If there are several, the one with the fewest operations."""
     impossible: Operation | None = None
-    """The first answer for that key that contradicts all answers before it. None if the time was too short to
-    find it"""
+    """The first operation on `key` whose result contradicts the earlier ones, or None if it was not found in
+    time.
+    """
     operations: tuple[Operation, ...] = ()
-    """The few operations that contradict each other. Those marked unknown may have had any effect"""
+    """A small set of operations that contradict each other, whatever the effect of those marked unknown."""
     undecided: tuple[str, ...] = ()
-    """Keys that the budget did not suffice for"""
+    """The keys whose search ran out of time or states."""
     states: int = 0
 
 
 def check(operations: Iterable[Operation], *, seconds: float, states: int = STATES_MAX) -> Verdict:
-    """Checks a history within `seconds`, and within `states` search states for each key."""
+    """Check whether a history is linearizable.
+
+    Args:
+        operations: The history, in any order.
+        seconds: The time limit for all keys together.
+        states: The maximum number of search states for each key.
+
+    Raises:
+        ValueError: A successful operation has no return time.
+    """
     deadline = time.monotonic() + seconds
     by_key = _by_key(operations)
     undecided: list[str] = []
     spent = 0
-    for key, own in sorted(by_key.items(), key=lambda item: (len(item[1]), item[0])):
+    for key, key_history in sorted(by_key.items(), key=lambda item: (len(item[1]), item[0])):
         budget = Budget(deadline, states)
-        if _explains_text(own, budget):
+        if _explains_text(key_history, budget):
             spent += budget.used
             continue
         budget = Budget(deadline, states)
-        search = Search(own, budget)
+        search = Search(key_history, budget)
         try:
             fine = search.exists()
         except OutOfBudgetError:
@@ -65,7 +75,9 @@ def check(operations: Iterable[Operation], *, seconds: float, states: int = STAT
             fine = True
         spent += budget.used
         if not fine:
-            return replace(_failure(key, own, search.stuck, deadline), undecided=tuple(undecided), states=spent)
+            return replace(
+                _failure(key, key_history, search.stuck, deadline), undecided=tuple(undecided), states=spent
+            )
     if undecided:
         text = f"undecided for {', '.join(undecided)} within {seconds} s and {states:,} states"
         return Verdict(Result.INCONCLUSIVE, text, undecided=tuple(undecided), states=spent)
@@ -73,18 +85,20 @@ def check(operations: Iterable[Operation], *, seconds: float, states: int = STAT
     return Verdict(Result.LINEARIZABLE, text, states=spent)
 
 
-def _explains_text(own: Sequence[Operation], budget: Budget) -> bool:
-    """Whether the longest text that was read explains a key with appends only. If not, a full search
-    decides."""
-    text = grows_to(own)
+def _explains_text(key_history: Sequence[Operation], budget: Budget) -> bool:
+    """Return whether an append-only key is linearizable in the order shown by the longest string that was read.
+
+    This is a fast path. If it returns false, the full search decides.
+    """
+    text = grows_to(key_history)
     try:
-        return text is not None and Search(own, budget, text=text).exists()
+        return text is not None and Search(key_history, budget, text=text).exists()
     except OutOfBudgetError:
         return False
 
 
 def _by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """The operations of each key, without failed ones: those certainly had no effect."""
+    """Group operations by key, dropping the failed ones because they certainly had no effect."""
     found: dict[str, list[Operation]] = {}
     for operation in operations:
         if operation.outcome == "ok" and operation.returned is None:
@@ -95,28 +109,30 @@ def _by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
     return found
 
 
-def _failure(key: str, own: Sequence[Operation], guess: Operation | None, deadline: float) -> Verdict:
-    """Finds the operations that explain the failure. It takes the time that is left, and at least
-    `EXPLAIN_SECONDS`."""
+def _failure(key: str, key_history: Sequence[Operation], guess: Operation | None, deadline: float) -> Verdict:
+    """Build the verdict for a non-linearizable key, with a shrunk counterexample.
+
+    Shrinking uses the time left until `deadline`, but at least `EXPLAIN_SECONDS`.
+    """
     timeout = max(deadline - time.monotonic(), EXPLAIN_SECONDS)
-    prefix, impossible, is_first = culprit(own, guess, timeout / 2)
-    few = smaller(prefix, impossible, timeout / 2)
+    prefix, impossible, is_first = culprit(key_history, guess, timeout / 2)
+    shrunk = smaller(prefix, impossible, timeout / 2)
     if is_first:
-        text = f"key {key}: {impossible} is impossible{_instead(prefix, impossible)}"
+        text = f"key {key}: {impossible} is impossible{_legal_results(prefix, impossible)}"
     else:
         text = (
             f"key {key}: no order explains all answers up to {impossible}; timed out looking for the "
             "first violation"
         )
-    return Verdict(Result.NOT_LINEARIZABLE, text, key, impossible if is_first else None, tuple(few))
+    return Verdict(Result.NOT_LINEARIZABLE, text, key, impossible if is_first else None, tuple(shrunk))
 
 
 EXPLAIN_SECONDS = 2.0
-"""Time to find the few operations that show a failure, even if the time for the check is over."""
+"""The minimum time allowed for shrinking a counterexample, even if the check has used up its time."""
 
 
-def _instead(prefix: Sequence[Operation], impossible: Operation) -> str:
-    """The answers that were possible, if they are found quickly."""
+def _legal_results(prefix: Sequence[Operation], impossible: Operation) -> str:
+    """Return a message suffix with the legal results of `impossible`, if a short search finds them."""
     try:
         answers = Search(prefix, Budget(time.monotonic() + 1, 100_000), free=impossible).answers()
     except OutOfBudgetError:

@@ -9,7 +9,7 @@ from conformance.history.operation import Operation, Scalar
 
 
 class State(NamedTuple):
-    """The value of one key. `kind` separates True, 1 and 1.0, which are equal in Python."""
+    """The value of one key. `kind` is its type name, which distinguishes True, 1 and 1.0."""
 
     kind: str
     value: Scalar
@@ -19,7 +19,7 @@ ABSENT = State("absent", None)
 
 
 class Impossible:
-    """The result of an operation that the state does not allow; it changes nothing."""
+    """The result of an operation that is invalid in the current state, such as incrementing a string."""
 
 
 IMPOSSIBLE = Impossible()
@@ -32,12 +32,12 @@ def state_of(value: Scalar) -> State:
 
 
 def same(a: object, b: object) -> bool:
-    """Whether both have the same type and value: True is not 1, and 1 is not 1.0. NaN equals NaN here."""
+    """Return whether two values have the same type and value, treating NaN as equal to itself."""
     return type(a) is type(b) and (a == b or (a != a and b != b))
 
 
 def step(state: State, op: str, argument: Any) -> tuple[State, Scalar | Impossible]:
-    """The state after an operation, and its result."""
+    """Apply an operation to the state of a key, and return the new state and the operation's result."""
     match op:
         case "get":
             return state, state.value
@@ -63,7 +63,7 @@ def step(state: State, op: str, argument: Any) -> tuple[State, Scalar | Impossib
 
 
 def _expected(present: Scalar, expect: Scalar) -> bool:
-    """Compares as the store does: NaN equals nothing."""
+    """Return whether a `cas` that expects `expect` matches the value `present`. NaN matches nothing."""
     return type(present) is type(expect) and present == expect
 
 
@@ -85,7 +85,7 @@ def _is_number(value: object) -> TypeGuard[int | float]:
 
 
 def is_pure(operation: Operation) -> bool:
-    """Whether it certainly changed nothing: a get, or a cas that returned false."""
+    """Return whether an operation certainly left its key unchanged: a `get`, or a `cas` that returned false."""
     return operation.op in READS or (
         operation.op == "cas" and operation.outcome == "ok" and not operation.value
     )

@@ -1,4 +1,4 @@
-"""One operation of a client on `$kv`, with its times and outcome, and the file format of a history."""
+"""A client's key-value operation with its timing and outcome, and the file format of a history."""
 
 from __future__ import annotations
 
@@ -21,30 +21,36 @@ class Operation:
 
     client: int
     op: str
-    """put get cas incr append delete (spec/launch.md)"""
+    """One of put, get, cas, incr, append and delete (spec/launch.md)."""
     key: str
     argument: Any
-    """put, incr, append: the value; cas: (expect, value); get, delete: None"""
+    """The value for put, incr and append, the pair (expected, new) for cas, or None for get and delete."""
     called: float
-    """When the client sent the request, before its first byte left"""
+    """When the client started to send the request."""
     returned: float | None
-    """When the client had read the answer. If the outcome is unknown, the effect may come later"""
+    """When the client had read the response, if it did. An operation of unknown outcome may take
+    effect later.
+    """
     outcome: str
-    """ok: `value` is the result · failed: certainly never any effect · unknown: an effect at any time, or
-    none"""
+    """What the client knows about the operation's effect.
+
+    "ok" means that it took effect with the result `value`, and "failed" that it certainly never will. "unknown"
+    means
+    that it may take effect at any time after its call, or never.
+    """
     value: Any = None
     node: str = ""
-    """The node that answered, or was asked last"""
+    """The node that answered, or else the last one that was asked."""
     index: int | None = None
     term: int | None = None
-    """Of the entry in the log, if the answer named it"""
+    """With `index`, the position of the operation's log entry, if the response included it."""
 
     def __str__(self) -> str:
         return f"client {self.client}: {self.request} {self.answer}"
 
     @property
     def request(self) -> str:
-        """`cas x 1 → 2`, `get x`"""
+        """The request as text, such as `get x` or `cas x 1 → 2`."""
         match self.op:
             case "cas":
                 expect, value = self.argument
@@ -56,14 +62,14 @@ class Operation:
 
     @property
     def answer(self) -> str:
-        """`= 3`, `ok`, `failed`, `?`"""
+        """The outcome as text: `= 3`, `ok`, `failed`, or `?` if it is unknown."""
         if self.outcome != "ok":
             return "failed" if self.outcome == "failed" else "?"
         return "ok" if self.op == "put" else f"= {shown(self.value)}"
 
 
 def shown(value: object) -> str:
-    """A value as a person reads it, at most 40 characters."""
+    """Format a value for a report in at most 40 characters."""
     match value:
         case None:
             text = "nil"
@@ -75,7 +81,7 @@ def shown(value: object) -> str:
 
 
 def request_of(op: str, key: str, argument: Any) -> dict[str, Any]:
-    """The request for `$kv` (spec/launch.md)."""
+    """Return the request map that asks `$kv` or a store adapter to perform an operation (spec/launch.md)."""
     request: dict[str, Any] = {"op": op, "key": key}
     if op == "cas":
         request["expect"], request["value"] = argument
@@ -88,12 +94,16 @@ def request_of(op: str, key: str, argument: Any) -> dict[str, Any]:
 
 
 def write_history(operations: Iterable[Operation], path: Path) -> None:
-    """Writes a history as one JSON object per line, so that it can be checked again."""
+    """Write a history to `path` as one JSON object per line, so that it can be checked again later."""
     path.write_text("".join(map(to_line, operations)), encoding="utf-8")
 
 
 def read_history(path: Path) -> list[Operation]:
-    """Reads the operations of such a file. Raises ValueError that names the first wrong line."""
+    """Read a history from a file that `write_history` created.
+
+    Raises:
+        ValueError: A line is invalid. The message names the first such line.
+    """
     found: list[Operation] = []
     for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
         try:
@@ -105,13 +115,13 @@ def read_history(path: Path) -> list[Operation]:
 
 
 def to_line(operation: Operation) -> str:
-    """The line of an operation in the file of a history."""
+    """Encode an operation as one line of a history file."""
     row = {field.name: _plain(getattr(operation, field.name)) for field in fields(Operation)}
     return json.dumps(row, ensure_ascii=False) + "\n"
 
 
 def from_line(line: str) -> Operation:
-    """Reads such a line. Raises ValueError for any other."""
+    """Decode one line of a history file. Raise `ValueError` if it is not a valid operation."""
     try:
         operation = Operation(**{name: _from_plain(value) for name, value in json.loads(line).items()})
     except (ValueError, TypeError, AttributeError) as error:
@@ -124,7 +134,7 @@ def from_line(line: str) -> Operation:
 
 
 def _plain(value: Any) -> Any:
-    """The value for JSON, which has no bytes, NaN or tuples."""
+    """Convert a value for JSON, wrapping bytes, non-finite floats and tuples in tagged objects."""
     if isinstance(value, bytes):
         return {"$bin": value.hex()}
     if isinstance(value, float) and not math.isfinite(value):

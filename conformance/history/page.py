@@ -1,4 +1,4 @@
-"""Draws a history as one HTML file: a lane for each client, a band for each fault, no script."""
+"""Draws a history as a static HTML page, with a lane for each client and a band for each fault."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from conformance.history.timeline import Band, bands, span
 from conformance.trace.record import Record
 
 PIXELS_PER_OPERATION = 120
-WIDTH_MIN, WIDTH_MAX = 900, 24_000
+WIDTH_MIN = 900
+WIDTH_MAX = 24_000
 DRAWN_MAX = 10_000
-"""The most operations in the picture of a history. A browser cannot show many more."""
-LANE, ROW = 26, 18
-"""The height of a client's lane, and of a line of band labels"""
+"""The maximum number of operations drawn. A browser cannot display many more."""
+LANE = 26
+ROW = 18
+"""The heights of a client's lane and of a row of fault labels, in pixels."""
 LEFT = 76
 LABEL_PIXELS = 6.8
-"""About how wide one character of a label is"""
+"""The approximate width of one character of a label, in pixels."""
 
 STYLE = """
 :root { color-scheme: light dark; --ink: #1a1a1a; --dim: #6b6b6b; --ground: #ffffff; --line: #d8d8d8;
@@ -53,7 +55,14 @@ def page(
     *,
     title: str = "History",
 ) -> str:
-    """The whole file. If the verdict names operations that contradict each other, they come first."""
+    """Return an HTML page that shows a history, preceded by the counterexample if there is one.
+
+    Args:
+        operations: The history.
+        records: The trace of the case, from which the faults are taken.
+        verdict: The result of the linearizability check, if it was run.
+        title: The heading of the page.
+    """
     marks = list(records)
     parts = [f"<h1>{escape(title)}</h1>"]
     if verdict is not None:
@@ -96,7 +105,7 @@ def _table(operations: Sequence[Operation], verdict: Verdict) -> str:
 
 
 class _Scale:
-    """Converts seconds to pixels."""
+    """The mapping from times in a history to horizontal pixel positions."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self.begin, self.end = span(operations)
@@ -131,12 +140,12 @@ def _picture(operations: Sequence[Operation], records: Iterable[Record], verdict
 
 
 def _bar(operation: Operation, scale: _Scale, middle: float, after: float, *, is_bad: bool) -> list[str]:
-    """One operation, as long as it took. If its outcome is unknown, the bar reaches to the client's next
-    one."""
+    """Return the SVG elements for one operation. If its outcome is unknown, the bar extends to `after`."""
     left = scale.x(operation.called)
     returned = operation.returned if operation.outcome != "unknown" else None
     right = after - 2 if returned is None else scale.x(returned)
-    width, height = max(right - left, 3), LANE - 10
+    width = max(right - left, 3)
+    height = LANE - 10
     kind = "impossible" if is_bad else operation.outcome
     returns = "unknown" if returned is None else f"{returned:.3f} s"
     place = f", index {operation.index} of term {operation.term}" if operation.index is not None else ""
@@ -157,7 +166,7 @@ def _bar(operation: Operation, scale: _Scale, middle: float, after: float, *, is
 
 
 def _ticks(scale: _Scale, height: float) -> list[str]:
-    """The time at round numbers, about every hundred pixels."""
+    """Return the SVG elements of the time axis, with a tick at a round time about every hundred pixels."""
     rough = (scale.end - scale.begin) * 110 / scale.width
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough)
@@ -172,7 +181,7 @@ def _ticks(scale: _Scale, height: float) -> list[str]:
 
 
 def _stacked(faults: Sequence[Band], scale: _Scale) -> list[int]:
-    """For each band the line of its label, so that no two labels overlap."""
+    """Assign each fault's label to a row so that no two labels overlap, and return the row numbers."""
     ends: list[float] = []
     lines: list[int] = []
     for band in faults:
@@ -187,7 +196,9 @@ def _stacked(faults: Sequence[Band], scale: _Scale) -> list[int]:
 def _bands(faults: Sequence[Band], lines: Sequence[int], scale: _Scale, height: float) -> list[str]:
     parts: list[str] = []
     for band, line in zip(faults, lines, strict=True):
-        left, right, top = scale.x(band.begin), scale.x(band.end), 18 + ROW * line
+        left = scale.x(band.begin)
+        right = scale.x(band.end)
+        top = 18 + ROW * line
         shape = f'x="{left:.1f}" y="{top}" width="{max(right - left, 2):.1f}" height="{height - top:.0f}"'
         title = f"{band.text}\n{band.begin:.3f} to {band.end:.3f} s"
         parts.append(f'<rect class="band" {shape}><title>{escape(title)}</title></rect>')

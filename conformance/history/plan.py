@@ -13,15 +13,18 @@ MIXES: dict[str, tuple[tuple[str, int], ...]] = {
     "counter": (("incr", 3), ("get", 2)),
     "text": (("append", 3), ("get", 2)),
 }
-"""The operations on each kind of key, with their weights. Kinds are not mixed: `incr` of a text is refused."""
+"""The operations for each kind of key, with their weights. Each key has one kind: `incr` fails on a string."""
 SESSION_MIXES = {"$counter": MIXES["counter"]}
-"""The same for a replicated counter (KV-9)."""
+"""The weighted operations for a replicated counter (KV-9)."""
 STORE_MIXES = {"plain": (("put", 7), ("get", 3)), "conditional": (("put", 4), ("get", 3), ("cas", 3))}
-"""The same for a store without and with `cas`."""
+"""The weighted operations for the store profile, without and with support for `cas`."""
 
 
 class Keys:
-    """Chooses the key of each operation. A new key replaces each that has had its share of operations."""
+    """A callable that picks the kind and name of a random key from a pool of `count` keys.
+
+    A key is replaced by a fresh one after `operations_per_key` uses, which keeps each key's history short.
+    """
 
     def __init__(
         self, rng: Random, count: int, operations_per_key: int, kinds: Sequence[str] = (*MIXES,)
@@ -47,7 +50,7 @@ class Keys:
 
 
 class Plan:
-    """Draws the next operations from one seed. `choose_key` returns the kind and the name of a key."""
+    """A seeded generator of random client operations. `choose_key` returns the kind and name of each key."""
 
     def __init__(self, rng: Random, choose_key: Callable[[], tuple[str, str]]) -> None:
         self._rng = rng
@@ -56,7 +59,7 @@ class Plan:
         self._seen: dict[tuple[int, str], Any] = {}
 
     def next(self, client: int) -> tuple[str, str, Any]:
-        """Op, key and argument."""
+        """Return the name, key and argument of the next operation for the client numbered `client`."""
         kind, key = self._choose_key()
         ops, weights = zip(*(MIXES | SESSION_MIXES | STORE_MIXES)[kind], strict=True)
         [op] = self._rng.choices(ops, weights)
@@ -73,7 +76,7 @@ class Plan:
                 return op, key, None
 
     def learn(self, operation: Operation) -> None:
-        """Remembers the value that the client saw; its next cas expects it."""
+        """Record the value that an operation saw or wrote, which its client's next `cas` will expect."""
         if operation.outcome != "ok":
             return
         match operation.op:

@@ -18,7 +18,7 @@ from conformance.history.model import ABSENT, IMPOSSIBLE, Impossible, State, sam
 from conformance.history.operation import Operation, Scalar
 
 CLOCK_EVERY = 256
-"""The clock is read once for so many states."""
+"""The number of states visited between two checks of the deadline."""
 
 
 class OutOfBudgetError(Exception):
@@ -27,10 +27,10 @@ class OutOfBudgetError(Exception):
 
 @dataclass(slots=True)
 class Budget:
-    """The time and states that searches may use together."""
+    """The limits on time and visited states, which several searches may share."""
 
     deadline: float
-    """On the clock of time.monotonic()"""
+    """The time at which to give up, on the clock of `time.monotonic`."""
     states: int
     used: int = 0
 
@@ -40,21 +40,25 @@ class Budget:
             raise OutOfBudgetError
 
 
-class Place(NamedTuple):
-    """A place in the search: the first `first` definite operations are done, and those after them whose bit is
-    set in `done`."""
+class Position(NamedTuple):
+    """A node of the search tree: the operations linearized so far, and the resulting state of the key.
+
+    The successful operations are numbered in call order. The first `first` of them are linearized, and so is
+    number
+    `first + i` if bit `i` of `done` is set.
+    """
 
     first: int
     done: int
     state: State
     used: int
-    """Bits of the unknown operations that took effect"""
+    """A bit mask of the operations of unknown outcome that have taken effect."""
     free: Scalar | Impossible
-    """The answer that the `free` operation would have got; nil before it is done"""
+    """The result that the model gave for the search's `free` operation, or None until it is linearized."""
 
 
 class Search:
-    """The search for one key. Each object can run only one search."""
+    """A depth-first search for a linearization of one key's operations. An instance can be used only once."""
 
     def __init__(
         self,
@@ -64,160 +68,181 @@ class Search:
         free: Operation | None = None,
         text: str | None = None,
     ) -> None:
-        """`free` is an operation whose answer is not compared. `text` is the final text from `grows_to`; the
-        search then follows only orders that lead to it."""
+        """Prepare a search.
+
+        Args:
+            operations: The history of one key.
+            budget: The limits on time and states.
+            free: An operation whose recorded result is ignored, so that `answers` can list the legal ones.
+            text: The string from `grows_to`. If given, only orders that produce it are explored.
+        """
         ok = [operation for operation in operations if operation.outcome == "ok"]
-        self._definite = sorted(ok, key=lambda operation: operation.called)
-        self._maybe = worth_trying(operations)
+        self._successful = sorted(ok, key=lambda operation: operation.called)
+        self._unknown = worth_trying(operations)
         self._budget = budget
         self._free = free
         self._text = text
         self.stuck: Operation | None = None
-        """The next operation that must be done at the furthest place reached: probably the wrong answer"""
+        """The operation that blocked the search where it got furthest, which probably has the wrong result."""
         self._furthest = -1
-        self._returns = [math.inf if op.returned is None else op.returned for op in self._definite]
-        self._duplicate = _duplicates(self._maybe)
+        self._returns = [math.inf if op.returned is None else op.returned for op in self._successful]
+        self._duplicate = _duplicates(self._unknown)
         self._visited: dict[tuple[int, int, State, object], list[int]] = {}
-        self._rank = [math.inf if op.index is None else op.index for op in self._definite]
+        self._rank = [math.inf if op.index is None else op.index for op in self._successful]
 
     def exists(self) -> bool:
-        """Whether some order explains every answer. Raises OutOfBudgetError."""
+        """Return whether some order explains every result. Raise `OutOfBudgetError` if the budget runs out."""
         return next(self._orders(), None) is not None
 
     def answers(self) -> list[Scalar | Impossible]:
-        """The answers that the `free` operation could have got, in all orders that explain the rest."""
+        """Return each result that the `free` operation can have in a valid linearization."""
         found: list[Scalar | Impossible] = []
-        for place in self._orders():
-            if not any(same(place.free, other) for other in found):
-                found.append(place.free)
+        for position in self._orders():
+            if not any(same(position.free, other) for other in found):
+                found.append(position.free)
         return found
 
-    def _orders(self) -> Iterator[Place]:
-        """All complete orders, found depth first."""
-        start = Place(0, 0, ABSENT, 0, None)
-        if not self._definite:
+    def _orders(self) -> Iterator[Position]:
+        """Yield the final position of each complete linearization, depth first."""
+        start = Position(0, 0, ABSENT, 0, None)
+        if not self._successful:
             yield start
             return
-        self._note(start)
+        self._record_progress(start)
         stack = [self._next(start)]
         while stack:
-            place = next(stack[-1], None)
-            if place is None:
+            position = next(stack[-1], None)
+            if position is None:
                 stack.pop()
-            elif place.first == len(self._definite):
-                yield place
-            elif self._is_new(place):
+            elif position.first == len(self._successful):
+                yield position
+            elif self._is_new(position):
                 self._budget.spend()
-                self._note(place)
-                stack.append(self._next(place))
+                self._record_progress(position)
+                stack.append(self._next(position))
 
-    def _note(self, place: Place) -> None:
-        done = place.first + place.done.bit_count()
+    def _record_progress(self, position: Position) -> None:
+        done = position.first + position.done.bit_count()
         if done > self._furthest:
             self._furthest = done
-            window, _ = self._window(place)
-            self.stuck = self._definite[min(window, key=lambda number: self._returns[number])]
+            window, _ = self._window(position)
+            self.stuck = self._successful[min(window, key=lambda number: self._returns[number])]
 
-    def _is_new(self, place: Place) -> bool:
-        key = (place.first, place.done, place.state, place.free)
+    def _is_new(self, position: Position) -> bool:
+        key = (position.first, position.done, position.state, position.free)
         before = self._visited.setdefault(key, [])
-        if any(used & place.used == used for used in before):
+        if any(used & position.used == used for used in before):
             return False
-        before.append(place.used)
+        before.append(position.used)
         return True
 
-    def _next(self, place: Place) -> Iterator[Place]:
-        """The next places: definite operations first, in the order of the log if it is known."""
-        window, until = self._window(place)
-        yield from self._answered(place, window)
-        yield from self._guessed(place, window, until, None, set())
+    def _next(self, position: Position) -> Iterator[Position]:
+        """Yield the successors of a position, trying successful operations before unknown ones."""
+        window, until = self._window(position)
+        yield from self._after_successful(position, window)
+        yield from self._after_unknown(position, window, until, None, set())
 
-    def _answered(self, place: Place, window: Sequence[int], needless: State | None = None) -> Iterator[Place]:
-        """The definite operations of the window whose answers fit, except those that also fit the state
-        `needless`."""
+    def _after_successful(
+        self, position: Position, window: Sequence[int], needless: State | None = None
+    ) -> Iterator[Position]:
+        """Yield the position after each operation in `window` whose recorded result matches the model.
+
+        Skip operations whose result also matches the state `needless`: they do not need the preceding unknown
+        one.
+        """
         for number in window:
-            operation = self._definite[number]
-            state, value = step(place.state, operation.op, operation.argument)
+            operation = self._successful[number]
+            state, value = step(position.state, operation.op, operation.argument)
             if self._misses_text(state):
                 continue
             if operation is self._free:
-                yield self._after(place, number, state, value)
-            elif _fits(operation, value) and not (needless is not None and _had_fitted(operation, needless)):
-                yield self._after(place, number, state, place.free)
+                yield self._after(position, number, state, value)
+            elif _fits(operation, value) and not (needless is not None and _also_fits(operation, needless)):
+                yield self._after(position, number, state, position.free)
 
-    def _guessed(
+    def _after_unknown(
         self,
-        place: Place,
+        position: Position,
         window: Sequence[int],
         until: float,
         before: State | None,
         seen: set[tuple[State, State, int]],
-    ) -> Iterator[Place]:
-        """Unknown operations that take effect here, each followed by a definite one that needs them.
+    ) -> Iterator[Position]:
+        """Yield the positions after operations of unknown outcome and a successful one that needs them.
 
-        Among all orders that explain a history, take one with the fewest unknown operations, and these as late
-        as possible. There, each unknown operation is followed by one that needs it; otherwise it could be left
-        out or come later. `before` is the state before the unknown operation that led to `place`."""
-        for number, operation in enumerate(self._maybe):
+        This loses no linearization. Among all orders that explain a history, take one with the fewest unknown
+        operations, each as late as possible. In that order, every unknown operation is followed by one that
+        depends on it, or it could be dropped or moved later. `before` is the state before the unknown operation
+        that led to `position`.
+        """
+        for number, operation in enumerate(self._unknown):
             if operation.called > until:
                 return
             earlier = self._duplicate[number]
-            if place.used >> number & 1 or (earlier is not None and not place.used >> earlier & 1):
+            if position.used >> number & 1 or (earlier is not None and not position.used >> earlier & 1):
                 continue
-            state, _ = step(place.state, operation.op, operation.argument)
-            if state == place.state or self._misses_text(state):
+            state, _ = step(position.state, operation.op, operation.argument)
+            if state == position.state or self._misses_text(state):
                 continue
             if before is not None and step(before, operation.op, operation.argument)[0] == state:
                 continue
-            after = place._replace(state=state, used=place.used | 1 << number)
-            key = (place.state, state, after.used)
+            after = position._replace(state=state, used=position.used | 1 << number)
+            key = (position.state, state, after.used)
             if key in seen:
                 continue
             seen.add(key)
             self._budget.spend()
-            yield from self._answered(after, window, needless=place.state)
-            yield from self._guessed(after, window, until, place.state, seen)
+            yield from self._after_successful(after, window, needless=position.state)
+            yield from self._after_unknown(after, window, until, position.state, seen)
 
     def _misses_text(self, state: State) -> bool:
-        """Whether the text in this state neither can become `self._text` nor contains it."""
+        """Return whether the string in `state` is neither a prefix nor an extension of the target string."""
         if self._text is None:
             return False
         text = str(state.value or "")
         return not (self._text.startswith(text) or text.startswith(self._text))
 
-    def _window(self, place: Place) -> tuple[list[int], float]:
-        """The definite operations that may come next, and the earliest return among the open ones."""
-        until, number, open_ones = math.inf, place.first, list[int]()
-        while number < len(self._definite) and self._definite[number].called <= until:
-            if not place.done >> (number - place.first) & 1:
-                open_ones.append(number)
+    def _window(self, position: Position) -> tuple[list[int], float]:
+        """Return the successful operations that may be linearized next, and their earliest return time."""
+        until = math.inf
+        number = position.first
+        pending = list[int]()
+        while number < len(self._successful) and self._successful[number].called <= until:
+            if not position.done >> (number - position.first) & 1:
+                pending.append(number)
                 until = min(until, self._returns[number])
             number += 1
-        window = [number for number in open_ones if self._definite[number].called <= until]
+        window = [number for number in pending if self._successful[number].called <= until]
         window.sort(key=lambda number: (self._rank[number], self._returns[number]))
         return window, until
 
-    def _after(self, place: Place, number: int, state: State, free: Scalar | Impossible) -> Place:
-        first, done = place.first, place.done | 1 << (number - place.first)
+    def _after(self, position: Position, number: int, state: State, free: Scalar | Impossible) -> Position:
+        first = position.first
+        done = position.done | 1 << (number - position.first)
         while done & 1:
-            first, done = first + 1, done >> 1
-        return Place(first, done, state, place.used, free)
+            first = first + 1
+            done = done >> 1
+        return Position(first, done, state, position.used, free)
 
 
 def _fits(operation: Operation, value: Scalar | Impossible) -> bool:
     return value is not IMPOSSIBLE and same(value, operation.value)
 
 
-def _had_fitted(operation: Operation, state: State) -> bool:
-    """Whether the answer also fits this state. The length that an append returns is too little to tell."""
+def _also_fits(operation: Operation, state: State) -> bool:
+    """Return whether an operation's result also matches `state`.
+
+    This is always false for an append, whose result is only a length and so does not identify the state.
+    """
     return operation.op != "append" and _fits(operation, step(state, operation.op, operation.argument)[1])
 
 
 def grows_to(operations: Sequence[Operation]) -> str | None:
-    """The longest text that was read, for a key with appends only; None for any other key.
+    """Return the longest string read from a key that has only appends and gets, or None for any other key.
 
-    The text gives the order of the appends. Without it, a few appends of unknown outcome have more orders than
-    a search can try.
+    That string reveals the order of the appends. Without it, a few appends of unknown outcome have more orders
+    than a
+    search can try.
     """
     if any(operation.op not in ("append", "get") for operation in operations):
         return None
@@ -227,12 +252,14 @@ def grows_to(operations: Sequence[Operation]) -> str | None:
     return max(read, key=len, default=None)
 
 
-def _duplicates(maybe: Sequence[Operation]) -> list[int | None]:
-    """For each operation the last one before it with the same request. Of two equal requests, the search tries
-    the earlier first."""
+def _duplicates(unknown: Sequence[Operation]) -> list[int | None]:
+    """Return, for each operation, the index of the latest earlier one with the same request, or None.
+
+    Identical requests are interchangeable, so the search tries them only in call order.
+    """
     last: dict[object, int] = {}
     duplicates: list[int | None] = []
-    for number, operation in enumerate(maybe):
+    for number, operation in enumerate(unknown):
         what = (operation.op, repr(operation.argument))
         duplicates.append(last.get(what))
         last[what] = number
@@ -240,26 +267,28 @@ def _duplicates(maybe: Sequence[Operation]) -> list[int | None]:
 
 
 def worth_trying(operations: Sequence[Operation]) -> list[Operation]:
-    """The operations of unknown outcome that could explain an answer, in the order of their calls.
+    """Return the operations of unknown outcome that could explain some result, in call order.
 
-    A get changes nothing. If all operations are puts, gets and successful cas, a put or cas whose value was
-    never seen can be left out, because the next read would have seen it."""
-    maybe = [op for op in operations if op.outcome == "unknown" and op.op != "get"]
-    maybe.sort(key=lambda operation: operation.called)
-    if any(_sees_without_naming(operation) for operation in operations):
-        return maybe
+    A `get` changes nothing, so it never could. If the history has only puts, gets and successful `cas`
+    operations, a
+    write whose value was never observed can be dropped too.
+    """
+    unknown = [op for op in operations if op.outcome == "unknown" and op.op != "get"]
+    unknown.sort(key=lambda operation: operation.called)
+    if any(_depends_on_hidden_value(operation) for operation in operations):
+        return unknown
     while True:
         seen = {state_of(op.value) for op in operations if op.op == "get" and op.outcome == "ok"}
         certain = [op for op in operations if op.outcome == "ok"]
-        seen |= {state_of(op.argument[0]) for op in [*certain, *maybe] if op.op == "cas"}
-        left = [op for op in maybe if state_of(_written(op)) in seen]
-        if len(left) == len(maybe):
+        seen |= {state_of(op.argument[0]) for op in [*certain, *unknown] if op.op == "cas"}
+        left = [op for op in unknown if state_of(_written(op)) in seen]
+        if len(left) == len(unknown):
             return left
-        maybe = left
+        unknown = left
 
 
-def _sees_without_naming(operation: Operation) -> bool:
-    """Whether its answer or effect depends on a state whose value the operation does not name."""
+def _depends_on_hidden_value(operation: Operation) -> bool:
+    """Return whether an operation depends on the key's value without revealing that value, as `incr` does."""
     match operation.op, operation.outcome:
         case ("put" | "get", _) | (_, "failed"):
             return False

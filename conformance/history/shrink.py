@@ -11,20 +11,29 @@ from conformance.history.operation import Operation
 from conformance.history.search import Budget, OutOfBudgetError, Search, worth_trying
 
 TRIAL_STATES = 200_000
-"""States for one attempt with fewer operations. If they do not suffice, the attempt counts as failed."""
+"""The maximum number of search states for one shrinking attempt. An attempt that needs more is discarded."""
 
 
 def culprit(
     operations: Sequence[Operation], guess: Operation | None, seconds: float
 ) -> tuple[list[Operation], Operation, bool]:
-    """The history of one key up to the first wrong answer, the operation with that answer, and whether it is
-    certainly the first. If the time is too short, it may be a later one.
+    """Find the first wrong result in a non-linearizable history of one key, by binary search over its prefixes.
 
-    `operations` must not be linearizable. The history up to a moment holds all answers until then, and as
-    unknown all requests that were open then. If no order explains it, none explains a later one."""
+    If a prefix is not linearizable, no longer prefix is.
+
+    Args:
+        operations: The history of one key, which must not be linearizable.
+        guess: An operation to try first, if there is a suspect.
+        seconds: The time limit.
+
+    Returns:
+        The prefix that ends with the wrong result, the operation with that result, and whether it is
+        certainly the first one. It may be a later one if a search ran out of budget.
+    """
     deadline = time.monotonic() + seconds
     ends = sorted((op for op in operations if op.outcome == "ok"), key=_returned)
-    fine, broken = -1, len(ends) - 1
+    fine = -1
+    broken = len(ends) - 1
     is_sure = True
     tries = [ends.index(guess), ends.index(guess) - 1] if guess is not None else []
     while broken - fine > 1:
@@ -41,7 +50,7 @@ def culprit(
 
 
 def up_to(operations: Sequence[Operation], moment: float) -> list[Operation]:
-    """The history as it was known at `moment`."""
+    """Return the history as known at `moment`, when writes in flight still had an unknown outcome."""
     known: list[Operation] = []
     for operation in operations:
         if operation.called > moment:
@@ -54,57 +63,57 @@ def up_to(operations: Sequence[Operation], moment: float) -> list[Operation]:
 
 
 def weakened(operation: Operation) -> Operation:
-    """The same request with an unknown outcome. Every order that explains the original explains this one,
-    too."""
+    """Return a copy of an operation with an unknown outcome, which every valid order still explains."""
     return replace(operation, outcome="unknown", returned=None, value=None, index=None, term=None)
 
 
 def smaller(operations: Sequence[Operation], impossible: Operation, seconds: float) -> list[Operation]:
-    """The fewest operations found in time that still contradict each other, in the order of their calls.
+    """Shrink a non-linearizable history for up to `seconds`, and return the remaining operations in call order.
 
-    It drops operations that change nothing, and forgets the answers of others. Neither makes a correct history
-    wrong, so a contradiction in the rest is one of the whole history.
+    Shrinking drops read-only operations and forgets the results of others, but keeps `impossible`. Neither step
+    can
+    invalidate a linearizable history, so a contradiction in the result is also one in the original.
     """
     deadline = time.monotonic() + seconds
-    left = _without_needless(list(operations))
+    remaining = _without_needless(list(operations))
 
     def still_broken(trial: list[Operation]) -> bool:
         return _is_broken(trial, deadline) is True
 
-    for may_go, go in ((_may_be_dropped, _drop), (_may_be_weakened, _weaken)):
-        left = _reduce(left, impossible, may_go, go, still_broken, deadline)
-    return sorted(left, key=lambda operation: operation.called)
+    for is_candidate, simplify in ((_may_be_dropped, _drop), (_may_be_weakened, _weaken)):
+        remaining = _reduce(remaining, impossible, is_candidate, simplify, still_broken, deadline)
+    return sorted(remaining, key=lambda operation: operation.called)
 
 
 def _reduce(
-    left: list[Operation],
+    remaining: list[Operation],
     impossible: Operation,
-    may_go: Callable[[Operation], bool],
-    go: Callable[[list[Operation], set[int]], list[Operation]],
+    is_candidate: Callable[[Operation], bool],
+    simplify: Callable[[list[Operation], set[int]], list[Operation]],
     still_broken: Callable[[list[Operation]], bool],
     deadline: float,
 ) -> list[Operation]:
-    """Tries to remove many operations at once, then half as many, down to one."""
-    candidates = [op for op in left if may_go(op) and op is not impossible]
+    """Apply `simplify` to ever smaller groups of candidates, as long as the history stays invalid."""
+    candidates = [op for op in remaining if is_candidate(op) and op is not impossible]
     size = len(candidates)
     while size and time.monotonic() < deadline:
         for start in range(0, len(candidates), size):
             chosen = {id(op) for op in candidates[start : start + size]}
-            trial = _without_needless(go(left, chosen))
+            trial = _without_needless(simplify(remaining, chosen))
             if still_broken(trial):
-                left = trial
-        here = {id(op) for op in left}
+                remaining = trial
+        here = {id(op) for op in remaining}
         candidates = [op for op in candidates if id(op) in here]
         size //= 2
-    return left
+    return remaining
 
 
-def _drop(left: list[Operation], chosen: set[int]) -> list[Operation]:
-    return [op for op in left if id(op) not in chosen]
+def _drop(remaining: list[Operation], chosen: set[int]) -> list[Operation]:
+    return [op for op in remaining if id(op) not in chosen]
 
 
-def _weaken(left: list[Operation], chosen: set[int]) -> list[Operation]:
-    return [weakened(op) if id(op) in chosen else op for op in left]
+def _weaken(remaining: list[Operation], chosen: set[int]) -> list[Operation]:
+    return [weakened(op) if id(op) in chosen else op for op in remaining]
 
 
 def _may_be_dropped(operation: Operation) -> bool:
@@ -116,13 +125,13 @@ def _may_be_weakened(operation: Operation) -> bool:
 
 
 def _without_needless(operations: list[Operation]) -> list[Operation]:
-    """The operations without those of unknown outcome that explain nothing."""
+    """Drop the operations of unknown outcome that cannot explain any result."""
     useful = {id(op) for op in worth_trying(operations)}
     return [op for op in operations if op.outcome == "ok" or id(op) in useful]
 
 
 def _is_broken(operations: Sequence[Operation], deadline: float) -> bool | None:
-    """Whether no order explains this history; None if that was not decided in time."""
+    """Return whether a history is not linearizable, or None if the search ran out of budget."""
     try:
         return not Search(operations, Budget(deadline, TRIAL_STATES)).exists()
     except OutOfBudgetError:

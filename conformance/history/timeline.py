@@ -1,7 +1,4 @@
-"""Draws a history as text for the terminal, and finds the faults that `page` also shows.
-
-`text` draws it for a terminal; `page.page` makes an HTML file. Both mark the wrong answer.
-"""
+"""Draws a history as text for a terminal, and extracts the periods of faults from a trace."""
 
 from __future__ import annotations
 
@@ -16,15 +13,15 @@ BEGINS = {
     "fault": "heal", "kill": "ready", "pause": "resume", "exit": "ready",
     "killed": "start", "power cut": "start",  # a node of a store never says that it is ready
 }  # fmt: skip
-"""Marks that begin a fault, each with the mark that ends it."""
+"""The trace events that start a fault, each with the event that ends it."""
 OTHERS = ("start", "reset", "cut", "release", "terminate", "note")
-"""Marks without a duration that are shown as well."""
+"""The trace events without a duration that a timeline also shows."""
 TEXT_WIDTH = 60
 
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """A fault from `begin` to `end`, or an event at one moment."""
+    """A labeled period on a timeline: a fault, or an instantaneous event if `begin` equals `end`."""
 
     begin: float
     end: float
@@ -32,23 +29,23 @@ class Band:
 
 
 def bands(records: Iterable[Record], end: float) -> list[Band]:
-    """The faults that the marks of a trace show, in the order of their beginnings."""
+    """Return the faults and events in a trace, by start time. A fault that never ended lasts until `end`."""
     found: list[Band] = []
-    open_ones: dict[tuple[str | None, str, str], float] = {}
+    active: dict[tuple[str | None, str, str], float] = {}
     for record in records:
         if not isinstance(record, Marked):
             continue
         subject = record.text if record.node is None else ""
         for begin, until in BEGINS.items():
             key = (record.node, begin, subject)
-            if record.event == until and key in open_ones:
-                since = open_ones.pop(key)
+            if record.event == until and key in active:
+                since = active.pop(key)
                 found.append(Band(since, record.time, _named(begin, record.node, subject)))
         if record.event in BEGINS:
-            open_ones.setdefault((record.node, record.event, subject), record.time)
+            active.setdefault((record.node, record.event, subject), record.time)
         elif record.event in OTHERS:
             found.append(Band(record.time, record.time, _named(record.event, record.node, record.text)))
-    found += [Band(since, end, _named(event, node, text)) for (node, event, text), since in open_ones.items()]
+    found += [Band(since, end, _named(event, node, text)) for (node, event, text), since in active.items()]
     return sorted(found, key=lambda band: (band.begin, band.end))
 
 
@@ -60,7 +57,7 @@ def _named(event: str, node: str | None, text: str) -> str:
 
 
 def span(operations: Sequence[Operation]) -> tuple[float, float]:
-    """The time of the first call, and of the last call or return."""
+    """Return the times at which a history starts and ends. The range is never empty."""
     if not operations:
         return 0.0, 1.0
     begin = min(operation.called for operation in operations)
@@ -71,7 +68,7 @@ def span(operations: Sequence[Operation]) -> tuple[float, float]:
 def text(
     operations: Sequence[Operation], records: Iterable[Record] = (), verdict: Verdict | None = None
 ) -> str:
-    """One line for each operation, in the order of the calls. The wrong answer is marked with `<<<`."""
+    """Draw a history and its faults as text, one per line in time order. `<<<` marks the wrong result."""
     ordered = sorted(operations, key=lambda operation: operation.called)
     begin, end = span(ordered)
     lines = [] if verdict is None else [verdict.text, ""]

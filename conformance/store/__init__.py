@@ -1,5 +1,7 @@
-"""The profile `store`: tests any replicated store through an adapter (spec/store.md).
+"""The `store` profile, which tests any replicated key-value store through an adapter (spec/store.md).
 
-A case runs in namespaces of its own (`sandbox`). There it has a `Network`, three nodes (`StoreNode`) and
-clients (`AdapterClient`). `Store` puts them together for the cases, which are in `conformance.cases.store`.
+Each case runs in its own Linux namespaces (see `conformance.suite.sandbox`). There, `Store` combines a
+`Network`,
+three or five nodes (`StoreNode`) and their clients (`AdapterClient`). The cases are in
+`conformance.cases.store`.
 """

@@ -20,8 +20,9 @@ from conformance.outcome import HarnessError
 from conformance.store.network import address_of
 
 ANSWER_SECONDS: Final = 3.0
+"""How long an adapter has to answer a request on a typical machine."""
 GREETING_SECONDS: Final = 30.0
-"""Both on a machine of ordinary speed."""
+"""How long an adapter has to start and print its greeting on a typical machine."""
 
 _GREETING: Final = '{"name": "mystore 1.2", "cas": true}'
 _VALUES: Final[dict[str, tuple[Any, str]]] = {
@@ -33,20 +34,25 @@ OPTIONAL: Final = ("leader", "snapshot", "transfer", "remove", "add")
 
 
 class AdapterError(HarnessError):
-    """The adapter breaks its contract. That says nothing about the store."""
+    """The adapter broke its contract (spec/store.md), so the case gives no verdict on the store."""
 
     def __init__(self, rule: str, expected: str, got: str) -> None:
         super().__init__(f"the adapter breaks {rule} (spec/store.md): expected {expected}, got {got}")
 
 
 class Greeting(NamedTuple):
+    """The first line that an adapter's client prints: the name of the store and what it supports."""
+
     name: str
     caps: frozenset[str]
-    """`cas` and the optional operations, if it has them."""
+    """The supported operations among `cas` and those in `OPTIONAL`."""
 
 
 def environment_of(number: int, size: int, data: Path) -> dict[str, str]:
-    """The environment of a node, and of its clients. No proxy could reach the sandbox."""
+    """Return the environment variables for node `number` of a cluster of `size` nodes, and for its clients.
+
+    `data` is the node's data directory. Proxy settings are removed, because the sandbox cannot reach a proxy.
+    """
     return {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")} | {
         "STORE_NODE": str(number),
         "STORE_ADDRESS": address_of(number),
@@ -55,14 +61,17 @@ def environment_of(number: int, size: int, data: Path) -> dict[str, str]:
     }
 
 
-def said(log: Path) -> str:
-    """The end of a log, as a clause; empty if there is nothing."""
+def log_suffix(log: Path) -> str:
+    """Return the last lines of a log file as a suffix for an error message, or "" if the log is empty."""
     lines = [line.strip()[:300] for line in last_words(log, 3) if line.strip()]
     return f"; its last output: {' | '.join(lines)}" if lines else ""
 
 
 class AdapterClient:
-    """Talks to one node. Its process starts when needed, and again after a late answer or lasting errors."""
+    """An `ADAPTER client` process that sends requests to one node of the store.
+
+    The process starts on first use. It is restarted after a request times out or after persistent errors.
+    """
 
     def __init__(
         self, command: Sequence[str], number: int, node: int, size: int, data: Path, log: Path, scale: float
@@ -70,9 +79,9 @@ class AdapterClient:
         self.number = number
         self.node = node
         self.error = ""
-        """Why the last request was not acknowledged."""
+        """Why the last request failed, or an empty string if it succeeded."""
         self.asked_at = math.inf
-        """When the open request was sent; infinite if no request is open."""
+        """When the request in flight was sent, or infinity if there is none."""
         self._command = [*command, "client"]
         self._environment = environment_of(node, size, data)
         self._log = log
@@ -82,8 +91,13 @@ class AdapterClient:
         self._pipes: list[asyncio.BaseTransport] = []
 
     async def start(self) -> Greeting:
-        """Starts the process. Raises AdapterError."""
-        loop, seconds = asyncio.get_running_loop(), GREETING_SECONDS * self._scale
+        """Start the client process and return its greeting.
+
+        Raises:
+            AdapterError: The greeting is invalid or does not arrive in time.
+        """
+        loop = asyncio.get_running_loop()
+        seconds = GREETING_SECONDS * self._scale
         with self._log.open("ab") as log:
             transport, protocol = await loop.subprocess_exec(
                 lambda: asyncio.subprocess.SubprocessStreamProtocol(1 << 16, loop),
@@ -98,7 +112,7 @@ class AdapterClient:
         try:
             line, fields = await self._read(expected, seconds)
         except TimeoutError:
-            got = f"no line within {seconds:.0f} s (is the output flushed?){said(self._log)}"
+            got = f"no line within {seconds:.0f} s (is the output flushed?){log_suffix(self._log)}"
             raise AdapterError("ADAPTER-2", expected, got) from None
         offered = fields.get("operations", [])
         known = [each for each in OPTIONAL if isinstance(offered, list) and each in offered]
@@ -113,42 +127,63 @@ class AdapterClient:
                 raise AdapterError("ADAPTER-2", expected, line)
 
     async def ready(self) -> None:
-        """Starts the process, unless it runs."""
+        """Start the client process unless it is already running."""
         if self._process is None:
             await self.start()
 
     async def run(self, op: str, key: str, argument: Any, now: Callable[[], float]) -> Operation:
-        """Sends one request for a key. Raises AdapterError."""
+        """Send a `get`, `put` or `cas` request, and return it with its outcome as a history entry.
+
+        Args:
+            op: The name of the operation.
+            key: The key to read or write.
+            argument: The value for `put`, the pair (expected, new) for `cas`, or None for `get`.
+            now: The clock that timestamps the history, in seconds.
+
+        Raises:
+            AdapterError: The adapter's answer breaks its contract.
+        """
         called, returned, outcome, value = await self._exchange(request_of(op, key, argument), now)
         if op == "get" and outcome == "unknown":
             outcome = "failed"  # a read has no effect
         return Operation(self.number, op, key, argument, called, returned, outcome, value, f"n{self.node}")
 
     async def manage(self, op: str, node: int | None) -> bool:
-        """Sends an optional operation. Returns whether it is ok; for `leader`, its value. Raises
-        AdapterError."""
+        """Send an administrative request, one of `OPTIONAL`, that may refer to the node numbered `node`.
+
+        Returns:
+            Whether the request succeeded. For `leader`, whether this client's node is the leader.
+
+        Raises:
+            AdapterError: The adapter's answer breaks its contract.
+        """
         *_, outcome, value = await self._exchange({"op": op} | ({"node": node} if node else {}), time.monotonic)
         return outcome == "ok" and value is not False
 
     async def _exchange(
         self, fields: dict[str, Any], now: Callable[[], float]
     ) -> tuple[float, float, str, Any]:
-        """The times of the request and of its answer, the outcome, and the value."""
+        """Send one request, and return its call time, return time, outcome and result value."""
         await self.ready()
         assert self._process is not None and self._process.stdin is not None
-        with contextlib.suppress(TimeoutError):  # a second answer would be taken for that of this request
+        with contextlib.suppress(TimeoutError):  # a stray line would be mistaken for the answer
             line, _ = await self._read("no output between requests", 0)
             raise AdapterError("ADAPTER-2", "one answer for each request", f"one more: {line}")
-        op, request, called = fields["op"], json.dumps(fields), now()
+        op = fields["op"]
+        request = json.dumps(fields)
+        called = now()
         self._process.stdin.write(f"{request}\n".encode())
         self.asked_at = now()
         try:
             line, answer = await self._read(f"an answer to {request}", ANSWER_SECONDS * self._scale)
         except TimeoutError:
-            line, answer = "", {"outcome": "unknown", "error": "no answer in time (is the output flushed?)"}
+            line = ""
+            answer = {"outcome": "unknown", "error": "no answer in time (is the output flushed?)"}
             await self.close()
         self.asked_at = math.inf
-        returned, outcome, value = now(), answer.get("outcome"), None
+        returned = now()
+        outcome = answer.get("outcome")
+        value = None
         if outcome not in OUTCOMES:
             raise AdapterError("ADAPTER-2", f'"outcome": "ok", "failed" or "unknown" for {request}', line)
         if outcome == "ok" and op in _VALUES:
@@ -162,7 +197,12 @@ class AdapterClient:
         return called, returned, str(outcome), value
 
     async def _read(self, expected: str, seconds: float) -> tuple[str, dict[str, object]]:
-        """The next line for messages, and its fields. Raises TimeoutError and AdapterError."""
+        """Read one line of JSON, and return a description of it for error messages along with its fields.
+
+        Raises:
+            TimeoutError: No line arrived within `seconds`.
+            AdapterError: The output ended, or the line is not a JSON object. The message quotes `expected`.
+        """
         assert self._process is not None and self._process.stdout is not None
         try:
             async with input_timeout(seconds):
@@ -170,7 +210,7 @@ class AdapterClient:
         except ValueError:
             raise AdapterError("ADAPTER-2", expected, "a line of more than 64 KiB") from None
         if not data:
-            raise AdapterError("ADAPTER-2", expected, f"the end of its output{said(self._log)}")
+            raise AdapterError("ADAPTER-2", expected, f"the end of its output{log_suffix(self._log)}")
         line = f"the line {data.decode(errors='replace').strip()!r:.300}"
         with contextlib.suppress(ValueError, RecursionError):
             if isinstance(fields := json.loads(data), dict):
@@ -178,11 +218,13 @@ class AdapterClient:
         raise AdapterError("ADAPTER-2", f"{expected}, as one JSON object", line)
 
     async def close(self) -> None:
-        """Kills the process and its children."""
-        process, self._process, self._failing_since = self._process, None, math.inf
+        """Kill the client process and its children."""
+        process = self._process
+        self._process = None
+        self._failing_since = math.inf
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-            for pipe in self._pipes:  # `wait` would also wait for each child that has them
+            for pipe in self._pipes:  # or `wait` would block on children that inherited them
                 pipe.close()
             await process.wait()

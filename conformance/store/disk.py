@@ -5,7 +5,7 @@ file from its latest copy and empties files that have none. Directory entries ar
 that were ever opened with O_DSYNC or O_SYNC, or written with RWF_DSYNC or RWF_SYNC.
 
 A power cut must never discard data that a real disk would have kept. If a node syncs in a way that this
-module cannot track, `unfollowed` gives the reason and the case has no verdict.
+module cannot track, `untracked_sync` gives the reason and the case has no verdict.
 """
 
 from __future__ import annotations
@@ -26,25 +26,33 @@ from typing import Final, NamedTuple
 from conformance.outcome import HarnessError
 from conformance.store import seccomp
 
-_MS_SYNC, _AT_FDCWD, _O_TMPFILE = 4, -100, 0o20000000
+_MS_SYNC = 4
+_AT_FDCWD = -100
+_O_TMPFILE = 0o20000000
 _IOCB: Final = struct.Struct("QIIHhI")
-"""The beginning of a request of io_submit: data, key, flags, command, priority, descriptor."""
+"""The start of Linux's `struct iocb`, for io_submit: data, key, flags, command, priority, descriptor."""
 _IOCB_SYNCS: Final = (2, 3)
 _SYNCS: Final = ("fsync", "fdatasync", "sync", "syncfs", "msync")
 _PATH_BYTES_MAX: Final = 4096
 _SEARCHES: Final = 2
-"""Further renames wait for the lock, so a second search finds the file that one rename has hidden."""
+"""How often a sync scans the directory tree.
+
+A rename in progress can hide a file from one scan. Later renames wait for the lock, so two scans suffice.
+"""
 
 
-class Copy(NamedTuple):
-    """The content of a file, without its holes."""
+class SyncedContent(NamedTuple):
+    """A file's content at its last sync: its size, and the (offset, data) of each part but the holes."""
 
     size: int = 0
     parts: tuple[tuple[int, bytes], ...] = ()
 
 
 class Disk:
-    """Mounts a tmpfs at `folder`. The mount ends with the sandbox."""
+    """A node's simulated disk: a tmpfs mounted at `folder` that can lose its unsynced writes.
+
+    The mount disappears with the sandbox.
+    """
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True)
@@ -52,45 +60,51 @@ class Disk:
         if libc.mount(b"none", os.fsencode(folder), b"tmpfs", ctypes.c_ulong(0), b"mode=700,size=2g"):
             raise HarnessError(f"cannot mount a tmpfs at {folder}: {os.strerror(ctypes.get_errno())}")
         self.folder = folder
-        self.unfollowed = ""
-        """How the node has synced in a way that the suite cannot follow; empty if it has not."""
+        self.untracked_sync = ""
+        """A description of a sync that the suite could not track, or an empty string if there was none."""
         self.syncs = 0
-        """How many calls have made a file of this disk durable."""
+        """The number of times that a file on this disk was made durable."""
         self.delay = 0.0
-        """Each sync waits so many seconds before it begins. 0 also ends the wait of the current one."""
+        """The delay before each sync, in seconds. Setting it to 0 also releases a sync that is waiting."""
         self.sync_calls = self.delayed = 0
-        """How many syncs the node has begun, and how many of them have waited."""
+        """The number of syncs that the node has started (`sync_calls`), and of those that were delayed
+        (`delayed`).
+        """
         self.has_tripped = False
-        """Whether `trip` has killed the node, and `cut_power` has yet to follow."""
+        """Whether the crash armed by `trip` has killed the node, and `cut_power` has not been called since."""
         self._syncs_left = 0
         self._kill: Callable[[], object] = lambda: None
         self._device = folder.stat().st_dev
-        self._copies: dict[int, Copy] = {}
-        """By inode. A tmpfs never uses the number of an inode again."""
+        self._copies: dict[int, SyncedContent] = {}
+        """The synced content of each file, by inode number. A tmpfs never reuses an inode number."""
         self._synchronous: set[int] = set()
         self._opening: set[str] = set()
         """Paths that were opened with O_DSYNC, and whose inode is not known yet."""
         self._lock = threading.Lock()
 
-    def follow(self, channel: socket.socket) -> None:
-        """Follows, in a thread, the processes whose filter comes through this socket."""
-        threading.Thread(target=self._follow, args=(channel,), daemon=True).start()
+    def track_syncs(self, channel: socket.socket) -> None:
+        """Start a thread that tracks a node's syncs. The node sends its seccomp descriptor over `channel`."""
+        threading.Thread(target=self._track, args=(channel,), daemon=True).start()
 
     def sync_all(self) -> None:
-        """Counts all that is written so far as synced."""
+        """Treat everything written so far as synced."""
         with self._lock:
             self._copy_all()
 
     def trip(self, count: int, kill: Callable[[], object] = lambda: None) -> None:
-        """Another thread calls `kill` in place of the `count`-th sync from now. 0 takes that back."""
+        """Arm a crash: call `kill`, from another thread, in place of the `count`-th sync from now.
+
+        A `count` of 0 disarms it.
+        """
         with self._lock:
-            self._syncs_left, self._kill = count, kill
+            self._syncs_left = count
+            self._kill = kill
 
     def has_files(self) -> bool:
         return bool(self._files())
 
     def cut_power(self) -> None:
-        """Takes away what was not synced. The node must be dead."""
+        """Discard all writes that were not synced. The node must already be dead."""
         with self._lock:
             self.has_tripped = False
             self._find_opened()
@@ -98,14 +112,14 @@ class Disk:
             self._copies = {inode: copy for inode, copy in self._copies.items() if inode in files}
             for inode, path in files.items():
                 if inode not in self._synchronous:
-                    size, parts = self._copies.get(inode, Copy())
+                    size, parts = self._copies.get(inode, SyncedContent())
                     with open(path, "wb") as file:
                         file.truncate(size)
                         for offset, data in parts:
                             file.seek(offset)
                             file.write(data)
 
-    def _follow(self, channel: socket.socket) -> None:
+    def _track(self, channel: socket.socket) -> None:
         with channel:
             listeners = socket.recv_fds(channel, 1, 1)[1]
         for listener in listeners:  # there is none if the node was killed before it sent one
@@ -124,16 +138,17 @@ class Disk:
                             self.has_tripped = True
                             self._kill()
                         else:
-                            self._note(call)
+                            self._record_call(call)
                 except (FileNotFoundError, ProcessLookupError, EOFError):
-                    pass  # the node was killed meanwhile, or its call fails, too
+                    pass  # the node was killed meanwhile, or its own call will fail too
                 except Exception as error:
-                    self.unfollowed = f"{call.name} could not be followed: {error!r}"
+                    self.untracked_sync = f"{call.name} could not be tracked: {error!r}"
             os.close(listener)
 
-    def _note(self, call: seccomp.Call) -> None:
-        process, (first, second, third, *_) = f"/proc/{call.thread}", call.arguments
-        self._find_opened()  # before any rename or unlink, which come here only for this
+    def _record_call(self, call: seccomp.Call) -> None:
+        process = f"/proc/{call.thread}"
+        (first, second, third, *_) = call.arguments
+        self._find_opened()  # rename and unlink are intercepted only so that this runs before them
         match call.name:
             case "fsync" | "fdatasync":
                 self._copy(f"{process}/fd/{ctypes.c_int(first).value}")
@@ -141,7 +156,7 @@ class Disk:
                 self._copy_all()
             case "msync" if third & _MS_SYNC:
                 mapped = set(_inodes_mapped(process, first, first + second))
-                self._copy_those(lambda inode: inode in mapped)
+                self._copy_matching(lambda inode: inode in mapped)
             case "pwritev2":
                 self._make_synchronous(f"{process}/fd/{ctypes.c_int(first).value}")
             case "open":
@@ -151,7 +166,7 @@ class Disk:
             case "io_submit":
                 self._record_submit(process, second, third)
             case "":
-                self.unfollowed = "it runs a program for another architecture"
+                self.untracked_sync = "it runs a program for another architecture"
             case _:
                 pass
 
@@ -161,7 +176,7 @@ class Disk:
             f"{process}/cwd" if folder == _AT_FDCWD or name[:1] == "/" else f"{process}/fd/{folder}"
         )
         if flags & _O_TMPFILE or name.startswith(("/proc/", "/dev/fd/")):
-            self.unfollowed = f"it opens a file without a name with O_DSYNC or O_SYNC: {name}"
+            self.untracked_sync = f"it opens a file without a name with O_DSYNC or O_SYNC: {name}"
         self._opening.add(os.path.join(base, name))
 
     def _record_submit(self, process: str, count: int, address: int) -> None:
@@ -183,7 +198,7 @@ class Disk:
             self.syncs += 1
 
     def _inode(self, path: str) -> int | None:
-        """None for all but the regular files of this disk."""
+        """Return the inode number of `path` if it is a regular file on this disk, and None otherwise."""
         try:
             found = os.stat(path)
         except FileNotFoundError:
@@ -195,10 +210,10 @@ class Disk:
         return {inode: path for path in paths if (inode := self._inode(path)) is not None}
 
     def _copy_all(self) -> None:
-        self._copy_those(lambda _: True)
+        self._copy_matching(lambda _: True)
 
-    def _copy_those(self, is_wanted: Callable[[int], bool]) -> None:
-        """Copies files by their inodes. A rename that was let through before may hide one from a search."""
+    def _copy_matching(self, is_wanted: Callable[[int], bool]) -> None:
+        """Record the current content of each file whose inode number satisfies `is_wanted` as synced."""
         copied: set[int | None] = set()
         for _ in range(_SEARCHES):
             for inode, path in self._files().items():
@@ -207,12 +222,12 @@ class Disk:
                         copied.add(self._copy(path))
 
     def _copy(self, path: str) -> int | None:
-        """Returns the inode that it has copied."""
+        """Record a file's content as synced. Return its inode number, or None if it is on another disk."""
         if self._inode(path) is None:
             return None
         with open(path, "rb", buffering=0) as file:
             found = os.fstat(file.fileno())
-            self._copies[found.st_ino] = Copy(found.st_size, tuple(_parts(file.fileno())))
+            self._copies[found.st_ino] = SyncedContent(found.st_size, tuple(_parts(file.fileno())))
         self.syncs += 1
         return found.st_ino
 
@@ -230,7 +245,7 @@ def _parts(descriptor: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _memory(process: str, address: int, size: int) -> bytes:
-    """Up to `size` bytes of a process. Raises EOFError if it has ended."""
+    """Read up to `size` bytes at `address` in a process's memory. Raise EOFError if the process has exited."""
     with open(f"{process}/mem", "rb", buffering=0) as memory:
         if data := os.pread(memory.fileno(), size, address):
             return data
@@ -239,7 +254,7 @@ def _memory(process: str, address: int, size: int) -> bytes:
 
 def _inodes_mapped(process: str, begin: int, end: int) -> Iterator[int]:
     for line in Path(process, "maps").read_bytes().splitlines():
-        place, _, _, _, inode, *_ = line.split()
-        low, high = (int(number, 16) for number in place.split(b"-"))
+        address_range, _, _, _, inode, *_ = line.split()
+        low, high = (int(number, 16) for number in address_range.split(b"-"))
         if low < end and begin < high:
             yield int(inode)

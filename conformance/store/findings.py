@@ -11,18 +11,18 @@ from conformance.history.timeline import bands
 from conformance.trace.record import Record
 
 STEPS_MAX: Final = 8
-"""So many operations, and so many faults before them, are shown."""
+"""The maximum number of operations, and of preceding faults, that a failure report shows."""
 
 
 def written(operation: Operation) -> str | None:
-    """The value that the operation may have written. All are different."""
+    """Return the value that an operation may have written, or None. Each write uses a unique value."""
     if operation.op == "cas":
         return None if operation.value is False else str(operation.argument[1])
     return str(operation.argument) if operation.op == "put" else None
 
 
 def seen(operation: Operation) -> str | None:
-    """The value that the key certainly had, as the operation shows."""
+    """Return the value that a successful `get` or `cas` observed for its key, or None if it observed none."""
     if operation.outcome != "ok" or operation.op == "put" or operation.value is False:
         return None
     value: str | None = operation.value if operation.op == "get" else operation.argument[0]
@@ -30,7 +30,10 @@ def seen(operation: Operation) -> str | None:
 
 
 def failed_with_effect(history: Sequence[Operation]) -> tuple[Operation, Operation] | None:
-    """A write that has failed, and an operation that has seen its value."""
+    """Find a write that was reported as failed although its value was observed.
+
+    Return that write and the operation that observed it, or None if there is no such pair.
+    """
     failed = {written(each): each for each in history if each.outcome == "failed" and each.op != "get"}
     return next(((failed[seen(each)], each) for each in history if seen(each) in failed), None)
 
@@ -40,7 +43,7 @@ def described(operation: Operation) -> str:
 
 
 def finding(history: Sequence[Operation], verdict: Verdict) -> str:
-    """One sentence about a history that is not linearizable."""
+    """Explain a non-linearizable history in one sentence, for example as a stale read or a lost write."""
     if (wrong := verdict.impossible) is None:
         return verdict.text
     own = [each for each in history if each.key == wrong.key and each.outcome != "failed" and each != wrong]
@@ -67,8 +70,8 @@ def finding(history: Sequence[Operation], verdict: Verdict) -> str:
 
 
 def steps(history: Sequence[Operation], verdict: Verdict, records: Iterable[Record]) -> list[str]:
-    """The operations that contradict each other, if any, and the last faults before them."""
-    named = {(each.client, each.called) for each in verdict.operations}  # the verdict has made some unknown
+    """Return report lines, in time order, for the conflicting operations and the last faults before them."""
+    named = {(each.client, each.called) for each in verdict.operations}  # shrinking erased some results
     operations = [each for each in history if (each.client, each.called) in named]
     end = max(each.returned or each.called for each in operations or history)
     faults = [band for band in bands(records, end) if band.begin <= end and band.end > band.begin]

@@ -32,8 +32,8 @@ from conformance.store.schedule import (
     Round,
     Step,
     draw,
-    fewer,
     parse,
+    shrink_candidates,
     text_of,
 )
 from conformance.store.store import OPERATIONS_PER_KEYS, SERVE_SECONDS, WRITES_MIN, Store, together
@@ -41,13 +41,13 @@ from conformance.trace.record import Marked
 from conformance.trace.store import Trace
 
 ELECTION_SECONDS: Final = 6.0
-"""How long a step waits for a leader, or for a write. The faults may allow neither."""
+"""How long a step waits for a leader or a write on a typical machine. The active faults may prevent both."""
 OVERTIME_SECONDS: Final = 180.0
-"""How much longer a play may last to get its evidence."""
+"""How far a run may exceed its duration, on a typical machine, to cover all the required faults."""
 SHRINK_SECONDS: Final = 90.0
-"""The time for all plays with fewer faults. All three are for a machine of ordinary speed."""
+"""The total time allowed for shrinking a failing schedule on a typical machine."""
 SINGLE_WRITES: Final = 3
-"""After an error or a long wait, so many writes of that client get keys of their own."""
+"""The number of writes that a client sends to fresh keys after an error or a slow response."""
 _WRITES: Final = "writes under faults"
 _READS: Final = "reads"
 _CAS: Final = "successful cas"
@@ -63,14 +63,14 @@ def _without(node: StoreNode) -> str:
 
 
 class MixedStore(Store):
-    """A store that plays rounds. Call `play` once."""
+    """A cluster under test that runs a fault schedule under load. `play` may be called only once."""
 
     def __init__(self, env: CaseEnv, *, has_power_cuts: bool, size: int) -> None:
         super().__init__(env, has_power_cuts=has_power_cuts, size=size)
-        self._seen = Counter[str]()
-        """The evidence: what has really happened."""
+        self._coverage = Counter[str]()
+        """How often each fault and event actually happened. A pass requires enough of each."""
         self._order = list(self.nodes)
-        """The nodes by their letters."""
+        """The nodes in the order of their letters in the schedule: `a` first."""
         self._probers = {node: self._client(2 * size + node.number, node) for node in self.nodes}
         self._admins: dict[StoreNode, AdapterClient] = {
             node: self._client(3 * size + node.number, node) for node in self.nodes
@@ -80,28 +80,34 @@ class MixedStore(Store):
             for node in self.nodes
             if "cas" in env.settings.caps
         }
-        self._turns = defaultdict[AdapterClient, asyncio.Lock](asyncio.Lock)
+        self._client_locks = defaultdict[AdapterClient, asyncio.Lock](asyncio.Lock)
         self._tasks = asyncio.TaskGroup()
         self._serial = itertools.count()
         self._writing = Counter[str]()
-        """The open writes of each key."""
-        self._begun: dict[int, str] = {}
-        """The key of the last write through each node."""
+        """The number of writes in flight, by key."""
+        self._last_written_key: dict[int, str] = {}
+        """The key of the latest write sent through each node, by node number."""
         self._newest = self._probed = "k"
         self._newest_value: str | None = None
         self._round_began = 0
-        """An index of the history."""
+        """The index in `history` of the current round's first operation."""
         self._leader: StoreNode | None = None
         self._paused: dict[StoreNode, contextlib.ExitStack] = {}
         self._cuts: set[tuple[int, int]] = set()
         self._leaving: set[StoreNode] = set()
-        """A request to remove them was sent."""
+        """The nodes for which a `remove` request has been sent."""
         self._joining: set[StoreNode] = set()
-        """They have begun again with an empty directory, and have not served yet."""
+        """The nodes that were restarted with an empty data directory and have not been added back yet."""
         self._is_over = False
 
     async def play(self, rounds: Iterable[Round], played: list[Round], *, seconds: float | None) -> None:
-        """Appends each round that it begins to `played`. Without `seconds`, it plays all rounds."""
+        """Run rounds of faults under load, stopping early if the history is no longer linearizable.
+
+        Args:
+            rounds: The rounds to run. May be infinite if `seconds` is given.
+            played: A list to which each round is appended when it starts, so that it survives an exception.
+            seconds: The minimum duration, or None to run all of `rounds`.
+        """
         env = self.env
         helpers = [*self._probers.values(), *self._cas_probers.values(), *self._admins.values()]
         try:
@@ -110,17 +116,18 @@ class MixedStore(Store):
                 for client in self.clients:
                     self._tasks.create_task(self._work(client))
                 await self.progress("before the first fault", WRITES_MIN)
-                began, is_well = env.trace.now(), await self._mend()
-                for steps in rounds if is_well else ():
+                began = env.trace.now()
+                is_healthy = await self._heal()
+                for steps in rounds if is_healthy else ():
                     played.append(steps)
-                    self._seen["rounds"] += 1
+                    self._coverage["rounds"] += 1
                     self._round_began = len(self.history)
                     for step in steps:
-                        await self._take(step)
-                    if not await self._mend() or self._has_failed():
+                        await self._run_step(step)
+                    if not await self._heal() or self._has_failed():
                         break
                     if seconds is not None:
-                        overtime = env.scaled(OVERTIME_SECONDS) if self._lacking() else 0
+                        overtime = env.scaled(OVERTIME_SECONDS) if self._missing_coverage() else 0
                         if env.trace.now() > began + seconds + overtime:
                             break
                 self._is_over = True
@@ -131,7 +138,7 @@ class MixedStore(Store):
             raise errors.exceptions[0] from None
         finally:
             await together(each.close() for each in helpers)
-        counts = ", ".join(f"{what} {count:,}" for what, count in sorted(self._seen.items()) if count)
+        counts = ", ".join(f"{what} {count:,}" for what, count in sorted(self._coverage.items()) if count)
         env.notes.append(f"played on {len(self.nodes)} nodes: {counts}")
         if not self._syncs():
             env.notes.append("the nodes almost never sync, so `trip` and `slow` had no effect")
@@ -139,13 +146,13 @@ class MixedStore(Store):
         env.require(verbs is None or not verbs.isdisjoint(FAULTS + OPERATIONS), "the schedule has no fault")
         absent = sorted((verbs or set[str]()).intersection(OPERATIONS) - env.settings.caps)
         env.require(not absent, f"the adapter does not offer these steps of the schedule: {', '.join(absent)}")
-        if lacking := self._lacking(verbs):
-            self.env.untested.append(f"too few of these have happened: {', '.join(lacking)}")
+        if missing := self._missing_coverage(verbs):
+            self.env.untested.append(f"too few of these have happened: {', '.join(missing)}")
         if self._leaving | self._joining:
-            await self._go_on_without(self._leaving | self._joining)
+            await self._exclude(self._leaving | self._joining)
 
-    async def _go_on_without(self, absent: set[StoreNode]) -> None:
-        """Only members must serve, so the verdict is about the others."""
+    async def _exclude(self, absent: set[StoreNode]) -> None:
+        """Exclude nodes that failed to rejoin from the final checks, which apply only to members."""
         self.env.closing.push_async_callback(together, (node.kill() for node in absent))
         errors = "; ".join(sorted({admin.error for admin in self._admins.values()} - {""}))
         self.env.untested.append(f"{', '.join(sorted(node.name for node in absent))} did not rejoin: {errors}")
@@ -153,8 +160,12 @@ class MixedStore(Store):
         self.nodes = [node for node in self.nodes if node not in absent]
         self.clients = [client for client in self.clients if client.node in {n.number for n in self.nodes}]
 
-    def _lacking(self, verbs: set[str] | None = None) -> list[str]:
-        """The evidence that a pass still needs. `verbs` are those of a given schedule."""
+    def _missing_coverage(self, verbs: set[str] | None = None) -> list[str]:
+        """Return the faults and events that have not yet happened often enough for the case to pass.
+
+        `verbs` holds the steps of a user's schedule, which are then the only ones required. It is None for a
+        random one.
+        """
         caps = self.env.settings.caps
         needed = dict.fromkeys([*FAULTS, "probe", *(each for each in OPERATIONS if each in caps)], 1)
         if not self._syncs():
@@ -163,17 +174,21 @@ class MixedStore(Store):
             needed |= {"rounds": ROUNDS_MIN, _WRITES: WRITES_MIN, _CHANGES: 3 * ("leader" in caps)}
             needed |= {_PROBES["get"]: 2, _PROBES["cas"]: int("cas" in caps)}
             needed |= {_READS: WRITES_MIN, _CAS: WRITES_MIN * ("cas" in caps)}
-            needed |= {_without(node): 1 for node in self.nodes}  # a single copy passes all else
+            needed |= {_without(node): 1 for node in self.nodes}  # or an unreplicated store would pass
         else:
             needed = {verb: 1 for verb in needed if verb in verbs}
-        return [what for what, count in needed.items() if self._seen[what] < count]
+        return [what for what, count in needed.items() if self._coverage[what] < count]
 
     def _syncs(self) -> bool:
-        """Whether the writes of the store call a sync. With O_DSYNC they do not."""
-        return sum(node.disk.sync_calls for node in self.nodes) >= self._seen[_WRITES] / 10
+        """Return whether the store calls a sync function for its writes. A store that uses O_DSYNC does not."""
+        return sum(node.disk.sync_calls for node in self.nodes) >= self._coverage[_WRITES] / 10
 
     def _has_failed(self) -> bool:
-        """Checks the keys of this round. A read may have seen an open write, so its key must wait."""
+        """Return whether the history of the keys used in this round is not linearizable.
+
+        Keys with a write in flight are skipped, because a read may have seen a write that is not in the history
+        yet.
+        """
         keys = {each.key for each in self.history[self._round_began :] if not self._writing[each.key]}
         verdict = check((each for each in self.history if each.key in keys), seconds=1)
         return verdict.result is Result.NOT_LINEARIZABLE
@@ -181,19 +196,23 @@ class MixedStore(Store):
     # ---------------------------------------------------------------------------------------------- clients
 
     async def run(self, client: AdapterClient, op: str, key: str, argument: object = None) -> Operation:
-        async with self._turns[client]:
+        async with self._client_locks[client]:
             if op != "get":
                 self._writing[key] += 1
-                self._begun[client.node] = key
-            was_faulty, was_awake = self._is_faulty(), self._awake()
+                self._last_written_key[client.node] = key
+            was_faulty = self._is_faulty()
+            was_awake = self._awake()
             done = await super().run(client, op, key, argument)
             self._writing[key] -= op != "get"
-        self._seen[_READS] += done.outcome == "ok" and op == "get"
+        self._coverage[_READS] += done.outcome == "ok" and op == "get"
         if done.outcome == "ok" and (written := findings.written(done)) is not None:
-            self._newest, self._newest_value = key, written
-            self._seen[_CAS] += op == "cas"
-            self._seen[_WRITES] += was_faulty and self._is_faulty()
-            self._seen.update(_without(node) for node in set(self.nodes).difference(was_awake, self._awake()))
+            self._newest = key
+            self._newest_value = written
+            self._coverage[_CAS] += op == "cas"
+            self._coverage[_WRITES] += was_faulty and self._is_faulty()
+            self._coverage.update(
+                _without(node) for node in set(self.nodes).difference(was_awake, self._awake())
+            )
         return done
 
     def _is_faulty(self) -> bool:
@@ -206,7 +225,7 @@ class MixedStore(Store):
         return (await self.run(client, "put", key, f"v{next(self._serial)}")).outcome == "ok"
 
     async def _cas(self, client: AdapterClient) -> None:
-        """A `cas` through a node that may be behind. It must succeed on a new key, and may on the newest."""
+        """Send a `cas` through a possibly stale node, for a fresh key or for the latest written one."""
         new = f"k-{next(self._serial)}", None
         key, expected = self.env.rng.choice(
             [new, new, (self._newest, self._newest_value), (self._newest, None)]
@@ -214,13 +233,16 @@ class MixedStore(Store):
         await self.run(client, "cas", key, (expected, f"v{next(self._serial)}"))
 
     async def _work(self, client: AdapterClient) -> None:
-        singles, cuts, has_cas = 0, self._cuts, "cas" in self.env.settings.caps
+        singles = 0
+        cuts = self._cuts
+        has_cas = "cas" in self.env.settings.caps
         while not self._is_over:
             await client.ready()
             began = self.env.trace.now()
-            singles, cuts = max(singles, int(cuts != self._cuts)), self._cuts
+            singles = max(singles, int(cuts != self._cuts))
+            cuts = self._cuts
             if client.number > len(self.nodes):
-                own = self._begun.get(client.node, self._newest)
+                own = self._last_written_key.get(client.node, self._newest)
                 is_dirty = self._writing[own] and self.env.rng.random() < 0.5
                 await self.run(client, "get", own if is_dirty else self._newest)
             elif singles and has_cas and self.env.rng.random() < 0.5:
@@ -236,17 +258,20 @@ class MixedStore(Store):
                 singles = SINGLE_WRITES
             await asyncio.sleep(0.1 if client.error else self.env.rng.uniform(0.01, 0.05))
 
-    async def _ask(self, node: StoreNode, op: str, about: StoreNode | None = None) -> bool:
-        """An optional operation. Returns whether it was acknowledged; for `leader`, whether the node leads."""
+    async def _administer(self, node: StoreNode, op: str, about: StoreNode | None = None) -> bool:
+        """Send an administrative request through `node`, if the adapter supports it and the node is awake.
+
+        Return whether it succeeded or, for `leader`, whether the node is the leader.
+        """
         if op not in self.env.settings.caps or node not in self._awake():
             return False
-        async with self._turns[self._admins[node]]:
+        async with self._client_locks[self._admins[node]]:
             is_done = await self._admins[node].manage(op, None if about is None else about.number)
-        self._seen[op] += is_done and op != "leader"
+        self._coverage[op] += is_done and op != "leader"
         return is_done
 
     async def _retry(self, attempt: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
-        """Repeats it until it succeeds, for as long as a store without faults may need."""
+        """Retry `attempt` for up to `SERVE_SECONDS`, and return whether it succeeded."""
         end = self.env.trace.now() + self.env.scaled(SERVE_SECONDS)
         while not await attempt():
             if self.env.trace.now() > end:
@@ -257,11 +282,12 @@ class MixedStore(Store):
 
     # ------------------------------------------------------------------------------------------------ steps
 
-    async def _take(self, step: Step) -> None:
+    async def _run_step(self, step: Step) -> None:
         await self._finish_trips()
         self._renew_keys()
         groups = [[self._order[LETTERS.index(c)] for c in word] for word in step.arguments if word.isalpha()]
-        nodes, others = groups[0] if groups else [], groups[-1] if groups else []
+        nodes = groups[0] if groups else []
+        others = groups[-1] if groups else []
         number = int(step.arguments[-1]) if step.arguments[-1].isdecimal() else 0
         match step.verb:
             case "turn":
@@ -279,17 +305,17 @@ class MixedStore(Store):
             case "cut" | "drop" | "join":
                 pairs = {(one.number, other.number) for one in nodes for other in others if one is not other}
                 pairs |= {(target, source) for source, target in pairs if step.verb != "drop"}
-                self._seen[step.verb] += step.verb != "join" and not pairs <= self._cuts
+                self._coverage[step.verb] += step.verb != "join" and not pairs <= self._cuts
                 self._cut(self._cuts - pairs if step.verb == "join" else self._cuts | pairs)
             case "pause":
                 for node in set(nodes).intersection(self._awake()):
                     self._paused[node] = contextlib.ExitStack()
                     self._paused[node].enter_context(node.paused())
-                    self._seen["pause"] += 1
+                    self._coverage["pause"] += 1
             case "resume":
                 self._resume(nodes)
             case "kill" | "power":
-                self._seen[step.verb] += any(node.runs for node in nodes)
+                self._coverage[step.verb] += any(node.runs for node in nodes)
                 await self._crash(nodes, cuts_power=step.verb == "power")
             case "start":
                 await self._start(nodes)
@@ -299,9 +325,9 @@ class MixedStore(Store):
             case "slow":
                 self._slow(nodes, number / 1000)
             case "snapshot":
-                await together(self._ask(node, "snapshot") for node in nodes)
-            case "transfer":  # the next steps meet it
-                self._tasks.create_task(self._ask(nodes[0], "transfer", others[0]))
+                await together(self._administer(node, "snapshot") for node in nodes)
+            case "transfer":  # runs concurrently with the next steps
+                self._tasks.create_task(self._administer(nodes[0], "transfer", others[0]))
                 await asyncio.sleep(0.1)
             case "remove":
                 await self._remove(others[0], nodes)
@@ -327,19 +353,22 @@ class MixedStore(Store):
             if bool(seconds) != bool(node.disk.delay):
                 self._mark("fault" if seconds else "heal", f"{node.name} syncs slowly")
             node.disk.delay = seconds
-        self._seen["slow"] = sum(node.disk.delayed for node in self.nodes)
+        self._coverage["slow"] = sum(node.disk.delayed for node in self.nodes)
 
     def _resume(self, nodes: Iterable[StoreNode]) -> None:
         for node in self._paused.keys() & nodes:
             self._paused.pop(node).close()
 
     async def _crash(self, nodes: Sequence[StoreNode], *, cuts_power: bool) -> None:
-        """A node that joins keeps its power: the files of a first start need not be synced (DICT-3)."""
+        """Kill nodes, and discard their unsynced writes if `cuts_power` is true or a `trip` step has fired.
+
+        A joining node never loses power, because the files of a first start need not be synced (DICT-3).
+        """
         for node in nodes:
             node.disk.trip(0)
             may_end = node.disk.has_tripped or node in self._leaving | self._joining
             self.env.require(may_end or node.exit_status is None, f"{node.name} exited unexpectedly")
-        self._seen["trip"] += sum(node.disk.has_tripped for node in nodes)
+        self._coverage["trip"] += sum(node.disk.has_tripped for node in nodes)
         await together(
             node.kill(cuts_power=(cuts_power or node.disk.has_tripped) and node not in self._joining)
             for node in nodes
@@ -357,19 +386,26 @@ class MixedStore(Store):
 
     async def _leader_among(self, nodes: Sequence[StoreNode]) -> StoreNode | None:
         for node in nodes:
-            if await self._ask(node, "leader"):
-                self._seen[_CHANGES] += self._leader not in (None, node)
+            if await self._administer(node, "leader"):
+                self._coverage[_CHANGES] += self._leader not in (None, node)
                 self._leader = node
                 return node
         return None
 
     async def _find(self, named: StoreNode, among: Sequence[StoreNode]) -> None:
-        """Gives the letter of `named` to the leader. If the adapter cannot name it, waits for a write."""
-        since, end = len(self.history), self.env.trace.now() + self.env.scaled(ELECTION_SECONDS)
+        """Wait for a leader in `among`, and swap its letter with that of `named`.
+
+        If the adapter cannot identify the leader, wait for a successful write through one of those nodes
+        instead.
+        """
+        since = len(self.history)
+        end = self.env.trace.now() + self.env.scaled(ELECTION_SECONDS)
         while self.env.trace.now() < end:
             if leader := await self._leader_among(among):
-                one, other = self._order.index(named), self._order.index(leader)
-                self._order[one], self._order[other] = leader, named
+                one = self._order.index(named)
+                other = self._order.index(leader)
+                self._order[one] = leader
+                self._order[other] = named
                 return
             served = {each.node for each in self.history[since:] if each.op == "put" and each.outcome == "ok"}
             if "leader" not in self.env.settings.caps and served & {node.name for node in among}:
@@ -379,16 +415,20 @@ class MixedStore(Store):
             await asyncio.sleep(0.02)
 
     async def _probe(self, node: StoreNode) -> None:
-        """The others write. Then the node gets a `get` and a `cas` of these values, and continues.
+        """Check whether `node` serves stale data: write through the other nodes, then query it and resume it.
 
-        The `get` is for a key that the node knows. The `cas` is for a key with one write, so it must not lose.
+        The node gets a `get` for an existing key that was just overwritten, and a `cas` for a fresh key with
+        the only
+        value that it ever had. That `cas` must not report a mismatch.
         """
-        probed, written = self._probed, asyncio.Future[tuple[str, str]]()
+        probed = self._probed
+        written = asyncio.Future[tuple[str, str]]()
         end = self.env.trace.now() + self.env.scaled(ELECTION_SECONDS)
 
         async def write(client: AdapterClient) -> None:
             while not written.done() and self.env.trace.now() < end:
-                key, value = f"k-{next(self._serial)}", f"v{next(self._serial)}"
+                key = f"k-{next(self._serial)}"
+                value = f"v{next(self._serial)}"
                 is_done = await self._put(client, probed)
                 if is_done and self._cas_probers:
                     is_done = (await self.run(client, "put", key, value)).outcome == "ok"
@@ -412,19 +452,23 @@ class MixedStore(Store):
     async def _send(
         self, node: StoreNode, client: AdapterClient, op: str, key: str, argument: object = None
     ) -> None:
-        """A request of a probe. It is no evidence if the client is busy, or may have to connect first."""
-        is_ready = not client.error and not self._turns[client].locked()
+        """Send one request of a probe without waiting long for its answer.
+
+        It counts toward coverage only if the client was idle and connected, so that it reached the node in
+        time.
+        """
+        is_ready = not client.error and not self._client_locks[client].locked()
         is_behind = node in self._paused or any(target == node.number for _, target in self._cuts)
         await asyncio.wait([self._tasks.create_task(self.run(client, op, key, argument))], timeout=0.3)
-        self._seen["probe"] += is_ready and op == "get"
-        self._seen[_PROBES[op]] += is_ready and is_behind
+        self._coverage["probe"] += is_ready and op == "get"
+        self._coverage[_PROBES[op]] += is_ready and is_behind
 
     async def _audit(self, node: StoreNode) -> None:
-        """Ends all faults, lets the node lead, and reads there what the round has written."""
-        if not await self._mend():
+        """Heal all faults, try to make `node` the leader, and read this round's keys through it."""
+        if not await self._heal():
             return
         if (leader := await self._leader_among(self.nodes)) is not None and leader is not node:
-            await self._ask(leader, "transfer", node)
+            await self._administer(leader, "transfer", node)
             await self._find(node, [node] if "transfer" in self.env.settings.caps else self.nodes)
         writes = (each for each in self.history[self._round_began :] if each.op != "get")
         errors = 0
@@ -436,10 +480,13 @@ class MixedStore(Store):
     # ------------------------------------------------------------------------ members, and the end of a round
 
     async def _change(self, op: str, node: StoreNode, through: Sequence[StoreNode] = ()) -> bool:
-        """Asks the first of `through`, or any other node."""
+        """Request the membership change `op` for `node`, and return whether it succeeded.
+
+        The request goes through a node in `through`, or through any other node if that is empty.
+        """
         others = [each for each in self._awake() if each is not node and each not in self._joining]
         asked = through or [each for each in others if each not in self._leaving] or others or [node]
-        is_done = await self._ask(self.env.rng.choice(asked), op, node)
+        is_done = await self._administer(self.env.rng.choice(asked), op, node)
         if is_done:
             self._mark("note", f"{op} {node.name}")
         return is_done
@@ -453,7 +500,10 @@ class MixedStore(Store):
         return await self._change("remove", node, through)
 
     async def _replace(self, node: StoreNode, through: Sequence[StoreNode] = ()) -> bool:
-        """Starts a leaving node with an empty directory, if the store confirms that it is no member."""
+        """Restart a leaving node with an empty data directory, once the store confirms its removal.
+
+        Return whether the node was restarted.
+        """
         if node not in self._leaving or not await self._remove(node, through):
             return False
         self._resume([node])
@@ -465,8 +515,8 @@ class MixedStore(Store):
         self._joining.add(node)
         return True
 
-    async def _mend(self) -> bool:
-        """Ends all faults. Returns whether a put through each node has succeeded after that."""
+    async def _heal(self) -> bool:
+        """Heal all faults and restore all members. Return whether a `put` then succeeds through every node."""
         for node in self.nodes:
             node.disk.trip(0)
         await self._finish_trips()
@@ -503,7 +553,14 @@ class MixedStore(Store):
 
 
 async def play_mixed(env: CaseEnv) -> None:
-    """Plays the given schedule, or one from the seed. Raises like `Store.started`."""
+    """Run the `mixed` case with the user's schedule or a random one, and shrink a random one that fails.
+
+    Raises:
+        ExpectationFailed: The store violated linearizability or did not recover.
+        Inconclusive: The run produced too little evidence for a verdict.
+        Unsupported: The suite cannot track the store's syncs.
+        AdapterError: The adapter broke its contract.
+    """
     settings = env.settings
     played: list[Round] = []
     try:
@@ -516,11 +573,11 @@ async def play_mixed(env: CaseEnv) -> None:
         if not played:
             raise
         (path := env.folder / "schedule.txt").write_text(text_of(played), encoding="utf-8")
-        few = played if settings.mixed_schedule else await _shrink(env, played, failure.rules)
-        if few != played:
-            (path := env.folder / "fewer.txt").write_text(text_of(few), encoding="utf-8")
-        sizes = f"{sum(map(len, few))} of the {sum(map(len, played))} steps"
-        env.notes.append(f"it fails with {sizes}; their last round: {text_of(few[-1:]).strip()}")
+        shrunk = played if settings.mixed_schedule else await _shrink(env, played, failure.rules)
+        if shrunk != played:
+            (path := env.folder / "fewer.txt").write_text(text_of(shrunk), encoding="utf-8")
+        sizes = f"{sum(map(len, shrunk))} of the {sum(map(len, played))} steps"
+        env.notes.append(f"it fails with {sizes}; their last round: {text_of(shrunk[-1:]).strip()}")
         options = (
             f"--mixed-nodes={settings.mixed_nodes}",
             f"--mixed-schedule={path}",
@@ -538,7 +595,7 @@ async def _play(env: CaseEnv, rounds: Iterable[Round], played: list[Round], seco
 
 
 async def _shrink(env: CaseEnv, rounds: list[Round], rules: tuple[str, ...]) -> list[Round]:
-    """The smallest schedule that has broken the same rules on a new cluster, within the time."""
+    """Return the smallest schedule found in time that breaks the same rules on a fresh cluster."""
     numbers = itertools.count(1)
 
     async def fails(candidate: list[Round]) -> bool:
@@ -549,15 +606,16 @@ async def _shrink(env: CaseEnv, rounds: list[Round], rules: tuple[str, ...]) -> 
         except ExpectationFailed as failure:
             return failure.rules == rules
         except (Inconclusive, Unsupported, HarnessError):
-            pass  # the first failure stands
+            pass  # this candidate proves nothing, so keep the schedule that failed
         finally:
             await again.close()
         return False
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(env.scaled(SHRINK_SECONDS)):
-            candidates = fewer(rounds)
+            candidates = shrink_candidates(rounds)
             while (candidate := next(candidates, None)) is not None:
                 if await fails(candidate):
-                    rounds, candidates = candidate, fewer(candidate)
+                    rounds = candidate
+                    candidates = shrink_candidates(candidate)
     return rounds

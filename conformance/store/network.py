@@ -18,16 +18,19 @@ from conformance.outcome import HarnessError
 
 _OWN: Final = "/proc/thread-self/ns/net"
 _NEW_NETWORK: Final = 0x40000000
-"""CLONE_NEWNET, which `os` has only on Linux."""
+"""The value of CLONE_NEWNET, which `os` defines only on Linux."""
 
 
 def address_of(number: int) -> str:
-    """The address of a node. It exists only in the sandbox."""
+    """Return the IPv4 address of node `number`, which is reachable only inside the sandbox."""
     return f"10.77.{number}.2"
 
 
 class Network:
-    """A namespace for each node, a new one for this thread, and their routes. They end with this process."""
+    """The network of a cluster of `size` nodes: one namespace per node, joined by a routing namespace.
+
+    Creating it moves the calling thread into the routing namespace. All namespaces disappear with this process.
+    """
 
     def __init__(self, size: int) -> None:
         os.unshare(_NEW_NETWORK)  # an earlier cluster of this case has the same addresses
@@ -41,7 +44,8 @@ class Network:
             os.unshare(_NEW_NETWORK)
             self._namespaces[number] = own = os.open(_OWN, os.O_RDONLY)
             os.setns(self._home)
-            router, link = f"10.77.{number}.1", f"to-n{number}"
+            router = f"10.77.{number}.1"
+            link = f"to-n{number}"
             pair = f"link add {link} type veth peer name eth0 netns /proc/{os.getpid()}/fd/{own}"
             _ip([pair, f"address add {router}/24 dev {link}", f"link set {link} up"])
             with self.inside(number):
@@ -50,7 +54,10 @@ class Network:
 
     @contextlib.contextmanager
     def inside(self, number: int) -> Generator[None]:
-        """Processes that start in this block have the network of that node. Do not await in it."""
+        """Enter the network namespace of node `number`, so that processes started in the block inherit it.
+
+        Do not await inside the block, because other tasks would run in that namespace too.
+        """
         os.setns(self._namespaces[number])
         try:
             yield
@@ -58,8 +65,9 @@ class Network:
             os.setns(self._home)
 
     def processes_of(self, number: int) -> set[int]:
-        """All processes with a living thread in that node's network, also those that have left their group."""
-        wanted, found = os.fstat(self._namespaces[number]).st_ino, set[int]()
+        """Return the ids of all live processes in the namespace of node `number`, including daemonized ones."""
+        wanted = os.fstat(self._namespaces[number]).st_ino
+        found = set[int]()
         for process in filter(str.isdecimal, os.listdir("/proc")):
             with contextlib.suppress(OSError):
                 for thread in os.listdir(f"/proc/{process}/task"):
@@ -71,7 +79,7 @@ class Network:
 
     @contextlib.contextmanager
     def dropping(self, pairs: Iterable[tuple[int, int]]) -> Generator[None]:
-        """Drops all packets from the first to the second node of each pair, during the block."""
+        """Drop all packets between each (source, destination) pair of node numbers during the block."""
         before = self._dropped
         self.drop_only(before.union(pairs))
         try:
@@ -80,7 +88,7 @@ class Network:
             self.drop_only(before)
 
     def drop_only(self, pairs: set[tuple[int, int]]) -> None:
-        """From now on, drops the packets of these pairs and of no others."""
+        """Drop packets between exactly these (source, destination) pairs of node numbers from now on."""
         changes = [("add", pair) for pair in pairs - self._dropped]
         changes += [("del", pair) for pair in self._dropped - pairs]
         _ip(

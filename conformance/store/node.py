@@ -26,15 +26,18 @@ LOG_BYTES_MAX: Final = 8 << 20
 
 
 async def limit_logs(logs: Sequence[Path]) -> None:
-    """Until it is cancelled, keeps only the end of each log that has become too long. Its writers append.
+    """Keep trimming oversized log files to their last part, until the task is cancelled.
 
-    What is written during a cut is lost. So the cut waits for a pause, unless the log is four times too long.
+    Output written during a trim is lost, so a file is trimmed only while it is idle, unless it has reached four
+    times
+    `LOG_BYTES_MAX`.
     """
     sizes: dict[Path, int] = {}
     while True:
         for log in logs:
             with contextlib.suppress(FileNotFoundError), log.open("r+b") as file:
-                before, size = sizes.get(log), file.seek(0, os.SEEK_END)
+                before = sizes.get(log)
+                size = file.seek(0, os.SEEK_END)
                 sizes[log] = size
                 if size > (LOG_BYTES_MAX if size == before else 4 * LOG_BYTES_MAX):
                     end = os.pread(file.fileno(), LOG_BYTES_MAX // 2, size - LOG_BYTES_MAX // 2)
@@ -44,26 +47,32 @@ async def limit_logs(logs: Sequence[Path]) -> None:
 
 
 class StoreNode:
-    """Starts, pauses and kills a node, and marks that in the trace. `is_followed`: its disk sees its syncs."""
+    """One node of the store under test. Its starts, pauses and kills are recorded in the trace.
 
-    def __init__(self, env: CaseEnv, network: Network, number: int, *, is_followed: bool) -> None:
+    If `tracks_syncs` is true, the node runs under a seccomp filter that reports its syncs to its `Disk`, so
+    that power cuts can be simulated.
+    """
+
+    def __init__(self, env: CaseEnv, network: Network, number: int, *, tracks_syncs: bool) -> None:
         self.number = number
         self.name = f"n{number}"
         self.disk = Disk(env.folder / "nodes" / self.name / "disk")
         self.data = self.disk.folder / "data"
-        """Some stores refuse a mount point."""
+        """The node's data directory. It is a subdirectory of the disk, because some stores refuse a mount
+        point.
+        """
         self.data.mkdir(mode=0o700)
         self.log = self.disk.folder.with_name("stderr.txt")
         self.joins = 0
-        """How often it has begun again with an empty directory."""
+        """How many times the data directory has been erased so that the node can rejoin as a new member."""
         self._env = env
         self._network = network
-        self._is_followed = is_followed
+        self._tracks_syncs = tracks_syncs
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
     def exit_status(self) -> int | None:
-        """None unless the node has ended by itself."""
+        """The exit status if the node has exited by itself, and None otherwise."""
         return None if self._process is None else self._process.poll()
 
     @property
@@ -71,7 +80,7 @@ class StoreNode:
         return self._process is not None and self.exit_status is None
 
     def check_foreground(self) -> None:
-        """Raises AdapterError if the adapter has ended without an error, and has left its node running."""
+        """Raise `AdapterError` if the adapter has exited and left its node running in the background."""
         if self.exit_status == 0 and self._network.processes_of(self.number):
             got = f"status 0 while processes of {self.name} still run; keep the node in the foreground"
             raise AdapterError("ADAPTER-1", "an adapter that does not exit before its node", got)
@@ -81,9 +90,9 @@ class StoreNode:
         self._mark("start", shlex.join(command))
         ours, theirs = socket.socketpair()
         with theirs, self.log.open("ab") as log:
-            if self._is_followed:
+            if self._tracks_syncs:
                 command = [sys.executable, "-IS", seccomp.__file__, str(theirs.fileno()), *command]
-                self.disk.follow(ours)
+                self.disk.track_syncs(ours)
             else:
                 ours.close()
             with self._network.inside(self.number):
@@ -94,12 +103,12 @@ class StoreNode:
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    pass_fds=[theirs.fileno()] * self._is_followed,
+                    pass_fds=[theirs.fileno()] * self._tracks_syncs,
                     start_new_session=True,
                 )
 
     def signal(self, number: signal.Signals) -> set[int]:
-        """Signals all its processes, parents first, and returns them."""
+        """Send a signal to all of the node's processes, parents first, and return their ids."""
         processes = self._network.processes_of(self.number)
         for process in sorted(processes):
             with contextlib.suppress(ProcessLookupError):
@@ -117,7 +126,7 @@ class StoreNode:
             self._mark("resume")
 
     async def kill(self, *, cuts_power: bool = False) -> None:
-        """Kills the node, and waits until none of its threads can write any more."""
+        """Kill the node and wait for all its threads. With `cuts_power`, discard its unsynced writes."""
         self.check_foreground()
         if (status := self.exit_status) is not None and not self.disk.has_tripped:
             self._mark("note", f"had exited unexpectedly with status {status}")
@@ -136,7 +145,7 @@ class StoreNode:
             self.disk.cut_power()
 
     async def erase(self) -> None:
-        """Kills a node that is no member any more, and empties its directory. It may have ended by itself."""
+        """Kill a node that was removed from the cluster, if it still runs, and empty its data directory."""
         if not self.runs:
             self._process = None
         self.disk.trip(0)
@@ -150,7 +159,7 @@ class StoreNode:
 
 
 def _reap(processes: set[int]) -> None:
-    """Process 1 inherits the children of a killed process. As zombies, they would keep a pid file valid."""
+    """Wait for killed processes that this process, as PID 1, has inherited. A zombie keeps a pid file valid."""
     for process in sorted(processes):
         with contextlib.suppress(ChildProcessError):
             os.waitpid(process, 0)

@@ -13,7 +13,13 @@ from conformance.store.adapter import AdapterClient, Greeting
 
 
 def greeting_of(command: Sequence[str], scale: float) -> Greeting:
-    """Starts a client without a network. Raises AdapterError. Without a sandbox, all cases will be skipped."""
+    """Start an adapter's client without a network, and return its greeting.
+
+    If this machine has no namespaces, return a placeholder, because all cases will be skipped anyway.
+
+    Raises:
+        AdapterError: The greeting is invalid or does not arrive in time.
+    """
     if missing(frozenset({"namespaces"})):
         return Greeting(shlex.join(command), frozenset({"cas"}))
 

@@ -1,10 +1,11 @@
-"""A seccomp filter that stops a node at each system call that makes data durable, until the suite has seen it.
+"""A seccomp filter that suspends a node at each sync until the suite has recorded it.
 
-As a program, `seccomp.py SOCKET COMMAND …` installs the filter, sends its descriptor, and becomes the command.
-So this module imports nothing of the suite. See seccomp(2) and seccomp_unotify(2).
+Run as a program, `seccomp.py SOCKET COMMAND …` installs the filter, sends its descriptor over the socket, and
+executes the command. This module therefore imports nothing from the suite. See seccomp(2) and
+seccomp_unotify(2).
 
-The bindings of libseccomp on PyPI have no notifications, and libseccomp before 2.6 cannot ask for
-WAIT_KILLABLE_RECV. Without that, each signal of the Go runtime would begin a sync again.
+We do not use libseccomp: its Python bindings lack notifications, and versions before 2.6 cannot request
+WAIT_KILLABLE_RECV. Without that flag, every signal from the Go runtime would restart a sync.
 """
 
 from __future__ import annotations
@@ -29,44 +30,62 @@ NUMBERS: Final[dict[str, tuple[int | None, int | None]]] = {
     "renameat": (264, 38), "renameat2": (316, 276), "unlink": (87, None), "unlinkat": (263, 35),
     "io_uring_setup": (425, 425), "openat2": (437, 437), "seccomp": (317, 277),
 }  # fmt: skip
-"""The system calls, with their numbers on each of the architectures."""
+"""The numbers of the relevant system calls, in the order of `ARCHITECTURES`. None means that it
+lacks the call.
+"""
 
 O_DSYNC: Final = 0o10000
-"""O_SYNC has this bit, too."""
+"""The open flag for synchronous data writes. O_SYNC includes this bit."""
 RWF_SYNCS: Final = 0x2 | 0x4
 _FLAGGED: Final = {"open": (1, O_DSYNC), "openat": (2, O_DSYNC), "pwritev2": (5, RWF_SYNCS)}
-"""These calls matter only if that argument has one of these bits."""
+"""The calls that matter only with certain flags: the index of the flags argument, and the bits to look for."""
 _ABSENT: Final = ("io_uring_setup", "openat2")
-"""They could sync unseen, so they fail as on an old kernel."""
+"""The calls that could sync without being observed. The filter fails them with ENOSYS, as an old
+kernel would.
+"""
 
-ALLOW, NOTIFY, NO_SUCH_CALL = 0x7FFF0000, 0x7FC00000, 0x50000 | errno.ENOSYS
-LOAD, IF_EQUAL, IF_ANY_BIT, RETURN = 0x20, 0x15, 0x45, 0x06
-_RECEIVE, _SEND, _CONTINUE = 0xC0502100, 0xC0182101, 1
-_NO_NEW_PRIVILEGES, _SET_FILTER, _NEW_LISTENER, _WAIT_KILLABLE = 38, 1, 1 << 3, 1 << 5
+ALLOW = 0x7FFF0000
+NOTIFY = 0x7FC00000
+NO_SUCH_CALL = 0x50000 | errno.ENOSYS
+LOAD = 0x20
+IF_EQUAL = 0x15
+IF_ANY_BIT = 0x45
+RETURN = 0x06
+_RECEIVE = 0xC0502100
+_SEND = 0xC0182101
+_CONTINUE = 1
+_NO_NEW_PRIVILEGES = 38
+_SET_FILTER = 1
+_NEW_LISTENER = 1 << 3
+_WAIT_KILLABLE = 1 << 5
 
 type Instruction = tuple[int, int, int, int]
-"""Of classic BPF: the code, how many instructions to skip if true and if false, and a constant."""
+"""A classic BPF instruction: the opcode, the jump offsets if true and if false, and a constant."""
 
 
 class Call(NamedTuple):
-    """A system call that waits."""
+    """A system call that the filter has suspended."""
 
     name: str
-    """Empty for any call of a program of another architecture."""
+    """The name of the call, or an empty string if the program was built for another architecture."""
     thread: int
     arguments: tuple[int, ...]
 
 
 def numbers_on(machine: str) -> dict[str, int]:
-    """The numbers of the calls that this architecture has."""
+    """Return the numbers of the relevant system calls on an architecture such as "x86_64", by name."""
     column = list(ARCHITECTURES).index(machine)
     return {name: number for name, row in NUMBERS.items() if (number := row[column]) is not None}
 
 
 def program(machine: str) -> list[Instruction]:
-    """The filter. Its input has the number of the call at offset 0, the architecture at 4, and the arguments
-    from 16 on."""
-    allow, notify = (RETURN, 0, 0, ALLOW), (RETURN, 0, 0, NOTIFY)
+    """Return the BPF program of the filter for an architecture such as "x86_64".
+
+    Its input, `struct seccomp_data`, has the call number at offset 0, the architecture at 4, and the arguments
+    at 16.
+    """
+    allow = (RETURN, 0, 0, ALLOW)
+    notify = (RETURN, 0, 0, NOTIFY)
     code = [(LOAD, 0, 0, 4), (IF_EQUAL, 1, 0, ARCHITECTURES[machine]), notify, (LOAD, 0, 0, 0)]
     for name, number in numbers_on(machine).items():
         action = [(RETURN, 0, 0, NO_SUCH_CALL) if name in _ABSENT else allow if name == "seccomp" else notify]
@@ -78,8 +97,14 @@ def program(machine: str) -> list[Instruction]:
 
 
 def install() -> int:
-    """Filters this process and its children. Returns the descriptor for `calls`. Raises OSError."""
-    machine, libc, word = os.uname().machine, ctypes.CDLL(None, use_errno=True), ctypes.c_ulong
+    """Install the filter for this process and its children, and return the descriptor to pass to `calls`.
+
+    Raises:
+        OSError: The architecture or the kernel does not support the filter.
+    """
+    machine = os.uname().machine
+    libc = ctypes.CDLL(None, use_errno=True)
+    word = ctypes.c_ulong
     if machine not in ARCHITECTURES:
         raise OSError(f"no seccomp filter is available for the architecture {machine}")
     code = program(machine)
@@ -93,8 +118,12 @@ def install() -> int:
 
 
 def calls(listener: int) -> Iterator[Call]:
-    """The calls, until the last filtered process has ended. Each continues when the next one is asked for."""
-    machine, poll = os.uname().machine, select.poll()
+    """Yield suspended system calls until the last filtered process has exited.
+
+    Each call stays suspended until the caller asks for the next one.
+    """
+    machine = os.uname().machine
+    poll = select.poll()
     names = {(ARCHITECTURES[machine], number): name for name, number in numbers_on(machine).items()}
     poll.register(listener, select.POLLIN)
     while poll.poll()[0][1] & select.POLLIN:

@@ -17,32 +17,39 @@ from conformance.history import Operation, Result, Verdict
 from conformance.history.plan import Plan
 from conformance.outcome import ExpectationFailed, Inconclusive, Unsupported
 from conformance.store import findings
-from conformance.store.adapter import AdapterClient, AdapterError, said
+from conformance.store.adapter import AdapterClient, AdapterError, log_suffix
 from conformance.store.network import Network
 from conformance.store.node import StoreNode, limit_logs
 from conformance.trace.record import Marked
 
 SERVE_SECONDS: Final = 45.0
-"""How long a node has to serve, when there is no fault (DICT-2)."""
+"""How long a node may take to serve a request when no fault is active (DICT-2), on a typical machine."""
 TAKEOVER_SECONDS: Final = 12.0
-"""How long the others have to serve without a node: an election, and some requests that hang."""
+"""How long the other nodes may take to serve requests after one fails, on a typical machine.
+
+It allows for an election and a few requests that time out.
+"""
 HOLD_SECONDS: Final = 1.0
-"""A step lasts at least so long. All these times are for a machine of ordinary speed."""
+"""The minimum duration of each phase of a case, on a typical machine."""
 READ_SECONDS: Final = 0.5
-"""How long a read has to reach a paused node."""
+"""How long a read is given to reach a paused node before the node is resumed."""
 READ_SECONDS_MAX: Final = 1.5
-"""Also on a slow machine, because the adapter's own timeout does not grow with the scale."""
+"""The upper bound on the scaled `READ_SECONDS`, because the adapter's own timeout does not grow
+with `--scale`.
+"""
 PROGRESS_WRITES: Final = 10
 WRITES_MIN: Final = 30
-"""With fewer acknowledged writes, a case proves too little."""
+"""The minimum number of acknowledged writes for a case to reach a verdict."""
 OPERATIONS_PER_KEYS: Final = 40
-"""After so many operations of the writers, two new keys replace the old ones. Their last values stay."""
+"""The number of operations after which the writers switch to two fresh keys. The old keys are read
+at the end.
+"""
 RESTARTS_MAX: Final = 2
-"""At the end, a node that ends by itself is started again so often."""
+"""How many times a node that exits by itself is restarted during the final checks."""
 
 
 async def together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
-    """Runs all at once. The first error cancels the others, and is raised."""
+    """Run coroutines concurrently. If one raises an exception, cancel the others and re-raise it."""
     try:
         async with asyncio.TaskGroup() as group:
             for work in works:
@@ -52,18 +59,20 @@ async def together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
 
 
 class Store:
-    """The cluster under test. Create it in the sandbox, with `started`."""
+    """The cluster under test, with its clients and their history. Create it with `started`."""
 
     def __init__(self, env: CaseEnv, *, has_power_cuts: bool, size: int) -> None:
         self.env = env
         self._has_power_cuts = has_power_cuts
         self._network = Network(size)
         self.nodes = [
-            StoreNode(env, self._network, number, is_followed=has_power_cuts) for number in range(1, size + 1)
+            StoreNode(env, self._network, number, tracks_syncs=has_power_cuts) for number in range(1, size + 1)
         ]
         self._logs = [node.log for node in self.nodes]
         self.clients = [self._client(number, node) for number, node in enumerate(2 * self.nodes, 1)]
-        """Two for each node. Under load, the second ones only read, so that reads go on while writes hang."""
+        """Two clients per node. Under load the second one only reads, so that reads continue while
+        writes hang.
+        """
         self.history: list[Operation] = []
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
@@ -91,18 +100,27 @@ class Store:
     async def started(
         cls, env: CaseEnv, *, has_power_cuts: bool = False, is_synced: bool = True, size: int = 3
     ) -> AsyncGenerator[Self]:
-        """A cluster that serves. After the block all faults end, and the store gets its verdict.
+        """Yield a running cluster, and check its recovery and its history after the block.
 
-        `is_synced`: what the nodes write before the block counts as synced. Raises ExpectationFailed,
-        Inconclusive, Unsupported and AdapterError.
+        Args:
+            env: The environment of the case.
+            has_power_cuts: Whether to track the nodes' syncs, so that the case can cut their power.
+            is_synced: Whether to treat everything that the nodes wrote during startup as synced.
+            size: The number of nodes.
+
+        Raises:
+            ExpectationFailed: The history is not linearizable, or a node does not serve requests at the end.
+            Inconclusive: The run produced too little evidence for a verdict.
+            Unsupported: The suite cannot track the store's syncs.
+            AdapterError: The adapter broke its contract.
         """
         store = cls(env, has_power_cuts=has_power_cuts, size=size)
         env.closing.push_async_callback(store._close)
-        await store._form()
+        await store._start_cluster()
         for node in store.nodes if is_synced and has_power_cuts else ():
             node.disk.sync_all()
         yield store
-        await store._conclude("DICT-2" if is_synced else "DICT-3")
+        await store._check_final_state("DICT-2" if is_synced else "DICT-3")
 
     async def _close(self) -> None:
         for node in self.nodes:
@@ -113,7 +131,7 @@ class Store:
     # ---------------------------------------------------------------------------------------------- clients
 
     async def run(self, client: AdapterClient, op: str, key: str, argument: object = None) -> Operation:
-        """One operation, which becomes part of the history."""
+        """Send one operation through `client`, add it to the history, and return it with its outcome."""
         self.history.append(operation := await client.run(op, key, argument, self.env.trace.now))
         return operation
 
@@ -122,11 +140,12 @@ class Store:
         return kind, f"k{self._generation}-{self.env.rng.randrange(2)}"
 
     def _renew_keys(self) -> None:
-        self._generation, self._used = self._generation + 1, 0
+        self._generation = self._generation + 1
+        self._used = 0
 
     @contextlib.asynccontextmanager
     async def load(self) -> AsyncGenerator[None]:
-        """Clients work during the block. An AdapterError of theirs ends it."""
+        """Keep all clients sending random operations during the block. An `AdapterError` aborts the block."""
         is_over = False
 
         async def work(client: AdapterClient) -> None:
@@ -157,14 +176,16 @@ class Store:
     async def progress(
         self, when: str, writes: int = PROGRESS_WRITES, *, without: StoreNode | None = None
     ) -> None:
-        """Waits for so many new writes. If they stop before that, the case cannot pass.
+        """Wait until the store acknowledges new writes. If it stops doing so, the case can no longer pass.
 
-        Writes through the node `without` do not count. If there is no such node, each node that runs must
-        acknowledge one. `when` ends the sentence that says what is missing.
+        Args:
+            when: A phrase that ends the message about missing writes, such as "after the restart".
+            writes: The number of writes to wait for.
+            without: A node whose writes do not count. If None, every running node must acknowledge a write.
         """
         since = self.env.trace.now()
-        is_patient = without is None and not self.env.untested
-        seconds = self.env.scaled(SERVE_SECONDS if is_patient else TAKEOVER_SECONDS)
+        expects_all_nodes = without is None and not self.env.untested
+        seconds = self.env.scaled(SERVE_SECONDS if expects_all_nodes else TAKEOVER_SECONDS)
         await asyncio.sleep(self.env.scaled(HOLD_SECONDS))
         while True:
             done = [each for each in self._acknowledged(since) if without is None or each.node != without.name]
@@ -182,7 +203,10 @@ class Store:
 
     @contextlib.contextmanager
     def isolated(self, node: StoreNode, *, sends: bool = False, receives: bool = False) -> Generator[None]:
-        """Cuts a node off from the other nodes, in one or both directions. Its clients still reach it."""
+        """Partition a node from the other nodes during the block. Its clients can still reach it.
+
+        `sends` keeps its outgoing traffic flowing, and `receives` its incoming traffic.
+        """
         others = [each.number for each in self.nodes if each is not node]
         pairs = [(node.number, other) for other in others if not sends]
         pairs += [(other, node.number) for other in others if not receives]
@@ -193,49 +217,54 @@ class Store:
         self.env.trace.append(Marked(self.env.trace.now(), None, "heal", text))
 
     @contextlib.asynccontextmanager
-    async def _witnesses(
+    async def _probe_clients(
         self, node: StoreNode, key: str
     ) -> AsyncGenerator[tuple[AdapterClient, list[AdapterClient]]]:
-        """A new client of the node, which has written the key, and one of each other node.
+        """Write `key` through a fresh client of `node`. Yield it, and fresh clients of the other nodes.
 
-        The clients of the load hang in older requests during a fault, and their keys may hide a stale answer.
+        The load's clients cannot be used: they may be stuck in earlier requests, and their writes can mask a
+        stale read.
         """
         clients = [self._client(len(self.clients) + each.number, each) for each in self.nodes]
         own = clients[self.nodes.index(node)]
         try:
             await together(client.ready() for client in clients)
-            await self._insist([own], "put", key, "before its fault")
+            await self._retry_until_ok([own], "put", key, "before its fault")
             yield own, [client for client in clients if client is not own]
             self.env.require(node.runs, f"{node.name} exited unexpectedly during its fault")
         finally:
             await together(client.close() for client in clients)
 
     async def isolate(self, node: StoreNode, *, sends: bool = False, receives: bool = False) -> None:
-        """Cuts a node off until the others have overwritten its last write, and it was asked for that key.
+        """Partition a node, overwrite its last write elsewhere, and then query that key through it.
 
-        It is asked to read and to write. No answer of this node makes the cut shorter.
+        The partition lasts until the others have made progress, whatever the isolated node answers. `sends`
+        keeps its
+        outgoing traffic flowing, and `receives` its incoming traffic.
         """
-        key, when = f"cut-{len(self.history)}", f"while {node.name} was cut off"
-        async with self._witnesses(node, key) as (own, others):
+        key = f"cut-{len(self.history)}"
+        when = f"while {node.name} was cut off"
+        async with self._probe_clients(node, key) as (own, others):
             with self.isolated(node, sends=sends, receives=receives):
-                await self._insist(others, "put", key, when)
+                await self._retry_until_ok(others, "put", key, when)
                 await self.run(own, "get", key)
                 if (await self.run(own, "put", key, f"{own.number}.{len(self.history)}")).outcome == "ok":
-                    await self._insist(others, "get", key, when)
+                    await self._retry_until_ok(others, "get", key, when)
                 await self.progress(when, without=node)
         await self.progress(f"after the partition of {node.name}")
 
     async def pause(self, node: StoreNode) -> None:
-        """Stops a node until the others have read its last write, and have overwritten it.
+        """Suspend a node until the others have read and overwritten its last write.
 
-        When the node continues, a read of that key waits for it.
+        A read of that key is already waiting when the node resumes, which exposes a stale leader.
         """
-        key, when = f"pause-{len(self.history)}", f"while {node.name} was paused"
-        async with self._witnesses(node, key) as (own, others):
+        key = f"pause-{len(self.history)}"
+        when = f"while {node.name} was paused"
+        async with self._probe_clients(node, key) as (own, others):
             with node.paused():
                 for client in others:
-                    await self._insist([client], "get", key, when)
-                await self._insist(others, "put", key, when)
+                    await self._retry_until_ok([client], "get", key, when)
+                await self._retry_until_ok(others, "put", key, when)
                 await self.progress(when, without=node)
                 reading = asyncio.create_task(self.run(own, "get", key))
                 seconds = min(self.env.scaled(READ_SECONDS), READ_SECONDS_MAX)
@@ -244,11 +273,11 @@ class Store:
                 has_waited = not reading.done()
             if (await reading).outcome != "ok":
                 self.env.require(has_waited, f"the read through {node.name} failed {when}: {own.error}")
-                await self._insist([own], "get", key, "after its pause")
+                await self._retry_until_ok([own], "get", key, "after its pause")
         await self.progress(f"after the pause of {node.name}")
 
-    async def _insist(self, clients: Sequence[AdapterClient], op: str, key: str, when: str) -> None:
-        """Repeats a get or a put through these clients in turn. The case cannot pass unless one succeeds."""
+    async def _retry_until_ok(self, clients: Sequence[AdapterClient], op: str, key: str, when: str) -> None:
+        """Retry a `get` or `put` through the clients in turn. If none succeeds, the case cannot pass."""
         end = self.env.trace.now() + self.env.scaled(TAKEOVER_SECONDS)
         turns = itertools.cycle(clients)
         while self.env.trace.now() < end:
@@ -261,7 +290,7 @@ class Store:
         self.env.untested.append(f"no {op} through {names} succeeded {when}")
 
     async def kill(self, *nodes: StoreNode, cuts_power: bool = False) -> None:
-        """Kills the nodes at one moment. Clients get new keys, so that no later write hides a loss."""
+        """Kill nodes simultaneously, and switch the load to fresh keys so that no later write masks a loss."""
         for node in nodes:
             self.env.require(node.exit_status is None, f"{node.name} exited unexpectedly before it was killed")
         await together(node.kill(cuts_power=cuts_power) for node in nodes)
@@ -273,13 +302,13 @@ class Store:
 
     # ------------------------------------------------------------------------------- the start and the end
 
-    async def _form(self) -> None:
-        """Starts the nodes, and checks the meaning of the adapter's answers, one request at a time."""
+    async def _start_cluster(self) -> None:
+        """Start the nodes, and check the adapter's semantics with a few sequential requests."""
         self.start(*self.nodes)
         await together(client.ready() for client in self.clients)
-        troubles = await self._serve("first", restarts=0)
-        if troubles:
-            raise AdapterError("ADAPTER-1", "nodes through which a put succeeds", "; ".join(troubles))
+        problems = await self._serve("first", restarts=0)
+        if problems:
+            raise AdapterError("ADAPTER-1", "nodes through which a put succeeds", "; ".join(problems))
         checks: list[tuple[str, str, object, object]] = [("get", "check", None, None)]
         checks += [("put", "check", "a.1", None), ("get", "check", None, "a.1")]
         if "cas" in self.env.settings.caps:
@@ -301,8 +330,11 @@ class Store:
                 raise AdapterError("ADAPTER-2", expected, f"{done.value!r} in: {before or done.answer}")
 
     async def _serve(self, name: str, *, restarts: int, keys: Iterable[str] = ()) -> list[str]:
-        """Puts through each node, and reads the keys there. Returns what keeps nodes from it."""
-        troubles: list[str] = []
+        """Write a fresh key and read `keys` through each node, and describe each node that fails.
+
+        `name` is the prefix of the fresh keys. A node that exits is restarted up to `restarts` times.
+        """
+        problems: list[str] = []
 
         async def serve(node: StoreNode, client: AdapterClient) -> None:
             left = restarts
@@ -315,10 +347,14 @@ class Store:
                     if done.outcome == "ok":
                         break
                     if not node.runs and (left := left - 1) < 0:
-                        troubles.append(f"{node.name} exited with status {node.exit_status}{said(node.log)}")
+                        problems.append(
+                            f"{node.name} exited with status {node.exit_status}{log_suffix(node.log)}"
+                        )
                         return
-                    if self.env.trace.now() > end or (restarts == 0 and troubles):
-                        troubles.append(f"a {op} through {node.name} gives: {client.error}{said(node.log)}")
+                    if self.env.trace.now() > end or (restarts == 0 and problems):
+                        problems.append(
+                            f"a {op} through {node.name} gives: {client.error}{log_suffix(node.log)}"
+                        )
                         return
                     if not node.runs:
                         await node.kill()
@@ -326,16 +362,17 @@ class Store:
                     await asyncio.sleep(0.2)
 
         await together(serve(node, client) for node, client in zip(self.nodes, self.clients, strict=False))
-        return troubles
+        return problems
 
-    async def _conclude(self, serving_rule: str) -> None:
-        env, writes = self.env, [each for each in self._acknowledged() if each.key[0] == "k"]
+    async def _check_final_state(self, serving_rule: str) -> None:
+        env = self.env
+        writes = [each for each in self._acknowledged() if each.key[0] == "k"]
         keys = sorted({each.key for each in self.history if each.op != "get" and each.outcome != "failed"})
-        troubles = await self._serve("last", restarts=RESTARTS_MAX, keys=keys)
+        problems = await self._serve("last", restarts=RESTARTS_MAX, keys=keys)
         env.notes.append(f"{len(self.history):,} operations, {len(writes):,} acknowledged writes under load")
         for node in self.nodes:
-            if node.disk.unfollowed:
-                raise Unsupported(f"the suite cannot cut the power of {node.name}: {node.disk.unfollowed}")
+            if node.disk.untracked_sync:
+                raise Unsupported(f"the suite cannot cut the power of {node.name}: {node.disk.untracked_sync}")
         if pair := findings.failed_with_effect(self.history):
             got = f"{findings.described(pair[0])}, but then {findings.described(pair[1])}"
             raise AdapterError("ADAPTER-3", '"unknown" for a write that may take effect', got)
@@ -345,8 +382,8 @@ class Store:
             raise self._failure(
                 "DICT-1", "a linearizable history", findings.finding(self.history, verdict), verdict
             )
-        if troubles:
-            raise self._failure(serving_rule, "each node to serve again", "; ".join(troubles), verdict)
+        if problems:
+            raise self._failure(serving_rule, "each node to serve again", "; ".join(problems), verdict)
         if self._has_power_cuts and not any(node.disk.has_files() for node in self.nodes):
             got = "none, so the power cut has tested nothing"
             raise AdapterError("ADAPTER-1", "the files of the nodes in STORE_DATA", got)

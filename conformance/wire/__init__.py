@@ -1,4 +1,4 @@
-"""The codec of the suite: a second implementation of `spec/wire.md` and of the values in `spec/messaging.md`.
+"""The suite's codec: a second implementation of `spec/wire.md` and of the values in `spec/messaging.md`.
 
 It was written from the specification and shares no code with the library. Both are tested with the golden
 vectors. Decoding is strict, but encoding allows invalid messages. In order of use:
@@ -22,9 +22,9 @@ vectors. Decoding is strict, but encoding allows invalid messages. In order of u
 A frame is decoded in stages, which `examine` calls in order: `msgpack_reader` parses the payload into a tree
 of values with their formats and positions; `schema` reads the fields by the tables in
 `conformance._protocol`; `value` reads user values, with `extension` and `date_time`; `semantics` checks the
-fields together. No stage recurses with the nesting of a payload, or allocates memory for a length that is
-only announced.
+fields together. No stage recurses with the nesting of a payload, or allocates memory on the basis of a
+declared length.
 
-The codec does not check what it cannot know: which types a node admits, which time zones exist, or whether a
+The codec does not check what it cannot know: which types a node accepts, which time zones exist, or whether a
 frame names its real sender. It needs only the standard library.
 """

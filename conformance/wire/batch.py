@@ -1,4 +1,7 @@
-"""Decodes batches, applies them to the store, and reads snapshots (REPLICA-2 to REPLICA-5, REQUEST-5)."""
+"""The batches of writes that Casty's leader puts into the log, and the store that they modify.
+
+See REPLICA-2 to REPLICA-5 and REQUEST-5 in the specification.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from conformance.wire.msgpack_writer import is_dict, is_list
 from conformance.wire.value import pack, value_in
 
 MARK: Final = b"\xc1"
-"""The first byte of a batch, and of a snapshot with a store. No msgpack value begins with it."""
+"""The first byte of a batch, and of a snapshot that contains a store. No msgpack value begins with it."""
 RECOVERED: Final = MARK + MARK
-"""The first bytes of a user's value from before a recovery (RESTORE-2)."""
+"""The prefix of a user's log value that was carried over by a recovery (RESTORE-2)."""
 STORE: Final = "$store4"
-"""A member that applies batches tells this name (PEER-16)."""
+"""The name that a member advertises to show that it applies batches (PEER-16)."""
 FORMAT_KEY: Final = b"$format"
 """The key that holds the active format of a store (FORMAT-1)."""
 STAMP_BYTES: Final = 16
@@ -23,17 +26,25 @@ TIME_BYTES: Final = 8
 
 
 def stamp(first_index: int, number: int) -> bytes:
-    """The stamp of a leader whose term began at this index (REPLICA-4)."""
+    """Return revision `number` of the leader whose term began at `first_index`, as 16 bytes (REPLICA-4)."""
     return first_index.to_bytes(8) + number.to_bytes(8)
 
 
 def is_batch(data: bytes) -> bool:
-    """Whether the data of a command must be read as a batch (REQUEST-1)."""
+    """Return whether the data of a command entry must be decoded as a batch (REQUEST-1)."""
     return data.startswith(MARK) and not data.startswith(RECOVERED)
 
 
 class Batch(NamedTuple):
-    """The fields of REPLICA-2. A value of None deletes its key."""
+    """A set of writes to the replicated store, carried by one log entry (REPLICA-2).
+
+    Attributes:
+        previous: The revision that the store must have for the batch to apply.
+        stamp: The revision of the store after the batch.
+        time: The leader's clock, in milliseconds since the Unix epoch.
+        ranges: The [start, stop) ranges of keys to delete.
+        keys: The new value of each written key. None deletes the key.
+    """
 
     previous: bytes
     stamp: bytes
@@ -42,13 +53,13 @@ class Batch(NamedTuple):
     keys: Mapping[bytes, bytes | None]
 
     def encode(self) -> bytes:
-        """The data of its entry."""
+        """Return the data of the log entry that carries this batch."""
         ranges = [[*each] for each in self.ranges]
         return MARK + pack([self.previous, self.stamp, self.time, ranges, dict(self.keys)])
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Raises `ValueError` unless the data is a batch."""
+        """Decode the data of a log entry. Raise `ValueError` if it is not a valid batch."""
         try:
             fields = value_in(data[1:]) if is_batch(data) else None
         except PackedError as error:
@@ -82,14 +93,14 @@ def _are_writes(keys: object) -> bool:
 
 @dataclass(slots=True)
 class Store:
-    """The sorted map of a member, with the stamp and the time of its batches."""
+    """A model of a member's replicated store: its keys, and the revision and time of its last batch."""
 
     stamp: bytes = b""
     time: int = 0
     keys: dict[bytes, bytes] = field(default_factory=dict[bytes, bytes])
 
     def apply(self, batch: Batch) -> bool:
-        """Returns whether the batch has named the stamp of this store, and so has changed it (REPLICA-3)."""
+        """Apply a batch if it continues from this store's revision, and return whether it did (REPLICA-3)."""
         if batch.previous != self.stamp:
             return False
         self.stamp = batch.stamp
@@ -104,7 +115,7 @@ class Store:
         return True
 
     def state(self) -> bytes:
-        """Its bytes in a snapshot (REPLICA-5)."""
+        """Return the store's encoding in a snapshot (REPLICA-5)."""
         if not self.stamp:
             return b""
         pairs = (pack(key) + pack(self.keys[key]) for key in sorted(self.keys))
@@ -112,14 +123,21 @@ class Store:
 
 
 def join_snapshot(store: bytes, callback: bytes | None) -> bytes:
-    """The data of a snapshot with these states (REQUEST-5). None leaves out that of the callback."""
+    """Return snapshot data that holds the encoded store and the application's own state (REQUEST-5).
+
+    `callback` is the state of the application's apply callback, or None if the snapshot has none.
+    """
     if not store and callback is not None and not callback.startswith(MARK):
         return callback
     return MARK + len(store).to_bytes(8) + bytes([callback is not None]) + store + (callback or b"")
 
 
 def split_snapshot(data: bytes) -> tuple[bytes, bytes | None]:
-    """The reverse of `join_snapshot`. Raises `ValueError` for data of another form."""
+    """Split snapshot data into the encoded store and the apply callback's state, if any (REQUEST-5).
+
+    Raises:
+        ValueError: The data is malformed.
+    """
     if not data.startswith(MARK):
         return b"", data
     size = int.from_bytes(data[1:9])

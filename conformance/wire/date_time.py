@@ -19,7 +19,7 @@ _TIME_LENGTH = len("HH:MM:SS.ffffff")
 
 @dataclass(frozen=True, slots=True)
 class DateTime:
-    """A point in time as text. With a `zone`, an IANA key, the text has no offset."""
+    """A date and time in its wire form. If `zone`, an IANA key, is given, `text` has no UTC offset."""
 
     text: str
     fold: int = 0
@@ -28,7 +28,7 @@ class DateTime:
 
 @dataclass(frozen=True, slots=True)
 class Time:
-    """A time of day as text. The other fields are those of `DateTime`."""
+    """A time of day in its wire form. If `zone`, an IANA key, is given, `text` has no UTC offset."""
 
     text: str
     fold: int = 0
@@ -36,14 +36,14 @@ class Time:
 
 
 def body_of(clock: datetime.datetime | datetime.time) -> list[Any]:
-    """The body [text, fold, zone] of a Python date and time."""
+    """Return the extension body `[text, fold, zone]` for a Python datetime or time."""
     key: str | None = getattr(clock.tzinfo, "key", None)
     text = (clock if key is None else clock.replace(tzinfo=None)).isoformat(timespec="microseconds")
     return [text, clock.fold, key]
 
 
 def datetime_of(text: str, fold: int, zone: str | None) -> DateTime:
-    """Parses a point in time. Raises `InvalidBodyError` if the text is invalid or not in the canonical form."""
+    """Validate the body of a datetime. Raise `InvalidBodyError` unless it is in canonical form."""
     expected = "YYYY-MM-DDTHH:MM:SS.ffffff with an optional offset"
     date, separator, time = text.partition("T")
     if not separator or not is_date(date):
@@ -53,13 +53,13 @@ def datetime_of(text: str, fold: int, zone: str | None) -> DateTime:
 
 
 def time_of(text: str, fold: int, zone: str | None) -> Time:
-    """Parses a time of day. Raises `InvalidBodyError` if the text is invalid or not in the canonical form."""
+    """Validate the body of a time of day. Raise `InvalidBodyError` unless it is in canonical form."""
     _check(text, text, fold, zone, "HH:MM:SS.ffffff with an optional offset")
     return Time(text, fold, zone)
 
 
 def is_date(text: str) -> bool:
-    """Whether the text is an existing day in the form YYYY-MM-DD."""
+    """Return whether `text` is a valid calendar date in the form YYYY-MM-DD."""
     try:
         return _DATE.fullmatch(text) is not None and bool(datetime.date.fromisoformat(text))
     except ValueError:
@@ -80,7 +80,7 @@ def _check(text: str, time: str, fold: int, zone: str | None, expected: str) -> 
 
 
 def _is_offset(text: str) -> bool:
-    """Whether the text is a UTC offset. Python's parser ignores offsets below one second."""
+    """Return whether `text` is a canonical UTC offset. Python's parser would ignore a sub-second one."""
     found = _OFFSET.fullmatch(text)
     if found is None or not _in_range(found.groups("00")[1:4]):
         return False

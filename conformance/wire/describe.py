@@ -43,7 +43,7 @@ __all__ = [
 
 _ITEMS_MAX = 6
 _DEPTH_MAX = 4
-_SAID_CHARACTERS_MAX = 160
+_VALUE_CHARACTERS_MAX = 160
 _CURSOR_BYTES = 40
 _EXPANDED_DEPTH_MAX = 64  # Keeps hostile input within Python's recursion limit.
 
@@ -61,12 +61,15 @@ def expanded_values() -> Generator[None]:
 
 
 def summary(message: Message) -> str:
-    """The kind and the important fields in one line. Never raises."""
+    """Return a message's type and main fields in one line. This never raises, even for an invalid one."""
     return f"{message.kind} {details(message)}".rstrip()
 
 
 def details(message: Message) -> str:
-    """The important fields: ``term=3 prev=(7,2) +2 entries 8..9 commit=7``. A pair is (index,term)."""
+    """Return a message's main fields in one line, such as ``term=3 prev=(7,2) +2 entries 8..9``.
+
+    A pair in parentheses is (index,term).
+    """
     make = _DETAILS.get(message.kind)
     try:
         parts = list(make(message) if make else _all(message))
@@ -76,7 +79,10 @@ def details(message: Message) -> str:
 
 
 def said(value: object, depth: int = 0) -> str:
-    """A value in a few words: ``shop.orders:Add(amount=2)``, ``[1, 2, … 7 more]``, with strs escaped."""
+    """Format a user value briefly, such as ``shop.orders:Add(amount=2)`` or ``[1, 2, … 7 more]``.
+
+    Control characters are escaped. `depth` is the value's nesting level; deeper parts become an ellipsis.
+    """
     is_expanded = _is_expanded.get()
     if depth == (_EXPANDED_DEPTH_MAX if is_expanded else _DEPTH_MAX):
         return "…"
@@ -106,9 +112,9 @@ def said(value: object, depth: int = 0) -> str:
             text = _scalar_text(value)
         case _:
             text = escaped(str(value))
-    if is_expanded or len(text) <= _SAID_CHARACTERS_MAX:
+    if is_expanded or len(text) <= _VALUE_CHARACTERS_MAX:
         return text
-    return text[:_SAID_CHARACTERS_MAX] + "…"
+    return text[:_VALUE_CHARACTERS_MAX] + "…"
 
 
 def _scalar_text(value: object) -> str:
@@ -123,7 +129,7 @@ def _scalar_text(value: object) -> str:
 
 
 def encoded_text(data: bytes, depth: int = 0) -> str:
-    """The value in these bytes, as `said` shows it; the bytes themselves if they hold none."""
+    """Decode msgpack bytes and format their value briefly. Show the raw bytes if they are invalid."""
     try:
         return said(value_in(data), depth)
     except PackedError:
@@ -131,7 +137,7 @@ def encoded_text(data: bytes, depth: int = 0) -> str:
 
 
 def _field(name: str, value: object, depth: int) -> str:
-    """An optional field holds its value encoded (COMMIT-8)."""
+    """Format a dataclass field. One whose name ends in `?` holds its value as encoded bytes (COMMIT-8)."""
     text = encoded_text(value, depth) if name.endswith("?") and isinstance(value, bytes) else said(value, depth)
     return f"{escaped(name)}={text}"
 
@@ -145,7 +151,7 @@ def _listed(items: Iterable[str], count: int) -> str:
 
 
 def escaped(text: str) -> str:
-    """The text without control characters."""
+    """Return `text` with its control characters replaced by backslash escapes."""
     return text if text.isprintable() else repr(text)[1:-1]
 
 
@@ -167,7 +173,7 @@ def _hello(message: Message) -> Iterable[str]:
 
 
 def id_text(id: bytes) -> str:
-    """The first four bytes, which distinguish stores, boots and sessions."""
+    """Abbreviate a storage, boot, cluster or session id to its first four bytes in hex."""
     return id[:4].hex() + "…" * (len(id) > 4)
 
 
@@ -210,7 +216,10 @@ def _ask(message: Message) -> Iterable[str]:
 
 
 def _requests(message: Message) -> Iterable[str]:
-    """``message session=5e551011… first_open=3 id=7 serial=3 event/x ← shop:Reserve(seats=2)`` (SESSION-8)."""
+    """Yield the summary of a REQUESTS frame (SESSION-8).
+
+    For example: ``message session=5e551011… first_open=3 id=7 serial=3 event/x ← shop:Reserve(seats=2)``.
+    """
     kind, session, first_open, items = value_in(message["requests"])
     yield escaped(kind)
     yield f"session={id_text(session)}" if session else ""
@@ -219,7 +228,7 @@ def _requests(message: Message) -> Iterable[str]:
 
 
 def _item(kind: str, fields: list[Any]) -> str:
-    """A request without its id. `after` is shown only if it is not the serial before."""
+    """Format one request of a REQUESTS frame, given its fields after the id."""
     match kind, fields:
         case "open" | "close", []:
             return ""
@@ -252,7 +261,10 @@ def _call(address: str, data: bytes, context: bytes | None) -> str:
 
 
 def queue_message_text(data: bytes) -> str:
-    """``report job 2.7 serial=1 done shop:Receipt(number=5)`` (JOB-1, JOB-3)."""
+    """Format an encoded message to a job queue (JOB-1, JOB-3).
+
+    For example: ``report job 2.7 serial=1 done shop:Receipt(number=5)``.
+    """
     match _value_or_bytes(data):
         case ["take", count, per_key, rate, timeout]:
             return (
@@ -277,7 +289,7 @@ def queue_message_text(data: bytes) -> str:
 
 
 def job_text(id: bytes, actor: str, job: bytes) -> str:
-    """A job with its id as a provider sees it (JOB-2)."""
+    """Format an encoded job with the actor that started it and its id as a UUID (JOB-2)."""
     number = int.from_bytes(id) & ~(0xF << 76 | 0x3 << 62) | 0x8 << 76 | 0x2 << 62
     return f"{encoded_text(job)} of {escaped(actor)} id={UUID(int=number)}"
 
@@ -296,8 +308,10 @@ def _responses(message: Message) -> Iterable[str]:
 
 
 def response_text(status: str, data: bytes) -> str:
-    """The status with its data (SESSION-3). A response does not name the kind of its request, so the form of
-    the data decides how it is shown."""
+    """Format the status and data of one response in a RESPONSES frame (SESSION-3).
+
+    A response does not say what kind of request it answers, so that is inferred from the shape of the data.
+    """
     value = _value_or_bytes(data)
     match value:
         case [bytes(version), bytes(reply)] if len(version) in (0, 16, 17):  # for an observer
@@ -347,17 +361,17 @@ def _attempt_text(attempt: Any) -> str:
 
 
 def _version_text(version: bytes) -> str:
-    """That of several actors is no stamp (REPLICA-11)."""
+    """Format an observer's version: a revision, or 17 bytes if it covers several actors (REPLICA-11)."""
     return id_text(version[1:]) if len(version) == 17 else revision_text(version)
 
 
 def _cursor_text(cursor: bytes) -> str:
-    """Its position (CHANGES-2)."""
+    """Format the revision to which a change feed's cursor points (CHANGES-2)."""
     return revision_text(cursor[-16:])
 
 
 def revision_text(stamp: bytes) -> str:
-    """``41.7``: the two numbers of a stamp (REPLICA-4)."""
+    """Format a 16-byte store revision as its two numbers, such as ``41.7`` (REPLICA-4)."""
     return f"{int.from_bytes(stamp[:8])}.{int.from_bytes(stamp[8:])}" if stamp else "none"
 
 
@@ -386,13 +400,14 @@ def _vote_response(message: Message) -> Iterable[str]:
 
 
 def _request(message: Message) -> Iterable[str]:
-    """The answered request: its `seq`, and its term if that differs from the response's term."""
+    """Yield the fields that identify a response's request: `seq`, and `request_term` if it differs."""
     yield f"request_term={message['request_term']}" * (message["request_term"] != message["term"])
     yield f"seq={message['seq']}"
 
 
 def _append(message: Message) -> Iterable[str]:
-    index, entries = message["prev_log_index"], message["entries"]
+    index = message["prev_log_index"]
+    entries = message["entries"]
     yield f"term={message['term']} prev=({index},{message['prev_log_term']})"
     if entries:
         indexes = f"{index + 1}" if len(entries) == 1 else f"{index + 1}..{index + len(entries)}"
@@ -412,7 +427,7 @@ def _configurations(entries: Sequence[Entry], first: int) -> Iterable[str]:
 
 
 def _batches(entries: Sequence[Entry], first: int) -> Iterable[str]:
-    """``43 (41.7 after 41.5, 3 writes)`` (REPLICA-2)."""
+    """Yield a summary of each batch among log entries, such as ``43 (41.7 after 41.5, 3 writes)``."""
     for index, entry in enumerate(entries, first):
         if entry.kind != "command" or not is_batch(entry.data):
             continue
@@ -426,7 +441,10 @@ def _batches(entries: Sequence[Entry], first: int) -> Iterable[str]:
 
 
 def members_text(data: bytes) -> str:
-    """``(voters n1,n2; outgoing n1,n3)``. If a node has two stores, they follow: ``n3/01020304``."""
+    """Format an encoded configuration, such as ``(voters n1,n2; outgoing n1,n3)``.
+
+    If a node id appears with two storage ids, they are shown too, as in ``n3/01020304``.
+    """
     try:
         found = configuration(data)
     except PayloadError:

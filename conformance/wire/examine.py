@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from conformance import _protocol as protocol
-from conformance.wire import semantics as sense
+from conformance.wire import semantics
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import Node, PackedError, read
 from conformance.wire.problem import STAGES, PayloadError, Stage
@@ -14,12 +14,13 @@ from conformance.wire.schema import Fields
 from conformance.wire.structs import Configuration
 
 _NAME_START = 3
-_HELLO, _PEERS = "PEER_LIST.hello", "PEER_LIST.peers"
+_HELLO = "PEER_LIST.hello"
+_PEERS = "PEER_LIST.peers"
 
 
 @dataclass(slots=True)
 class Examined:
-    """The readable content of a frame, and all its errors, sorted by stage and then by position."""
+    """The readable content of a frame and all its errors, sorted by decoding stage and position."""
 
     kind: str
     name: str = ""
@@ -30,8 +31,13 @@ class Examined:
 
 
 def examine(frame: Frame, first: bool | None) -> Examined:
-    """Decodes a frame. `first` says whether it must be a hello; with None, its fields tell whether it is
-    one."""
+    """Decode as much of a frame as possible, collecting errors instead of raising them.
+
+    Args:
+        frame: The frame to decode.
+        first: Whether it is the first frame in its direction, and so must be a hello.
+            If None, a PEER_LIST is taken for a hello if it has a `version` field.
+    """
     found = Examined(frame.kind)
     if first and frame.type != protocol.PEER_LIST:
         _add(found, frame, "schema", "HELLO_EXPECTED", "HELLO-1", "a PEER_LIST", frame.kind, 0, 1)
@@ -39,7 +45,8 @@ def examine(frame: Frame, first: bool | None) -> Examined:
     try:
         found.name = frame.name.decode()
     except UnicodeDecodeError as error:
-        start, end = _NAME_START + error.start, _NAME_START + error.end
+        start = _NAME_START + error.start
+        end = _NAME_START + error.end
         got = f"{frame.name[error.start : error.end].hex(' ')} ({error.reason})"
         _add(found, frame, "frame", "BAD_NAME", "FRAME-3", "a UTF-8 name", got, start, end)
         return found
@@ -55,9 +62,9 @@ def examine(frame: Frame, first: bool | None) -> Examined:
 
 
 def configuration(data: bytes) -> Configuration:
-    """Decodes a configuration. Raises `PayloadError`."""
+    """Decode the bytes of a cluster configuration. Raise `PayloadError` if they are invalid."""
     fields = Fields(data, "configuration")
-    found = sense.configuration(data, 0, len(data), fields, "")
+    found = semantics.configuration(data, 0, len(data), fields, "")
     if found is None or fields.problems:
         raise fields.problems[0]
     return found
@@ -80,9 +87,9 @@ def _payload(frame: Frame, first: bool | None, found: Examined) -> None:
     else:
         found.fields = fields.of_payload(root, found.kind)
         if found.kind == _HELLO:
-            sense.check_version(found.fields.get("version"), fields)
+            semantics.check_version(found.fields.get("version"), fields)
         if not fields.problems:
-            sense.check(found.kind, found.name, found.fields, fields)
+            semantics.check(found.kind, found.name, found.fields, fields)
     found.problems = fields.problems
 
 

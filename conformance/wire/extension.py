@@ -19,7 +19,7 @@ from conformance.wire.problem import InvalidBodyError, shown
 
 @dataclass(frozen=True, slots=True)
 class Dataclass:
-    """A dataclass with its fields. `tag` names the type as ``module:qualname``."""
+    """A dataclass instance on the wire: its fields, and a `tag` that names its type as ``module:qualname``."""
 
     tag: str
     fields: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -30,7 +30,7 @@ class Dataclass:
 
 @dataclass(frozen=True, slots=True)
 class EnumMember:
-    """A member of the enum that `tag` names, by its value."""
+    """An enum member on the wire, identified by its value. `tag` names the enum as ``module:qualname``."""
 
     tag: str
     value: Any
@@ -38,7 +38,10 @@ class EnumMember:
 
 @dataclass(frozen=True, slots=True)
 class NamedMember:
-    """A member of the enum that `tag` names, by its name. Flags have a tuple of names, and perhaps of bits."""
+    """An enum member on the wire, identified by its name. `tag` names the enum as ``module:qualname``.
+
+    For a combination of flags, `name` is a tuple of names that may end with an integer of unnamed bits.
+    """
 
     tag: str
     name: str | tuple[str | int, ...]
@@ -54,7 +57,7 @@ class Ref:
 
 @dataclass(slots=True)
 class Collection:
-    """A deque, defaultdict or counter: its extension code and its body. It cannot be a key."""
+    """A deque, defaultdict or counter on the wire, as its extension code and body. It cannot be a map key."""
 
     code: int
     body: Any
@@ -67,21 +70,29 @@ _FACTORIES = (
 _NODE_ID = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 
 
-def built(code: int, body: Any) -> Any:
-    """The value of an extension body, which is bytes for raw codes and a decoded value for others.
+def from_extension(code: int, body: Any) -> Any:
+    """Convert the body of a msgpack extension to a Python value.
 
-    Raises `InvalidBodyError` for an unknown code, or if the body does not fit the code.
+    Args:
+        code: The extension code.
+        body: The body's bytes for a code in `EXT_RAW`, or else its decoded value.
+
+    Raises:
+        InvalidBodyError: The code is unknown, or the body is invalid for it.
     """
     if code not in _BUILDERS:
         raise InvalidBodyError("a known extension code", f"code {code}")
     return _BUILDERS[code](body)
 
 
-def lowered(value: object) -> Ext:
-    """The extension value for a Python value. Raises `TypeError` if there is none.
+def to_extension(value: object) -> Ext:
+    """Convert a Python value that msgpack cannot represent to an extension value.
 
-    `datetime.datetime` and `datetime.time` are allowed, but are decoded as `DateTime` and `Time`. Set
-    elements are sorted by their bytes, so that equal sets have equal bytes.
+    `datetime.datetime` and `datetime.time` are accepted, but decode as `DateTime` and `Time`. Set elements are
+    sorted by their encoding, so that equal sets have equal bytes.
+
+    Raises:
+        TypeError: The protocol has no extension for the value's type.
     """
     match value:
         case Dataclass(tag, fields):
@@ -125,18 +136,21 @@ def lowered(value: object) -> Ext:
 
 
 def _packed(element: object) -> bytes:
-    return pack(element, lowered)
+    return pack(element, to_extension)
 
 
 def _array(body: object, expected: str) -> list[Any]:
-    """The body if it is an array. A tuple is not an array."""
+    """Return `body` if it is a list, and raise `InvalidBodyError` otherwise."""
     if not is_list(body):
         raise InvalidBodyError(expected, shown(body))
     return body
 
 
 def _items(body: object, expected: str, *kinds: tuple[type, ...]) -> list[Any]:
-    """The elements of an array body with these types; () allows any type. A bool is not an integer."""
+    """Return the elements of an array body after checking their number and exact types.
+
+    Each of `kinds` lists the types allowed for one element. An empty tuple allows any type.
+    """
     items = _array(body, expected)
     fit = (not kind or type(item) in kind for item, kind in zip(items, kinds, strict=False))
     if len(items) != len(kinds) or not all(fit):
@@ -171,15 +185,15 @@ def _set(body: object) -> frozenset[Any]:
     for element in elements:
         if not is_hashable(element):
             raise InvalidBodyError("immutable elements", shown(element))
-    if (distinct := count_of_distinct(elements)) != len(elements):
+    if (distinct := count_distinct(elements)) != len(elements):
         raise InvalidBodyError(
             "no duplicate elements", f"{len(elements)} elements, {distinct} of them distinct"
         )
     return frozenset(elements)
 
 
-def count_of_distinct(values: list[Any]) -> int:
-    """The number of different keys or elements. 1, 1.0 and true are equal, and NaN equals itself (VALUE-6)."""
+def count_distinct(values: list[Any]) -> int:
+    """Count the distinct map keys or set elements. 1, 1.0 and true are equal, as are NaNs (VALUE-6)."""
     return min(len(set(values)), len(set(map(_identity, values))))
 
 
@@ -187,7 +201,7 @@ _NAN = object()
 
 
 def _identity(value: Any) -> object:
-    """A form of the value in which NaN equals itself, also inside of a key."""
+    """Return a comparison key for a value, under which NaN equals itself at any nesting level."""
     match value:
         case float():
             return value if value == value else _NAN
@@ -208,7 +222,7 @@ def _identity(value: Any) -> object:
 
 
 def is_hashable(value: object) -> bool:
-    """Whether it can be a map key or a set element: it contains no list, map or set."""
+    """Return whether a value can be a map key or set element: it contains no list, map or set."""
     try:
         hash(value)
     except TypeError:
@@ -236,7 +250,7 @@ _DECIMALS = decimal.Context(
 
 
 def text_of_decimal(number: decimal.Decimal) -> str:
-    """The decimal in its text form on the wire. Does not depend on the decimal context of the caller."""
+    """Return a decimal's text on the wire, regardless of the caller's decimal context."""
     return _DECIMALS.to_sci_string(number)
 
 
@@ -275,7 +289,7 @@ def _bigint(body: object) -> int:
     if not isinstance(body, bytes):
         raise InvalidBodyError("a body of bytes", shown(body))
     number = int.from_bytes(body, signed=True)
-    if -(1 << 63) <= number < 1 << 64 or lowered(number).body != body:
+    if -(1 << 63) <= number < 1 << 64 or to_extension(number).body != body:
         raise InvalidBodyError(expected, shown(body))
     return number
 

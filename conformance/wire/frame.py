@@ -11,20 +11,25 @@ _TYPE_AND_NAME = struct.Struct(">BH")
 _PAYLOAD_LENGTH = struct.Struct(">I")
 _HEAD_BYTES = _TYPE_AND_NAME.size + _PAYLOAD_LENGTH.size
 _COMPACT_BYTES = 1 << 16
-"""A reader discards consumed bytes in blocks of this size, so that a stream of small frames is copied once."""
+"""The number of consumed bytes at which a reader compacts its buffer, to avoid a copy for every small frame."""
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One frame, valid or not: a type from 0 to 255, up to 65,535 bytes of name, up to 2^32-1 bytes of
-    payload."""
+    """One frame of the wire protocol, whose content may be invalid.
+
+    Attributes:
+        type: The frame type, from 0 to 255.
+        name: The sender's node id or an actor's name, of up to 65,535 bytes.
+        payload: The msgpack payload, of up to 2^32-1 bytes.
+    """
 
     type: int
     name: bytes
     payload: bytes
 
     def encode(self) -> bytes:
-        """The bytes of the frame. Raises `ValueError` if a part does not fit the layout."""
+        """Return the frame's bytes on the wire. Raise `ValueError` if a part is too large for its field."""
         try:
             head = _TYPE_AND_NAME.pack(self.type, len(self.name))
             return head + self.name + _PAYLOAD_LENGTH.pack(len(self.payload)) + self.payload
@@ -34,7 +39,7 @@ class Frame:
 
     @property
     def size(self) -> int:
-        """The size of the whole frame in bytes, to which limits apply."""
+        """The size of the whole frame in bytes, including its header. Size limits apply to this number."""
         return _HEAD_BYTES + len(self.name) + len(self.payload)
 
     @property
@@ -49,7 +54,7 @@ class Frame:
 
 
 class FrameError(Exception):
-    """The stream breaks a rule and cannot continue. `offset` is the position of the frame in the stream."""
+    """A framing error after which the stream cannot be read. `offset` locates the frame in the stream."""
 
     def __init__(self, code: str, rule: str, offset: int, expected: str, got: str) -> None:
         super().__init__(f"stream offset {offset}: expected {expected}, got {got} ({code}, {rule})")
@@ -61,10 +66,13 @@ class FrameError(Exception):
 
 
 class FrameReader:
-    """Splits a stream of bytes into frames.
+    """An incremental parser that splits a byte stream into frames.
 
-    `offset` is the position of the next frame in the stream. `limit` can change between frames, for example
-    after the hello. After a `FrameError`, each further read raises it again.
+    After a `FrameError`, every further call of `next_frame` raises it again.
+
+    Attributes:
+        limit: The maximum frame size in bytes. It may be changed between frames, for example after the hello.
+        offset: The position of the next frame in the stream.
     """
 
     def __init__(self, limit: int = FRAME_BYTES_MAX) -> None:
@@ -75,17 +83,19 @@ class FrameReader:
         self._error: FrameError | None = None
 
     def feed(self, data: bytes) -> None:
-        """Adds the next bytes of the stream."""
+        """Append received bytes to the buffer."""
         if self._start >= _COMPACT_BYTES:
             del self._buffer[: self._start]
             self._start = 0
         self._buffer += data
 
     def next_frame(self) -> Frame | None:
-        """The next frame; None if more bytes are needed. Raises `FrameError` for a frame over the limit.
+        """Return the next complete frame, or None if more bytes are needed.
 
-        The error comes as soon as the length fields have arrived: after 3 bytes if the name alone is too
-        long, otherwise after the 7 + n bytes before the payload. `decode` checks whether the name is UTF-8.
+        The name and payload are not validated; `message.decode` does that.
+
+        Raises:
+            FrameError: The frame exceeds `limit`. This is raised as soon as a length field shows it.
         """
         if self._error:
             raise self._error
@@ -109,7 +119,7 @@ class FrameReader:
 
     @property
     def rest(self) -> bytes:
-        """The bytes of an incomplete frame, or all bytes from a frame over the limit on."""
+        """The buffered bytes that have not been returned as a frame."""
         return bytes(self._buffer[self._start :])
 
     def _check_size(self, size: int, got: str) -> None:

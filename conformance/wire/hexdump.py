@@ -1,4 +1,4 @@
-"""Prints bytes, sixteen per line, with carets below the marked ones."""
+"""Formats bytes as a hex dump, with carets below a range of interest."""
 
 from __future__ import annotations
 
@@ -7,20 +7,23 @@ from itertools import chain
 
 _ROW = 16
 _MARKED_ROWS_MAX = 6
-"""The middle of a longer range is left out."""
+"""The maximum number of marked rows shown. The middle of a longer range is omitted."""
 
 
 def hexdump(
     data: bytes, start: int | None = None, end: int | None = None, label: str = "", context: int = 1
 ) -> str:
-    """Marks the bytes from `start` to `end` and shows `context` lines around them. Without `start`, shows all
-    bytes.
-
-    An empty range marks the position before byte `start`, which may be the end of the data. The label follows
-    the last carets.
+    """Return a hex dump of `data`, sixteen bytes per row, with carets below a range of bytes.
 
         0020 | 61 6e 74 65 64 c3 a3 73 65 71 01                | anted..seq.
                               ^^ vote_granted
+
+    Args:
+        data: The bytes to show.
+        start: The offset of the first marked byte. If None, all bytes are shown without marks.
+        end: The offset after the last marked byte. An empty range marks the position before `start`.
+        label: The text that follows the last carets.
+        context: The number of rows shown before and after the marked ones.
     """
     if start is None:
         return "\n".join(_row(data, at) for at in range(0, len(data), _ROW))
@@ -30,7 +33,8 @@ def hexdump(
 
 
 def _marked(data: bytes, start: int, end: int, label: str, context: int) -> Iterator[str]:
-    first, last = start // _ROW, max(start, end - 1) // _ROW
+    first = start // _ROW
+    last = max(start, end - 1) // _ROW
     rows = range(max(0, first - context), min(last + context, max(first, (len(data) - 1) // _ROW)) + 1)
     half = _MARKED_ROWS_MAX // 2
     left_out = range(first + half, last + 1 - half)
@@ -53,5 +57,6 @@ def _row(data: bytes, at: int) -> str:
 def _carets(at: int, start: int, end: int) -> str:
     if start == end:
         return " " * (7 + 3 * (start - at)) + "^"
-    low, high = max(start, at), min(end, at + _ROW)
+    low = max(start, at)
+    high = min(end, at + _ROW)
     return " " * (7 + 3 * (low - at)) + " ".join(["^^"] * (high - low))

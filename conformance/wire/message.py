@@ -1,4 +1,4 @@
-"""Messages: encodes and decodes the payload of a frame by the field names of the specification."""
+"""Converts between frames and messages, whose fields have the names used in the specification."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from types import MappingProxyType
 from typing import Any
 
 from conformance import _protocol as protocol
-from conformance.wire import examine as reading
-from conformance.wire.extension import lowered
+from conformance.wire import examine
+from conformance.wire.extension import to_extension
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_writer import is_list, is_tuple, pack
 from conformance.wire.problem import PayloadError
@@ -38,10 +38,12 @@ _TYPES = {name: type for type, name in protocol.TYPE_NAMES.items()}
 class Message:
     """A decoded frame.
 
-    `kind` is the type as in the specification; a PEER_LIST has one of two forms, ``PEER_LIST.hello`` or
-    ``PEER_LIST.peers``. `name` is the name of the frame. `fields` has the present fields by name: lists are
-    tuples, structs are `Server`, `Entry` and `Peer`, and `value` describes user values. The value of
-    ACTOR_MSG is its field ``message``, the bytes of HEARTBEAT are its ``payload``.
+    Attributes:
+        kind: The frame type's name. A PEER_LIST is either ``PEER_LIST.hello`` or ``PEER_LIST.peers``.
+        name: The frame's name: the sender's node id, or the name of an actor.
+        fields: The fields that are present, by name. Lists are tuples, structs are the classes of
+            `structs`, and user values are as described in `value`. The payload of an ACTOR_MSG is
+            the field ``message``, and that of a HEARTBEAT is the field ``payload``.
     """
 
     kind: str
@@ -52,48 +54,57 @@ class Message:
         return self.fields[field]
 
     def get(self, field: str, default: Any = None) -> Any:
-        """The field, or `default` if it is absent."""
+        """Return the value of a field, or `default` if it is absent."""
         return self.fields.get(field, default)
 
 
 def message(kind: str, name: str, /, **fields: Any) -> Message:
-    """Creates a message with these fields. Leave out optional fields that should be absent."""
+    """Create a message of type `kind` with the frame name `name`. Omit a field to make it absent."""
     return Message(kind, name, MappingProxyType(fields))
 
 
 def encode(message: Message) -> Frame:
-    """The frame of a message: known fields in the order of the table, then the others, in their shortest
-    formats.
+    """Encode a message as a frame in canonical form, without validating it.
 
-    Does not check the fields: they may be missing, unknown, of a wrong kind or `packing.Raw` bytes. Raises
-    `KeyError` for an unknown message kind, and the errors of `value.pack`.
+    Known fields come first, in the specification's order. Fields may be missing, unknown, of the wrong type or
+    `msgpack_writer.Raw` bytes, so that cases can send invalid messages.
+
+    Raises:
+        KeyError: The message's kind is unknown.
+        TypeError: A value has a type that cannot be encoded.
+        ValueError: A value is out of range.
     """
     type = _TYPES[message.kind.partition(".")[0]]
     fields = message.fields
     if type == protocol.ACTOR_MSG:
-        payload = pack(fields["message"], lowered)
+        payload = pack(fields["message"], to_extension)
     elif type == protocol.HEARTBEAT:
         payload = fields.get("payload", pack(None))
     else:
-        payload = pack(_ordered(fields, protocol.SHAPES[message.kind]), lowered)
+        payload = pack(_ordered(fields, protocol.SHAPES[message.kind]), to_extension)
     return Frame(type, message.name.encode(), payload)
 
 
 def decode(frame: Frame, *, first: bool | None = None) -> Message:
-    """Decodes a frame. Raises `PayloadError`, and no other error, if it breaks a rule.
+    """Validate a frame and return it as a message, without its unknown fields.
 
-    `first` says whether it is the first frame in its direction, which must be a hello. If that is not known
-    (None), a PEER_LIST with a version is a hello. Unknown fields are left out.
+    Args:
+        frame: The frame to decode.
+        first: Whether it is the first frame in its direction, and so must be a hello.
+            If None, a PEER_LIST is taken for a hello if it has a `version` field.
+
+    Raises:
+        PayloadError: The frame breaks a rule. No input raises any other exception.
     """
-    found = reading.examine(frame, first)
+    found = examine.examine(frame, first)
     if found.problems:
         raise found.problems[0]
     return Message(found.kind, found.name, MappingProxyType(found.fields))
 
 
 def check(frame: Frame, *, first: bool | None = None) -> list[PayloadError]:
-    """All errors of the frame, sorted by stage and then by position. `decode` raises the first."""
-    return reading.examine(frame, first).problems
+    """Return all errors in a frame, sorted by stage and position. `decode` raises only the first."""
+    return examine.examine(frame, first).problems
 
 
 def encode_configuration(
@@ -105,18 +116,22 @@ def encode_configuration(
     newcomers: Sequence[Server] = (),
     **more: object,
 ) -> bytes:
-    """The data of an entry of kind members, with `more` fields. Does not check or sort the servers."""
+    """Return the data of a `members` log entry, with `more` as extra fields.
+
+    The lists of servers are neither validated nor sorted, so that cases can send invalid ones.
+    """
     lists = {"voters": voters, "outgoing": outgoing, "learners": learners, "newcomers": newcomers}
     plain = {name: _plain(list(servers)) for name, servers in lists.items()}
     return pack({"cluster_id": cluster_id, **plain, **more})
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """Decodes the data of an entry of kind members, or the configuration in a snapshot.
+    """Decode the data of a `members` log entry, or the configuration in a snapshot.
 
-    Raises `PayloadError` if it breaks a rule.
+    Raises:
+        PayloadError: The data breaks a rule.
     """
-    return reading.configuration(data)
+    return examine.configuration(data)
 
 
 def _ordered(fields: Mapping[str, Any], table: tuple[protocol.Field, ...]) -> dict[str, Any]:
@@ -127,7 +142,7 @@ def _ordered(fields: Mapping[str, Any], table: tuple[protocol.Field, ...]) -> di
 
 
 def _plain(value: Any) -> Any:
-    """Converts structs to the arrays and maps that they are on the wire."""
+    """Convert structs to the arrays and maps that represent them on the wire."""
     if isinstance(value, Entry):
         return value._asdict()
     if is_list(value) or is_tuple(value):

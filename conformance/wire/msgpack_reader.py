@@ -1,8 +1,8 @@
 """Parses msgpack into a tree of values, each with its format and its position in the bytes.
 
 The parser is strict: there must be exactly one value, all text must be UTF-8, and no length may exceed the
-data. It does not recurse, and allocates no memory for lengths that are only announced. The body of an
-extension value stays bytes; `read` can also parse it.
+data. It does not recurse, and never allocates memory on the basis of a declared length. Extension bodies are
+left as bytes, which a further call of `read` can parse.
 """
 
 from __future__ import annotations
@@ -21,27 +21,28 @@ type Scalar = bool | int | float | str | bytes | None
 
 @dataclass(slots=True, eq=False)
 class Node:
-    """One msgpack value."""
+    """One parsed msgpack value, with its format and its range of bytes from `start` to `end`."""
 
     kind: Kind
     format: str
     start: int
     end: int
     level: int
-    """The nesting level of an array, map or extension value. The payload itself has level 1, and scalars have
-    0."""
+    """The nesting level of an array, map or extension value, starting at 1 for the payload. It is 0 for a
+    scalar.
+    """
     value: Scalar = None
     """The value of a scalar."""
     children: Sequence[Node] = ()
-    """The elements of an array, or the keys and values of a map in turn."""
+    """The elements of an array, or the alternating keys and values of a map."""
     count: int = 0
-    """The announced number of children, or of bytes in the body."""
+    """The declared number of children, or of bytes in a string, binary or extension body."""
     code: int = 0
     """The code of an extension value."""
 
     @property
     def pairs(self) -> list[tuple[Node, Node]]:
-        """The keys of a map with their values."""
+        """The (key, value) pairs of a map."""
         return list(zip(self.children[::2], self.children[1::2], strict=True))
 
     @property
@@ -51,7 +52,7 @@ class Node:
 
 
 class PackedError(Exception):
-    """These bytes are not one valid msgpack value. `seen` is the part that could be parsed, if any."""
+    """The bytes are not exactly one valid msgpack value. `seen` is the part that was parsed, if any."""
 
     def __init__(
         self, rule: str, path: str, expected: str, got: str, start: int, end: int, seen: Node | None
@@ -72,8 +73,13 @@ class TooDeep(PackedError):
 
 
 def read(data: bytes, start: int = 0, end: int | None = None, level: int = 0) -> Node:
-    """Parses the value that fills `data` from `start` to `end`. `level` is its nesting level minus 1. Raises
-    `PackedError`."""
+    """Parse the single msgpack value that fills `data[start:end]`.
+
+    `level` is the number of containers around the value, which count toward the nesting limit.
+
+    Raises:
+        PackedError: The bytes are not exactly one valid value.
+    """
     return _Reader(data, start, len(data) if end is None else end, level).whole()
 
 
@@ -83,7 +89,7 @@ class _Format(NamedTuple):
     length: int = 0
     """The size of a length field or a number in bytes."""
     fixed: int = 0
-    """The value or the length in the first byte itself."""
+    """The value or length that the first byte itself encodes."""
 
 
 class _Reader:
@@ -168,7 +174,8 @@ class _Reader:
             return Node("str", form.name, start, self._at, 0, body.decode(), (), length)
         except UnicodeDecodeError as error:
             got = f"{body[error.start : error.end].hex(' ')} ({error.reason})"
-            first, last = self._at - length + error.start, self._at - length + error.end
+            first = self._at - length + error.start
+            last = self._at - length + error.end
             raise self._error("PAYLOAD-4", "a UTF-8 str", got, first, last) from None
 
     def _length(self, form: _Format) -> int:
@@ -208,21 +215,21 @@ class _Reader:
 
 
 def _label(node: Node, at: int) -> Label:
-    """The path step to the current child of an incomplete array or map."""
+    """Return the path component for child number `at` of a partly parsed array or map."""
     if node.kind == "array":
         return at
     return key_label(node.children[at - 1]) if at % 2 else f"(key {at // 2})"
 
 
 def key_label(key: Node) -> str:
-    """A map key as a path step."""
+    """Return the path component that names a map key in error messages."""
     if key.kind == "str":
         return str(key.value)
     return f"({key.value!r})" if key.kind not in ("array", "map", "ext") else f"({key.kind})"
 
 
 def _formats() -> list[_Format | None]:
-    """The formats by their first byte; None for the unused byte c1."""
+    """Return the msgpack formats indexed by their first byte, with None for the reserved byte c1."""
     table: list[_Format | None] = [None] * 256
     for first in range(0x80):
         table[first] = _Format("positive fixint", "int", fixed=first)

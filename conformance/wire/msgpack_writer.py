@@ -1,5 +1,4 @@
-"""Writes msgpack in its canonical form (PAYLOAD-7). `Raw` and `Pairs` also write invalid payloads, for
-tests."""
+"""Writes canonical msgpack (PAYLOAD-7). `Raw` and `Pairs` let cases write invalid payloads too."""
 
 from __future__ import annotations
 
@@ -19,31 +18,36 @@ class Ext:
 
 @dataclass(frozen=True, slots=True)
 class Pairs:
-    """A map with these pairs in this order. Keys may be repeated."""
+    """A map that is written with exactly these (key, value) pairs in this order, even if keys repeat."""
 
     items: Sequence[tuple[Any, Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class Raw:
-    """Bytes that are written unchanged, also if they are not msgpack."""
+    """Bytes that are written unchanged, even if they are not valid msgpack."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class _Close:
-    """Marks the end of an extension body that began with the chunk `since`."""
+    """A marker on the work stack for the end of an extension body, which began at chunk number `since`."""
 
     code: int
     since: int
 
 
 def pack(value: Any, lower: Callable[[Any], Any] | None = None) -> bytes:
-    """Packs a value in the shortest formats. `lower` converts values that msgpack does not know.
+    """Encode a value as msgpack, using the shortest format for each part.
 
-    Packs None, bool, int from -2^63 to 2^64-1, float, str, bytes, list, dict, `Ext`, `Pairs` and `Raw` at any
-    depth. Raises `TypeError` for other types and `ValueError` for values out of range.
+    Args:
+        value: None, a bool, int, float, str, bytes, list, dict, `Ext`, `Pairs` or `Raw`, nested to any depth.
+        lower: A function that converts any other value, or an int beyond 64 bits, to one of those types.
+
+    Raises:
+        TypeError: A value has an unsupported type.
+        ValueError: A value is out of range.
     """
     chunks: list[bytes] = []
     todo: list[Any] = [value]
@@ -76,22 +80,22 @@ def pack(value: Any, lower: Callable[[Any], Any] | None = None) -> bytes:
 
 
 def is_list(value: object) -> TypeGuard[list[Any]]:
-    """Whether it is a list: an array on the wire."""
+    """Return whether `value` is a list, narrowing its type for type checkers."""
     return isinstance(value, list)
 
 
 def is_dict(value: object) -> TypeGuard[dict[Any, Any]]:
-    """Whether it is a dict: a map on the wire."""
+    """Return whether `value` is a dict, narrowing its type for type checkers."""
     return isinstance(value, dict)
 
 
 def is_tuple(value: object) -> TypeGuard[tuple[Any, ...]]:
-    """Whether it is a tuple: an extension value on the wire."""
+    """Return whether `value` is a tuple, narrowing its type for type checkers."""
     return isinstance(value, tuple)
 
 
 def is_set(value: object) -> TypeGuard[set[Any] | frozenset[Any]]:
-    """Whether it is a set or a frozenset: extension values on the wire."""
+    """Return whether `value` is a set or frozenset, narrowing its type for type checkers."""
     return isinstance(value, set | frozenset)
 
 
@@ -125,7 +129,11 @@ def _int(value: int) -> bytes:
 
 
 def _head(length: int, fix: int | None, below: int, firsts: tuple[int | None, int, int]) -> bytes:
-    """The header for this length: in the first byte if it fits, or else with 8, 16 or 32 bits."""
+    """Return the shortest msgpack header for a length.
+
+    A length less than `below` is added to the byte `fix`. Otherwise, `firsts` gives the first byte of the 8-,
+    16- and 32-bit formats. None means that the type lacks that format.
+    """
     if fix is not None and length < below:
         return bytes([fix + length])
     for first, code, end in zip(firsts, (">BB", ">BH", ">BI"), (1 << 8, 1 << 16, 1 << 32), strict=True):

@@ -1,4 +1,4 @@
-"""`PayloadError`: an error in a frame, with its position and the broken rule."""
+"""The errors of frame decoding, and helpers that describe where they are and what was found."""
 
 from __future__ import annotations
 
@@ -11,18 +11,22 @@ The golden vectors call the last one `semantic`.
 """
 
 STAGES: Final[tuple[Stage, ...]] = ("frame", "msgpack", "schema", "value")
-"""The stages in their order."""
+"""The decoding stages in the order in which they run."""
 
 type Label = str | int
-"""One step of a path: a field's name or an element's index."""
+"""One component of a field's path: a field name or an array index."""
 
 
 class PayloadError(Exception):
-    """A frame that breaks a rule of the specification.
+    """A frame breaks a rule of the specification.
 
-    `path` names the field, such as ``entries[2].term``; it is empty for the whole payload. `start` and `end`
-    are the field's position in the frame. `code` is the error code that a receiver answers; `rule` is the
-    broken rule.
+    Attributes:
+        stage: The decoding stage that found the error.
+        code: The error code with which a receiver should answer.
+        rule: The id of the broken rule.
+        path: The offending field, such as ``entries[2].term``, or "" for the whole payload.
+        start: The offset of the field's first byte in the frame.
+        end: The offset after the field's last byte.
     """
 
     def __init__(
@@ -52,20 +56,19 @@ class PayloadError(Exception):
 
 
 def joined(path: str, label: Label) -> str:
-    """Adds a step to a path: ``entries`` and 2 give ``entries[2]``; ``entries`` and ``term`` give
-    ``entries.term``."""
+    """Append an array index or a field name to a path, as in ``entries[2]`` or ``entry.term``."""
     if isinstance(label, int):
         return f"{path}[{label}]"
     return f"{path}.{label}" if path else label
 
 
 def extended(path: str, rest: str) -> str:
-    """Joins two paths: ``message`` and ``[1].amount`` give ``message[1].amount``."""
+    """Concatenate two paths: ``message`` and ``[1].amount`` give ``message[1].amount``."""
     return f"{path}{rest}" if not path or not rest or rest.startswith("[") else f"{path}.{rest}"
 
 
 class InvalidBodyError(Exception):
-    """An extension body does not fit its code (VALUE-4)."""
+    """The body of an extension value is invalid for its extension code (VALUE-4)."""
 
     def __init__(self, expected: str, got: str) -> None:
         super().__init__(f"expected {expected}, got {got}")
@@ -74,7 +77,7 @@ class InvalidBodyError(Exception):
 
 
 def shown(value: object) -> str:
-    """A short description of a value of any size."""
+    """Describe a value of any size in a few words, for an error message."""
     match value:
         case None:
             return "nil"

@@ -24,13 +24,15 @@ from conformance.wire.value import value_in
 
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, PackedError)
 _INDEXES: Final = (b"d", b"i", b"e", b"g", b"l", b"v")
-"""These keys only repeat what the line of another key says."""
+"""The prefixes of index keys, which are not shown because they only repeat what other keys say."""
 _QUEUE: Final = b"$jobs/"
 
 
 def batch_lines(message: Message) -> Iterator[str]:
-    """The lines for all batches in the entries of a message. Never raises: what is malformed is shown as it
-    is."""
+    """Yield a readable line for each write in the batches of an AppendEntries request.
+
+    Other messages yield nothing. Malformed data is shown as raw bytes and never raises an exception.
+    """
     if message.kind != "APPEND_ENTRIES_REQ":
         return
     for index, entry in enumerate(message["entries"], message["prev_log_index"] + 1):
@@ -237,14 +239,15 @@ def _range(start: bytes, stop: bytes) -> str:
 
 
 def _table(key: bytes) -> tuple[str, bytes]:
-    """The actor and the number of the table in the key of a row, and the bytes after them."""
+    """Split a table row's store key into a description of its actor and table, and the encoded row key."""
     address, rest = key[1:].split(b"\0", 1)
     return f"{_text(address)} table {int.from_bytes(rest[:2])}", rest[2:]
 
 
 def _table_key(key: bytes) -> str:
-    """Decodes the common kinds of REPLICA-7. A deletion has no other form of its key."""
-    kind, rest = key[:1], key[1:]
+    """Format an encoded row key (REPLICA-7). Types other than str, int and UUID are shown in hex."""
+    kind = key[:1]
+    rest = key[1:]
     if kind == b"s":
         return said(_unescaped(rest).decode())
     if kind == b"i":
@@ -254,7 +257,7 @@ def _table_key(key: bytes) -> str:
 
 
 def _unescaped(content: bytes) -> bytes:
-    """The bytes of a bin or a str in a table key."""
+    """Decode a string or bytes in a row key, by removing its terminator and unescaping zero bytes."""
     return content[:-2].replace(b"\0\xff", b"\0")
 
 

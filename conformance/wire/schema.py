@@ -1,4 +1,4 @@
-"""Reads the fields of a payload and checks them with the tables of `spec/wire.md` (PAYLOAD-1 … PAYLOAD-4)."""
+"""Reads a payload's fields and checks their types against `spec/wire.md` (PAYLOAD-1 to PAYLOAD-4)."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from conformance._protocol import NUMBER_MAX, SHAPES, STRUCT_FORMS, STRUCTS, Fie
 from conformance.wire.msgpack_reader import Node
 from conformance.wire.problem import PayloadError, Stage, joined, shown
 from conformance.wire.structs import Boot, Configuration, Entry, Peer, Server
-from conformance.wire.value import faults_of_unread, unpack
+from conformance.wire.value import errors_in_ignored_value, unpack
 
 BROKEN: Final = object()
-"""The value of a field with an error."""
+"""The placeholder for the value of an invalid field."""
 
 _RECORDS: Mapping[str, Callable[..., Server | Entry | Peer | Boot]] = {
     "server": Server,
@@ -23,29 +23,29 @@ _RECORDS: Mapping[str, Callable[..., Server | Entry | Peer | Boot]] = {
 
 
 class Fields:
-    """Reads the fields of one payload and adds errors to `problems`."""
+    """A reader for the fields of one payload, which collects its errors in `problems`."""
 
     def __init__(self, data: bytes, kind: str) -> None:
         self.problems: list[PayloadError] = []
         self.nodes: dict[str, Node] = {}
-        """All values by their paths."""
+        """The parsed msgpack value of each field read so far, by path."""
         self.stage: Stage = "schema"
-        """The stage of the errors that are added from now on."""
+        """The decoding stage to which new errors are attributed."""
         self.data = data
         self._kind = kind
 
     def of_payload(self, root: Node, shape: str) -> dict[str, Any]:
-        """The known fields of the payload, in the order of the table."""
+        """Return the known fields of a payload of the message type `shape`, in the specification's order."""
         self.nodes[""] = root
         return self._map(root, SHAPES[shape], "")
 
     def value(self, node: Node, path: str) -> Any:
-        """A user's value."""
+        """Decode `node` as a user value, reporting its errors under `path`."""
         self.nodes[path] = node
         return unpack(self.data, node, self.problems, self._kind, path)
 
     def configuration(self, root: Node, path: str) -> Configuration | None:
-        """A configuration, which is packed in a field of type bin."""
+        """Decode `root` as a cluster configuration, or return None if it has errors."""
         before = len(self.problems)
         self.nodes[path] = root
         fields = self._map(root, STRUCTS["configuration"], path)
@@ -55,13 +55,13 @@ class Fields:
     def add(
         self, path: str, node: Node, rule: str, expected: str, got: str, *, code: str = "BAD_PAYLOAD"
     ) -> None:
-        """Adds an error about a value."""
+        """Record that the value `node` at `path` breaks `rule`."""
         self.add_at(path, node.start, node.end, rule, expected, got, code=code)
 
     def add_at(
         self, path: str, start: int, end: int, rule: str, expected: str, got: str, *, code: str = "BAD_PAYLOAD"
     ) -> None:
-        """Adds an error about a range of bytes."""
+        """Record that the bytes from `start` to `end` break `rule`."""
         problem = PayloadError(
             self.stage, code, rule, kind=self._kind, path=path, expected=expected, got=got, start=start, end=end
         )
@@ -76,7 +76,7 @@ class Fields:
         known = {field.name for field in fields}
         for name, value in present.items():
             if name not in known and value.level:
-                self._unread(joined(path, name), value)
+                self._check_unknown_field(joined(path, name), value)
         found: dict[str, Any] = {}
         for field in fields:
             here = joined(path, field.name)
@@ -93,15 +93,17 @@ class Fields:
                 present[key.value] = value
             else:
                 # Many msgpack parsers cannot represent an array or a map as a key.
-                stage, self.stage = self.stage, "msgpack" if key.kind in ("array", "map") else self.stage
+                stage = self.stage
+                self.stage = "msgpack" if key.kind in ("array", "map") else self.stage
                 self.add(path, key, "PAYLOAD-1", "a str as a key", described(key))
                 self.stage = stage
         return present
 
-    def _unread(self, path: str, node: Node) -> None:
-        """Checks an unknown field. Its value is ignored, but must follow some rules."""
-        stage, self.stage = self.stage, "msgpack"
-        for rule, at, expected in faults_of_unread(self.data, node):
+    def _check_unknown_field(self, path: str, node: Node) -> None:
+        """Check an unknown field, whose value is ignored but must obey the limits on keys and nesting."""
+        stage = self.stage
+        self.stage = "msgpack"
+        for rule, at, expected in errors_in_ignored_value(self.data, node):
             self.add(path, at, rule, expected, described(at))
         self.stage = stage
 
@@ -163,7 +165,7 @@ _EXPECTED = {
 
 
 def expectation(field: Field) -> str:
-    """Describes the allowed values of a field."""
+    """Describe the values that a field allows, for an error message."""
     if field.choices:
         return "one of " + ", ".join(f'"{choice}"' for choice in field.choices)
     if field.kind.startswith("list<"):
@@ -178,7 +180,7 @@ def _rule(field: Field, node: Node) -> str:
 
 
 def described(node: Node) -> str:
-    """Describes a parsed value in a few words."""
+    """Describe a parsed msgpack value in a few words, for an error message."""
     match node.kind:
         case "array":
             return f"an array of {len(node.children)}"

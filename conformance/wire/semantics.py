@@ -21,12 +21,15 @@ _ADDRESS = re.compile(
 
 
 def is_node_id(text: str) -> bool:
-    """Whether the text is a valid node id (HELLO-5)."""
+    """Return whether `text` is a valid node id (HELLO-5)."""
     return _NODE_ID.fullmatch(text) is not None
 
 
 def check(kind: str, name: str, message: Mapping[str, Any], fields: Fields) -> None:
-    """Checks a message whose fields all have the right kinds. Adds errors to `fields`."""
+    """Check the values of a message whose fields have the right types, and add any errors to `fields`.
+
+    `kind` is the message type, `name` the frame's name, and `message` the decoded fields.
+    """
     fields.stage = "value"
     match kind:
         case "PEER_LIST.hello":
@@ -44,8 +47,7 @@ def check(kind: str, name: str, message: Mapping[str, Any], fields: Fields) -> N
 
 
 def check_version(version: object, fields: Fields) -> None:
-    """Adds an error if a hello has another protocol version. The other fields are not checked then
-    (HELLO-4)."""
+    """If a hello has another protocol version, replace all errors in `fields` with that one (HELLO-4)."""
     node = fields.nodes.get("version")
     if node is None or not isinstance(version, int) or version == PROTOCOL_VERSION:
         return
@@ -56,7 +58,10 @@ def check_version(version: object, fields: Fields) -> None:
 
 
 def configuration(data: bytes, start: int, end: int, fields: Fields, path: str) -> Configuration | None:
-    """Decodes a configuration. Returns None and adds an error to `fields` if it is invalid."""
+    """Decode the configuration in `data[start:end]`, and add any errors to `fields` under `path`.
+
+    Return None if it cannot be decoded at all.
+    """
     try:
         root = read(data, start, end)
     except PackedError as error:
@@ -72,7 +77,7 @@ def configuration(data: bytes, start: int, end: int, fields: Fields, path: str) 
 
 
 def is_address(text: str) -> bool:
-    """Whether the text is a valid address, host:port or [v6]:port (HELLO-5)."""
+    """Return whether `text` is a valid address: host:port or [v6]:port (HELLO-5)."""
     found = _ADDRESS.fullmatch(text)
     if found is None or not 0 < int(found["port"]) < 65_536:
         return False

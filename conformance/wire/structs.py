@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 
 class Server(NamedTuple):
-    """A node and its data directory, which together form the identity in elections."""
+    """The identity of a Raft server: its node id and the storage id of its data directory."""
 
     node_id: str
     store_id: bytes
 
 
 class Entry(NamedTuple):
-    """One log entry. Its position gives its index."""
+    """One Raft log entry. Its index is implied by its position in the request."""
 
     term: int
     kind: str
@@ -28,14 +28,14 @@ class Peer(NamedTuple):
 
 
 class Boot(NamedTuple):
-    """One start of a node on its data directory."""
+    """One start of a node's process: its random id, and the revision of the data directory at that time."""
 
     boot_id: bytes
     revision: int
 
 
 class Configuration(NamedTuple):
-    """The content of an entry of kind members. Each list is sorted by the bytes of the node ids."""
+    """A cluster configuration: the content of a `members` log entry. Each list is sorted by node id."""
 
     cluster_id: bytes
     voters: tuple[Server, ...]

@@ -20,7 +20,7 @@ class Line(NamedTuple):
     start: int
     end: int
     path: str
-    """As in `PayloadError`; empty for the whole payload."""
+    """The path of the field, such as ``entries[2].term``. It is empty for the whole payload."""
     depth: int
     """The indentation: 0 for the parts of the frame, 1 for the fields of the payload, and so on."""
     format: str
@@ -37,11 +37,11 @@ class _Item(NamedTuple):
     path: str
     depth: int
     kind: str
-    """The kind of a field or the name of a shape in the tables; empty for unknown fields."""
+    """The field's type or struct name in the specification's tables. It is empty for unknown fields."""
 
 
 def tree(frame: Frame) -> list[Line]:
-    """The lines of the frame in the order of its bytes. Never raises; leaves out unreadable parts."""
+    """Return one `Line` for each field of a frame, in byte order, omitting unreadable parts."""
     return [*_head(frame), *_payload(frame)]
 
 
@@ -107,11 +107,13 @@ def _fields(kind: str) -> tuple[Field, ...]:
 
 
 def _kind_of_bin(parent: str, node: Node, field: Label) -> str:
-    """What a field of type bin holds: a configuration, a command, or just bytes."""
+    """Return what a binary field holds: "configuration", "command", or "bin" for opaque bytes."""
     if parent != "entry":
         return "configuration" if field == "configuration" else "bin"
-    said = {key.value: value.value for key, value in zip(node.children[::2], node.children[1::2], strict=False)}
-    kind = said.get("kind")
+    entry = {
+        key.value: value.value for key, value in zip(node.children[::2], node.children[1::2], strict=False)
+    }
+    kind = entry.get("kind")
     return "configuration" if kind == "members" else "command" if kind == "command" else "bin"
 
 

@@ -1,4 +1,4 @@
-"""Encodes and decodes the values of users (VALUE-1), without the classes of any application.
+"""Encodes and decodes user values (VALUE-1), without the classes of any application.
 
 | on the wire | here |
 |---|---|
@@ -20,16 +20,16 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from conformance._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW
-from conformance.wire import msgpack_writer as packing
+from conformance.wire import msgpack_writer
 from conformance.wire.date_time import DateTime, Time
 from conformance.wire.extension import (
     Dataclass,
     EnumMember,
     Ref,
-    built,
-    count_of_distinct,
+    count_distinct,
+    from_extension,
     is_hashable,
-    lowered,
+    to_extension,
 )
 from conformance.wire.msgpack_reader import Node, PackedError, TooDeep, key_label, read
 from conformance.wire.problem import InvalidBodyError, Label, PayloadError, extended, joined, shown
@@ -38,58 +38,64 @@ __all__ = ["Dataclass", "DateTime", "EnumMember", "Ref", "Time", "pack", "shown"
 
 
 def pack(value: Any) -> bytes:
-    """Packs a value in the canonical form. It may contain `packing.Raw`, `Pairs` and `Ext` anywhere.
+    """Encode a user value in canonical form. It may contain `Raw`, `Pairs` and `Ext` at any depth.
 
-    Raises `TypeError` for an unsupported type, and `ValueError` for a value out of range, such as a lone
-    surrogate.
+    Raises:
+        TypeError: A value has an unsupported type.
+        ValueError: A value is out of range, such as a string with a lone surrogate.
     """
-    return packing.pack(value, lowered)
+    return msgpack_writer.pack(value, to_extension)
 
 
 def unpack(data: bytes, node: Node, problems: list[PayloadError], kind: str = "", path: str = "") -> Any:
-    """Decodes the user value at `node` of `data`.
+    """Convert a parsed msgpack value to a user value, without recursion, so deep nesting is safe.
 
-    Adds errors to `problems`, with `path` before their own paths. If there are errors, ignore the result. The
-    decoder does not recurse, so deep nesting is safe.
+    Args:
+        data: The bytes from which `node` was parsed.
+        node: The value to convert.
+        problems: A list to which errors are appended. If any are, the result is meaningless.
+        kind: The message type to name in errors.
+        path: The path of the value in its message, which prefixes the paths in errors.
     """
-    reading = _Reading(data, problems, kind, path)
+    decoder = _ValueDecoder(data, problems, kind, path)
     root = _Step(node)
-    steps = list(reading.expanded(root))
+    steps = list(decoder.expanded(root))
     for step in reversed(steps):  # children come after their parents in this list, and are built first
-        step.value = reading.value_of(step)
+        step.value = decoder.value_of(step)
     return root.value
 
 
 def value_in(data: bytes) -> Any:
-    """The user value that fills the data. Raises `PackedError` if there is none."""
+    """Decode the single user value in `data`. Raise `PackedError` if it is not valid msgpack."""
     return unpack(data, read(data), [])
 
 
 _BROKEN: Final = object()
-"""The value of a part with an error, so that its parent reports no second error."""
+"""The placeholder for an invalid part of a value, which keeps its parent from reporting a second error."""
 
 
 @dataclass(slots=True, eq=False)
 class _Step:
-    """One array, map or extension value, and its parent."""
+    """An array, map or extension value that is being decoded, with its position in the tree."""
 
     node: Node
     parent: _Step | None = None
     label: Label | None = None
     nested: Sequence[_Step] = ()
-    """Its children that are not scalars."""
+    """The children that are themselves arrays, maps or extension values."""
     value: Any = _BROKEN
 
 
 def _is_packed(code: int) -> bool:
-    """Whether the bodies of this code are msgpack."""
+    """Return whether the body of an extension with this code is msgpack rather than raw bytes."""
     return code in EXT_NAMES and code not in EXT_RAW
 
 
-def faults_of_unread(data: bytes, node: Node) -> Iterator[tuple[str, Node, str]]:
-    """The errors of a value that is not decoded, such as an unknown field: rule, node and expectation.
+def errors_in_ignored_value(data: bytes, node: Node) -> Iterator[tuple[str, Node, str]]:
+    """Yield the rule, node and expectation for each error in an ignored value, such as an unknown field.
 
-    Checks the types of map keys (PAYLOAD-1) and the depth, also in extension bodies (PAYLOAD-6).
+    Only the types of map keys (PAYLOAD-1) and the nesting depth (PAYLOAD-6) are checked, also inside
+    extensions.
     """
     todo = [node]
     while todo:
@@ -108,7 +114,7 @@ def faults_of_unread(data: bytes, node: Node) -> Iterator[tuple[str, Node, str]]
                 pass  # the content of an unknown field does not matter
 
 
-class _Reading:
+class _ValueDecoder:
     def __init__(self, data: bytes, problems: list[PayloadError], kind: str, path: str) -> None:
         self._data = data
         self._problems = problems
@@ -116,7 +122,7 @@ class _Reading:
         self._path = path
 
     def expanded(self, root: _Step) -> Iterator[_Step]:
-        """All values of the tree, parents first."""
+        """Yield all arrays, maps and extension values in the tree, parents before their children."""
         todo = [root]
         while todo:
             step = todo.pop()
@@ -171,7 +177,7 @@ class _Reading:
                 self._add(child, "BAD_MESSAGE", "VALUE-1", expected, shown(child.value))
                 return _BROKEN
         others = [key for key in values[::2] if type(key) is not str and type(key) is not bytes]
-        if count_of_distinct(others) != len(others):
+        if count_distinct(others) != len(others):
             self._add(step, "BAD_MESSAGE", "VALUE-6", "no duplicate keys", "one that is")
             return _BROKEN
         return dict(zip(values[::2], values[1::2], strict=True))
@@ -181,7 +187,7 @@ class _Reading:
         if not step.nested and _is_packed(node.code):
             return _BROKEN  # the error in its body is already reported
         try:
-            return built(
+            return from_extension(
                 node.code, step.nested[0].value if step.nested else self._data[node.body_start : node.end]
             )
         except InvalidBodyError as error:

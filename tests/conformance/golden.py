@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance._protocol import SHAPES, STRUCTS
-from conformance.wire.extension import lowered
+from conformance.wire.extension import to_extension
 from conformance.wire.frame import Frame, FrameReader
 from conformance.wire.message import Boot, Entry, Message, Peer, Server
 from conformance.wire.msgpack_writer import Ext, Pairs
@@ -90,7 +90,7 @@ def exact(value: Any) -> Any:
         case int() if -(2**63) <= value < 2**64:
             return "int", value
         case _:
-            return exact(lowered(value))
+            return exact(to_extension(value))
 
 
 def known_fields(message: Message, payload: dict[str, Any]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 
 from conformance._protocol import NUMBER_MAX, PROTOCOL_VERSION, SHAPES, Field
-from conformance.wire.extension import is_hashable, lowered
+from conformance.wire.extension import is_hashable, to_extension
 from conformance.wire.message import (
     Boot,
     Configuration,
@@ -41,11 +41,11 @@ INTEGERS = st.integers() | st.integers(-(2**63), 2**64 - 1) | st.integers(-(2**6
 
 
 def _as_datetime(clock: datetime.datetime) -> DateTime:
-    return DateTime(*lowered(clock).body)
+    return DateTime(*to_extension(clock).body)
 
 
 def _as_time(clock: datetime.time) -> Time:
-    return Time(*lowered(clock).body)
+    return Time(*to_extension(clock).body)
 
 
 CLOCKS = st.datetimes(timezones=st.none() | OFFSETS).map(_as_datetime)

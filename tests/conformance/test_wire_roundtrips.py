@@ -13,7 +13,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from conformance._protocol import EXT_DATE, EXT_TUPLE, EXT_UUID
-from conformance.wire.extension import built, lowered
+from conformance.wire.extension import from_extension, to_extension
 from conformance.wire.frame import Frame
 from conformance.wire.message import (
     Configuration,
@@ -160,10 +160,10 @@ def test_extension_body_round_trips_or_is_rejected(code: int, body: Any) -> None
     examples are.
     """
     try:
-        value = built(code, body)
+        value = from_extension(code, body)
     except InvalidBodyError:
         return
-    assert exact(lowered(value)) == exact(Ext(code, body))
+    assert exact(to_extension(value)) == exact(Ext(code, body))
 
 
 @pytest.mark.parametrize(

@@ -76,14 +76,14 @@ class RacingDisk(Disk):
 def main(folder: Path) -> None:
     disk = RacingDisk(folder)
     ours, theirs = socket.socketpair()
-    disk.follow(ours)
+    disk.track_syncs(ours)
     command = [sys.executable, seccomp.__file__, str(theirs.fileno()), sys.executable, __file__]
     subprocess.run(command, pass_fds=[theirs.fileno()], cwd=folder, check=True)
     disk.cut_power()
     left = {
         path.name: path.read_text().replace("\0" * 19_997, "…") for path in folder.iterdir() if path.is_file()
     }
-    print(json.dumps([left, disk.unfollowed]))
+    print(json.dumps([left, disk.untracked_sync]))
 
 
 if __name__ == "__main__":

@@ -21,11 +21,11 @@ from tests.support import ROOT
 @pytest.mark.needs("namespaces")
 def test_power_cut_keeps_data_synced_by_any_system_call(tmp_path: Path) -> None:
     command = [*UNSHARE, sys.executable, "-m", "tests.conformance.store.syncs", str(tmp_path / "disk")]
-    left, unfollowed = json.loads(subprocess.check_output(command, cwd=ROOT))
+    left, untracked_sync = json.loads(subprocess.check_output(command, cwd=ROOT))
     old = ("during-syncfs", "fsync", "fdatasync", "cut", "renamed", "o-sync", "aio-fsync")
     others = {"never": "", "sparse": "old…end", "o-dsync": "older", "rwf-dsync": "new", "mapped": "new"}
     assert left == dict.fromkeys(old, "old") | others
-    assert "a file without a name" in unfollowed
+    assert "a file without a name" in untracked_sync
 
 
 def action(machine: str, number: int, *arguments: int) -> int:

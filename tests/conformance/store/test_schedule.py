@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from conformance.store.schedule import FAULTS, OPERATIONS, draw, fewer, parse, text_of
+from conformance.store.schedule import FAULTS, OPERATIONS, draw, parse, shrink_candidates, text_of
 
 
 @pytest.mark.extended
@@ -28,7 +28,7 @@ def test_fault_schedule_is_deterministic_and_uses_all_supported_operations(
 
 def test_shrinking_keeps_the_faults_that_matter() -> None:
     rounds = parse("pause a\ncut a b; kill b; wait 5; power c\nslow a 5\ntrip b 1", 3)
-    while smaller := next((each for each in fewer(rounds) if "kill" in text_of(each)), None):
+    while smaller := next((each for each in shrink_candidates(rounds) if "kill" in text_of(each)), None):
         rounds = smaller
     assert text_of(rounds) == "kill b; wait 5\n"
 
