@@ -36,7 +36,7 @@ class Clients:
         self._trace = trace
         self._timeout = timeout
         self._operation_done = asyncio.Event()
-        self._is_over = False
+        self._is_stopping = False
 
     def committed(self, since: float) -> int:
         """Count the successful writes that started at or after the trace time `since`.
@@ -57,7 +57,7 @@ class Clients:
             text = f"{self.committed(since)} within {self._timeout:.1f} s"
             raise ExpectationFailed(f"{more} commands to succeed", text) from None
 
-    def expect_known(self) -> None:
+    def expect_known_outcomes(self) -> None:
         """Fail the case if a write to a replicated counter has an unknown outcome, or if none succeeded."""
         messages = [done for done in self.history if is_replicated(done.key) and done.op != "get"]
         if not any(done.outcome == "ok" for done in messages):
@@ -65,17 +65,18 @@ class Clients:
         unknown = [done for done in messages if done.outcome == "unknown"]
         if unknown:
             raise ExpectationFailed(
-                "a response to each message (SESSION-3)", f"{len(unknown)} without: {unknown[0]}"
+                "a response to each message (SESSION-3)",
+                f"{len(unknown)} without a response, such as {unknown[0]}",
             )
 
     def enough(self, _: list[Operation]) -> bool:
         """Return whether the workload should stop. Clients call this after each operation."""
         self._operation_done.set()
-        return self._is_over
+        return self._is_stopping
 
     def finish(self) -> None:
         """Tell each client to stop after its current operation."""
-        self._is_over = True
+        self._is_stopping = True
 
 
 @asynccontextmanager
@@ -111,7 +112,7 @@ async def run_clients(
         done.finish()
         await clients
     finally:
-        clients.cancel()  # after a failure, an open operation would wait until its time limit
+        clients.cancel()  # after a failure, an operation in flight would otherwise wait for its timeout
         await asyncio.wait([clients])
 
 
@@ -139,38 +140,40 @@ def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, sc
         return
     if verdict.result is Result.INCONCLUSIVE:
         raise Inconclusive(f"the history is {verdict.text}")
-    few = "; ".join(map(str, verdict.operations[:8]))
+    examples = "; ".join(map(str, verdict.operations[:8]))
     raise ExpectationFailed(
-        "a linearizable history (KV-2, COMMIT-4)", f"{verdict.text}. Of these: {few}", is_safety_violation=True
+        "a linearizable history (KV-2, COMMIT-4)",
+        f"{verdict.text}. Operations involved: {examples}",
+        is_safety_violation=True,
     )
 
 
-def expect_kept(history: list[Operation], final: Mapping[str, object]) -> None:
+def expect_no_lost_writes(history: list[Operation], final: Mapping[str, object]) -> None:
     """Fail the case if a key's final value has lost an acknowledged append or increment, or has one twice."""
     for key, value in final.items():
-        own = [done for done in history if done.key == key]
-        if any(done.op not in ("append", "incr", "get") for done in own):
+        operations = [done for done in history if done.key == key]
+        if any(done.op not in ("append", "incr", "get") for done in operations):
             continue
-        for done in own:
+        for done in operations:
             if done.op == "append":
                 count = str(value or "").split().count(str(done.argument).strip())
                 if not (done.outcome == "ok") <= count <= (done.outcome != "failed"):
                     raise ExpectationFailed(
-                        f"{done} to be in the final value {_times(done)}",
+                        f"{done} to be in the final value {_allowed_count(done)}",
                         f"{count} times",
                         is_safety_violation=True,
                     )
-        acked = sum(done.argument for done in own if done.op == "incr" and done.outcome == "ok")
-        open_ = sum(done.argument for done in own if done.op == "incr" and done.outcome == "unknown")
-        if any(done.op == "incr" for done in own) and not acked <= _number(value) <= acked + open_:
+        acked = sum(done.argument for done in operations if done.op == "incr" and done.outcome == "ok")
+        unknown = sum(done.argument for done in operations if done.op == "incr" and done.outcome == "unknown")
+        if any(done.op == "incr" for done in operations) and not acked <= _number(value) <= acked + unknown:
             raise ExpectationFailed(
-                f"{key} to be between {acked} (the acknowledged count) and {acked + open_}",
+                f"{key} to be between {acked} (the acknowledged count) and {acked + unknown}",
                 repr(value),
                 is_safety_violation=True,
             )
 
 
-def _times(done: Operation) -> str:
+def _allowed_count(done: Operation) -> str:
     return {"ok": "once", "failed": "never"}.get(done.outcome, "at most once")
 
 

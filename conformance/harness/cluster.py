@@ -13,7 +13,7 @@ from conformance._protocol import APPEND_ENTRIES_RES, VOTE_REQUEST
 from conformance.harness import clients as run_clients
 from conformance.harness.clients import Clients
 from conformance.harness.node.node import Node
-from conformance.harness.observer import RAFT, LeaderTerm, Seen, TraceObserver
+from conformance.harness.observer import RAFT, LeaderTerm, ObservedFrame, TraceObserver
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.proxy.faults import Drop, Fault
@@ -57,7 +57,7 @@ class Cluster:
         self.trace = trace
         self._rng = rng
         self._folder = folder
-        self._hand = SessionClient(
+        self._retrying_client = SessionClient(
             0,
             self.addresses,
             trace.now,
@@ -66,15 +66,15 @@ class Cluster:
             attempt_seconds=1.0 * scale,
             timeout=timeout,
         )
-        self._askers: dict[str, tuple[str, Client]] = {}
-        self._asked = 0
-        self._callers: list[Peer] = []
+        self._introspection_clients: dict[str, tuple[str, Client]] = {}
+        self._client_count = 0
+        self._client_peers: list[Peer] = []
 
-    def others(self, *but: str) -> list[str]:
+    def others(self, *excluded: str) -> list[str]:
         """Return the names of all nodes except the given ones."""
-        return [name for name in self.names if name not in but]
+        return [name for name in self.names if name not in excluded]
 
-    # ------------------------------------------------------------------------------------------- nodes' lives
+    # ------------------------------------------------------------------------------------------- node lifecycle
 
     async def start(self, *names: str) -> None:
         """Start the named nodes concurrently, or all nodes if none are named."""
@@ -141,43 +141,43 @@ class Cluster:
 
     async def put(self, key: str, value: object) -> Operation:
         """Write a key in the replicated dictionary, retrying until it succeeds or the case times out."""
-        return await self._insist("put", key, value)
+        return await self._retry("put", key, value)
 
     async def get(self, key: str) -> Operation:
         """Read a key from the replicated dictionary, retrying until it succeeds or the case times out."""
-        return await self._insist("get", key)
+        return await self._retry("get", key)
 
-    async def _insist(self, op: str, key: str, argument: object = None) -> Operation:
-        give_up = self.trace.now() + self.timeout
+    async def _retry(self, op: str, key: str, argument: object = None) -> Operation:
+        deadline = self.trace.now() + self.timeout
         while True:
-            done = await self._hand.run(op, key, argument)
+            done = await self._retrying_client.run(op, key, argument)
             if done.outcome == "ok":
                 return done
-            if self.trace.now() >= give_up:
+            if self.trace.now() >= deadline:
                 raise ExpectationFailed(
                     f"{op} {key} to succeed within {self.timeout:.1f} s", f"{done}, from {done.node}"
                 )
 
     async def client(self, name: str) -> Client:
         """Connect a new client directly to the named node, bypassing the proxy and its faults."""
-        self._asked += 1
+        self._client_count += 1
         caller = Peer(
-            f"caller-{self._asked}",
+            f"caller-{self._client_count}",
             size=len(self.names),
             trace=self.trace,
             rng=self._rng,
             timeout=self.timeout,
             member=False,
         )
-        self._callers.append(caller)
+        self._client_peers.append(caller)
         return Client(caller, await caller.dial(self.nodes[name].address, name, "actor"))
 
     async def raft(self, name: str, op: str, **rest: Any) -> Any:
         """Send the operation `op` to a node's `$raft` actor, and return the reply (capability `introspect`)."""
         address = self.nodes[name].address
-        known = self._askers.get(name)
+        known = self._introspection_clients.get(name)
         if known is None or known[0] != address or known[1].connection.closed.is_set():
-            known = self._askers[name] = (address, await self.client(name))
+            known = self._introspection_clients[name] = (address, await self.client(name))
         return await known[1].raft(op, **rest)
 
     # ---------------------------------------------------------------------------------------- members
@@ -188,12 +188,13 @@ class Cluster:
         Raises:
             ExpectationFailed: The change did not complete within the timeout.
         """
-        give_up, seconds = self.trace.now() + self.timeout, self.timeout / 3
+        deadline = self.trace.now() + self.timeout
+        seconds = self.timeout / 3
         while True:
             answer = await self._ask_leader(lambda client: client.send_change(add, remove, seconds=seconds))
             if answer["result"] == "done":
                 return
-            if self.trace.now() >= give_up:
+            if self.trace.now() >= deadline:
                 wanted = f"$cluster to add {[*add]} and remove {[*remove]} within {self.timeout:.1f} s"
                 raise ExpectationFailed(wanted, repr(answer))
 
@@ -218,7 +219,7 @@ class Cluster:
             self.addresses, self.trace, self._rng, scale=self.scale, timeout=self.timeout, load=load
         )
 
-    async def expect_consistent(self, *works: Clients) -> None:
+    async def expect_consistent(self, *workloads: Clients) -> None:
         """Remove all network faults, then check the cluster against the histories of the given workloads.
 
         New writes must succeed, all nodes must reach the same state, no acknowledged write may be lost, and the
@@ -226,10 +227,10 @@ class Cluster:
         """
         self.network.heal()
         await self.put("conclusion", "reached")
-        history = [done for each in works for done in each.history]
+        history = [done for each in workloads for done in each.history]
         reads = [await self.get(key) for key in sorted({done.key for done in history})]
         await self.expect_equal_states()
-        run_clients.expect_kept(history, {read.key: read.value for read in reads})
+        run_clients.expect_no_lost_writes(history, {read.key: read.value for read in reads})
         run_clients.expect_linearizable([*history, *reads], self.trace, self._folder, self.scale)
 
     async def expect_equal_states(self) -> None:
@@ -240,12 +241,12 @@ class Cluster:
         running = {name: node.description.caps for name, node in self.nodes.items() if node.runs}
         if len(running) > 1 and not all(INTROSPECTION in caps for caps in running.values()):
             await self._expect_caught_up(set(running))
-        give_up = self.trace.now() + self.timeout
+        deadline = self.trace.now() + self.timeout
         while True:
             applied = await self.record_digests()
             if len({index for index, _ in applied.values()}) <= 1:
                 break
-            if self.trace.now() >= give_up:
+            if self.trace.now() >= deadline:
                 raise ExpectationFailed(
                     f"all nodes to apply the same entries within {self.timeout:.1f} s", repr(applied)
                 )
@@ -254,10 +255,11 @@ class Cluster:
             raise ExpectationFailed("equal states after the same entries (COMMIT-3)", repr(applied))
 
     async def _expect_caught_up(self, behind: set[str]) -> None:
-        since, index = self.observer.now, (await self.put("conclusion", "shared")).index or 0
+        since = self.observer.now
+        index = (await self.put("conclusion", "shared")).index or 0
 
-        def is_last(seen: Seen) -> bool:
-            if seen.said["success"] and seen.said["match_index"] >= index:
+        def is_last(seen: ObservedFrame) -> bool:
+            if seen.message["success"] and seen.message["match_index"] >= index:
                 behind.difference_update((seen.source, seen.target))
             return not behind
 
@@ -272,13 +274,13 @@ class Cluster:
         found: dict[str, tuple[int, str]] = {}
         for name, node in self.nodes.items():
             if node.runs and INTROSPECTION in node.description.caps:
-                said = await self.raft(name, "digest")
-                found[name] = said["last_applied"], said["sha256"]
-                text = f"applied={said['last_applied']} sha256={said['sha256']}"
+                digest = await self.raft(name, "digest")
+                found[name] = digest["last_applied"], digest["sha256"]
+                text = f"applied={digest['last_applied']} sha256={digest['sha256']}"
                 self.trace.append(Marked(self.trace.now(), name, "digest", text))
         return found
 
     async def close(self) -> None:
         """Closes the connections of all clients."""
-        await self._hand.close()
-        await asyncio.gather(*(caller.close() for caller in self._callers))
+        await self._retrying_client.close()
+        await asyncio.gather(*(caller.close() for caller in self._client_peers))

@@ -27,12 +27,12 @@ from conformance.wire.message import Message, PayloadError, Server, decode, enco
 from conformance.wire.msgpack_writer import is_tuple
 from conformance.wire.problem import shown
 
-_ENDS: Final = {
+_CLOSE_DESCRIPTIONS: Final = {
     "fin": "was closed by the node",
     "reset": "was closed by the node, with a reset",
     "alert": "was refused by the node, with a TLS alert",
 }
-HARMLESS: Final = frozenset({"PING", "PEER_LIST.peers", "PEER_LIST.hello", "HEARTBEAT"})
+BACKGROUND_KINDS: Final = frozenset({"PING", "PEER_LIST.peers", "PEER_LIST.hello", "HEARTBEAT"})
 """Message kinds that can arrive at any time, and are therefore left out of failure messages."""
 _RESPONSE_TYPES: Final = frozenset({*REPLIES.values(), RESPONSES}) - {PING}
 
@@ -74,13 +74,14 @@ class Received:
             got = self.message.get(name)
             if got != wanted or isinstance(got, bool) != isinstance(wanted, bool):
                 step = f", in answer to {summary(self.request)}" if self.request is not None else ""
-                came, field = summary(self.message), f"{name}={_shown(got)}"
-                came = came if field in came else f"{field} in {came}"
-                raise self.failure(f"{self.kind} with {name}={_shown(wanted)}{step}", came, name)
+                description = summary(self.message)
+                field = f"{name}={_format_field(got)}"
+                description = description if field in description else f"{field} in {description}"
+                raise self.failure(f"{self.kind} with {name}={_format_field(wanted)}{step}", description, name)
         return self
 
 
-def _shown(value: object) -> str:
+def _format_field(value: object) -> str:
     """Format a field value for a failure message, abbreviating a member list to its node and storage ids."""
     servers = [each for each in value if isinstance(each, Server)] if is_tuple(value) else []
     return ",".join(f"{node_id}/{store_id[:4].hex()}" for node_id, store_id in servers) or shown(value)
@@ -94,7 +95,7 @@ class Inbox:
         self.all: list[Received] = []
         """Every message received so far, including those already consumed or skipped."""
         self._waiting: deque[Received] = deque()
-        self._passed: list[Received] = []
+        self._skipped: list[Received] = []
         """Messages that `receive` skipped because they did not match."""
         self._changed = asyncio.Event()
         self._ended = ""
@@ -115,7 +116,7 @@ class Inbox:
     def skip(self) -> None:
         """Discard the messages received so far, so that `receive` and `expect_none` see only later ones."""
         self._waiting.clear()
-        self._passed.clear()
+        self._skipped.clear()
 
     async def receive(
         self,
@@ -144,19 +145,19 @@ class Inbox:
             assert that, "a failure must say what the case waits for"
             wanted += f" that {that}"
         last: Received | None = None
-        bound = self._timeout if seconds is None else seconds
+        timeout = self._timeout if seconds is None else seconds
         try:
-            async with input_timeout(bound):
+            async with input_timeout(timeout):
                 while True:
                     received = await self._next(wanted, last)
-                    if _fits(received, kinds, fields) and (where is None or where(received)):
+                    if _matches(received, kinds, fields) and (where is None or where(received)):
                         return received
-                    self._passed.append(received)
-                    if received.kind not in HARMLESS:
+                    self._skipped.append(received)
+                    if received.kind not in BACKGROUND_KINDS:
                         last = received
         except TimeoutError:
-            got = f"nothing more on {self.name} for {bound:.1f} s"
-            raise self._failure(wanted, got, last, seconds=bound) from None
+            got = f"nothing more on {self.name} for {timeout:.1f} s"
+            raise self._failure(wanted, got, last, seconds=timeout) from None
 
     async def receive_pong(self, id: int) -> None:
         """Wait for the pong with this id, and keep the responses that precede it for later calls of `receive`.
@@ -166,10 +167,10 @@ class Inbox:
         Raises:
             ExpectationFailed: The pong did not arrive in time, or the connection closed.
         """
-        already_skipped = len(self._passed)
+        already_skipped = len(self._skipped)
         await self.receive("PING", id=id, pong=True)
-        skipped = self._passed[already_skipped:]
-        self._passed[already_skipped:] = [each for each in skipped if each.frame.type not in _RESPONSE_TYPES]
+        skipped = self._skipped[already_skipped:]
+        self._skipped[already_skipped:] = [each for each in skipped if each.frame.type not in _RESPONSE_TYPES]
         self._waiting.extendleft(each for each in reversed(skipped) if each.frame.type in _RESPONSE_TYPES)
 
     def expect_none(self, *kinds: str, **fields: Any) -> None:
@@ -178,8 +179,8 @@ class Inbox:
         This does not wait, so first make sure that the node has handled all earlier frames, such as with a
         ping.
         """
-        for received in (*self._passed, *self._waiting):
-            if _fits(received, kinds, fields):
+        for received in (*self._skipped, *self._waiting):
+            if _matches(received, kinds, fields):
                 raise received.failure(f"no {' or '.join(kinds)}", summary(received.message))
 
     async def _next(self, wanted: str, last: Received | None) -> Received:
@@ -235,7 +236,7 @@ class Connection:
         self.number = trace.next_connection()
         self._frames = FrameReader()
         self.inbox.unfinished = lambda: self._frames.rest
-        self._reads = asyncio.create_task(self._read())
+        self._read_task = asyncio.create_task(self._read())
 
     @classmethod
     async def dial(
@@ -290,7 +291,7 @@ class Connection:
 
     async def drain(self) -> None:
         """Wait until the write buffer has room, always yielding to other tasks at least once."""
-        await asyncio.sleep(0)  # else a case that writes to a fast reader answers no pings
+        await asyncio.sleep(0)  # otherwise a case that writes to a fast reader would never answer pings
         with contextlib.suppress(OSError):
             await self._writer.drain()
 
@@ -329,15 +330,15 @@ class Connection:
         Raises:
             ExpectationFailed: The connection is still open after the timeout.
         """
-        bound = self.timeout if seconds is None else seconds
+        timeout = self.timeout if seconds is None else seconds
         try:
-            async with input_timeout(bound):
+            async with input_timeout(timeout):
                 await self.closed.wait()
         except TimeoutError:
-            raise ExpectationFailed(expected, f"{self.inbox.name} still open after {bound:.1f} s") from None
+            raise ExpectationFailed(expected, f"{self.inbox.name} still open after {timeout:.1f} s") from None
         return self.closed_how
 
-    def put_off_acknowledgements(self) -> None:
+    def delay_tcp_acks(self) -> None:
         """Enable delayed TCP acknowledgments, which Linux holds for about 40 ms unless data is sent."""
         self._writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
 
@@ -355,8 +356,8 @@ class Connection:
 
     async def close(self) -> None:
         """Stop reading and close the connection normally."""
-        self._reads.cancel()
-        await asyncio.gather(self._reads, return_exceptions=True)
+        self._read_task.cancel()
+        await asyncio.gather(self._read_task, return_exceptions=True)
         self._writer.close()
         with contextlib.suppress(OSError):
             await self._writer.wait_closed()
@@ -372,7 +373,7 @@ class Connection:
             while data := await self._reader.read(262144):
                 frames.feed(data)
                 while (frame := frames.next_frame()) is not None:
-                    self._take(frame)
+                    self._handle_frame(frame)
         except ConnectionError:
             how = "reset"
         except ssl.SSLError:
@@ -384,23 +385,23 @@ class Connection:
             )
         self.closed_how = how
         self._trace.append(Closed(self._trace.now(), self.number, self.node, how))
-        self.inbox.end(_ENDS.get(how, f"ended: {how}"))
+        self.inbox.end(_CLOSE_DESCRIPTIONS.get(how, f"ended: {how}"))
         self.closed.set()
 
-    def _take(self, frame: Frame) -> None:
+    def _handle_frame(self, frame: Frame) -> None:
         try:
-            said = decode(frame)
+            decoded = decode(frame)
         except PayloadError as error:
-            said = Message("MALFORMED", frame.name.decode(errors="replace"), {"error": error})
-        received = Received(self, frame, said)
-        if said.kind == "PEER_LIST.hello" and self.hello is None:
+            decoded = Message("MALFORMED", frame.name.decode(errors="replace"), {"error": error})
+        received = Received(self, frame, decoded)
+        if decoded.kind == "PEER_LIST.hello" and self.hello is None:
             self.hello = received
             if self.node is None:
-                self.node = said.name
-                self.opened(said.name, self.peer, said.get("lane"))
+                self.node = decoded.name
+                self.opened(decoded.name, self.peer, decoded.get("lane"))
         self._trace.append(Sent(self._trace.now(), self.number, self.node, self.peer, frame))
-        if said.kind == "PING" and not said["pong"] and self.answers_pings:
-            self.send(message("PING", self.peer, id=said["id"], pong=True))
+        if decoded.kind == "PING" and not decoded["pong"] and self.answers_pings:
+            self.send(message("PING", self.peer, id=decoded["id"], pong=True))
             return
         if not self.on_received(received):
             self.inbox.put(received)
@@ -414,10 +415,10 @@ def field_range(frame: Frame, path: str) -> tuple[int, int]:
     return 0, 0
 
 
-def _fits(received: Received, kinds: tuple[str, ...], fields: dict[str, Any]) -> bool:
-    said = received.message
-    if said.kind == "MALFORMED":
-        error: PayloadError = said["error"]
+def _matches(received: Received, kinds: tuple[str, ...], fields: dict[str, Any]) -> bool:
+    decoded = received.message
+    if decoded.kind == "MALFORMED":
+        error: PayloadError = decoded["error"]
         raise ExpectationFailed(
             f"a frame that satisfies {error.rule}",
             str(error),
@@ -426,8 +427,8 @@ def _fits(received: Received, kinds: tuple[str, ...], fields: dict[str, Any]) ->
             end=error.end,
             rules=(error.rule,),
         )
-    return (not kinds or said.kind in kinds) and all(
-        said.get(name) == value and isinstance(said.get(name), bool) == isinstance(value, bool)
+    return (not kinds or decoded.kind in kinds) and all(
+        decoded.get(name) == value and isinstance(decoded.get(name), bool) == isinstance(value, bool)
         for name, value in fields.items()
     )
 

@@ -103,7 +103,7 @@ class CaseEnv:
 
         The reasons are unmet preconditions, and injected faults that never affected a frame or a sync.
         """
-        idle = [name for network in self._networks for name in network.idle_actions()]
+        idle = [name for network in self._networks for name in network.unused_actions()]
         missing = [*self.untested, *(f"the fault {name} did not affect any frame" for name in idle)]
         if (hits := [hit for node in self.nodes for hit in node.disk_faults]) and not any(hits):
             missing.append("no node synced a file while the disk fault was active")

@@ -42,11 +42,11 @@ class LeaderTerm(NamedTuple):
     leader: str
 
 
-class Seen(NamedTuple):
+class ObservedFrame(NamedTuple):
     """A trace record of a frame, together with its decoded message."""
 
     record: Sent
-    said: Message
+    message: Message
 
     @property
     def source(self) -> str:
@@ -59,7 +59,7 @@ class Seen(NamedTuple):
     def failure(self, expected: str) -> ExpectationFailed:
         """Build an `ExpectationFailed` that reports this frame as the unexpected result."""
         return ExpectationFailed(
-            expected, f"{self.source}→{self.target} {summary(self.said)}", frame=self.record.frame
+            expected, f"{self.source}→{self.target} {summary(self.message)}", frame=self.record.frame
         )
 
 
@@ -98,12 +98,12 @@ class TraceObserver:
         wanted = self.size // 2 if followers is None else followers
         following: defaultdict[LeaderTerm, set[str]] = defaultdict(set)
 
-        def is_followed(seen: Seen) -> bool:
-            if not seen.said["success"] or seen.record.fate in LOST or seen.target in excluding:
+        def is_followed(seen: ObservedFrame) -> bool:
+            if not seen.message["success"] or seen.record.fate in LOST or seen.target in excluding:
                 return False
-            loyal = following[LeaderTerm(seen.said["request_term"], seen.target)]
-            loyal.add(seen.source)
-            return len(loyal) >= wanted
+            supporters = following[LeaderTerm(seen.message["request_term"], seen.target)]
+            supporters.add(seen.source)
+            return len(supporters) >= wanted
 
         expected = f"a leader acknowledged by {wanted} other nodes"
         if excluding:
@@ -111,31 +111,31 @@ class TraceObserver:
         seen = await self.frame(
             expected, is_followed, protocol.APPEND_ENTRIES_RES, since=since, seconds=seconds
         )
-        return LeaderTerm(seen.said["request_term"], seen.target)
+        return LeaderTerm(seen.message["request_term"], seen.target)
 
     async def frame(
         self,
         expected: str,
-        wanted: Callable[[Seen], bool],
+        wanted: Callable[[ObservedFrame], bool],
         *types: int,
         since: int | None = None,
         seconds: float | None = None,
-    ) -> Seen:
+    ) -> ObservedFrame:
         """Wait for the first frame of one of `types` that satisfies `wanted`, and return it.
 
         The search starts at the trace index `since`, or by default at the next record. On a timeout, the case
         fails with `expected` as the description of what was missing.
         """
-        found: list[Seen] = []
+        found: list[ObservedFrame] = []
 
-        def is_it(record: Record) -> bool:
-            seen = look(record, *types)
+        def matches(record: Record) -> bool:
+            seen = decode_record(record, *types)
             if seen is None or not wanted(seen):
                 return False
             found.append(seen)
             return True
 
-        await self.record(expected, is_it, since=since, seconds=seconds)
+        await self.record(expected, matches, since=since, seconds=seconds)
         return found[0]
 
     async def record(
@@ -181,9 +181,9 @@ class TraceObserver:
         start = self.now if since is None else since
         begun: dict[str, dict[int, float]] = {node: {} for node in nodes}
 
-        def is_last(seen: Seen) -> bool:
+        def is_last(seen: ObservedFrame) -> bool:
             if seen.source in begun:
-                begun[seen.source].setdefault(seen.said["seq"], seen.record.time)
+                begun[seen.source].setdefault(seen.message["seq"], seen.record.time)
             return all(len(times) >= count for times in begun.values())
 
         expected = f"{count} pre-vote rounds from {', '.join(nodes)} (ELECT-1)"
@@ -234,16 +234,16 @@ class TraceObserver:
             ", ".join(f"{what} {times} times" for what, times in sorted(sent.items())) or "they sent no frame"
         )
 
-    def frames(self, *types: int, since: int = 0) -> list[Seen]:
+    def frames(self, *types: int, since: int = 0) -> list[ObservedFrame]:
         """Return the decoded frames of the given types that were recorded from the trace index `since` on."""
-        return [seen for record in self.trace[since:] if (seen := look(record, *types)) is not None]
+        return [seen for record in self.trace[since:] if (seen := decode_record(record, *types)) is not None]
 
 
-def look(record: Record, *types: int) -> Seen | None:
+def decode_record(record: Record, *types: int) -> ObservedFrame | None:
     """Decode the frame in a trace record. Return None unless it is a well-formed frame of one of `types`."""
     if not isinstance(record, Sent) or record.frame.type not in types:
         return None
     try:
-        return Seen(record, decode(record.frame))
+        return ObservedFrame(record, decode(record.frame))
     except PayloadError:
         return None

@@ -21,36 +21,36 @@ from typing import Final, NamedTuple, Self
 
 MARK: Final = "CONFORMANCE_RUN"
 """The environment variable that all processes of a run inherit."""
-_ROUNDS: Final = 50
+_KILL_ROUNDS_MAX: Final = 50
 
 
-class Stray(NamedTuple):
+class LeftoverProcess(NamedTuple):
     """A running process that was started by a run of the suite."""
 
     pid: int
     command: str
 
 
-def marked(*marks: str, but: int | None = None) -> Iterator[Stray]:
+def marked(*marks: str, but: int | None = None) -> Iterator[LeftoverProcess]:
     """Yield the processes whose `CONFORMANCE_RUN` variable is one of `marks`, or is nested under one.
 
     The calling process and the process with the id `but` are excluded.
     """
     wanted = [f"\0{MARK}={mark}{end}".encode() for mark in marks for end in ("\0", "/")]
-    for pid in filter(str.isdecimal, _listed()):
+    for pid in filter(str.isdecimal, _proc_entries()):
         if int(pid) in (os.getpid(), but):
             continue
         with contextlib.suppress(OSError):
             environment = b"\0" + _read(pid, "environ") + b"\0"
             if any(each in environment for each in wanted):
                 words = _read(pid, "cmdline").replace(b"\0", b" ").decode(errors="replace")
-                yield Stray(int(pid), words.strip())
+                yield LeftoverProcess(int(pid), words.strip())
 
 
-def end(*marks: str, but: int | None = None) -> list[Stray]:
+def end(*marks: str, but: int | None = None) -> list[LeftoverProcess]:
     """Kill and return the processes whose `CONFORMANCE_RUN` matches `marks`, including any forked meanwhile."""
-    found: dict[int, Stray] = {}
-    for _ in range(_ROUNDS):
+    found: dict[int, LeftoverProcess] = {}
+    for _ in range(_KILL_ROUNDS_MAX):
         strays = list(marked(*marks, but=but))
         if not strays:
             break
@@ -58,7 +58,7 @@ def end(*marks: str, but: int | None = None) -> list[Stray]:
             found.setdefault(stray.pid, stray)
             with contextlib.suppress(OSError):
                 os.kill(stray.pid, signal.SIGKILL)
-        time.sleep(0.02)  # the system needs a moment to end a killed process
+        time.sleep(0.02)  # a killed process takes a moment to disappear
     return [*found.values()]
 
 
@@ -81,7 +81,7 @@ class ProcessReaper:
         os.environ[MARK] = mark
         return cls(process, mark, outer)
 
-    def dismiss(self) -> list[Stray]:
+    def dismiss(self) -> list[LeftoverProcess]:
         """Kill and return the run's remaining processes, then stop the reaper."""
         if self._outer is None:
             os.environ.pop(MARK, None)
@@ -94,7 +94,7 @@ class ProcessReaper:
         return strays
 
 
-def _listed() -> list[str]:
+def _proc_entries() -> list[str]:
     return os.listdir("/proc") if sys.platform.startswith("linux") else []
 
 

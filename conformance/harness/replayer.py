@@ -21,9 +21,11 @@ from conformance.wire.describe import said
 from conformance.wire.frame import Frame
 from conformance.wire.message import Message, PayloadError, decode
 
-_UNASKED: Final = frozenset({"PING", "PEER_LIST.peers", "HEARTBEAT"})
+_UNSOLICITED_KINDS: Final = frozenset({"PING", "PEER_LIST.peers", "HEARTBEAT"})
 """Message kinds that a node sends on a timer, and which are therefore not treated as responses."""
-_RANDOM: Final = frozenset({"store_id", "boot_id", "cluster_id", "address", "revision", "boots", "clock"})
+_RANDOM_FIELDS: Final = frozenset(
+    {"store_id", "boot_id", "cluster_id", "address", "revision", "boots", "clock"}
+)
 """Fields whose values differ between runs even if the node behaves identically."""
 
 
@@ -53,13 +55,13 @@ class Pairing:
         self._latest[step.connection] = step
         message = None if step.frame is None else decoded(step.frame)
         if step.frame is not None and message is not None and step.frame.type in REPLIES:
-            self._requests[step.connection, REPLIES[step.frame.type], _number(message)] = step
+            self._requests[step.connection, REPLIES[step.frame.type], _request_id(message)] = step
 
     def add_answer(self, connection: int, frame: Frame) -> None:
         message = decoded(frame)
-        if message is None or message.kind in _UNASKED:
+        if message is None or message.kind in _UNSOLICITED_KINDS:
             return
-        step = self._requests.get((connection, frame.type, _number(message)), self._latest.get(connection))
+        step = self._requests.get((connection, frame.type, _request_id(message)), self._latest.get(connection))
         if step is not None:
             step.answers.append(frame)
 
@@ -119,7 +121,7 @@ def differences(then: Frame | None, now: Frame | None) -> Iterator[str]:
             yield f"recorded {recorded}, now {got}"
         return
     for name in dict.fromkeys([*before.fields, *after.fields]):
-        if before.get(name) != after.get(name) and name not in _RANDOM:
+        if before.get(name) != after.get(name) and name not in _RANDOM_FIELDS:
             yield f"{before.kind}.{name}: recorded {said(before.get(name))}, now {said(after.get(name))}"
 
 
@@ -131,7 +133,7 @@ def decoded(frame: Frame) -> Message | None:
         return None
 
 
-def _number(message: Message) -> Any:
+def _request_id(message: Message) -> Any:
     return message.get("seq", message.get("id"))
 
 

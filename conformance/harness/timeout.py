@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Final
 
-ITERATIONS: Final = 12
+GRACE_ITERATIONS: Final = 12
 """The number of event loop iterations allowed for received bytes to reach the task that awaits them.
 
 The slowest path is a hello on a connection that has not been accepted yet, which takes five.
@@ -32,7 +32,7 @@ async def input_timeout(seconds: float) -> AsyncGenerator[None]:
             limit.reschedule(loop.time())
 
     async with asyncio.timeout(None) as limit:
-        handle = loop.call_later(seconds, expire, ITERATIONS)
+        handle = loop.call_later(seconds, expire, GRACE_ITERATIONS)
         try:
             yield
         finally:

@@ -56,7 +56,7 @@ class Vector:
         return frame if frame is not None and not reader.rest else None
 
     @property
-    def fits_every_node(self) -> bool:
+    def uses_default_limits(self) -> bool:
         """Whether the vector applies to a node with the default frame size limits."""
         return self.limit in (None, FRAME_BYTES_MAX, HELLO_BYTES_MAX)
 
@@ -82,15 +82,15 @@ def invalid_requests() -> list[bytes]:
 
 def valid(*files: str) -> list[Vector]:
     """Return the vectors in the named files of `spec/vectors/valid`."""
-    return _of({f"valid/{file}" for file in files})
+    return _in_files({f"valid/{file}" for file in files})
 
 
 def invalid(*files: str) -> list[Vector]:
     """Return the vectors in the named files of `spec/vectors/invalid`."""
-    return _of({f"invalid/{file}" for file in files})
+    return _in_files({f"invalid/{file}" for file in files})
 
 
-def _of(files: set[str]) -> list[Vector]:
+def _in_files(files: set[str]) -> list[Vector]:
     """Return the vectors in `files`. Raise `HarnessError` if one is empty, as its case would test nothing."""
     if empty := files - {vector.file for vector in vectors()}:
         raise HarnessError(f"no golden vectors in {', '.join(sorted(empty))}")
@@ -107,7 +107,9 @@ def _vector(file: str, fields: Mapping[str, Any]) -> Vector:
         id=fields["id"],
         file=file,
         rules=tuple(fields["rules"]),
-        chunks=tuple(_at_home(bytes.fromhex(chunk)) for chunk in fields.get("chunks", [fields["wire"]])),
+        chunks=tuple(
+            _with_loopback_addresses(bytes.fromhex(chunk)) for chunk in fields.get("chunks", [fields["wire"]])
+        ),
         is_hello=fields.get("form") == "hello",
         limit=fields.get("limit"),
         payload=fields["frame"]["payload"] if "frame" in fields else None,
@@ -117,6 +119,6 @@ def _vector(file: str, fields: Mapping[str, Any]) -> Vector:
     )
 
 
-def _at_home(wire: bytes) -> bytes:
+def _with_loopback_addresses(wire: bytes) -> bytes:
     """Replace example addresses with loopback ones of equal length, so that nodes dial only this machine."""
     return _EXAMPLE_ADDRESS.sub(rb"127.0.0.1:80\1", wire)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from conformance import artifacts
-from conformance.harness.node.process import last_words
+from conformance.harness.node.process import stderr_excerpt
 from conformance.library.diagram import DIAGRAM_FILE
 from conformance.outcome import State
 from conformance.report.html import text
@@ -212,7 +212,7 @@ def _tree(frame: Frame, start: int, end: int) -> Iterator[str]:
 def _said(kept: Path) -> Iterator[str]:
     """The last lines that each node wrote to its standard error."""
     for errors in sorted(kept.glob("nodes/*/stderr.txt")):
-        lines = last_words(errors, 12)
+        lines = stderr_excerpt(errors, 12)
         if lines:
             yield f"<details><summary>Last output of {text(errors.parent.name)}</summary>"
             yield f'<pre class="wraps">{text(chr(10).join(lines))}</pre></details>'

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
-from conformance.harness.node.process import last_words
+from conformance.harness.node.process import stderr_excerpt
 from conformance.harness.timeout import input_timeout
 from conformance.history.operation import OUTCOMES, Operation, request_of
 from conformance.outcome import HarnessError
@@ -63,7 +63,7 @@ def environment_of(number: int, size: int, data: Path) -> dict[str, str]:
 
 def log_suffix(log: Path) -> str:
     """Return the last lines of a log file as a suffix for an error message, or "" if the log is empty."""
-    lines = [line.strip()[:300] for line in last_words(log, 3) if line.strip()]
+    lines = [line.strip()[:300] for line in stderr_excerpt(log, 3) if line.strip()]
     return f"; its last output: {' | '.join(lines)}" if lines else ""
 
 

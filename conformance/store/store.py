@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 from conformance.harness.clients import check_history
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.process import last_words
+from conformance.harness.node.process import stderr_excerpt
 from conformance.history import Operation, Result, Verdict
 from conformance.history.plan import Plan
 from conformance.outcome import ExpectationFailed, Inconclusive, Unsupported
@@ -399,7 +399,9 @@ class Store:
         failure = ExpectationFailed(expected, got, rules=(rule,), is_safety_violation=rule == "DICT-1")
         failure.steps = findings.steps(self.history, verdict, self.env.trace)
         for node in self.nodes:
-            self.env.notes += [f"{node.name} said: {line[:300]}" for line in last_words(node.log, 2) if line]
+            self.env.notes += [
+                f"{node.name} said: {line[:300]}" for line in stderr_excerpt(node.log, 2) if line
+            ]
         if rule == "DICT-1" and any(
             isinstance(each, Marked) and each.event == "power cut" for each in self.env.trace
         ):

@@ -264,7 +264,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     if outcome.state is State.FAIL:
         outcome.notes += describe_snapshot_loops(env.trace, {node.node_id for node in env.nodes})
         for node in env.nodes:
-            words = filter(str.strip, node.last_words(3))
+            words = filter(str.strip, node.stderr_excerpt(3))
             outcome.notes += [f"{node.node_id} said: {line[:300]}" for line in words]
 
 

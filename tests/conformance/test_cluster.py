@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from conformance.harness.clients import Clients, expect_kept, expect_linearizable, run_clients
+from conformance.harness.clients import Clients, expect_linearizable, expect_no_lost_writes, run_clients
 from conformance.harness.observer import LeaderTerm, TraceObserver
 from conformance.harness.workload.generator import Load
 from conformance.history.operation import Operation, read_history
@@ -120,11 +120,11 @@ def test_final_state_must_contain_each_acknowledged_write_exactly_once() -> None
         did("incr", "n", 1, "unknown"),
         did("put", "r", "gone"),
     ]
-    expect_kept(history, {"t": "a b ", "n": 2, "r": None})
-    expect_kept(history, {"t": "a ", "n": 1})
+    expect_no_lost_writes(history, {"t": "a b ", "n": 2, "r": None})
+    expect_no_lost_writes(history, {"t": "a ", "n": 1})
     for key, value in (("t", "b "), ("t", "a a "), ("t", "a c "), ("t", None), ("n", 0), ("n", 3), ("n", None)):
         with pytest.raises(ExpectationFailed):
-            expect_kept(history, {key: value})
+            expect_no_lost_writes(history, {key: value})
 
 
 def test_invalid_history_leaves_a_diagram(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance.harness.node.process import last_words
+from conformance.harness.node.process import stderr_excerpt
 from conformance.outcome import ExpectationFailed
 from conformance.trace.excerpt import last_messages
 from conformance.trace.record import Sent
@@ -66,19 +66,19 @@ def test_crash_excerpt_starts_at_the_top_of_the_stack_trace(
 ) -> None:
     file = tmp_path / "stderr.txt"
     file.write_text("\n".join(["INFO started", begin, *stack, *["\tmore of the stack"] * 50]))
-    assert last_words(file, 3) == [begin, *stack, *["\tmore of the stack"] * 50][:6]
+    assert stderr_excerpt(file, 3) == [begin, *stack, *["\tmore of the stack"] * 50][:6]
     file.write_text("one\ntwo\nthree\nValueError: four")
-    assert last_words(file, 2) == ["three", "ValueError: four"]
+    assert stderr_excerpt(file, 2) == ["three", "ValueError: four"]
 
 
 def test_crash_excerpt_includes_the_start_of_a_long_python_error(tmp_path: Path) -> None:
     file = tmp_path / "stderr.txt"
     traceback = ["Traceback (most recent call last):", '  File "node.py", line 1', "    vote()"]
     file.write_text("\n".join([*traceback, "raft.Invalid: 9 fields", *["  a field"] * 9]))
-    assert last_words(file, 1) == ["raft.Invalid: 9 fields", "  a field"]
+    assert stderr_excerpt(file, 1) == ["raft.Invalid: 9 fields", "  a field"]
 
 
 def test_earlier_backtrace_does_not_hide_the_last_line(tmp_path: Path) -> None:
     file = tmp_path / "stderr.txt"
     file.write_text("\n".join(["Error: reset", *["    at read (net.js:1:1)"] * 9, "log.bin is corrupt"]))
-    assert last_words(file, 1) == ["Error: reset", "    at read (net.js:1:1)", "log.bin is corrupt"]
+    assert stderr_excerpt(file, 1) == ["Error: reset", "    at read (net.js:1:1)", "log.bin is corrupt"]

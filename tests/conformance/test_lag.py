@@ -14,7 +14,7 @@ import pytest
 
 from conformance.cases import load
 from conformance.cases.common.steps import lead
-from conformance.harness.clients import expect_kept, expect_linearizable
+from conformance.harness.clients import expect_linearizable, expect_no_lost_writes
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.node import Node
 from conformance.model.basics import Violation
@@ -195,9 +195,9 @@ def test_a_wrong_history_fails_despite_a_stall(mistake: str, clock: Clock, tmp_p
         if mistake == "wrong read":
             expect_linearizable([did("get", "k", None, value=2)], env.trace, env.folder, 1.0)
         elif mistake == "lost append":
-            expect_kept([did("append", "k", "a ")], {"k": ""})
+            expect_no_lost_writes([did("append", "k", "a ")], {"k": ""})
         else:
-            expect_kept([did("incr", "k", 1)], {"k": 0})
+            expect_no_lost_writes([did("incr", "k", 1)], {"k": 0})
 
     outcome = play(run, tmp_path)
     assert (outcome.state, outcome.reruns) == (State.FAIL, [])

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from conformance.harness.node.power_cut import Remains, power_cuts, restore, synced_paths
+from conformance.harness.node.power_cut import SurvivingFiles, power_cuts, restore, synced_paths
 from conformance.outcome import Unsupported
 
 
-def remains_of(tmp_path: Path, *calls: str) -> list[Remains]:
+def remains_of(tmp_path: Path, *calls: str) -> list[SurvivingFiles]:
     """Return the directory states that a power cut could leave during these strace lines.
 
     In `calls`, `~` stands for the parent of the data directory.

@@ -7,13 +7,13 @@ from collections import Counter
 
 import pytest
 
-from conformance.harness.proxy.faults import Delay, Drop, Fault, Faults, Throttle, Way
+from conformance.harness.proxy.faults import Delay, Drop, Fault, Faults, Route, Throttle
 
-WAY = Way("n1", "n2", "all")
+WAY = Route("n1", "n2", "all")
 
 
 def test_random_faults_are_seeded_independently_for_each_direction() -> None:
-    def fates(seed: int, ways: list[Way]) -> list[str]:
+    def fates(seed: int, ways: list[Route]) -> list[str]:
         faults = Faults(random.Random(seed))
         faults.add(Fault(Drop(), probability=0.5))
         plans = [(way, faults.plan(way, 7, b"x")) for way in ways]
@@ -21,7 +21,7 @@ def test_random_faults_are_seeded_independently_for_each_direction() -> None:
 
     alone = fates(1, [WAY] * 200)
     assert alone == fates(1, [WAY] * 200)
-    assert alone == fates(1, [WAY, Way("n3", "n2", "all"), Way("n2", "n1", "all")] * 200)
+    assert alone == fates(1, [WAY, Route("n3", "n2", "all"), Route("n2", "n1", "all")] * 200)
     assert alone != fates(2, [WAY] * 200)
     assert 60 < Counter(alone)["dropped"] < 140
 

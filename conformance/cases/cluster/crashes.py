@@ -278,7 +278,7 @@ async def acknowledged_commands_take_effect_once(env: CaseEnv) -> None:
             await clients.progress()
             cluster.network.heal()
     await cluster.expect_consistent(clients)
-    clients.expect_known()
+    clients.expect_known_outcomes()
 
 
 @case("C-24", "KV-4", "FORM-3", "COMMIT-1", layer=Layer.LIVE, harm=Harm.PROTOCOL, seconds=180)
@@ -329,7 +329,7 @@ async def _mixed(env: CaseEnv, *references: str) -> None:
         await clients.progress()
     await cluster.expect_consistent(clients)
     if are_exact:
-        clients.expect_known()
+        clients.expect_known_outcomes()
 
 
 @case("C-21", "SNAP-8", "SNAP-9", "COMMIT-3", layer=Layer.LIVE, capabilities=INSPECTION, seconds=120)
@@ -366,7 +366,7 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
         await cluster.start(leader)
         await cluster.observer.frame(
             f"{behind} to install the snapshot (SNAP-8)",
-            lambda seen: seen.source == behind and seen.said["installed"],
+            lambda seen: seen.source == behind and seen.message["installed"],
             INSTALL_SNAPSHOT_RES,
             since=since,
         )

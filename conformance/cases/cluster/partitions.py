@@ -34,13 +34,15 @@ async def wait_for_answer(cluster: Cluster, node: str, term: int) -> None:
     since = cluster.observer.now  # the answer may come before this coroutine continues
     asked = await cluster.observer.frame(
         f"AppendEntries to {node} in term {term}",
-        lambda seen: seen.target == node and seen.said["term"] >= term,
+        lambda seen: seen.target == node and seen.message["term"] >= term,
         APPEND_ENTRIES_REQ,
         since=since,
     )
     await cluster.observer.frame(
-        f"{node} to answer the AppendEntries of {asked.source} in term {asked.said['term']}",
-        lambda seen: (seen.source, seen.target, seen.said["seq"]) == (node, asked.source, asked.said["seq"]),
+        f"{node} to answer the AppendEntries of {asked.source} in term {asked.message['term']}",
+        lambda seen: (
+            (seen.source, seen.target, seen.message["seq"]) == (node, asked.source, asked.message["seq"])
+        ),
         APPEND_ENTRIES_RES,
         since=since,
     )
@@ -164,7 +166,7 @@ async def leader_that_cannot_send_follows_its_successor(env: CaseEnv) -> None:
         since = cluster.observer.now
         await clients.progress()
         for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
-            if seen.source == leader and seen.said["term"] < term:
+            if seen.source == leader and seen.message["term"] < term:
                 raise seen.failure(f"no AppendEntries of {leader} in a term before {term}")
         cluster.network.heal()
         await clients.progress()

@@ -91,7 +91,7 @@ async def sessions_move_to_other_machines(env: CaseEnv) -> None:
             await cluster.kill(old)
         await clients.progress()
     await cluster.expect_consistent(clients)
-    clients.expect_known()
+    clients.expect_known_outcomes()
 
 
 @case("C-30", "MEMBERS-10", "MEMBERS-11", "MEMBERS-6", layer=Layer.LIVE, capabilities=CAPS, seconds=180)

@@ -407,7 +407,7 @@ async def blocked_formation_is_logged(env: CaseEnv) -> None:
     client = await scripted.client()
     try:
         async with asyncio.timeout(env.timeout):
-            while not any("n4" in line and "n2" in line for line in scripted.node.last_words()):
+            while not any("n4" in line and "n2" in line for line in scripted.node.stderr_excerpt()):
                 await client.value("$sleep", 0.1)
     except TimeoutError:
         expected = "a line on standard error that names n2 and n4"

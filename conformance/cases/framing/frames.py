@@ -376,7 +376,7 @@ async def short_answers_are_not_delayed(env: CaseEnv) -> None:
     _, client = await with_client(env)
     gaps: list[float] = []
     for _ in range(10):
-        client.connection.put_off_acknowledgements()
+        client.connection.delay_tcp_acks()
         first = client.next_id()
         second = client.next_id()
         client.connection.send(

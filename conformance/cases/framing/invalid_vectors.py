@@ -104,7 +104,7 @@ async def malformed_hellos_close(env: CaseEnv) -> None:
     scripted, _ = await vector_cluster(env)
     n9 = env.peer("n9")
     for vector in invalid("fields", "first", "frames"):
-        if not vector.is_hello or not vector.fits_every_node:
+        if not vector.is_hello or not vector.uses_default_limits:
             continue
         connection = await n9.connect(scripted.node.address, "n3")
         connection.send_bytes(vector.wire, f"vector {vector.id}")
@@ -127,7 +127,7 @@ async def broken_frames_close_the_connection(env: CaseEnv) -> None:
     """
     scripted, _ = await vector_cluster(env)
     for vector in invalid("frames"):
-        if vector.is_hello or not vector.fits_every_node:
+        if vector.is_hello or not vector.uses_default_limits:
             continue
         connection = (await scripted.client()).connection
         if not vector.closes:
@@ -167,7 +167,7 @@ async def expect_no_effect(connection: Connection, chosen: Iterable[Vector]) -> 
     Vectors that must close the connection, or that do not apply to every node, are skipped.
     """
     for vector in chosen:
-        if vector.closes or not vector.fits_every_node:
+        if vector.closes or not vector.uses_default_limits:
             continue
         frame = vector.frame
         assert frame is not None

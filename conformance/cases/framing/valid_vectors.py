@@ -78,7 +78,7 @@ async def valid_vectors_are_accepted(env: CaseEnv) -> None:
     env.setup.end()  # the handshake is the first test of the frame format
     _, n1 = await vector_cluster(env)
     for vector in valid("frames", "control", "asking", "lookups"):
-        if vector.fits_every_node and "SESSION-8" not in vector.rules:  # these frames need a capability
+        if vector.uses_default_limits and "SESSION-8" not in vector.rules:  # these frames need a capability
             await expect_accepted(n1.raft, vector)
 
 

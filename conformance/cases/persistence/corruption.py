@@ -14,7 +14,7 @@ from conformance.case import Harm, Layer, case
 from conformance.cases.common.snapshots import chunk
 from conformance.cases.common.steps import INSPECTION, expect_exit, follow_n2
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.disk import SECTOR, SmallDisk, files, flip_in, has_io_uring, torn
+from conformance.harness.node.disk import SECTOR, SmallDisk, files, flip_bit_in, has_io_uring, torn
 from conformance.harness.node.power_cut import complete, power_cuts, restore, tracing
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
@@ -40,7 +40,7 @@ async def refuses_to_start(scripted: ScriptedCluster, name: str) -> bool:
             raise ExpectationFailed(
                 f"exit status {CONFIG_STATUS} of a node that cannot use its data directory", failure.got
             ) from None
-        if not any(name in line for line in scripted.node.last_words()):
+        if not any(name in line for line in scripted.node.stderr_excerpt()):
             raise ExpectationFailed(f"a line on standard error that names {name}", failure.got) from None
         return True
     return False
@@ -266,7 +266,7 @@ async def flipped_bit_is_found(env: CaseEnv) -> None:
     marked = Entry(1, "command", pack({"op": "put", "key": "k", "value": mark.decode()}))
     scripted, _, _ = await follow_n2(env, [*entries(1), marked, *entries(1, 1, 1, first=4)])
     await scripted.node.kill()
-    path = flip_in(scripted.node.launch.data_dir, mark)
+    path = flip_bit_in(scripted.node.launch.data_dir, mark)
     if not await refuses_to_start(scripted, path.name):
         raise ExpectationFailed("n1 to refuse to start with a damaged log", "READY")
 
@@ -336,8 +336,10 @@ async def directory_of_another_node_is_refused(env: CaseEnv) -> None:
                 ) from None
         else:
             raise ExpectationFailed(f"status {CONFIG_STATUS} for {node_id} on n1's directory", "READY")
-        if not any(folder in line or Path(folder).name in line for line in other.last_words()):
-            raise ExpectationFailed(f"a line on standard error that names {folder}", repr(other.last_words()))
+        if not any(folder in line or Path(folder).name in line for line in other.stderr_excerpt()):
+            raise ExpectationFailed(
+                f"a line on standard error that names {folder}", repr(other.stderr_excerpt())
+            )
         if scripted.node.runs:
             await scripted.node.kill()
     await scripted.node.start()
@@ -356,6 +358,6 @@ async def damaged_snapshot_file_is_found(env: CaseEnv) -> None:
     mark = env.rng.randbytes(24).hex()
     (await n2.ask(chunk(scripted, n2, (9, 1), data=pack([["k", mark]])))).expect(installed=True)
     await scripted.node.kill()
-    path = flip_in(scripted.node.launch.data_dir, mark.encode())
+    path = flip_bit_in(scripted.node.launch.data_dir, mark.encode())
     if not await refuses_to_start(scripted, path.name):
         raise ExpectationFailed("n1 to refuse to start with a damaged snapshot", "READY")

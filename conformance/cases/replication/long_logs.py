@@ -49,7 +49,7 @@ async def entries_are_sent_about_once(env: CaseEnv) -> None:
     await cluster.observer.wait_for_frames(4, APPEND_ENTRIES_REQ)
     sent: Counter[str] = Counter()
     for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
-        sent[seen.target] += sum(len(entry.data) for entry in seen.said["entries"])
+        sent[seen.target] += sum(len(entry.data) for entry in seen.message["entries"])
     for name, size in sent.items():
         if size >= 2 * 10 * 50_000:
             raise ExpectationFailed(f"less than 1,000,000 bytes of entries to {name}", f"{size:,}")
@@ -94,13 +94,13 @@ async def _catch_up(env: CaseEnv, count: int, size: int) -> None:
     await cluster.start(behind)
     await cluster.observer.frame(
         f"{behind} to acknowledge all entries up to {last}",
-        lambda seen: seen.source == behind and seen.said["success"] and seen.said["match_index"] >= last,
+        lambda seen: seen.source == behind and seen.message["success"] and seen.message["match_index"] >= last,
         APPEND_ENTRIES_RES,
         since=since,
         seconds=cluster.timeout + env.scaled(count / 500),
     )
     for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
-        sizes = [len(entry.data) for entry in seen.said["entries"]]
+        sizes = [len(entry.data) for entry in seen.message["entries"]]
         if len(sizes) > 1 and sum(sizes) > BATCH_BYTES_MAX:
             raise ExpectationFailed(
                 f"at most {BATCH_BYTES_MAX:,} bytes of entries", f"{len(sizes)} entries of {sum(sizes):,} bytes"

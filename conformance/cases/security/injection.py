@@ -9,7 +9,7 @@ from typing import Any
 from conformance.case import Harm, Level, case
 from conformance.cases.common.steps import expect_refused, follow_n2, with_client
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.process import last_words
+from conformance.harness.node.process import stderr_excerpt
 from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed, Skip
 from conformance.wire.message import message
@@ -210,7 +210,7 @@ async def texts_of_peers_are_escaped_in_the_log(env: CaseEnv) -> None:
     client.connection.send(message("ERROR", forged, code="BAD_PAYLOAD", rule="PAYLOAD-2", text=forged))
     await client.connection.ping()
     written = (scripted.node.folder / "stderr.txt").read_bytes()
-    lines = last_words(scripted.node.folder / "stderr.txt", 100)
+    lines = stderr_excerpt(scripted.node.folder / "stderr.txt", 100)
     if any(line.startswith("2024-01-01") for line in lines) or b"\x1b" in written or b"\0" in written:
         raise ExpectationFailed("the text of a peer to be escaped in the log", repr(written[-300:]))
     if len(written) > 100_000:

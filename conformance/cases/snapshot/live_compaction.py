@@ -90,7 +90,7 @@ async def large_snapshots_are_sent_in_chunks(env: CaseEnv) -> None:
     await cluster.start(behind)
     await cluster.observer.frame(
         f"{behind} to install the snapshot (SNAP-8)",
-        lambda seen: seen.source == behind and seen.said["installed"],
+        lambda seen: seen.source == behind and seen.message["installed"],
         INSTALL_SNAPSHOT_RES,
         since=since,
         seconds=env.scaled(120),
@@ -98,9 +98,9 @@ async def large_snapshots_are_sent_in_chunks(env: CaseEnv) -> None:
     for seen in cluster.observer.frames(INSTALL_SNAPSHOT_REQ, VOTE_REQUEST, since=since):
         if seen.record.frame.type == VOTE_REQUEST:
             raise seen.failure("no election during the transfer")
-        if len(seen.said["data"]) > CHUNK_BYTES_MAX:
+        if len(seen.message["data"]) > CHUNK_BYTES_MAX:
             raise ExpectationFailed(
-                f"chunks of at most {CHUNK_BYTES_MAX:,} bytes", f"{len(seen.said['data']):,}"
+                f"chunks of at most {CHUNK_BYTES_MAX:,} bytes", f"{len(seen.message['data']):,}"
             )
     _expect_heartbeats(cluster, behind, since)
     await cluster.expect_equal_states()

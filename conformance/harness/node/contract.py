@@ -94,7 +94,8 @@ def read_ready(line: str) -> Description:
         raise ExpectationFailed(expected, repr(line[:200]))
     fields = _object(rest, expected)
     described = _describe(fields, expected)
-    listen, node_id = fields.get("listen"), fields.get("node_id")
+    listen = fields.get("listen")
+    node_id = fields.get("node_id")
     if not isinstance(listen, str) or re.fullmatch(r"(127\.\d+\.\d+\.\d+|\[::1\]):\d{1,5}", listen) is None:
         raise ExpectationFailed("listen to be a loopback host:port (LAUNCH-2)", repr(listen))
     if not isinstance(node_id, str):
@@ -119,7 +120,9 @@ def _object(text: str, expected: str) -> dict[str, Any]:
 
 
 def _describe(fields: dict[str, Any], expected: str) -> Description:
-    impl, protocol, caps = fields.get("impl"), fields.get("protocol"), fields.get("caps")
+    impl = fields.get("impl")
+    protocol = fields.get("protocol")
+    caps = fields.get("caps")
     if not isinstance(impl, str) or not isinstance(protocol, int) or not isinstance(caps, list):
         raise ExpectationFailed(expected, json.dumps(fields)[:200])
     return Description(impl, protocol, frozenset(map(str, caps)))  # pyright: ignore[reportUnknownArgumentType]

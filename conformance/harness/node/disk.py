@@ -50,27 +50,27 @@ async def traced(node: Node, *options: str, log: Path | None = None) -> AsyncGen
         start_new_session=True,
     )
     try:
-        await _attached(tracer)
+        await _wait_until_attached(tracer)
         yield
     finally:
-        await _detached(tracer)
+        await _detach(tracer)
 
 
-async def _attached(tracer: asyncio.subprocess.Process) -> None:
+async def _wait_until_attached(tracer: asyncio.subprocess.Process) -> None:
     assert tracer.stderr is not None
-    said = ""
+    output = ""
     try:
         async with asyncio.timeout(_ATTACH_SECONDS):
             while line := (await tracer.stderr.readline()).decode(errors="replace"):
                 if "attached" in line:
                     return
-                said = line.strip()
+                output = line.strip()
     except TimeoutError:
-        said = "silence"
-    raise Skip(f"strace cannot attach to the node: {said}")
+        output = "silence"
+    raise Skip(f"strace cannot attach to the node: {output}")
 
 
-async def _detached(tracer: asyncio.subprocess.Process) -> None:
+async def _detach(tracer: asyncio.subprocess.Process) -> None:
     """Detach strace with SIGINT, because SIGKILL would also kill the node.
 
     If the node is exiting at that moment, strace may hang. It is then killed, which can no longer harm the
@@ -131,9 +131,12 @@ def has_mapped(node: Node, part: str = "") -> bool:
 
 def _options(files: Mapping[Path, str], data_dir: Path, fault: str) -> list[str]:
     """Return strace options that inject `fault` into syncs, and into writes if a data file uses O_DSYNC."""
-    calls, places, folder = SYNCS, list[Path](), data_dir.resolve()
+    calls = SYNCS
+    places = list[Path]()
+    folder = data_dir.resolve()
     if any(_is_synchronous(fd) for fd, path in files.items() if Path(path).is_relative_to(folder)):
-        calls, places = f"{SYNCS},{WRITES}", [folder, *folder.rglob("*")]
+        calls = f"{SYNCS},{WRITES}"
+        places = [folder, *folder.rglob("*")]
     options = ["-e", f"trace={calls}", "-e", f"inject={calls}:{fault}"]
     return [*options, *(word for place in places for word in ("-P", str(place)))]
 
@@ -203,7 +206,7 @@ class SmallDisk:
         disk = cls(holder, place)
         path = shlex.quote(str(place))
         try:
-            await disk._do(f"mkdir -p {path} && mount -t tmpfs -o size={size} none {path}")
+            await disk._run_shell(f"mkdir -p {path} && mount -t tmpfs -o size={size} none {path}")
         except HarnessError as error:
             await disk.close()
             raise Skip(str(error)) from None
@@ -217,7 +220,7 @@ class SmallDisk:
 
     async def resize(self, size: str) -> None:
         """Remount the file system with a new size, such as "64m"."""
-        await self._do(f"mount -o remount,size={size} {shlex.quote(str(self.place))}")
+        await self._run_shell(f"mount -o remount,size={size} {shlex.quote(str(self.place))}")
 
     async def close(self) -> None:
         """Release the namespace. The file system disappears when the last process in it exits."""
@@ -225,19 +228,19 @@ class SmallDisk:
         self._holder.stdin.close()
         await self._holder.communicate()
 
-    async def _do(self, command: str) -> None:
+    async def _run_shell(self, command: str) -> None:
         assert self._holder.stdin is not None
         assert self._holder.stdout is not None
         self._holder.stdin.write(f"{command} && echo done || echo failed\n".encode())
-        said: list[str] = []
+        output: list[str] = []
         async with asyncio.timeout(_ATTACH_SECONDS):
             while line := (await self._holder.stdout.readline()).decode(errors="replace").strip():
                 if line == "done":
                     return
-                said.append(line)
+                output.append(line)
                 if line == "failed":
                     break
-        raise HarnessError(f"{command}: {' '.join(said) or 'the namespace has ended'}")
+        raise HarnessError(f"{command}: {' '.join(output) or 'the namespace shell exited'}")
 
 
 def files(folder: str | Path) -> list[Path]:
@@ -254,7 +257,8 @@ def torn(old: bytes, new: bytes, undone: int) -> bytes:
     """
     had = old.ljust(len(new), b"\0")
     changed = [at for at, byte in enumerate(new) if at >= len(had) or byte != had[at]] or [len(new)]
-    first, end = changed[0], changed[-1] + 1
+    first = changed[0]
+    end = changed[-1] + 1
     if undone == SECTOR:
         at = (end - 1) // SECTOR * SECTOR
     elif undone:
@@ -267,7 +271,7 @@ def torn(old: bytes, new: bytes, undone: int) -> bytes:
     return new[:at] + had[at:]
 
 
-def flip_in(folder: str | Path, mark: bytes) -> Path:
+def flip_bit_in(folder: str | Path, mark: bytes) -> Path:
     """Corrupt a file in `folder` by flipping one bit of the first occurrence of `mark`, and return its path.
 
     Raises:

@@ -96,7 +96,9 @@ def _run(program: str, arguments: list[str], *, is_module: bool) -> None:
         if spec is None or not isinstance(spec.loader, InspectLoader):
             sys.exit(f"no module named {program}")
         code = spec.loader.get_code(spec.name)
-        main.__spec__, main.__package__, main.__file__ = spec, spec.parent, spec.origin
+        main.__spec__ = spec
+        main.__package__ = spec.parent
+        main.__file__ = spec.origin
         program = str(spec.origin)
     else:
         main.__file__ = os.path.join(os.getcwd(), program)

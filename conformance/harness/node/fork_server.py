@@ -136,8 +136,8 @@ class ForkServer:
             except OSError as error:
                 self.close()
                 errors.seek(0)
-                said = errors.read().decode(errors="replace").strip().splitlines() or [str(error)]
-                raise HarnessError(f"cannot import {', '.join(modules)}: {said[-1][:200]}") from None
+                output = errors.read().decode(errors="replace").strip().splitlines() or [str(error)]
+                raise HarnessError(f"cannot import {', '.join(modules)}: {output[-1][:200]}") from None
 
     @property
     def pid(self) -> int:
@@ -164,7 +164,7 @@ class ForkServer:
             self._socket.sendall(request)
             self._node = ForkedProcess(_receive(self._socket, STARTED), self._socket)
         except OSError as error:
-            self.close()  # a late answer would be taken for that of the next request
+            self.close()  # a late response would be mistaken for the response to the next request
             raise HarnessError(f"the fork server failed to start a node: {error}") from None
         return self._node
 

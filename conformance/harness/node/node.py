@@ -8,7 +8,7 @@ from pathlib import Path
 
 from conformance.harness.node.contract import Description, Launch
 from conformance.harness.node.fork_server import ForkServer
-from conformance.harness.node.process import NodeProcess, last_words
+from conformance.harness.node.process import NodeProcess, stderr_excerpt
 from conformance.trace.record import Marked
 from conformance.trace.store import Trace
 
@@ -50,7 +50,7 @@ class Node:
         self._environment = dict(environment)
         self._fork_server = fork_server
         self._process: NodeProcess | None = None
-        self._is_end_seen = False
+        self._is_exit_handled = False
 
     @property
     def node_id(self) -> str:
@@ -85,8 +85,8 @@ class Node:
 
         `under` overrides the command prefix for this start, and `environment` adds variables.
         """
-        assert not self.runs, f"{self.node_id} runs already"
-        await self._bury()
+        assert not self.runs, f"{self.node_id} is already running"
+        await self._reap()
         self.folder.mkdir(parents=True, exist_ok=True)
         config = self.folder / "config.json"
         self.launch.write(config)
@@ -94,7 +94,8 @@ class Node:
         self._trace.append(Marked(self._trace.now(), self.node_id, "start", " ".join(command)))
         extra = self._environment | dict(environment or {})
         # A restart shares nothing with the first process, not even the seed of `hash`.
-        fork_server, self._fork_server = self._fork_server, self.fork_server_for_restarts
+        fork_server = self._fork_server
+        self._fork_server = self.fork_server_for_restarts
         if not all(name.startswith("CF_") for name in extra):
             fork_server = None  # LD_PRELOAD and the like have no effect on a forked process
         self._process = await NodeProcess.start(
@@ -112,20 +113,20 @@ class Node:
         self._mark("kill")
         self.process.signal(signal.SIGKILL)
         await self.process.exited(self._ready_seconds)
-        await self._bury()
+        await self._reap()
 
     async def terminate(self, seconds: float) -> int:
         """Send SIGTERM, wait up to `seconds`, and return the exit status, which LAUNCH-4 requires to be 0."""
         self._mark("terminate")
         self.process.signal(signal.SIGTERM)
         status = await self.exited(seconds)
-        await self._bury()
+        await self._reap()
         return status
 
     async def exited(self, seconds: float) -> int:
         """Wait for the node to exit by itself and return its status, or fail the case after `seconds`."""
         status = await self.process.exited(seconds)
-        self._is_end_seen = True
+        self._is_exit_handled = True
         self._mark("exit", f"status {status}")
         return status
 
@@ -141,22 +142,23 @@ class Node:
 
     async def end(self) -> None:
         """Kill whatever remains of the node's process group when the case is over."""
-        await self._bury()
+        await self._reap()
 
-    def last_words(self, lines: int = 8) -> list[str]:
+    def stderr_excerpt(self, lines: int = 8) -> list[str]:
         """Return the last `lines` lines of the node's standard error, extended to include its latest error."""
-        return last_words(self.folder / "stderr.txt", lines)
+        return stderr_excerpt(self.folder / "stderr.txt", lines)
 
     def _record_crash(self) -> None:
-        if (status := self.process.status) and not self._is_end_seen:
+        if (status := self.process.status) and not self._is_exit_handled:
             self.crashes.append(status)
-        self._is_end_seen = True
+        self._is_exit_handled = True
 
-    async def _bury(self) -> None:
+    async def _reap(self) -> None:
         if self._process is not None:
             self._record_crash()
             self.remarks += await self._process.end()
-            self._process, self._is_end_seen = None, False
+            self._process = None
+            self._is_exit_handled = False
 
     def _mark(self, event: str, text: str = "") -> None:
         self._trace.append(Marked(self._trace.now(), self.node_id, event, text))

@@ -27,7 +27,7 @@ CALLS: Final = (
 
 _TRACER_SECONDS: Final = 20.0
 
-type Remains = Mapping[str, bytes | None]
+type SurvivingFiles = Mapping[str, bytes | None]
 """The files below the data directory by their relative paths, with their contents; None for a directory. It is
 empty if the data directory itself is gone."""
 
@@ -36,7 +36,7 @@ empty if the data directory itself is gone."""
 class PowerCut:
     """One state in which a power cut could leave the data directory."""
 
-    remains: Remains
+    remains: SurvivingFiles
     call: str
     """The system call after which this state first became possible, for failure messages."""
     until: int
@@ -98,7 +98,8 @@ def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
                 cuts.append(cut)
             cut.until = max(cut.until, begin)
             if is_synced:
-                synced.until, synced = begin, cut
+                synced.until = begin
+                synced = cut
     synced.until = log.stat().st_size
     if not disk.has_written:
         raise Unsupported("the node writes to its disk in a way that strace does not show (mmap, io_uring)")
@@ -110,7 +111,8 @@ def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
 
     msync does not name a file, so it counts as a sync of every mapped file.
     """
-    mapped, synced = set[Path](), set[Path]()
+    mapped = set[Path]()
+    synced = set[Path]()
     for offset, name, arguments, _ in _calls(log):
         if name == "mmap" and (path := _shared_file(arguments)) is not None:
             mapped.add(path)
@@ -121,7 +123,7 @@ def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
     return {path for path in synced if path.is_relative_to(data_dir.resolve())}
 
 
-def restore(remains: Remains, data_dir: Path) -> None:
+def restore(remains: SurvivingFiles, data_dir: Path) -> None:
     """Create `data_dir` with the files and subdirectories that survived a simulated power cut."""
     for name, content in remains.items():
         path = data_dir / name
@@ -146,10 +148,13 @@ def _calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
     begun: dict[bytes, bytes] = {}
     end = 0
     for line in log.read_bytes().splitlines(keepends=True):
-        offset, end = end, end + len(line)
+        offset = end
+        end = end + len(line)
         if (match := _LINE.match(line)) is None:
             continue
-        thread, name, rest = match[1], match[2].decode(), line[match.end() :]
+        thread = match[1]
+        name = match[2].decode()
+        rest = line[match.end() :]
         if rest.rstrip().endswith(b"<unfinished ...>"):
             begun[thread] = rest.rstrip().removesuffix(b"<unfinished ...>")
             continue
@@ -194,7 +199,7 @@ class _Folder:
 
 
 @dataclass(slots=True)
-class _Open:
+class _Descriptor:
     """An open file descriptor."""
 
     file: _File
@@ -220,23 +225,23 @@ class _Disk:
         self._name = data_dir.name
         self._top = _Folder()
         """The parent of the data directory, which the suite created before the node started."""
-        self._open: dict[str, _Open] = {}
+        self._open: dict[str, _Descriptor] = {}
         self._mapped: dict[_File, str] = {}
 
     def apply(self, name: str, arguments: str, result: int) -> bool:
         """Apply a traced system call, and return whether it may change what a power cut would leave."""
         match name:
             case "open" | "openat" | "creat":
-                return self._opened(name, arguments, result)
+                return self._on_open(name, arguments, result)
             case "read" | "readv":  # its arguments are not decoded
                 if (opened := self._open.get(str(int(arguments.partition(",")[0], 0)))) is not None:
                     opened.position += result
                 return False
             case "mmap":
                 path = _shared_file(arguments)
-                place = self._place(str(path)) if path is not None and "PROT_WRITE" in arguments else None
-                if place is not None and isinstance(file := place[0].names.get(place[1]), _File):
-                    self._mapped[file] = place[1]
+                location = self._locate(str(path)) if path is not None and "PROT_WRITE" in arguments else None
+                if location is not None and isinstance(file := location[0].names.get(location[1]), _File):
+                    self._mapped[file] = location[1]
                 return False
             case "msync" | "fsync" | "fdatasync" if mapped := self._mapped_in(name, arguments):
                 raise Unsupported(f"the node writes to {mapped} by mmap, which strace does not show")
@@ -245,9 +250,9 @@ class _Disk:
             case "lseek" | "ftruncate" | "fallocate" | "fsync" | "fdatasync":
                 return self._on_descriptor(name, arguments, result)
             case _ if name in WRITES.split(","):
-                return self._written(name, arguments, result)
+                return self._on_write(name, arguments, result)
             case _:
-                return self._names_changed(name, arguments)
+                return self._on_name_change(name, arguments)
 
     def _mapped_in(self, name: str, arguments: str) -> str | None:
         """Return the name of a memory-mapped file that this call may sync, if there is one."""
@@ -256,18 +261,18 @@ class _Disk:
         opened = self._file(arguments)
         return None if opened is None else self._mapped.get(opened.file)
 
-    def remains(self, *, has_new_names: bool) -> Iterator[tuple[bool, Remains]]:
+    def remains(self, *, has_new_names: bool) -> Iterator[tuple[bool, SurvivingFiles]]:
         """Yield the states that a power cut could leave now, each with whether it is exactly the synced state.
 
         The synced state comes first. If `has_new_names` is true, two more follow: one in which all unsynced
         changes to directory entries survive, and one in which only the deletions do.
         """
-        yield True, self._left(lambda folder: folder.synced)
+        yield True, self._surviving_files(lambda folder: folder.synced)
         if has_new_names:
-            yield False, self._left(lambda folder: folder.names)
-            yield False, self._left(_without_removed)
+            yield False, self._surviving_files(lambda folder: folder.names)
+            yield False, self._surviving_files(_without_removed)
 
-    def _left(self, names: Callable[[_Folder], Mapping[str, _File | _Folder]]) -> Remains:
+    def _surviving_files(self, names: Callable[[_Folder], Mapping[str, _File | _Folder]]) -> SurvivingFiles:
         found: dict[str, bytes | None] = {}
         todo = [("", each) for name, each in names(self._top).items() if name == self._name]
         while todo:
@@ -279,7 +284,7 @@ class _Disk:
             todo += [(f"{path}/{name}".lstrip("/"), each) for name, each in sorted(names(at).items())]
         return found
 
-    def _place(self, path: str) -> tuple[_Folder, str] | None:
+    def _locate(self, path: str) -> tuple[_Folder, str] | None:
         """Split a path into its parent and final name. Return None if it is outside the data directory."""
         full = Path(os.path.normpath(path))
         if not full.is_relative_to(self._root / self._name):
@@ -295,7 +300,8 @@ class _Disk:
 
     def _paths(self, arguments: str) -> list[str]:
         """Return the paths in a call's arguments, resolving relative ones against the preceding descriptor."""
-        base, found = os.getcwd(), list[str]()
+        base = os.getcwd()
+        found = list[str]()
         for match in re.finditer(rf"{_STRING.pattern}|<([^>]*)>", arguments):
             if match[2] is not None:
                 base = match[2]
@@ -303,13 +309,13 @@ class _Disk:
                 found.append(os.path.join(base, os.fsdecode(_bytes(match[1]))))
         return found
 
-    def _opened(self, name: str, arguments: str, result: int) -> bool:
+    def _on_open(self, name: str, arguments: str, result: int) -> bool:
         paths = self._paths(arguments)
-        place = self._place(paths[0]) if paths else None
+        location = self._locate(paths[0]) if paths else None
         self._open.pop(str(result), None)
-        if place is None:
+        if location is None:
             return False
-        folder, last = place
+        folder, last = location
         is_new = last not in folder.names
         at = folder.names.setdefault(last, _File()) if "O_CREAT" in arguments or name == "creat" else None
         at = at or folder.names.get(last)
@@ -317,27 +323,29 @@ class _Disk:
             return False
         if "O_TRUNC" in arguments or name == "creat":
             at.data.clear()
-        self._open[str(result)] = _Open(at, arguments)
+        self._open[str(result)] = _Descriptor(at, arguments)
         return is_new
 
-    def _file(self, arguments: str) -> _Open | None:
+    def _file(self, arguments: str) -> _Descriptor | None:
         """Return the open data file that a call's first argument refers to, or None for other descriptors."""
         match = _FD.match(arguments)
         if match is None:
             return None
-        if match[1] not in self._open and (place := self._place(match[2])) is not None:
-            at = place[0].names.get(place[1])  # a copy of another descriptor
+        if match[1] not in self._open and (location := self._locate(match[2])) is not None:
+            at = location[0].names.get(location[1])  # a copy of another descriptor
             if isinstance(at, _File):
-                self._open[match[1]] = _Open(at, "", len(at.data))
+                self._open[match[1]] = _Descriptor(at, "", len(at.data))
         opened = self._open.get(match[1])
-        return opened if opened is not None and self._place(match[2].removesuffix(" (deleted)")) else None
+        return opened if opened is not None and self._locate(match[2].removesuffix(" (deleted)")) else None
 
-    def _written(self, name: str, arguments: str, result: int) -> bool:
+    def _on_write(self, name: str, arguments: str, result: int) -> bool:
         opened = self._file(arguments)
         if opened is None:
             return False
         whole = arguments[arguments.find('"') + 1 : arguments.rfind('"')]
-        parts = _STRING.findall(arguments) if "writev" in name else [whole]  # a search takes long in large data
+        parts = (
+            _STRING.findall(arguments) if "writev" in name else [whole]
+        )  # searching large data would be slow
         data = b"".join(map(_bytes, parts))[:result]
         file = opened.file
         if name.startswith("p"):
@@ -356,7 +364,7 @@ class _Disk:
 
     def _on_descriptor(self, name: str, arguments: str, result: int) -> bool:
         if name in ("fsync", "fdatasync"):
-            return self._synced(arguments)
+            return self._on_sync(arguments)
         opened = self._file(arguments)
         if opened is None:
             return False
@@ -371,15 +379,15 @@ class _Disk:
             opened.file.write(b"", max(size, sum(numbers[-2:])))
         return False
 
-    def _synced(self, arguments: str) -> bool:
+    def _on_sync(self, arguments: str) -> bool:
         match = _FD.match(arguments)
         if match is None:
             return False
         if match[2] == str(self._root):
             self._top.synced = dict(self._top.names)
             return True
-        place = self._place(match[2])
-        at = place[0].names.get(place[1]) if place is not None else None
+        location = self._locate(match[2])
+        at = location[0].names.get(location[1]) if location is not None else None
         if isinstance(at, _Folder):
             at.synced = dict(at.names)
         elif (opened := self._file(arguments)) is not None:
@@ -388,17 +396,19 @@ class _Disk:
             return False
         return True
 
-    def _names_changed(self, name: str, arguments: str) -> bool:
-        places: Sequence[tuple[_Folder, str] | None] = [self._place(path) for path in self._paths(arguments)]
-        if not places or places[0] is None:
+    def _on_name_change(self, name: str, arguments: str) -> bool:
+        locations: Sequence[tuple[_Folder, str] | None] = [
+            self._locate(path) for path in self._paths(arguments)
+        ]
+        if not locations or locations[0] is None:
             return False
-        folder, last = places[0]
+        folder, last = locations[0]
         if name.startswith("mkdir"):
             folder.names[last] = _Folder()
         elif name.startswith(("unlink", "rmdir")):
             folder.names.pop(last, None)
-        elif len(places) > 1 and places[1] is not None and last in folder.names:
-            other, new = places[1]
+        elif len(locations) > 1 and locations[1] is not None and last in folder.names:
+            other, new = locations[1]
             other.names[new] = folder.names[last]
             if name.startswith("rename"):
                 del folder.names[last]

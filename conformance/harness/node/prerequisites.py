@@ -22,7 +22,7 @@ def _strace() -> str | None:
     """Return why strace cannot inject disk faults on this machine, or None if it can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
-    return _tried(
+    return _failure_of(
         ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "true"],
         "strace is not permitted to use ptrace on this machine",
     )
@@ -33,7 +33,7 @@ def _tmpfs() -> str | None:
     """Return why a tmpfs cannot be mounted in a user namespace, or None if it can."""
     if not sys.platform.startswith("linux") or shutil.which("unshare") is None:
         return "unshare is not installed"
-    return _tried(
+    return _failure_of(
         ["unshare", "-rm", "sh", "-c", "mount -t tmpfs -o size=1m none /mnt"],
         "cannot mount a file system in a user namespace on this machine",
     )
@@ -90,11 +90,11 @@ def _namespaces() -> str | None:
         "allow them with `sysctl kernel.apparmor_restrict_unprivileged_userns=0` on Ubuntu, with `sysctl "
         "user.max_user_namespaces=1000` elsewhere, or with `--privileged` for a container"
     )
-    if why := _tried([*UNSHARE, "true"], "cannot create user namespaces"):
+    if why := _failure_of([*UNSHARE, "true"], "cannot create user namespaces"):
         return f"{why}; {allow}"
     steps = '"$0" link add one type veth peer name two && "$0" rule add to 10.77.0.1 blackhole'
     steps += " && echo 1 > /proc/sys/net/ipv4/ip_forward"
-    why = _tried([*UNSHARE, "sh", "-c", steps, ip_program()], "a network namespace cannot be set up here")
+    why = _failure_of([*UNSHARE, "sh", "-c", steps, ip_program()], "a network namespace cannot be set up here")
     return why and f"{why}; load the kernel module with `modprobe veth`"
 
 
@@ -102,7 +102,7 @@ def _namespaces() -> str | None:
 def _seccomp() -> str | None:
     """Return why seccomp notifications cannot be used to simulate power cuts, or None if they can."""
     program = Path(__file__).parents[2] / "store" / "seccomp.py"
-    return _tried(
+    return _failure_of(
         [sys.executable, "-IS", "-c", _INSTALL_FILTER, str(program)],
         "a power cut needs Linux 5.19 on x86-64 or aarch64, outside of other seccomp listeners",
     )
@@ -122,7 +122,7 @@ _CHECKS: Final[dict[str, Callable[[], str | None]]] = {
 }
 
 
-def _tried(command: list[str], otherwise: str) -> str | None:
+def _failure_of(command: list[str], otherwise: str) -> str | None:
     try:
         done = subprocess.run(command, capture_output=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:

@@ -36,7 +36,7 @@ class NodeProcess:
         """Anything printed to standard output after the READY line, which LAUNCH-2 forbids."""
         self._process = process
         self._pipes = pipes
-        self._watch = asyncio.create_task(self._read_on())
+        self._watch = asyncio.create_task(self._collect_output())
 
     @classmethod
     async def start(
@@ -56,7 +56,7 @@ class NodeProcess:
         """
         errors = folder / "stderr.txt"
         pipes = await Pipes.open(STDOUT_MAX)
-        with _opened(errors) as stderr:
+        with _open_log(errors) as stderr:
             streams = (pipes.stdin, pipes.stdout, stderr.fileno())
             try:
                 if fork_server is not None and fork_server.can_start(command):
@@ -70,7 +70,7 @@ class NodeProcess:
         try:
             description = await _await_ready(process, pipes.output, errors, ready_seconds)
         except BaseException:
-            await _end_group(process)
+            await _kill_group(process)
             pipes.close()
             raise
         return cls(process, pipes, errors, description)
@@ -98,7 +98,7 @@ class NodeProcess:
         """Wait for the process to exit and return its status, or fail the case after `seconds`."""
         try:
             async with asyncio.timeout(seconds):
-                return await _true_status(self.pid, await self._process.wait())
+                return await _real_exit_status(self.pid, await self._process.wait())
         except TimeoutError:
             raise ExpectationFailed(
                 f"the process to exit within {seconds:.1f} s", "it is still running"
@@ -106,7 +106,7 @@ class NodeProcess:
 
     async def end(self) -> list[str]:
         """Kill the process group, and return descriptions of any leaked children or unexpected output."""
-        left = await _end_group(self._process)
+        left = await _kill_group(self._process)
         await asyncio.wait([self._watch], timeout=1.0)  # the last output may still be in the pipe
         self._watch.cancel()
         await asyncio.gather(self._watch, return_exceptions=True)
@@ -118,7 +118,7 @@ class NodeProcess:
             remarks.append(f"it printed more than READY to standard output: {self.printed[:80]!r}")
         return remarks
 
-    async def _read_on(self) -> None:
+    async def _collect_output(self) -> None:
         while data := await self._pipes.output.read(STDOUT_MAX):
             self.printed = (self.printed + data)[:STDOUT_MAX]
 
@@ -133,12 +133,12 @@ async def _execute(command: Sequence[str], environment: Mapping[str, str], strea
         raise HarnessError(f"cannot start {command[0]!r}: {error.strerror}") from None
 
 
-def _opened(errors: Path) -> BinaryIO:
+def _open_log(errors: Path) -> BinaryIO:
     errors.parent.mkdir(parents=True, exist_ok=True)
     return errors.open("ab")
 
 
-def last_words(errors: Path, lines: int = 8) -> list[str]:
+def stderr_excerpt(errors: Path, lines: int = 8) -> list[str]:
     """Return the last lines of the log file `errors`, extended to include the latest error message.
 
     Only the last `_EXCERPT_BYTES_MAX` bytes are searched. The result is empty if the file cannot be read.
@@ -157,10 +157,12 @@ async def _await_ready(
             line = await output.readline()
             if not line:
                 status = await process.wait()
-                raise ExpectationFailed("a READY line (LAUNCH-2)", f"exit status {status}{_said(errors)}")
+                raise ExpectationFailed(
+                    "a READY line (LAUNCH-2)", f"exit status {status}{_last_output(errors)}"
+                )
     except TimeoutError:
         raise ExpectationFailed(
-            f"a READY line within {seconds:.1f} s (LAUNCH-2)", f"silence{_said(errors)}"
+            f"a READY line within {seconds:.1f} s (LAUNCH-2)", f"silence{_last_output(errors)}"
         ) from None
     except ValueError:
         raise ExpectationFailed(
@@ -169,7 +171,7 @@ async def _await_ready(
     return read_ready(line.decode(errors="replace"))
 
 
-async def _true_status(pid: int, status: int) -> int:
+async def _real_exit_status(pid: int, status: int) -> int:
     """Return a process's real exit status, which asyncio reports as 255 while a tracer still holds it."""
     while status == _UNKNOWN_STATUS:
         try:
@@ -184,20 +186,20 @@ async def _true_status(pid: int, status: int) -> int:
     return status
 
 
-def _said(errors: Path) -> str:
-    return last_output_clause(last_words(errors, 1))
+def _last_output(errors: Path) -> str:
+    return last_output_clause(stderr_excerpt(errors, 1))
 
 
-async def _end_group(process: Process) -> bool:
+async def _kill_group(process: Process) -> bool:
     """Kill a process group, and return whether any of its members had outlived the group's leader."""
-    orphans = process.returncode is not None and _group_lives(process.pid)
+    orphans = process.returncode is not None and _is_group_alive(process.pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
     await process.wait()
     return orphans
 
 
-def _group_lives(leader: int) -> bool:
+def _is_group_alive(leader: int) -> bool:
     """Return whether the process group of `leader` has any member that is not a zombie."""
     try:
         os.killpg(leader, 0)

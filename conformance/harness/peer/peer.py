@@ -304,7 +304,7 @@ class Peer:
         )
         self.connections.append(connection)
 
-        def take(received: Received) -> bool:
+        def handle(received: Received) -> bool:
             """Respond to hellos and routine queries, and queue other messages in `requests`."""
             if received.kind == "PEER_LIST.hello" and connection.hello is received:
                 if self.answers_hello:
@@ -326,7 +326,7 @@ class Peer:
             self.requests.put(received)
             return True
 
-        connection.on_received = take
+        connection.on_received = handle
 
 
 def _is_readability_query(received: Received) -> bool:

@@ -87,7 +87,7 @@ class ScriptedCluster:
     def server(self) -> Server:
         """The node's Raft identity: its node id and the storage id from its latest hello."""
         if self.node.store_id is None:
-            raise AssertionError("the node has not said hello yet")
+            raise AssertionError("the node has not sent a hello yet")
         return Server(self.node.node_id, self.node.store_id)
 
     @property
@@ -207,7 +207,7 @@ class ScriptedCluster:
         self, expected: str, rounds: Iterable[Coroutine[object, object, Received]]
     ) -> list[Received]:
         """Run one voting coroutine per peer and return their results, or fail the case on a timeout."""
-        bound = 2 * self._timeout  # if no message comes, the wait for it has ended by then
+        bound = 2 * self._timeout  # longer than a wait for one message, which gives a better error
         try:
             async with asyncio.timeout(bound):
                 return await asyncio.gather(*rounds)
@@ -259,7 +259,7 @@ class ScriptedCluster:
         if self._introspection is None:
             self._introspection = await self.client()
         status: dict[str, Any] = await self._introspection.raft("status")
-        if "last_applied" not in status:  # such as an error of a node that is about to end
+        if "last_applied" not in status:  # for example, an error from a node that is shutting down
             raise ExpectationFailed("$raft status with the fields of spec/launch.md", said(status))
         return status
 
@@ -323,7 +323,7 @@ class ScriptedCluster:
         if self.node.store_id != before:
             raise ExpectationFailed(
                 "the same storage id after a restart on the same directory (LAUNCH-6, FORM-1, FORM-15)",
-                "another",
+                "a different storage id",
                 rules=("LAUNCH-6", "FORM-1", "PERSIST-1") if self._has_acknowledged_entries() else (),
             )
 

@@ -68,17 +68,17 @@ class Endpoint(asyncio.Protocol):
             self.reset()
         elif self._transport is not None and self.is_open and not self._has_finished:
             self._has_finished = True
-            with contextlib.suppress(OSError):  # a RST has come that the loop has not read yet
+            with contextlib.suppress(OSError):  # a RST may have arrived that the loop has not seen
                 self._transport.write_eof()
 
     def reset(self) -> None:
         """Abort the connection with a RST. The owner gets `endpoint_lost`, but not `endpoint_end`."""
         self._is_closing = True
         if self._transport is None:
-            self._lose()
+            self._mark_lost()
         elif not self.is_lost:
             sock = self._transport.get_extra_info("socket")
-            # Closing a socket that lingers for no time is how the kernel is told to send a RST.
+            # With a linger time of zero, closing the socket sends a RST.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             self._transport.abort()
 
@@ -88,7 +88,7 @@ class Endpoint(asyncio.Protocol):
         if self._transport is not None:
             self._transport.close()
 
-    def read_while(self, wanted: bool) -> None:
+    def set_reading(self, wanted: bool) -> None:
         """Resume reading if `wanted` is true. Otherwise pause, so that TCP flow control blocks the sender."""
         if self._transport is None or self.is_lost or self.has_ended:
             return
@@ -97,7 +97,7 @@ class Endpoint(asyncio.Protocol):
         else:
             self._transport.pause_reading()
 
-    # What asyncio calls.
+    # The callbacks of `asyncio.Protocol`.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -115,7 +115,7 @@ class Endpoint(asyncio.Protocol):
         assert self._transport is not None
         self._watch = ResetWatch(self._transport.get_extra_info("socket"), self._transport.abort)
         self._owner.endpoint_end(self, "fin")
-        return True  # The other direction lives on.
+        return True  # keep the socket open for writing
 
     def pause_writing(self) -> None:
         self.is_congested = True
@@ -127,20 +127,20 @@ class Endpoint(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._is_closing:
-            self._read_the_last()
+            self._read_remaining_data()
         self.is_lost = True
         if not self._is_closing:
             self._owner.endpoint_end(self, "reset")
-        self._lose()
+        self._mark_lost()
 
-    def _lose(self) -> None:
+    def _mark_lost(self) -> None:
         if self._watch is not None:
             self._watch.close()
         self.is_lost = True
         self.gone.set()
         self._owner.endpoint_lost(self)
 
-    def _read_the_last(self) -> None:
+    def _read_remaining_data(self) -> None:
         """Pass the owner any data that arrived before the socket failed.
 
         If a node sends ERROR and closes, the proxy's next write may fail before that frame is read. asyncio
@@ -173,7 +173,7 @@ class ResetWatch:
         if hasattr(select, "epoll"):
             self._poll = select.epoll(1)
             self._poll.register(sock.fileno(), 0)
-            self._loop.add_reader(self._poll.fileno(), self._look)
+            self._loop.add_reader(self._poll.fileno(), self._check_for_reset)
 
     def close(self) -> None:
         """Stop watching the socket. It is safe to call this more than once."""
@@ -182,9 +182,9 @@ class ResetWatch:
             self._poll.close()
             self._poll = None
 
-    def _look(self) -> None:
+    def _check_for_reset(self) -> None:
         failed = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
-        # Without an error it is the end of both directions, after which nothing more comes.
+        # An event without an error means that both directions have closed, so no RST can follow.
         self.close()
         if failed:
             self._on_reset()

@@ -92,7 +92,7 @@ class Fault:
         return f"{self.action} {who}{kinds}{chance}"
 
 
-class Way(NamedTuple):
+class Route(NamedTuple):
     """One direction of a connection: its source, target and lane, each None if unknown."""
 
     source: str | None
@@ -119,17 +119,18 @@ class Plan:
 
     def note(self, fate: Fate, detail: str = "") -> None:
         """Record an applied action for the trace. The first becomes `fate`; later ones extend `detail`."""
-        told = f"{fate} {detail}".rstrip()
+        description = f"{fate} {detail}".rstrip()
         if self.fate == "passed":
-            self.fate, self.detail = fate, detail
+            self.fate = fate
+            self.detail = detail
         else:
-            self.detail = f"{self.detail}; {told}".lstrip("; ")
+            self.detail = f"{self.detail}; {description}".lstrip("; ")
 
 
-FINAL: Final = (Drop, Hold)
+TERMINAL_ACTIONS: Final = (Drop, Hold)
 """The actions after which no further fault is applied to a frame."""
 
-TRICKLES_A_SECOND: Final = 50
+THROTTLED_WRITES_PER_SECOND: Final = 50
 """The number of writes per second in which a throttled frame is delivered."""
 
 
@@ -142,7 +143,7 @@ class Faults:
         self.has_acted: dict[type[Action], bool] = {}
         """For each type of action that was ever added, whether it has affected a frame."""
         self._serials: dict[Fault, int] = {}
-        self._rngs: dict[tuple[Fault, Way], Random] = {}
+        self._rngs: dict[tuple[Fault, Route], Random] = {}
 
     def add(self, fault: Fault) -> None:
         self._added += 1
@@ -158,46 +159,48 @@ class Faults:
     def __iter__(self) -> Iterator[Fault]:
         return iter(tuple(self._serials))
 
-    def may_touch(self, target: str) -> bool:
+    def may_affect_node(self, target: str) -> bool:
         """Return whether any active fault could affect frames sent to the node `target`."""
         return any(fault.target in (None, target) for fault in self._serials)
 
-    def concern(self, way: Way) -> bool:
+    def may_affect_route(self, route: Route) -> bool:
         """Return whether any active fault could affect frames in this direction of a connection."""
-        return any(_is_on(fault, way) for fault in self._serials)
+        return any(_matches_route(fault, route) for fault in self._serials)
 
-    def concern_kind(self, way: Way, kind: int | None) -> bool:
+    def may_affect_frame_type(self, route: Route, kind: int | None) -> bool:
         """Return whether an active fault could affect frames of type `kind`, or raw bytes if it is None."""
-        return any(self._fitting(way, kind))
+        return any(self._matching(route, kind))
 
-    def plan(self, way: Way, kind: int | None, data: bytes) -> Plan:
+    def plan(self, route: Route, kind: int | None, data: bytes) -> Plan:
         """Apply the active faults to a frame of type `kind`, or to unparsable bytes if it is None.
 
         This consumes random numbers, so call it only once per frame.
         """
         plan = Plan(data)
-        for fault in self._fitting(way, kind):
-            if fault.probability == 1 or self._random(fault, way).random() < fault.probability:
+        for fault in self._matching(route, kind):
+            if fault.probability == 1 or self._random(fault, route).random() < fault.probability:
                 self.has_acted[type(fault.action)] = True
-                _apply(plan, fault, self._random(fault, way), is_frame=kind is not None)
-                if isinstance(fault.action, FINAL):
+                _apply(plan, fault, self._random(fault, route), is_frame=kind is not None)
+                if isinstance(fault.action, TERMINAL_ACTIONS):
                     break
         return plan
 
-    def _fitting(self, way: Way, kind: int | None) -> Iterator[Fault]:
+    def _matching(self, route: Route, kind: int | None) -> Iterator[Fault]:
         for fault in self._serials:
-            fits_kind = fault.kinds is None or kind in fault.kinds
-            if fits_kind and _is_on(fault, way):
+            matches_kind = fault.kinds is None or kind in fault.kinds
+            if matches_kind and _matches_route(fault, route):
                 yield fault
 
-    def _random(self, fault: Fault, way: Way) -> Random:
-        if (fault, way) not in self._rngs:
-            self._rngs[fault, way] = Random(f"{self._base}/{self._serials[fault]}/{'/'.join(map(str, way))}")
-        return self._rngs[fault, way]
+    def _random(self, fault: Fault, route: Route) -> Random:
+        if (fault, route) not in self._rngs:
+            self._rngs[fault, route] = Random(
+                f"{self._base}/{self._serials[fault]}/{'/'.join(map(str, route))}"
+            )
+        return self._rngs[fault, route]
 
 
-def _is_on(fault: Fault, way: Way) -> bool:
-    return fault.source in (None, way.source) and fault.target in (None, way.target)
+def _matches_route(fault: Fault, route: Route) -> bool:
+    return fault.source in (None, route.source) and fault.target in (None, route.target)
 
 
 def _apply(plan: Plan, fault: Fault, rng: Random, *, is_frame: bool) -> None:
@@ -218,5 +221,5 @@ def _apply(plan: Plan, fault: Fault, rng: Random, *, is_frame: bool) -> None:
                 plan.note("duplicated")
         case Throttle(rate):
             plan.rate = rate
-            plan.piece = max(1, int(rate / TRICKLES_A_SECOND))
+            plan.piece = max(1, int(rate / THROTTLED_WRITES_PER_SECOND))
             plan.note("throttled", f"{rate:g} bytes per second")

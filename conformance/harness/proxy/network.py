@@ -27,7 +27,7 @@ class Network:
 
     async def listen(self, node: str) -> str:
         """Open a proxy port for `node`, and return the address that others should dial to reach it."""
-        assert node not in self._relays, f"{node} has a listener already"
+        assert node not in self._relays, f"{node} already has a listener"
         relay = Relay(self._trace, node, self._served.get(node), faults=self._faults)
         self._relays[node] = relay
         return await relay.start()
@@ -58,7 +58,7 @@ class Network:
         for fault in self._faults:
             self.remove(fault)
 
-    def idle_actions(self) -> list[str]:
+    def unused_actions(self) -> list[str]:
         """Return the names of the fault actions, such as "Drop", that were added but never affected a frame."""
         return [kind.__name__ for kind, has_acted in self._faults.has_acted.items() if not has_acted]
 
@@ -126,7 +126,9 @@ class Network:
         self._relays.clear()
 
     def _release(self, fault: Fault) -> int:
-        directions = [way for connection in self._connections() for way in (connection.out, connection.back)]
+        directions = [
+            route for connection in self._connections() for route in (connection.out, connection.back)
+        ]
         return sum(direction.outbox.release(fault) for direction in directions)
 
     def _connections(self) -> Iterator[RelayedConnection]:

@@ -66,7 +66,7 @@ class Outbox:
         return not self._queue
 
     @property
-    def has_only_the_end(self) -> bool:
+    def has_no_data(self) -> bool:
         return all(item.end for item in self._queue)
 
     def put(self, data: bytes) -> None:
@@ -149,10 +149,10 @@ class Outbox:
         self._timer = self._loop.call_later(seconds, self._wake)
 
     def _write_joined(self) -> None:
-        parts = list(self._take_plain())
+        parts = list(self._pop_joinable())
         self._write(parts[0] if len(parts) == 1 else b"".join(parts))
 
-    def _take_plain(self) -> Iterator[bytes]:
+    def _pop_joinable(self) -> Iterator[bytes]:
         now = self._loop.time()
         size = 0
         while self._queue and size < JOINED_BYTES:
