@@ -175,7 +175,7 @@ def test_the_clauses_of_a_rule_are_numbered_paragraphs(capsys: pytest.CaptureFix
     assert main(["explain", "KV-6"]) == 0
     outcome = Outcome(case.id, State.FAIL, 0.1, "5eed", rules=["KV-6"])
     for shown in (capsys.readouterr().out, failure(case, outcome)):
-        numbered = re.findall(r"^ +(\d)\. (\w+)", shown, re.MULTILINE)
+        numbered = re.findall(r"^ +(\d)\. The operation (\w+)", shown, re.MULTILINE)
         assert numbered == [("1", "cas"), ("2", "incr"), ("3", "append"), ("4", "delete")]
 
 
