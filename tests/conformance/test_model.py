@@ -262,9 +262,19 @@ def test_node_is_not_blamed_for_writes_that_the_suite_undid(
     async def fail(trial: Trial, choices: Choices) -> None:
         raise Violation("PREVOTE-2", "a failure, so that the trace of this trial is checked")
 
+    def pick_worst(choices: Choices, name: str, *options: object) -> object:
+        """Send something that the node must store, and then undo all of it."""
+        if name in ("cut", "unsent bytes"):
+            return options[0]
+        if name == "new entries":
+            return options[-1]
+        return pick(choices, name, *options)
+
+    pick = Choices.pick
+    monkeypatch.setattr(Choices, "pick", pick_worst)
     monkeypatch.setitem(KINDS, "fail", Kind(fail))
     command = sys.executable, "-m", "casty", "node"
-    for seed in range(3):  # The seed selects how much of the write is undone.
+    for seed in range(3):
         steps = (Step(kind, 1), Step("fail", 2))
         plan = Plan(seed=seed, peers=2, is_traced=kind != "tear_last_write", steps=steps)
         settings = settings_for(command, tmp_path, caps=frozenset(CAPABILITIES), model_plan=plan.to_json())
