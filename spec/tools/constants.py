@@ -58,14 +58,14 @@ class Rule(NamedTuple):
 
 
 def protocol_module(protocol: Protocol) -> str:
-    """The text of the library's module, in the layout of `ruff format`."""
+    """Return the source of `casty/base/_protocol.py`, formatted as `ruff format` would."""
     lines = [_HEADER, *_numbers(protocol), *_tables(protocol)]
     lines += _mapping("ASK_ERRORS", "str, str", ((f'"{e.code}"', f'"{e.error}"') for e in protocol.ask_errors))
     return "\n".join(lines) + "\n"
 
 
 def suite_module(protocol: Protocol) -> str:
-    """The text of the suite's module: the tables of the library and those that only the suite needs."""
+    """Return the source of `conformance/_protocol.py`: the library's tables plus the suite's own."""
     lines = [_HEADER, *_numbers(protocol), *_tables(protocol)]
     names = ((str(type.id), f'"{type.frame_name}"') for type in protocol.types)
     lines += _mapping("FRAME_NAMES", "int, str", names)
@@ -79,7 +79,7 @@ def suite_module(protocol: Protocol) -> str:
 
 
 def rules_module(protocol: Protocol) -> str:
-    """The text of the module with the rules, which the suite cites and prints."""
+    """Return the source of `conformance/_rules.py`, which holds the rules that the suite cites."""
     rules = ((_text(rule.id), _rule(rule)) for rule in protocol.rules)
     opening, *rows = _mapping("RULES", "str, Rule", rules)
     body = [opening.lstrip("\n"), "# fmt: off", *rows[:-1], "# fmt: on", rows[-1]]

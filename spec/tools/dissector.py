@@ -19,7 +19,11 @@ _TYPES = {
 
 
 def fill_in(script: str, protocol: Protocol) -> str:
-    """The script with the tables of the specification. Raises `ValueError` if its markers are wrong."""
+    """Return the dissector script with its protocol tables regenerated.
+
+    Raises:
+        ValueError: The script's markers for the generated part are wrong.
+    """
     head, _, rest = script.partition(_BEGIN)
     if script.count(_BEGIN) != 1 or rest.count(_END) != 1:
         raise ValueError(f"casty.lua: expected one line {_BEGIN.strip()!r}, and then one {_END.strip()!r}")
@@ -51,7 +55,10 @@ def _tables(protocol: Protocol) -> Iterator[str]:
 
 
 def _fields(protocol: Protocol) -> Iterator[tuple[str, str]]:
-    """One filter for each field name. It is a text if fields of that name differ in type or are not scalars."""
+    """Define one Wireshark display filter field for each payload field name.
+
+    The filter field is a string if payload fields of that name differ in type or are not scalars.
+    """
     types: dict[str, str] = {}
     abouts: dict[str, str] = {}
     for fields in (*(fields for _, fields in protocol.shapes), *(struct.fields for struct in protocol.structs)):

@@ -12,7 +12,11 @@ _BYTES_A_LINE = 12
 
 
 def annotated(id: str, protocol: Protocol) -> str:
-    """The frame of a valid vector as commented lines of hex. Raises `LookupError` for an unknown id."""
+    """Return the frame of a valid golden vector as an annotated hex dump.
+
+    Raises:
+        LookupError: No valid vector has this id.
+    """
     vector = valid(id)
     wire = bytes.fromhex(vector["wire"])
     name_end = 3 + int.from_bytes(wire[1:3])
@@ -47,11 +51,11 @@ _HEADS = {
     0xD9: ("str", 1),
     0xDC: ("array", 2),
 }
-"""By first byte: the type, and how many bytes its number or length has. Only those that examples need."""
+"""The msgpack formats in the examples, by first byte: the type and the size of its number or length."""
 
 
 class _Reader:
-    """Reads one msgpack value and yields its parts, each with its meaning."""
+    """Read one msgpack value and yield its byte ranges, each with a description."""
 
     def __init__(self, data: bytes, start: int, protocol: Protocol) -> None:
         self._data = data

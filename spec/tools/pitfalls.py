@@ -30,7 +30,7 @@ rule is missing. [raft.md](../../../spec/raft.md) explains the rules.
 
 @dataclass(frozen=True, slots=True)
 class Pitfall:
-    """One row: a mistake, what it breaks, and what prevents it here."""
+    """A known implementation mistake, with what it breaks and what prevents it in Casty."""
 
     number: int
     group: str
@@ -38,12 +38,12 @@ class Pitfall:
     invariant: str
     rules: tuple[str, ...] = ()
     tests: tuple[str, ...] = ()
-    """Each ``tests/path.py::function``."""
+    """The tests that cover the pitfall, each as ``tests/path.py::function``."""
     prevented: str = ""
 
 
 def load(path: Path) -> list[Pitfall]:
-    """The rows of the file. Raises `ValueError` if a key is missing or unknown."""
+    """Parse the rows of `pitfalls.toml`. Raise `ValueError` if a key is missing or unknown."""
     rows: list[dict[str, Any]] = tomllib.loads(path.read_text(encoding="utf-8"))["pitfalls"]
     for row in rows:
         row |= {key: tuple(row.get(key, ())) for key in ("rules", "tests")}
@@ -54,7 +54,7 @@ def load(path: Path) -> list[Pitfall]:
 
 
 def page(pitfalls: Sequence[Pitfall], protocol: Protocol) -> str:
-    """The text of `pitfalls.md`. Raises `ValueError` if a row names a test or a rule that does not exist."""
+    """Return the text of `pitfalls.md`. Raise `ValueError` if a row cites a missing test or rule."""
     rules = {rule.id: f"../../../{rule.link}" for rule in protocol.rules}
     if problems := list(_problems(pitfalls, rules)):
         raise ValueError("\n".join(f"pitfalls.toml: {problem}" for problem in problems))
@@ -87,7 +87,7 @@ def _exists(test: str) -> bool:
 
 @cache
 def _tests_in(path: Path) -> frozenset[str]:
-    """The names of the test functions in a file; ``Class::function`` for methods."""
+    """Return the names of the test functions in a file, with methods as ``Class::function``."""
     if not path.is_file():
         return frozenset()
     names: set[str] = set()

@@ -61,7 +61,7 @@ class Field:
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """One of several shapes of a type's payload."""
+    """One of the alternative payload layouts of a frame type, such as the hello of PEER_LIST."""
 
     name: str
     about: str
@@ -144,7 +144,7 @@ class Rule:
     why: str = ""
     source: str = ""
     clauses: tuple[str, ...] = ()
-    """The rest of a long rule, after `text`. They are numbered from 1."""
+    """The clauses that follow `text` in a long rule, numbered from 1."""
 
     @property
     def link(self) -> str:
@@ -162,7 +162,7 @@ class FramePart:
 
 @dataclass(frozen=True, slots=True)
 class Protocol:
-    """The whole of `protocol.toml`."""
+    """The parsed contents of `protocol.toml`."""
 
     version: int
     frame: tuple[FramePart, ...]
@@ -182,7 +182,7 @@ class Protocol:
 
 
 def load(path: Path) -> Protocol:
-    """Reads the file. Raises `ValueError` if a key is missing or unknown."""
+    """Parse `protocol.toml`. Raise `ValueError` if a key is missing or unknown."""
     try:
         return _protocol(tomllib.loads(path.read_text(encoding="utf-8")))
     except (KeyError, TypeError) as error:

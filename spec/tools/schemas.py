@@ -29,7 +29,7 @@ user-value = any
 
 
 def cddl(protocol: Protocol) -> str:
-    """The schema of every payload and struct."""
+    """Return the CDDL schema of every payload and struct."""
     number_max = next(limit.value for limit in protocol.limits if limit.name == "number_max")
     names = [_rule_name(name) for name, _ in protocol.shapes]
     payloads = " /\n  ".join(names)
@@ -71,7 +71,7 @@ def _cddl_type(field: Field) -> str:
 
 
 def vectors(protocol: Protocol) -> str:
-    """JSON Schema (2020-12) of a file of golden vectors."""
+    """Return the JSON Schema (2020-12) of a file of golden vectors."""
     schema = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": f"Golden vectors of the Casty protocol, version {protocol.version}",
@@ -143,7 +143,7 @@ def _frame() -> dict[str, Any]:
 
 
 def _payload() -> dict[str, Any]:
-    """JSON for a msgpack value. A type that JSON does not have is an object with one `$` key."""
+    """Return the schema of a msgpack value as JSON, where a non-JSON type is an object with one `$` key."""
     value = {"$ref": "#/$defs/payload"}
     pair = {"type": "array", "minItems": 2, "maxItems": 2, "items": value}
     return {

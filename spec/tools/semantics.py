@@ -24,7 +24,7 @@ _RULE = re.compile(r"[A-Z]+[0-9]?-[1-9][0-9]*")
 
 
 def check(protocol: Protocol) -> None:
-    """Raises `ValueError` with a line for each contradiction, in the order of the file."""
+    """Check the parsed protocol, and raise `ValueError` with one line for each contradiction in it."""
     problems = [
         *_limits(protocol),
         *_types(protocol),

@@ -16,7 +16,11 @@ _MARKED = re.compile(r"(<!-- generated: (?P<name>[^>]*?) -->\n)(?P<old>.*?)(<!--
 
 
 def fill_in(page: str, text: str, protocol: Protocol) -> str:
-    """The page with its tables up to date. Raises `ValueError` for an incomplete marker or unknown NAME."""
+    """Return the text of a page with its generated tables brought up to date.
+
+    Raises:
+        ValueError: A `<!-- generated: NAME -->` marker has no end marker, or its NAME is unknown.
+    """
     if len(_MARKED.findall(text)) != text.count("<!-- generated:") or text.count(
         "<!-- generated:"
     ) != text.count("<!-- end -->"):
