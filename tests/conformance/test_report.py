@@ -182,7 +182,7 @@ def test_the_clauses_of_a_rule_are_numbered_paragraphs(capsys: pytest.CaptureFix
 @pytest.mark.slow
 def test_the_page_lists_the_clauses_of_a_rule(folder: Path, found: dict[str, Any]) -> None:
     found["cases"]["E-06"]["rules"] = ["KV-6"]
-    assert "<ol><li>cas compares kind and value" in page(found, folder)
+    assert "<ol><li>The operation cas (compare and set)" in page(found, folder)
 
 
 def test_a_failure_names_the_rules_that_were_broken() -> None:
