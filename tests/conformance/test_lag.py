@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from conformance.cases import load
-from conformance.cases.common.steps import lead
+from conformance.cases.common.steps import start_as_leader
 from conformance.harness.clients import expect_linearizable, expect_no_lost_writes
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.node import Node
@@ -226,7 +226,7 @@ def test_a_leader_may_step_down_while_the_suite_is_stalled(tmp_path: Path) -> No
         nonlocal attempts
         attempts += 1
         if attempts == 1:
-            _, n2, n3 = await lead(env)
+            _, n2, n3 = await start_as_leader(env)
             n2.acks_heartbeats = False
             n3.acks_heartbeats = False
             n2.requests.skip()

@@ -13,7 +13,7 @@ from typing import Final
 
 from conformance._protocol import APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_REQ, INSTALL_SNAPSHOT_RES, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.steps import INSPECTION, under_load
+from conformance.cases.common.steps import INSPECTION, cluster_under_load
 from conformance.harness.clients import EXACT, LOAD
 from conformance.harness.env import CLUSTER_MS, CaseEnv
 from conformance.harness.proxy.faults import Drop, Fault
@@ -57,7 +57,7 @@ async def killed_leader_loses_nothing(env: CaseEnv) -> None:
     expect: a new leader; the clients make progress; no acknowledged data is lost
     why: a replicated log exists to survive the loss of a node
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         await cluster.kill(leader)
         await cluster.leader()
@@ -75,7 +75,7 @@ async def killed_follower_catches_up(env: CaseEnv) -> None:
     expect: all states are equal when the same entries are applied
     why: a follower with a different state loses data when it becomes the leader
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         follower = env.rng.choice(cluster.others(leader))
         await cluster.kill(follower)
@@ -193,7 +193,7 @@ async def stopped_majority_recovers(env: CaseEnv) -> None:
     expect: the clients make progress; no data is lost
     why: virtual machines get suspended and migrated
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         alone, other = env.rng.sample(cluster.others(leader), 2)
         clock = await cluster.client(alone)
@@ -291,7 +291,7 @@ async def two_nodes_and_one_reference(env: CaseEnv) -> None:
         message of a session takes effect exactly once
     why: this shows that both implementations follow the same protocol
     """
-    await _mixed(env, "n3")
+    await _run_mixed_cluster(env, "n3")
 
 
 @case("C-27", "KV-4", "FORM-3", "COMMIT-1", layer=Layer.LIVE, harm=Harm.PROTOCOL, seconds=180)
@@ -304,10 +304,10 @@ async def one_node_and_two_references(env: CaseEnv) -> None:
         message of a session takes effect exactly once
     why: the node must also work when the other implementation has the majority
     """
-    await _mixed(env, "n2", "n3")
+    await _run_mixed_cluster(env, "n2", "n3")
 
 
-async def _mixed(env: CaseEnv, *references: str) -> None:
+async def _run_mixed_cluster(env: CaseEnv, *references: str) -> None:
     """Kill the leader twice in a loaded cluster in which the named nodes run the reference implementation.
 
     Raises:
@@ -343,7 +343,7 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
     why: a transfer must complete even if a new leader restarts it, and an interrupted one must leave
         nothing behind
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         behind = env.rng.choice(cluster.others(leader))
         await cluster.kill(behind)

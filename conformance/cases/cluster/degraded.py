@@ -12,7 +12,7 @@ from typing import Final
 
 from conformance._protocol import VOTE_REQUEST
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.steps import under_load
+from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.clients import LOAD
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import CaseEnv
@@ -66,7 +66,7 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
     expect: the clients make progress afterwards, and no data is lost
     why: a dropped connection loses the frames in flight; a leader that assumes they arrived leaves a gap
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         cluster.network.add(Fault(Drop(), kinds=RAFT, probability=0.1))
         since = env.trace.now()
         for _ in range(8):
@@ -92,7 +92,7 @@ async def duplicate_and_late_frames_are_harmless(env: CaseEnv) -> None:
     expect: the clients make progress, and no data is lost
     why: a late frame belongs to an older term or an older round
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         duplication = Fault(Duplicate(), kinds=RAFT, probability=0.3)
         cluster.network.add(duplication)
         for _ in range(6):
@@ -118,7 +118,7 @@ async def slow_link_delays_only_its_follower(env: CaseEnv) -> None:
     expect: the clients make progress; when the link is fast again, the follower catches up
     why: a leader that waits for all followers is as slow as the slowest
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         follower = env.rng.choice(cluster.others(leader))
         cluster.network.add(Fault(Throttle(20), leader, follower))
@@ -138,7 +138,7 @@ async def slow_disk_of_a_leader(env: CaseEnv) -> None:
     expect: the clients make progress, and no data is lost
     why: disks are sometimes slow, and the service must continue
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         async with slow(cluster.nodes[leader], 0.2):
             await clients.progress(10)

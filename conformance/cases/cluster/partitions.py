@@ -6,7 +6,7 @@ import asyncio
 
 from conformance._protocol import APPEND_ENTRIES_REQ, APPEND_ENTRIES_RES
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.steps import under_load
+from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -135,7 +135,7 @@ async def leader_that_receives_nothing_steps_down(env: CaseEnv) -> None:
     expect: the put does not succeed; another node leads, and the clients make progress
     why: its heartbeats would keep the others from electing a leader that can commit
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         client = await cluster.client(leader)
         cluster.drop_raft(cluster.others(leader), [leader])
@@ -157,7 +157,7 @@ async def leader_that_cannot_send_follows_its_successor(env: CaseEnv) -> None:
     expect: the old leader answers AppendEntries in the new term, and sends none of its own
     why: an old leader that continues gives outdated answers to clients
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         cluster.drop_raft([leader], cluster.others(leader))
         term, _ = await cluster.leader(excluding=[leader])
@@ -182,7 +182,7 @@ async def follower_that_receives_nothing_is_not_disruptive(env: CaseEnv) -> None
     expect: it never asks for votes; the clients make progress throughout
     why: its higher terms would depose every leader
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         follower = env.rng.choice(cluster.others(leader))
         cluster.drop_raft(cluster.others(follower), [follower])

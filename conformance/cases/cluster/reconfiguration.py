@@ -12,7 +12,7 @@ from typing import Final
 
 from conformance._protocol import TIMEOUT_NOW, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.steps import under_load
+from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.clients import EXACT
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import PASSIVE_MS, CaseEnv
@@ -38,7 +38,7 @@ async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
     expect: the clients make progress with the leader and the new disk; no data is lost
     why: unless the node is replaced, the next failure takes the cluster down
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         lost, other = env.rng.sample(cluster.others(leader), 2)
         await lose_disk(cluster, lost)
@@ -104,7 +104,7 @@ async def removed_leader_comes_back(env: CaseEnv) -> None:
         it; no data is lost
     why: a removed server that campaigns deposes every leader after it
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, removed = await cluster.leader()
         await cluster.change(remove=[removed])
         _, leader = await cluster.leader(excluding=[removed])

@@ -39,7 +39,7 @@ def expect_announced(scripted: ScriptedCluster) -> None:
                     raise received.failure(expected, f"{got}, then {summary(received.message)}")
 
 
-async def await_pre_vote(peer: Peer) -> None:
+async def wait_for_pre_vote(peer: Peer) -> None:
     """Wait until `peer` receives a post-formation pre-vote request, whichever side dialed (PEER-13)."""
     inboxes = (peer.requests, peer.raft.inbox)
     waiting = [asyncio.create_task(inbox.receive("PRE_VOTE_REQUEST", formation=False)) for inbox in inboxes]
@@ -51,7 +51,7 @@ async def await_pre_vote(peer: Peer) -> None:
         await asyncio.gather(*waiting, return_exceptions=True)
 
 
-def announce(peer: Peer, cluster_id: bytes) -> None:
+def announce_cluster_id(peer: Peer, cluster_id: bytes) -> None:
     """Make `peer` announce `cluster_id` in a PEER_LIST frame, as if it had learned the id after its hello."""
     peer.cluster_id = cluster_id
     peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], cluster_id=cluster_id))

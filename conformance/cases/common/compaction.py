@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from zlib import crc32
 
-from conformance.cases.common.steps import put
+from conformance.cases.common.steps import commit_put
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.contract import Launch
@@ -22,7 +22,7 @@ async def compact(client: Client) -> None:
         raise ExpectationFailed("$raft snapshot to answer ok", "ok false")
 
 
-async def compacted_leader(
+async def start_compacted_leader(
     env: CaseEnv, last: int = 5, value: object = None, launch: Launch | None = None
 ) -> tuple[ScriptedCluster, Client]:
     """Start the node under test as a leader that has compacted its log, while n2 has only entry 1.
@@ -40,7 +40,7 @@ async def compacted_leader(
     await scripted.lead()
     client = await scripted.client()
     for index in range(2, last + 1):
-        await put(scripted, client, scripted.peers[1], index, value)
+        await commit_put(scripted, client, scripted.peers[1], index, value)
     await compact(client)
     return scripted, client
 
@@ -57,7 +57,7 @@ async def next_chunk(peer: Peer) -> Received:
             peer.answer(received, success=False, match_index=0, conflict_index=2)
 
 
-async def take_snapshot(
+async def receive_snapshot(
     scripted: ScriptedCluster, peer: Peer, last: int, members: Sequence[Server] | None = None
 ) -> bytes:
     """Make the leader send `peer` its snapshot up to index `last`, check every chunk, and return the data.

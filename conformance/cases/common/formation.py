@@ -8,7 +8,7 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Server
 
 
-async def ask(
+async def request_formation_vote(
     scripted: ScriptedCluster,
     peer: Peer,
     *,
@@ -30,5 +30,8 @@ async def ask(
 async def vote_in_formation(scripted: ScriptedCluster) -> None:
     """Require the node under test to grant n2 a formation pre-vote and vote, which locks its member list."""
     n2 = scripted.peers[0]
-    if not (await ask(scripted, n2, pre=True) and await ask(scripted, n2, pre=False)):
+    if not (
+        await request_formation_vote(scripted, n2, pre=True)
+        and await request_formation_vote(scripted, n2, pre=False)
+    ):
         raise ExpectationFailed("a pre-vote and a vote for the member list that n1 discovered", "a denial")

@@ -7,5 +7,5 @@ from typing import Final
 from conformance.wire.batch import stamp
 
 QUEUE: Final = "$jobs/shop:Charge"
-STAMP: Final = stamp(1, 2)
+FIRST_JOB: Final = stamp(1, 2)
 """The revision that identifies the first job in the queues that these cases create."""

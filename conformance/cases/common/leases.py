@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from conformance.cases.common.sessions import Session, expect_response, item, ok
+from conformance.cases.common.sessions import Session, expect_response, ok, session_message
 from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import response_text
@@ -16,7 +16,7 @@ BOOT_ID: Final = b"b" * 16
 NEXT_BOOT_ID: Final = b"n" * 16
 
 
-def take(
+def acquire_message(
     seen: int = 0, *, store: bytes = STORE_ID, boot: bytes = BOOT_ID, millis: int = HOUR_MS
 ) -> list[object]:
     """Build the message with which the node "web" acquires a lease for `millis` milliseconds (LEASE-1).
@@ -30,7 +30,7 @@ async def expect_token(
     session: Session, sequence_number: int, request: list[object], above: int, to: str = LEASE
 ) -> int:
     """Send the acquire message `request` to the lease `to`, and return the token, which must exceed `above`."""
-    response = await session.ask(item(sequence_number, request, to=to))
+    response = await session.ask(session_message(sequence_number, request, to=to))
     if response.status != "ok" or not isinstance(response.value, int) or response.value <= above:
         raise ExpectationFailed(f"a token above {above} (LEASE-1)", response_text(*response))
     return response.value

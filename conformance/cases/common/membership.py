@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.cases.common.steps import heartbeats
+from conformance.cases.common.steps import next_heartbeats
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
@@ -13,7 +13,7 @@ async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int, 
     They must not carry an entry after index 3 either, which would be the next step of the membership change
     (MEMBERS-7). `why` is the reason that the failure message gives.
     """
-    for beat in await heartbeats(scripted, peer):
+    for beat in await next_heartbeats(scripted, peer):
         if beat["leader_commit"] >= index:
             raise beat.failure(
                 f"leader_commit below {index}, {why}", str(beat["leader_commit"]), "leader_commit"
@@ -24,7 +24,7 @@ async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int, 
             )
 
 
-async def told_commit(peer: Peer, index: int) -> None:
+async def wait_for_leader_commit(peer: Peer, index: int) -> None:
     """Wait until the leader sends `peer` an AppendEntries request with a commit index of at least `index`."""
     await peer.requests.receive(
         "APPEND_ENTRIES_REQ",

@@ -8,7 +8,7 @@ from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Entry
 
 
-def batch(
+def batch_entry(
     previous: int, number: int, keys: Mapping[bytes, bytes | None], *ranges: Sequence[bytes], at: int = 1000
 ) -> Entry:
     """Build a log entry of term 1 that holds a batch of writes to the replicated store (REPLICA-2).

@@ -46,7 +46,7 @@ def expect_response(got: Response, wanted: Response | str, to: str) -> None:
         raise ExpectationFailed(f"the response {response_text(*wanted)} to {to}", response_text(*got))
 
 
-def item(
+def session_message(
     sequence_number: int,
     value: Sequence[object],
     *,

@@ -7,9 +7,9 @@ import asyncio
 from conformance.harness.connection import Received
 from conformance.outcome import ExpectationFailed
 
-DELAY = 1.0
+SYNC_DELAY = 1.0
 """The number of seconds by which strace delays each sync."""
-WAITED = 0.9
+WAITED_MIN = 0.9
 """The minimum number of seconds that a reply takes if the node waits for a delayed sync."""
 STRACE = ("strace",)
 
@@ -29,8 +29,8 @@ class Stopwatch:
             path: The field of the reply that the failure highlights.
         """
         seconds = asyncio.get_running_loop().time() - self._began
-        if seconds < WAITED:
-            expected = f"{what} after a sync, which takes {DELAY} s"
+        if seconds < WAITED_MIN:
+            expected = f"{what} after a sync, which takes {SYNC_DELAY} s"
             got = f"a reply after only {seconds:.2f} s"
             raise (
                 ExpectationFailed(expected, got) if received is None else received.failure(expected, got, path)

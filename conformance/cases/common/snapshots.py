@@ -18,7 +18,7 @@ STATE = pack([["a", 1], ["b", "two"]])
 CAPS = ("snapshot",)
 
 
-def chunk(
+def snapshot_chunk(
     scripted: ScriptedCluster,
     peer: Peer,
     last: tuple[int, int],
@@ -58,14 +58,14 @@ def chunk(
     )
 
 
-async def install(
+async def install_snapshot(
     scripted: ScriptedCluster, peer: Peer, last: tuple[int, int], data: bytes = STATE
 ) -> Received:
     """Send a snapshot from `peer` in one chunk, require the node to install it, and return the response.
 
     `last` is the index and term of the last entry that the snapshot covers.
     """
-    received = await peer.ask(chunk(scripted, peer, last, data=data))
+    received = await peer.ask(snapshot_chunk(scripted, peer, last, data=data))
     return received.expect(installed=True, last_included_index=last[0])
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from conformance.cases.common.steps import expect_refused
+from conformance.cases.common.steps import expect_hello_refused
 from conformance.harness.connection import Connection, Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -12,11 +12,11 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import Skip
 from conformance.wire.message import Boot
 
-SECONDS: Final = 5.0
+ANNOUNCE_SECONDS: Final = 5.0
 """How long a node may take to announce a new revision. PEER-11 recommends one second."""
 
 
-def reboot(peer: Peer, boot: bytes, revision: int | None, *earlier: tuple[bytes, int]) -> None:
+def set_boot(peer: Peer, boot: bytes, revision: int | None, *earlier: tuple[bytes, int]) -> None:
     """Set the boot id, revision and boot history that `peer` announces in its next hello (HELLO-10).
 
     `earlier` lists the previous boots as (boot id, first revision) pairs, newest first.
@@ -26,14 +26,14 @@ def reboot(peer: Peer, boot: bytes, revision: int | None, *earlier: tuple[bytes,
     peer.boots = [Boot(boot, revision), *(Boot(*each) for each in earlier)] if revision and earlier else None
 
 
-def boots(env: CaseEnv, count: int) -> list[bytes]:
+def random_boot_ids(env: CaseEnv, count: int) -> list[bytes]:
     """Return `count` random boot ids, drawn from the case's seeded generator."""
     return [env.rng.randbytes(16) for _ in range(count)]
 
 
 async def expect_stale(scripted: ScriptedCluster, peer: Peer) -> None:
     """Send a hello from `peer`, and require the node to reject it as coming from a stale data directory."""
-    await expect_refused(scripted, peer, peer.hello(), code="STALE_DATA")
+    await expect_hello_refused(scripted, peer, peer.hello(), code="STALE_DATA")
 
 
 async def disconnect(peer: Peer) -> None:
@@ -60,7 +60,7 @@ def latest_hello(scripted: ScriptedCluster) -> Received:
     return hello
 
 
-async def revision_so_far(scripted: ScriptedCluster) -> int:
+async def highest_announced_revision(scripted: ScriptedCluster) -> int:
     """Return the highest storage revision that the node under test has announced on any connection so far."""
     connections = [connection for peer in scripted.peers for connection in peer.connections]
     for connection in connections:
@@ -71,7 +71,7 @@ async def revision_so_far(scripted: ScriptedCluster) -> int:
     return max(int(each.get("revision") or 0) for each in received)
 
 
-async def announced(connections: list[Connection], more_than: int, seconds: float) -> int:
+async def wait_for_revision(connections: list[Connection], more_than: int, seconds: float) -> int:
     """Wait up to `seconds` for a peer list that announces a revision above `more_than`, and return it."""
     for connection in connections:
         for received in connection.inbox.all:
@@ -89,7 +89,7 @@ async def announced(connections: list[Connection], more_than: int, seconds: floa
     return int(received["revision"])
 
 
-async def dialled_after_restart(scripted: ScriptedCluster, peer: Peer) -> Received:
+async def restart_follower(scripted: ScriptedCluster, peer: Peer) -> Received:
     """Restart `peer`, wait until the leader redials it, and return the first AppendEntries request."""
     peer.acks_heartbeats = False
     await peer.restart()

@@ -29,7 +29,7 @@ from conformance.wire.value import pack
 
 INSPECTION: Final = ("introspect", "snapshot")
 """The capabilities that a case needs to make a node compact its log and to inspect the result."""
-FENCE: Final = 2**64 - 1
+FENCE_PING_ID: Final = 2**64 - 1
 """The id of the ping that marks the end of a test input. No golden vector contains a ping with this id."""
 CANDIDACIES_MAX: Final = 20
 """The maximum number of elections that `expect_no_victory` tries before it gives up."""
@@ -50,7 +50,7 @@ async def start_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluste
     return scripted, n2, n3
 
 
-async def meet_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster, Peer, Peer]:
+async def start_and_connect_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster, Peer, Peer]:
     """Start the node under test, n1, with an empty data directory, and exchange hellos with n2 and n3.
 
     Args:
@@ -66,14 +66,14 @@ async def meet_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster
     return scripted, n2, n3
 
 
-async def with_client(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
+async def start_with_client(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
     """Start the node under test without connecting its peers, and return the cluster and a connected client."""
     scripted = await env.scripted()
     return scripted, await scripted.client()
 
 
 @asynccontextmanager
-async def under_load(env: CaseEnv) -> AsyncGenerator[tuple[Cluster, Clients]]:
+async def cluster_under_load(env: CaseEnv) -> AsyncGenerator[tuple[Cluster, Clients]]:
     """Run a cluster of three real nodes, with clients that send requests until the `async with` block exits.
 
     The block is entered once the clients have made progress. After it, `Cluster.expect_consistent` checks that
@@ -109,7 +109,7 @@ async def follow_n2(
     return scripted, n2, n3
 
 
-async def follow_with(
+async def start_eager_follower(
     env: CaseEnv, *extra_ids: str, launch: Launch | None = None
 ) -> tuple[ScriptedCluster, list[Peer]]:
     """Start the node under test, n1, as a follower of n2 that campaigns after 400 to 800 ms of silence.
@@ -192,7 +192,7 @@ async def expect_quorum(scripted: ScriptedCluster, too_few: Sequence[Peer], last
     return await scripted.elect(*too_few, last)
 
 
-async def successor(*peers: Peer) -> tuple[Peer, Received]:
+async def wait_for_timeout_now(*peers: Peer) -> tuple[Peer, Received]:
     """Wait until one of `peers` receives TIMEOUT_NOW, and return that peer and the request (TRANSFER-1)."""
     waiting = {asyncio.create_task(peer.requests.receive("TIMEOUT_NOW")): peer for peer in peers}
     done, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -203,7 +203,7 @@ async def successor(*peers: Peer) -> tuple[Peer, Received]:
     return waiting[asked], asked.result()
 
 
-async def lead(
+async def start_as_leader(
     env: CaseEnv, *, election_ms: int = LEADER_MS, heartbeat_ms: int | None = None
 ) -> tuple[ScriptedCluster, Peer, Peer]:
     """Start the node under test, n1, elect it, and let it commit its first entry.
@@ -231,7 +231,7 @@ async def connect_outsiders(env: CaseEnv, scripted: ScriptedCluster) -> list[Con
     return [connection for peer in outsiders for connection in peer.connections if connection.hello is not None]
 
 
-async def append_with(scripted: ScriptedCluster, peer: Peer, index: int) -> Received:
+async def wait_for_entry(scripted: ScriptedCluster, peer: Peer, index: int) -> Received:
     """Return the latest AppendEntries request of the current term that carries the entry `index` to `peer`.
 
     If the node under test has not sent such a request yet, wait for one.
@@ -250,7 +250,7 @@ async def append_with(scripted: ScriptedCluster, peer: Peer, index: int) -> Rece
     return await peer.requests.receive("APPEND_ENTRIES_REQ", where=contains_entry, that=that)
 
 
-async def heartbeats(scripted: ScriptedCluster, peer: Peer, count: int = 3) -> list[Received]:
+async def next_heartbeats(scripted: ScriptedCluster, peer: Peer, count: int = 3) -> list[Received]:
     """Return the next `count` AppendEntries requests that the leader under test sends to `peer`.
 
     Requests are collected only after the leader has processed everything that `peer` sent before the call.
@@ -268,7 +268,9 @@ async def heartbeats(scripted: ScriptedCluster, peer: Peer, count: int = 3) -> l
         raise
 
 
-async def put(scripted: ScriptedCluster, client: Client, peer: Peer, index: int, value: object = None) -> None:
+async def commit_put(
+    scripted: ScriptedCluster, client: Client, peer: Peer, index: int, value: object = None
+) -> None:
     """Write the key `k{index}` through the leader's `$kv` actor, and let `peer` acknowledge the log entry.
 
     The value defaults to `index`.
@@ -277,13 +279,13 @@ async def put(scripted: ScriptedCluster, client: Client, peer: Peer, index: int,
         ExpectationFailed: The write failed, or was not committed at the log index `index`.
     """
     id = client.send_ask("$kv", {"op": "put", "key": f"k{index}", "value": index if value is None else value})
-    peer.acknowledge(await append_with(scripted, peer, index))
+    peer.acknowledge(await wait_for_entry(scripted, peer, index))
     answer = await client.kv_answer(id)
     if not answer["ok"] or answer["index"] != index:
         raise ExpectationFailed(f"$kv put to be committed at index {index}", repr(answer))
 
 
-async def alone(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
+async def start_single_node(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
     """Start a single-node cluster, wait until its node leads, and return the cluster and a connected client."""
     election = round(EAGER_MS * env.settings.scale)
     scripted = await env.scripted(1, launch=env.launch(size=1, election_ms=election))
@@ -334,7 +336,7 @@ async def expect_kv(client: Client, wanted: Any, op: str, key: str, **rest: Any)
         raise ExpectationFailed(f"{asked} to return {wanted!r}", repr(got))
 
 
-async def expect_refusal(client: Client, code: str, request: Any) -> dict[str, Any]:
+async def expect_kv_error(client: Client, code: str, request: Any) -> dict[str, Any]:
     """Send `request` to the `$kv` actor, require the error `code`, and return the reply.
 
     The reply must have `definite` set, which promises that the request had no effect (KV-2).
@@ -348,7 +350,7 @@ async def expect_refusal(client: Client, code: str, request: Any) -> dict[str, A
     return answer
 
 
-async def expect_refused(
+async def expect_hello_refused(
     scripted: ScriptedCluster, peer: Peer, hello: Message, *more: Message, code: str = ""
 ) -> None:
     """Send `hello` and the messages in `more` on a new connection, and require the node to close it.
@@ -375,7 +377,7 @@ def state_bytes(state: Mapping[str, Any]) -> bytes:
     return pack([[key, state[key]] for key in sorted(state, key=str.encode)])
 
 
-def listed(received: Received) -> dict[str, str]:
+def listed_addresses(received: Received) -> dict[str, str]:
     """Return the addresses in a PEER_LIST frame, keyed by node id."""
     return {peer.node_id: peer.address for peer in received["peers"]}
 
@@ -388,7 +390,7 @@ async def expect_ignored(connection: Connection, frames: Sequence[Frame]) -> Non
     """
     before = len(connection.inbox.all)
     connection.send(*frames, detail="malformed")
-    await connection.ping(FENCE)
+    await connection.ping(FENCE_PING_ID)
     for received in connection.inbox.all[before:]:
         if received.kind not in ("PING", "PEER_LIST.peers") and received.get("code") is None:
             if len(frames) > 1:
@@ -402,7 +404,7 @@ async def expect_ignored(connection: Connection, frames: Sequence[Frame]) -> Non
             )
 
 
-async def tell_machines(scripted: ScriptedCluster, machines: list[str], *peers: Peer) -> None:
+async def advertise_machines(scripted: ScriptedCluster, machines: list[str], *peers: Peer) -> None:
     """Make `peers`, or by default all scripted peers, advertise the state machines that they run (PEER-16)."""
     for peer in peers or scripted.peers:
         commands = pack([machines, {}])

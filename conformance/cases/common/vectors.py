@@ -9,7 +9,7 @@ from conformance.harness.vectors import Vector
 from conformance.outcome import ExpectationFailed
 
 
-async def vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[ScriptedCluster, Peer]:
+async def start_vector_cluster(env: CaseEnv, *, term: int = 1) -> tuple[ScriptedCluster, Peer]:
     """Start the node under test with the identity that the golden vectors assume.
 
     The node is n3. It has the vectors' cluster id, follows n2 in `term`, and its log ends at index 2.

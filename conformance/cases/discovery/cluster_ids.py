@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from conformance.case import Harm, case
-from conformance.cases.common.cluster_ids import announce, await_pre_vote, expect_announced
+from conformance.cases.common.cluster_ids import announce_cluster_id, expect_announced, wait_for_pre_vote
 from conformance.cases.common.formation import vote_in_formation
-from conformance.cases.common.steps import expect_refused, follow_n2, meet_n1, start_n1
+from conformance.cases.common.steps import expect_hello_refused, follow_n2, start_and_connect_n1, start_n1
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -25,7 +25,7 @@ async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
     why: a server of another cluster would not know that the request is foreign and must be dropped
     hint: announce the id on all connections as soon as you generate it, before sending anything else
     """
-    scripted, _, _ = await meet_n1(env, eager=True)
+    scripted, _, _ = await start_and_connect_n1(env, eager=True)
     first = (await scripted.elect())["n2"]
     while not first["entries"]:
         first = await scripted.peers[0].requests.receive("APPEND_ENTRIES_REQ")
@@ -47,7 +47,7 @@ async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
     await scripted.meet(n2, back=True)
     await n3.dial(scripted.node.address, "n1")
     await scripted.form(n2)
-    await await_pre_vote(n2)
+    await wait_for_pre_vote(n2)
     await n3.raft.ping()
     expect_announced(scripted)
 
@@ -76,11 +76,13 @@ async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
     for connection in n3.connections:
         if connection is not n3.raft and connection.lane is not None:
             connection.send(n3.hello(connection.lane), n3.peers())
-    await await_pre_vote(n3)
+    await wait_for_pre_vote(n3)
     expect_announced(scripted)
 
 
-async def connect(scripted: ScriptedCluster, peer: Peer, cluster_id: bytes | None) -> Connection:
+async def connect_with_cluster_id(
+    scripted: ScriptedCluster, peer: Peer, cluster_id: bytes | None
+) -> Connection:
     """Dial the node under test from `peer` with `cluster_id` in the hello, and return the connection."""
     peer.cluster_id = cluster_id
     connection = await peer.dial(scripted.node.address, scripted.node.node_id)
@@ -103,8 +105,8 @@ async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
     scripted, n2, n3 = await start_n1(env)
 
     async def displace(node_id: str) -> None:
-        earlier = await connect(scripted, env.peer(node_id), None)
-        await connect(scripted, env.peer(node_id), scripted.cluster_id)
+        earlier = await connect_with_cluster_id(scripted, env.peer(node_id), None)
+        await connect_with_cluster_id(scripted, env.peer(node_id), scripted.cluster_id)
         await earlier.expect_closed(f"the connection of the {node_id} without a cluster id to be closed")
 
     await scripted.meet()
@@ -115,9 +117,9 @@ async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
     await displace("n5")
     await n3.restart()
     n3.answers_hello = False  # n3 is down, so it must not answer when n1 redials
-    unlisted = await connect(scripted, env.peer("n3"), scripted.cluster_id)
+    unlisted = await connect_with_cluster_id(scripted, env.peer("n3"), scripted.cluster_id)
     n3.answers_hello = True
-    await connect(scripted, n3, None)
+    await connect_with_cluster_id(scripted, n3, None)
     await unlisted.expect_closed("the connection of the n3 that is not listed to be closed")
 
 
@@ -134,13 +136,13 @@ async def cluster_id_does_not_evict_an_established_peer(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env)
     n4 = env.peer("n4")
-    await connect(scripted, n4, None)
-    announce(n4, scripted.cluster_id)
+    await connect_with_cluster_id(scripted, n4, None)
+    announce_cluster_id(n4, scripted.cluster_id)
     await n4.raft.ping()
     twins = [env.peer(peer.node_id) for peer in (n2, n3, n4)]
     twins[0].store_id = n2.store_id
     await asyncio.gather(
-        *(expect_refused(scripted, twin, twin.hello(cluster_id=scripted.cluster_id)) for twin in twins)
+        *(expect_hello_refused(scripted, twin, twin.hello(cluster_id=scripted.cluster_id)) for twin in twins)
     )
     for peer in (n2, n3, n4):
         await peer.raft.ping()

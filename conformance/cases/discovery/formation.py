@@ -6,8 +6,14 @@ import asyncio
 from typing import Any
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.formation import ask, vote_in_formation
-from conformance.cases.common.steps import expect_refused, follow_n2, lead, meet_n1, start_n1
+from conformance.cases.common.formation import request_formation_vote, vote_in_formation
+from conformance.cases.common.steps import (
+    expect_hello_refused,
+    follow_n2,
+    start_and_connect_n1,
+    start_as_leader,
+    start_n1,
+)
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -26,7 +32,7 @@ async def three_fresh_servers_form_a_cluster(env: CaseEnv) -> None:
         with that list and a cluster id. When it is committed, n1's hello has that cluster id
     why: every cluster starts with formation
     """
-    scripted, n2, n3 = await meet_n1(env, eager=True)
+    scripted, n2, n3 = await start_and_connect_n1(env, eager=True)
     first, second = await asyncio.gather(grant_all(scripted, n2), grant_all(scripted, n3))
     cluster_id, members = decode_members(first["entries"][0])
     if tuple(members) != scripted.members or len(cluster_id) != 16:
@@ -85,7 +91,7 @@ async def formation_needs_every_pre_vote(env: CaseEnv) -> None:
     expect: no VOTE_REQUEST and no AppendEntries
     why: two lists without a common majority could each elect a leader
     """
-    _, n2, n3 = await meet_n1(env, eager=True)
+    _, n2, n3 = await start_and_connect_n1(env, eager=True)
     for _ in range(5):
         asked = await n2.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST", "APPEND_ENTRIES_REQ")
         if asked.kind != "PRE_VOTE_REQUEST":
@@ -106,7 +112,7 @@ async def formation_needs_every_vote(env: CaseEnv) -> None:
     expect: no AppendEntries; n1 asks again with formation true
     why: n3 may be bound to a different list, whose majority does not know this one
     """
-    scripted, n2, n3 = await meet_n1(env, eager=True)
+    scripted, n2, n3 = await start_and_connect_n1(env, eager=True)
     for _ in range(2):
         asked = await scripted.campaign()
         n2.grant(asked["n2"])
@@ -127,7 +133,7 @@ async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
     expect: n1 grants none of them, but then grants a pre-vote for the right list
     why: n1 would be locked to a member list that some of its members have never agreed to
     """
-    scripted, n2, n3 = await meet_n1(env)
+    scripted, n2, n3 = await start_and_connect_n1(env)
     own_server = scripted.server
     other = bytes(16)
     wrong = [
@@ -141,7 +147,9 @@ async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
         for members, formation in [*((each, True) for each in wrong), (scripted.members, False)]:
             request = n2.request_vote(1 - pre, (0, 0), members, formation=formation, pre=pre)
             denied[n2.request(request)] = members
-    granted = await ask(scripted, n2, pre=True, term=2)  # answered after all requests before it (PERSIST-2)
+    granted = await request_formation_vote(
+        scripted, n2, pre=True, term=2
+    )  # answered after all requests before it (PERSIST-2)
     expect_denials(n2, denied)
     if not granted:
         raise ExpectationFailed("a pre-vote for the member list that n1 discovered", "a denial")
@@ -157,8 +165,8 @@ async def granted_pre_vote_keeps_the_storage_id(env: CaseEnv) -> None:
     why: n2 may have locked that member list, and formation needs every listed server's vote. With a new storage
         id, n1 would be a different server
     """
-    scripted, _, _ = await meet_n1(env)
-    if not await ask(scripted, scripted.peers[0], pre=True):
+    scripted, _, _ = await start_and_connect_n1(env)
+    if not await request_formation_vote(scripted, scripted.peers[0], pre=True):
         raise ExpectationFailed("a pre-vote for the member list that n1 discovered", "a denial")
     await scripted.restart()
 
@@ -183,7 +191,7 @@ async def fourth_server_blocks_formation(env: CaseEnv) -> None:
     expect: no vote while n4 is connected, and a vote when n4 is forgotten
     why: the four servers could form two clusters with one common member
     """
-    scripted, n2, _ = await meet_n1(env)
+    scripted, n2, _ = await start_and_connect_n1(env)
     fourth = env.peer("n4")
     await scripted.meet(fourth)
     denied = {
@@ -216,19 +224,21 @@ async def locked_list_survives(env: CaseEnv) -> None:
     expect: no vote for the other lists, and a vote for the first one
     why: a server that forgets its list can become a member of two clusters
     """
-    scripted, _, n3 = await meet_n1(env)
+    scripted, _, n3 = await start_and_connect_n1(env)
     locked = scripted.members
     await vote_in_formation(scripted)
     await scripted.restart()
     fourth = env.peer("n4")
     await scripted.meet(fourth)
     another = (scripted.server, n3.server, fourth.server)
-    if await ask(scripted, n3, pre=False, members=another, term=2):  # n3 gets an answer (TERM-2)
+    if await request_formation_vote(
+        scripted, n3, pre=False, members=another, term=2
+    ):  # n3 gets an answer (TERM-2)
         raise ExpectationFailed("no vote for any list but the first", "a vote")
     replaced = (scripted.server, Server("n2", env.rng.randbytes(16)), n3.server)
-    if await ask(scripted, n3, pre=False, members=replaced, term=3):
+    if await request_formation_vote(scripted, n3, pre=False, members=replaced, term=3):
         raise ExpectationFailed("no vote for a list with a different storage id for n2", "a vote")
-    if not await ask(scripted, n3, pre=False, members=locked, term=4):
+    if not await request_formation_vote(scripted, n3, pre=False, members=locked, term=4):
         raise ExpectationFailed("a vote for the first list", "a denial")
 
 
@@ -242,7 +252,7 @@ async def locked_server_campaigns_for_its_list(env: CaseEnv) -> None:
     expect: PRE_VOTE_REQUEST with the list for which n1 voted
     why: n2 may have formed the cluster of that list already
     """
-    scripted, n2, n3 = await meet_n1(env)
+    scripted, n2, n3 = await start_and_connect_n1(env)
     await vote_in_formation(scripted)
     locked = scripted.members
     n3.store_id = env.rng.randbytes(16)
@@ -259,7 +269,7 @@ async def locked_server_votes_after_the_formation(env: CaseEnv) -> None:
     expect: both are granted
     why: n2 may have died after it sent entry 1 to n3 only. Without n1, n3 has no majority
     """
-    scripted, _, n3 = await meet_n1(env)
+    scripted, _, n3 = await start_and_connect_n1(env)
     await vote_in_formation(scripted)
     (await n3.ask(n3.request_vote(1, (1, 1), scripted.members, pre=True))).expect(vote_granted=True)
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True, term=2)
@@ -274,7 +284,7 @@ async def entry_with_another_list_is_refused(env: CaseEnv) -> None:
     expect: n1 does not accept the first entry, but accepts the second
     why: a leader for a different list cannot have been elected, because it needs n1's vote
     """
-    scripted, n2, n3 = await meet_n1(env)
+    scripted, n2, n3 = await start_and_connect_n1(env)
     await vote_in_formation(scripted)
     scripted.term = 1
     other = sorted([scripted.server, n2.server, Server("n4", n3.store_id)])
@@ -293,7 +303,7 @@ async def new_storage_id_counts_as_another_server(env: CaseEnv) -> None:
     expect: n1 sends n3 the log from the start. No leader_commit 2, and no answer to the client
     why: a server that lost its votes and entries must not count as the server that acknowledged them
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     n3.store_id = env.rng.randbytes(16)
     await n3.restart()
     n3.stored = 0
@@ -423,7 +433,7 @@ async def fresh_server_ignores_clients(env: CaseEnv) -> None:
     expect: no success for x1; the formation in term 1 succeeds
     why: any client could found its own cluster, or raise a server's term beyond that of all others
     """
-    scripted, n2, _ = await meet_n1(env)
+    scripted, n2, _ = await start_and_connect_n1(env)
     outsider = env.peer("x1", member=False)
     await scripted.meet(outsider)
     listed = sorted([scripted.server, n2.server, outsider.server])
@@ -445,7 +455,7 @@ async def fresh_server_ignores_other_elections(env: CaseEnv) -> None:
     expect: no vote in term 90; the formation in term 1 succeeds
     why: n1 has no log yet. A term that it adopts from such a request may be one that no cluster reaches
     """
-    scripted, n2, _ = await meet_n1(env)
+    scripted, n2, _ = await start_and_connect_n1(env)
     outsider = env.peer("x1", member=False)
     await scripted.meet(outsider)
     for peer in (n2, outsider):
@@ -498,7 +508,7 @@ async def another_size_is_refused_before_formation(env: CaseEnv) -> None:
     """
     scripted = await env.scripted(eager=True)
     n2 = scripted.peers[0]
-    await expect_refused(scripted, n2, n2.hello(expected_size=5))
+    await expect_hello_refused(scripted, n2, n2.hello(expected_size=5))
     client = env.peer("n9")
     connection = await client.connect(scripted.node.address, "n1")
     connection.send(client.hello(expected_size=5, member=False))

@@ -6,7 +6,7 @@ from typing import Any
 
 from conformance._protocol import HELLO_BYTES_MAX, PENDING_HELLOS_MAX
 from conformance.case import Harm, Level, case
-from conformance.cases.common.steps import expect_follower, expect_refused, follow_n2, start_n1
+from conformance.cases.common.steps import expect_follower, expect_hello_refused, follow_n2, start_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.outcome import ExpectationFailed
@@ -28,10 +28,10 @@ async def own_ids_are_refused(env: CaseEnv) -> None:
     twin = env.peer("n1-twin")
     mirror = env.peer("n9")
     twin.node_id = "n1"
-    await expect_refused(scripted, twin, twin.hello())
-    await expect_refused(scripted, twin, twin.hello("actor", member=False))
+    await expect_hello_refused(scripted, twin, twin.hello())
+    await expect_hello_refused(scripted, twin, twin.hello("actor", member=False))
     assert n2.raft.hello is not None
-    await expect_refused(scripted, mirror, mirror.hello(boot_id=n2.raft.hello["boot_id"]))
+    await expect_hello_refused(scripted, mirror, mirror.hello(boot_id=n2.raft.hello["boot_id"]))
     await expect_follower(scripted)
 
 
@@ -69,7 +69,7 @@ async def live_node_keeps_its_id(env: CaseEnv) -> None:
     for connection in n2.connections:
         connection.answers_pings = connection is n2.raft
     twin = env.peer("n2")
-    await expect_refused(scripted, twin, twin.hello())
+    await expect_hello_refused(scripted, twin, twin.hello())
     if n2.raft.closed.is_set():
         raise ExpectationFailed(
             "the connection of the first n2 to stay open", f"it was closed: {n2.raft.closed_how}"
@@ -92,7 +92,7 @@ async def newer_connection_keeps_the_id(env: CaseEnv) -> None:
     older = await n4.dial(scripted.node.address, "n1")
     newer = await n4.dial(scripted.node.address, "n1")
     await older.expect_closed("the older connection for the lane raft to be closed")
-    await expect_refused(scripted, twin, twin.hello())
+    await expect_hello_refused(scripted, twin, twin.hello())
     await newer.ping()
 
 
@@ -140,7 +140,7 @@ async def listed_member_gets_its_id_back(env: CaseEnv) -> None:
     copy = env.peer("n3")
     copy.store_id = n3.store_id
     for twin in (other, copy):
-        await expect_refused(scripted, twin, twin.hello())
+        await expect_hello_refused(scripted, twin, twin.hello())
     await n3.raft.ping()
     (await n3.ask(n3.request_vote(1, (1, 1), scripted.members, pre=True))).expect(term=1)
 
@@ -160,7 +160,7 @@ async def two_voters_do_not_displace_each_other(env: CaseEnv) -> None:
     voters = sorted([scripted.server, n2.server, other.server])
     joint = encode_configuration(scripted.cluster_id, voters, outgoing=scripted.members)
     await scripted.replicate(n2, (1, 1), [Entry(1, "members", joint)])
-    await expect_refused(scripted, other, other.hello())
+    await expect_hello_refused(scripted, other, other.hello())
     await n3.raft.ping()
 
 
@@ -181,7 +181,7 @@ async def fresh_node_prefers_a_server_of_a_cluster(env: CaseEnv) -> None:
     n2.cluster_id = scripted.cluster_id
     await n2.dial(scripted.node.address, "n1")
     await earlier.expect_closed("the connection of the process without a cluster id to be closed")
-    await expect_refused(scripted, other, other.hello())
+    await expect_hello_refused(scripted, other, other.hello())
     await n2.raft.ping()
 
 
@@ -305,7 +305,7 @@ async def hello_has_at_most_4096_bytes(env: CaseEnv) -> None:
         connection.send_bytes(piece, "a piece of a hello")
         await connection.drain()
     await connection.receive("PEER_LIST.hello")
-    await expect_refused(scripted, n3, n3.hello(zone="z" * (HELLO_BYTES_MAX - size - 1)))
+    await expect_hello_refused(scripted, n3, n3.hello(zone="z" * (HELLO_BYTES_MAX - size - 1)))
     connection.send(message("ASK_REQ", "$echo", id=1, message="e" * 10_000))
     await connection.receive("ASK_RES", id=1, value="e" * 10_000)
 
@@ -338,7 +338,7 @@ async def different_settings_are_refused(env: CaseEnv) -> None:
         {"cluster_id": b"x" * 16},
     ]
     for changed in wrong:
-        await expect_refused(scripted, n9, n9.hello(**changed), *more)
+        await expect_hello_refused(scripted, n9, n9.hello(**changed), *more)
     await expect_follower(scripted)
     connection = await n9.connect(scripted.node.address, "n1")
     connection.send(n9.hello(expected_size=5, member=False))
@@ -358,8 +358,8 @@ async def impossible_hellos_are_refused(env: CaseEnv) -> None:
     scripted, _, _ = await follow_n2(env)
     n9 = env.peer("n9")
     for address in ("", "nowhere", "127.0.0.1", ":1", "h:port", "::1:80", "h:65536"):
-        await expect_refused(scripted, n9, n9.hello(address=address))
-    await expect_refused(scripted, n9, n9.hello(expected_size=0))
+        await expect_hello_refused(scripted, n9, n9.hello(address=address))
+    await expect_hello_refused(scripted, n9, n9.hello(expected_size=0))
     connection = await n9.connect(scripted.node.address, "n1")
     connection.send(message("ERROR", "", code="SIZE_MISMATCH", rule="HELLO-4", text="another size"))
     await connection.expect_closed("the connection to be closed after an ERROR instead of a hello")

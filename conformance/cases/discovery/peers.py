@@ -7,7 +7,13 @@ import socket
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import Harm, Level, case
-from conformance.cases.common.steps import follow_n2, lead, listed, start_n1, with_client
+from conformance.cases.common.steps import (
+    follow_n2,
+    listed_addresses,
+    start_as_leader,
+    start_n1,
+    start_with_client,
+)
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
@@ -52,7 +58,7 @@ async def advertised_address_is_announced(env: CaseEnv) -> None:
             await connection.receive("PEER_LIST.peers"),
             await n2.requests.receive("PEER_LIST.peers"),
         ):
-            if scripted.node.address in listed(received).values():
+            if scripted.node.address in listed_addresses(received).values():
                 raise received.failure(
                     f"only the advertised address {advertised}", "the bound address", "peers"
                 )
@@ -74,8 +80,8 @@ async def known_peers_are_announced_and_dialled(env: CaseEnv) -> None:
     await n4.listen()
     connection = await n3.dial(scripted.node.address, "n1")
     received = await connection.receive("PEER_LIST.peers")
-    if listed(received).get("n2") != n2.address:
-        raise received.failure(f"a list with n2 at {n2.address}", f"{listed(received)}", "peers")
+    if listed_addresses(received).get("n2") != n2.address:
+        raise received.failure(f"a list with n2 at {n2.address}", f"{listed_addresses(received)}", "peers")
     connection.send(n3.peers(("n4", n4.address), ("n3", n3.address)))
     await n3.dialled()
     await n4.dialled()
@@ -109,7 +115,7 @@ async def wrong_addresses_do_not_delay_raft(env: CaseEnv) -> None:
     n4 = env.peer("n4")
     await n4.listen()
     received = await (await n4.dial(scripted.node.address, "n1")).receive("PEER_LIST.peers")
-    if passed_on := [node_id for node_id in listed(received) if node_id.startswith(("x", "y", "z"))]:
+    if passed_on := [node_id for node_id in listed_addresses(received) if node_id.startswith(("x", "y", "z"))]:
         raise received.failure("none of the nodes that n3 listed", f"{len(passed_on)} of them", "peers")
     await n4.dialled()
 
@@ -169,8 +175,8 @@ async def moved_peer_is_dialled_at_its_new_address(env: CaseEnv) -> None:
     await n3.raft.ping()
     connection = await env.peer("n4").dial(scripted.node.address, "n1")
     received = await connection.receive("PEER_LIST.peers")
-    if listed(received).get("n2") != n2.address:
-        raise received.failure(f"n2 at {n2.address}", f"at {listed(received).get('n2')}", "peers")
+    if listed_addresses(received).get("n2") != n2.address:
+        raise received.failure(f"n2 at {n2.address}", f"at {listed_addresses(received).get('n2')}", "peers")
 
 
 @case("D-78", "PEER-4", "PEER-1", "PEER-2", harm=Harm.LIVENESS)
@@ -192,7 +198,7 @@ async def absent_peer_is_dialled_at_its_own_address(env: CaseEnv) -> None:
     await scripted.meet(n2, n3, back=True)
     await n2.close()
     await n2.restart()
-    await _not_named(env, scripted, "n2")
+    await _wait_until_unlisted(env, scripted, "n2")
     host, port = wrong.getsockname()
     n3.raft.send(n3.peers(("n2", f"{host}:{port}")))
     await n3.raft.ping()
@@ -235,14 +241,14 @@ def _twin_sockets() -> tuple[socket.socket, socket.socket]:
     return one, other
 
 
-async def _not_named(env: CaseEnv, scripted: ScriptedCluster, node_id: str) -> None:
+async def _wait_until_unlisted(env: CaseEnv, scripted: ScriptedCluster, node_id: str) -> None:
     """Wait until the node under test omits `node_id` from the peer list that it sends to new peers."""
     n4 = env.peer("n4")
     try:
         async with asyncio.timeout(env.timeout):
             while True:
                 connection = await n4.dial(scripted.node.address, "n1")
-                if node_id not in listed(await connection.receive("PEER_LIST.peers")):
+                if node_id not in listed_addresses(await connection.receive("PEER_LIST.peers")):
                     return
     except TimeoutError:
         wanted = f"a PEER_LIST without {node_id}, which has exited and is not a member (PEER-1)"
@@ -268,7 +274,7 @@ async def wildcard_host_means_the_senders_host(env: CaseEnv) -> None:
         await peer.dial(scripted.node.address, "n1")
         await peer.dialled()
     received = await (await env.peer("n4").dial(scripted.node.address, "n1")).receive("PEER_LIST.peers")
-    if (got := listed(received)) != got | wanted:
+    if (got := listed_addresses(received)) != got | wanted:
         raise received.failure(f"the addresses {wanted}", f"{got}", "peers")
 
 
@@ -279,8 +285,8 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
     given: n1 has its own advertised address as a seed
     when: n2 sends a peer list with n1 at another address, and with n3 and n4. At the address of n4, each hello
         is answered with ERROR SELF_CONNECTION. A second passes
-    expect: n1 dials n3. It gives up on n4 or retries with backoff, and never dials the addresses that are said
-        to be its own
+    expect: n1 dials n3. It gives up on n4 or retries with backoff, and never dials the addresses that n2 listed
+        as n1's own
     why: a node that is its own peer counts itself twice. Behind a proxy, only the ERROR reveals the loop
     """
     own = env.peer("decoy-1")
@@ -288,7 +294,7 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
     await own.listen()
     await other.listen()
     lanes: list[str] = []
-    mirror = await _listen_as_itself(env, lanes)
+    mirror = await _start_self_connection_server(env, lanes)
     scripted = await env.scripted(launch=env.launch(advertise=own.address, seeds=[own.address]))
     n2, n3 = scripted.peers
     await scripted.meet(n2, back=True)
@@ -297,13 +303,13 @@ async def node_never_dials_itself(env: CaseEnv) -> None:
     await n3.dialled()
     await (await scripted.client()).value("$sleep", 1.0)
     if any(lanes.count(lane) > 10 for lane in set(lanes)):  # with backoff, ten retries take over 20 s
-        raise ExpectationFailed("backoff at an address that said SELF_CONNECTION", f"{len(lanes)} hellos")
+        raise ExpectationFailed("backoff at an address that answered SELF_CONNECTION", f"{len(lanes)} hellos")
     for decoy in (own, other):
         if decoy.connections:
-            raise ExpectationFailed("no connection to an address that is said to be n1's own", "a connection")
+            raise ExpectationFailed("no connection to an address that n2 listed as n1's own", "a connection")
 
 
-async def _listen_as_itself(env: CaseEnv, lanes: list[str]) -> str:
+async def _start_self_connection_server(env: CaseEnv, lanes: list[str]) -> str:
     """Start a server that answers every hello with ERROR SELF_CONNECTION, and return its address.
 
     The lane of each hello is appended to `lanes`.
@@ -415,7 +421,7 @@ async def requests_use_dialled_connections(env: CaseEnv) -> None:
     why: acknowledgments depend on ordering, which holds only within one connection
     """
     env.setup.end()  # the election already depends on the choice of connection
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     first = n2.raft
     second = await n2.dial(scripted.node.address, "n1", "all")
     await n2.requests.receive("APPEND_ENTRIES_REQ")
@@ -488,10 +494,10 @@ async def unreachable_peers_are_asked_on_their_connections(env: CaseEnv) -> None
         host, port = sock.getsockname()
         peer.address = f"{host}:{port}"
         await peer.dial(scripted.node.address, "n1", lane)
-    await asyncio.gather(*(_elects(peer) for peer in scripted.peers))
+    await asyncio.gather(*(_grant_votes_on_own_connection(peer) for peer in scripted.peers))
 
 
-async def _elects(peer: Peer) -> None:
+async def _grant_votes_on_own_connection(peer: Peer) -> None:
     """Grant every pre-vote and vote request on the connection that `peer` dialed, until the node leads."""
     while True:
         received = await peer.raft.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST", "APPEND_ENTRIES_REQ")
@@ -585,7 +591,7 @@ async def new_leader_is_announced(env: CaseEnv) -> None:
     expect: the client gets a PEER_LIST with the leader n2, and then one with the leader n3
     why: a node that takes no part in Raft can then ask the leader directly
     """
-    scripted, client = await with_client(env)
+    scripted, client = await start_with_client(env)
     n2, n3 = scripted.peers
     await scripted.follow(n2)
     await client.connection.receive("PEER_LIST.peers", leader="n2")

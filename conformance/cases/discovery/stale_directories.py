@@ -5,13 +5,13 @@ from __future__ import annotations
 from conformance._protocol import BOOTS_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.common.stale_directories import (
-    SECONDS,
-    announced,
-    boots,
+    ANNOUNCE_SECONDS,
     disconnect,
     expect_stale,
-    reboot,
-    revision_so_far,
+    highest_announced_revision,
+    random_boot_ids,
+    set_boot,
+    wait_for_revision,
 )
 from conformance.cases.common.steps import follow_n2
 from conformance.harness.env import CaseEnv
@@ -20,7 +20,7 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
 from conformance.wire.message import Boot, message
 
 
-async def after_boot(
+async def start_after_peer_exited(
     env: CaseEnv, boot: bytes, revision: int, *earlier: tuple[bytes, int]
 ) -> tuple[ScriptedCluster, Peer]:
     """Start the node under test, let n2 announce a boot id and revision to it, and disconnect n2.
@@ -32,7 +32,7 @@ async def after_boot(
     """
     scripted = await env.scripted()
     n2, _ = scripted.peers
-    reboot(n2, boot, revision, *earlier)
+    set_boot(n2, boot, revision, *earlier)
     await scripted.meet()
     await disconnect(n2)
     return scripted, n2
@@ -48,15 +48,15 @@ async def stale_directory_is_refused(env: CaseEnv) -> None:
     expect: n1 closes the first two connections without a hello, and answers the third with a hello
     why: a stale directory lacks the votes and entries that n2 acknowledged after the copy was made
     """
-    x, y, w, z = boots(env, 4)
-    scripted, n2 = await after_boot(env, x, 100, (w, 7))
-    reboot(n2, y, 900, (x, 8))
+    x, y, w, z = random_boot_ids(env, 4)
+    scripted, n2 = await start_after_peer_exited(env, x, 100, (w, 7))
+    set_boot(n2, y, 900, (x, 8))
     n2.boots = [Boot(y, 52), Boot(x, 8)]
     await expect_stale(scripted, n2)
-    reboot(n2, z, 900, (w, 7))
+    set_boot(n2, z, 900, (w, 7))
     await expect_stale(scripted, n2)
     right = env.rng.randbytes(16)
-    reboot(n2, right, 101, (x, 100), (w, 7))
+    set_boot(n2, right, 101, (x, 100), (w, 7))
     await n2.dial(scripted.node.address, "n1")
 
 
@@ -72,16 +72,16 @@ async def lower_or_equal_revision_is_refused(env: CaseEnv) -> None:
     """
     scripted = await env.scripted()
     n2, _ = scripted.peers
-    first, second, third, fourth = boots(env, 4)
-    reboot(n2, first, 100)
+    first, second, third, fourth = random_boot_ids(env, 4)
+    set_boot(n2, first, 100)
     await scripted.meet()
     n2.raft.send(message("PEER_LIST.peers", "n2", peers=[], revision=120))
     await n2.raft.ping()
     await disconnect(n2)
-    reboot(n2, second, 120)
+    set_boot(n2, second, 120)
     await expect_stale(scripted, n2)
     for boot, revision in ((third, 121), (fourth, None)):
-        reboot(n2, boot, revision)
+        set_boot(n2, boot, revision)
         await n2.dial(scripted.node.address, "n1")
         await disconnect(n2)
 
@@ -96,9 +96,9 @@ async def overflowed_boot_list_is_accepted(env: CaseEnv) -> None:
     expect: n1 closes the first connection without a hello, and answers the second with a hello
     why: otherwise a member that restarts often while others are away can never come back
     """
-    scripted, n2 = await after_boot(env, env.rng.randbytes(16), 100)
+    scripted, n2 = await start_after_peer_exited(env, env.rng.randbytes(16), 100)
     for revision in (100, 900):
-        n2.boots = [Boot(boot, revision - at) for at, boot in enumerate(boots(env, BOOTS_MAX))]
+        n2.boots = [Boot(boot, revision - at) for at, boot in enumerate(random_boot_ids(env, BOOTS_MAX))]
         n2.boot_id = n2.boots[0].boot_id
         n2.revision = revision
         if revision == 100:
@@ -117,11 +117,11 @@ async def stale_directory_is_refused_despite_an_open_connection(env: CaseEnv) ->
     """
     scripted = await env.scripted()
     n2, _ = scripted.peers
-    reboot(n2, env.rng.randbytes(16), 100)
+    set_boot(n2, env.rng.randbytes(16), 100)
     await scripted.meet(back=True)
     for connection in n2.connections:
         connection.answers_pings = False
-    reboot(n2, env.rng.randbytes(16), 52)
+    set_boot(n2, env.rng.randbytes(16), 52)
     await expect_stale(scripted, n2)
 
 
@@ -135,17 +135,17 @@ async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
     expect: n1 closes the first connection without a hello, accepts the second, and refuses the third
     why: a supervisor restarts n2 every few seconds, and each start raises the revision
     """
-    x, y, z = boots(env, 3)
-    scripted, n2 = await after_boot(env, x, 100)
-    reboot(n2, y, 52)
+    x, y, z = random_boot_ids(env, 3)
+    scripted, n2 = await start_after_peer_exited(env, x, 100)
+    set_boot(n2, y, 52)
     await expect_stale(scripted, n2)
-    later = [Boot(boot, 800 - at) for at, boot in enumerate(boots(env, BOOTS_MAX - 2))]
+    later = [Boot(boot, 800 - at) for at, boot in enumerate(random_boot_ids(env, BOOTS_MAX - 2))]
     for is_first in (True, False):
-        reboot(n2, z, 900)
+        set_boot(n2, z, 900)
         n2.boots = [Boot(z, 900), *later, Boot(y, 52)]
         await expect_stale(scripted, n2)
         if is_first:
-            reboot(n2, env.rng.randbytes(16), 101, (x, 100))
+            set_boot(n2, env.rng.randbytes(16), 101, (x, 100))
             await n2.dial(scripted.node.address, "n1")
             await disconnect(n2)
 
@@ -159,14 +159,14 @@ async def late_hello_does_not_block_later_boots(env: CaseEnv) -> None:
     expect: n1 closes the first connection without a hello, and answers the second with a hello
     why: a hello can arrive late, even after its process has exited
     """
-    w, x, y, z = boots(env, 4)
-    scripted, n2 = await after_boot(env, x, 100, (w, 7))
-    reboot(n2, y, 110, (x, 100), (w, 7))
+    w, x, y, z = random_boot_ids(env, 4)
+    scripted, n2 = await start_after_peer_exited(env, x, 100, (w, 7))
+    set_boot(n2, y, 110, (x, 100), (w, 7))
     await n2.dial(scripted.node.address, "n1")
     await disconnect(n2)
-    reboot(n2, x, 100, (w, 7))
+    set_boot(n2, x, 100, (w, 7))
     await expect_stale(scripted, n2)
-    reboot(n2, z, 120, (y, 110), (x, 100), (w, 7))
+    set_boot(n2, z, 120, (y, 110), (x, 100), (w, 7))
     await n2.dial(scripted.node.address, "n1")
 
 
@@ -180,7 +180,7 @@ async def new_revision_is_announced(env: CaseEnv) -> None:
     why: a copy made while the node ran can be detected only by what the node announced later
     """
     scripted, n2, _ = await follow_n2(env)
-    announced_revision = await revision_so_far(scripted)
+    announced_revision = await highest_announced_revision(scripted)
     await scripted.replicate(n2, (1, 1), entries(1, 1))
     connections = [connection for peer in scripted.peers for connection in peer.connections]
-    await announced(connections, announced_revision, env.scaled(SECONDS))
+    await wait_for_revision(connections, announced_revision, env.scaled(ANNOUNCE_SECONDS))

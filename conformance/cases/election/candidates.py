@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Mapping
 
 from conformance.case import Harm, case
-from conformance.cases.common.leaders import cut_requests
+from conformance.cases.common.leaders import reset_dialed_connections
 from conformance.cases.common.steps import (
     connect_outsiders,
+    expect_kv_error,
     expect_no_victory,
     expect_quorum,
-    expect_refusal,
     follow_n2,
-    follow_with,
-    lead,
-    meet_n1,
+    start_and_connect_n1,
+    start_as_leader,
+    start_eager_follower,
 )
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
@@ -50,7 +50,7 @@ async def _expect_no_leader(client: Client, wanted: str) -> None:
 
     `wanted` says, for the failure message, what the node is requesting from its peers, such as "pre-votes".
     """
-    answer = await expect_refusal(client, "not_leader", {"op": "put", "key": "k", "value": 1})
+    answer = await expect_kv_error(client, "not_leader", {"op": "put", "key": "k", "value": 1})
     if answer["leader"] is not None:
         raise ExpectationFailed(f"not_leader with leader nil while n1 asks for {wanted} (KV-2)", repr(answer))
 
@@ -187,7 +187,7 @@ async def higher_term_in_a_response_is_adopted(env: CaseEnv) -> None:
     expect: PRE_VOTE_REQUEST in term 40 before the restart, and in term 40 or higher after it
     why: otherwise it keeps leading alongside a newer leader, or reuses a term
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     n2.acks_heartbeats = False
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, term=40, success=False, match_index=0)
@@ -209,13 +209,13 @@ async def new_leader_sends_entries_at_once(env: CaseEnv) -> None:
     expect: APPEND_ENTRIES_REQ to both with entry 1, of kind members; then leader_commit 1
     why: without that request the followers time out, and older entries are never committed
     """
-    scripted, _, _ = await meet_n1(env, eager=True)
-    firsts = await scripted.elect()
-    for received in firsts.values():
+    scripted, _, _ = await start_and_connect_n1(env, eager=True)
+    first_requests = await scripted.elect()
+    for received in first_requests.values():
         received.expect(prev_log_index=0, prev_log_term=0, leader_commit=0)
         if [entry.kind for entry in received["entries"]] != ["members"]:
             raise received.failure("one entry, of kind members", repr(received["entries"]), "entries")
-    await scripted.commit(firsts)
+    await scripted.commit(first_requests)
 
 
 @case("E-28", "LEADER-4", "APPEND-10", "KV-2", harm=Harm.LIVENESS)
@@ -228,7 +228,7 @@ async def leader_without_a_majority_steps_down(env: CaseEnv) -> None:
     why: otherwise clients wait on a leader that cannot commit while the others have elected a new one. The
         new leader must have a later term
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     for peer in scripted.peers:
         peer.acks_heartbeats = False
     await n2.requests.receive("PRE_VOTE_REQUEST", term=scripted.term)
@@ -245,7 +245,7 @@ async def rejections_count_toward_check_quorum(env: CaseEnv) -> None:
     expect: n1 stays the leader, so it sends no PRE_VOTE_REQUEST
     why: finding where two long logs diverge takes many requests, and a new leader would have to start over
     """
-    scripted, peers = await follow_with(env)
+    scripted, peers = await start_eager_follower(env)
     await scripted.elect()
 
     async def refuse(peer: Peer) -> None:
@@ -268,7 +268,7 @@ async def reconnections_do_not_count_toward_check_quorum(env: CaseEnv) -> None:
     expect: n1 steps down within three seconds
     why: the others may have a new leader, and n1's clients would wait in vain
     """
-    scripted, *peers = await lead(env, election_ms=1000)
+    scripted, *peers = await start_as_leader(env, election_ms=1000)
     client = await scripted.client()
     env.require(
         str((await scripted.status())["role"]).lower() == "leader",
@@ -281,7 +281,7 @@ async def reconnections_do_not_count_toward_check_quorum(env: CaseEnv) -> None:
         if env.trace.now() > end:
             raise ExpectationFailed("n1 to step down after two election timeouts (LEADER-4)", repr(status))
         for peer in peers:
-            cut_requests(peer)
+            reset_dialed_connections(peer)
         await client.value("$sleep", 0.1)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from conformance.case import Harm, case
-from conformance.cases.common.steps import heartbeats
+from conformance.cases.common.steps import next_heartbeats
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import has_mapped
 from conformance.harness.node.prerequisites import faketime
@@ -13,7 +13,7 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import Unsupported
 
 
-async def _with_wall_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluster, Path]:
+async def _start_with_fake_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluster, Path]:
     """Start the node under test with libfaketime, and return the cluster and the file that sets its wall clock.
 
     The file holds an offset in seconds, such as "+3600". The monotonic clock is not affected.
@@ -39,7 +39,7 @@ async def wall_clock_has_no_effect(env: CaseEnv) -> None:
     expect: n1 asks again. As a leader it sends heartbeats in one term, and asks for no votes
     why: operators and NTP adjust clocks on running clusters
     """
-    scripted, clock = await _with_wall_clock(env, eager=True)
+    scripted, clock = await _start_with_fake_clock(env, eager=True)
     n2, _ = scripted.peers
     await scripted.meet(back=True)
     await n2.requests.receive("PRE_VOTE_REQUEST")
@@ -50,7 +50,7 @@ async def wall_clock_has_no_effect(env: CaseEnv) -> None:
     await scripted.commit(await scripted.elect())
     for offset in ("+3600", "-3600"):
         clock.write_text(f"{offset}\n", encoding="ascii")
-        for received in await heartbeats(scripted, n2, 8):
+        for received in await next_heartbeats(scripted, n2, 8):
             received.expect(term=scripted.term)
     n2.requests.expect_none("PRE_VOTE_REQUEST")
     n2.requests.expect_none("VOTE_REQUEST")
@@ -65,7 +65,7 @@ async def wall_clock_does_not_expire_the_leader(env: CaseEnv) -> None:
     expect: PRE_VOTE_RESPONSE, vote_granted false
     why: n3 would depose a healthy leader
     """
-    scripted, clock = await _with_wall_clock(env, eager=False)
+    scripted, clock = await _start_with_fake_clock(env, eager=False)
     n2, n3 = scripted.peers
     await scripted.follow(n2)
     clock.write_text("+86400\n", encoding="ascii")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from conformance.case import Harm, Layer, Level, case
-from conformance.cases.common.slow_disks import DELAY, STRACE, Stopwatch
-from conformance.cases.common.steps import follow_n2, follow_with
+from conformance.cases.common.slow_disks import STRACE, SYNC_DELAY, Stopwatch
+from conformance.cases.common.steps import follow_n2, start_eager_follower
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import slow
 from conformance.harness.peer.scripted_cluster import entries
@@ -61,7 +61,7 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=4000)
     asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         for peer, received in zip((n2, n3), asked, strict=True):
             peer.grant(received)
@@ -79,8 +79,8 @@ async def entries_during_a_vote_sync_do_not_block_elections(env: CaseEnv) -> Non
     expect: PRE_VOTE_REQUEST in term 2
     why: if a later write masks the completion of an earlier one, n1 waits for its disk forever
     """
-    scripted, (_, n3) = await follow_with(env)
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    scripted, (_, n3) = await start_eager_follower(env)
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         n3.request(n3.request_vote(2, (1, 1), scripted.members))
         await n3.raft.ping()
         scripted.term = 2

@@ -7,7 +7,7 @@ from typing import Final
 
 from conformance._protocol import APPEND_ENTRIES_REQ, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.snapshots import CAPS, chunk, install
+from conformance.cases.common.snapshots import CAPS, install_snapshot, snapshot_chunk
 from conformance.cases.common.steps import follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, Inconclusive
@@ -53,7 +53,7 @@ async def requests_of_the_leader_restart_the_timer(env: CaseEnv) -> None:
     scripted, n2, _ = await follow_n2(env)
     await scripted.restart_eager(election_ms=600)
     client = await scripted.client()
-    for request in (n2.append(1, (9, 1)), chunk(scripted, n2, (9, 1), end=0)):
+    for request in (n2.append(1, (9, 1)), snapshot_chunk(scripted, n2, (9, 1), end=0)):
         times = [env.trace.now()]
         while times[-1] - times[0] < env.scaled(1.5):
             await n2.ask(request)
@@ -128,7 +128,7 @@ async def candidate_reports_its_snapshots_last_entry(env: CaseEnv) -> None:
     why: with (0, 0) it can never win, although it may be the only one with the committed entries
     """
     scripted, n2, _ = await follow_n2(env, term=2)
-    await install(scripted, n2, (5, 2))
+    await install_snapshot(scripted, n2, (5, 2))
     await scripted.restart_eager()
     (await n2.requests.receive("PRE_VOTE_REQUEST")).expect(last_log_index=5, last_log_term=2)
     for received in (await scripted.campaign()).values():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from conformance.case import Harm, case
-from conformance.cases.common.steps import follow_n2, follow_with
+from conformance.cases.common.steps import follow_n2, start_eager_follower
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import LEADER_MS, entries
 
@@ -89,7 +89,7 @@ async def follower_denies_candidates_in_its_leaders_term(env: CaseEnv) -> None:
     expect: VOTE_RESPONSE, term 5, vote_granted false, twice
     why: its vote could elect a second leader of term 5
     """
-    scripted, (n2, n3) = await follow_with(env)
+    scripted, (n2, n3) = await start_eager_follower(env)
     client = await scripted.client()
     (await n2.ask(n2.append(5, (1, 1)))).expect(success=True)
     for _ in range(2):
@@ -192,7 +192,7 @@ async def pre_vote_is_granted_after_an_election_timeout(env: CaseEnv) -> None:
     expect: PRE_VOTE_RESPONSE, vote_granted true
     why: n3 may campaign this early. If voters wait longer, failover takes twice as long
     """
-    scripted, (n2, n3) = await follow_with(env)
+    scripted, (n2, n3) = await start_eager_follower(env)
     client = await scripted.client()
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True)
     await client.value("$sleep", env.scaled(1.1 * LEADER_MS / 1000))

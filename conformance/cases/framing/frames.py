@@ -8,7 +8,14 @@ from typing import Any
 
 from conformance._protocol import FRAME_BYTES_MAX, REQUESTS, RESPONSES, TYPE_NAMES
 from conformance.case import Harm, Level, case
-from conformance.cases.common.steps import FENCE, alone, expect_kv, follow_n2, lead, with_client
+from conformance.cases.common.steps import (
+    FENCE_PING_ID,
+    expect_kv,
+    follow_n2,
+    start_as_leader,
+    start_single_node,
+    start_with_client,
+)
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import descriptors, memory
 from conformance.harness.peer.client import Client
@@ -19,7 +26,7 @@ from conformance.wire.message import decode, encode, message
 from conformance.wire.msgpack_reader import Node, read
 
 
-def lookup(id: int, name: str = "$echo") -> bytes:
+def encode_lookup(id: int, name: str = "$echo") -> bytes:
     """Return an encoded LOOKUP_REQ frame that looks up the actor `name`."""
     return encode(message("LOOKUP_REQ", name, id=id)).encode()
 
@@ -37,7 +44,7 @@ async def slow_frame_is_read(env: CaseEnv) -> None:
     slow = await scripted.client()
     other = await scripted.client()
     slow.connection.answers_pings = False  # a pong would be sent in the middle of the frame
-    for at, byte in enumerate(lookup(7)):
+    for at, byte in enumerate(encode_lookup(7)):
         slow.connection.send_bytes(bytes([byte]), "a byte of a LOOKUP_REQ")
         await slow.connection.drain()
         await other.value("$sleep", 1.2 if at == 9 else 0.01)
@@ -53,9 +60,9 @@ async def frames_in_one_segment_are_read(env: CaseEnv) -> None:
     expect: fifty LOOKUP_RES, one for each id; then one for the last id
     why: a reader that parses only one frame per read leaves the others stuck in its buffer
     """
-    _, client = await with_client(env)
-    whole = b"".join(lookup(id) for id in range(50))
-    half = lookup(50)
+    _, client = await start_with_client(env)
+    whole = b"".join(encode_lookup(id) for id in range(50))
+    half = encode_lookup(50)
     client.connection.send_bytes(whole + half[:9], "fifty LOOKUP_REQs and a half")
     answered = {(await client.connection.receive("LOOKUP_RES", found=True))["id"] for _ in range(50)}
     if answered != set(range(50)):
@@ -77,8 +84,8 @@ async def frame_may_be_cut_anywhere(env: CaseEnv) -> None:
     scripted = await env.scripted()
     cut = await scripted.client()
     other = await scripted.client()
-    for at in range(1, len(lookup(0))):
-        data = lookup(at)
+    for at in range(1, len(encode_lookup(0))):
+        data = encode_lookup(at)
         cut.connection.send_bytes(data[:at], f"a LOOKUP_REQ up to byte {at}")
         await cut.connection.drain()
         await other.connection.ping()
@@ -99,11 +106,11 @@ async def empty_payload_is_bad(env: CaseEnv) -> None:
     _, n2, n3 = await follow_n2(env)
     for name in (b"", b"n3", b"n2", b"no node id"):
         n3.raft.send(Frame(9, name, b""), detail="malformed")
-    await n3.raft.ping(FENCE)
+    await n3.raft.ping(FENCE_PING_ID)
     n3.raft.inbox.expect_none("ERROR")
     for type in sorted(TYPE_NAMES.keys() - {REQUESTS, RESPONSES}):  # these two need a capability
         n3.raft.send(Frame(type, b"n3", b""), detail="malformed")
-        await n3.raft.ping(FENCE)
+        await n3.raft.ping(FENCE_PING_ID)
     for received in n3.raft.inbox.all:
         if received.kind not in ("ERROR", "PING", "PEER_LIST.hello", "PEER_LIST.peers"):
             raise received.failure("nothing but an ERROR", received.kind)
@@ -135,7 +142,7 @@ async def message_with_trailing_bytes_is_ignored(env: CaseEnv) -> None:
     expect: the key has no value; the connection stays open
     why: many nodes use a separate decoder for application values
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     client.connection.send(*_padded_puts(), detail="malformed")
     await _expect_no_put(client)
 
@@ -200,11 +207,11 @@ async def names_of_any_length_are_read(env: CaseEnv) -> None:
     expect: found false or an ERROR each time; the connection stays open; $echo is found
     why: the length prefix is two bytes, and names are not null-terminated
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     for name in ("größe-☃-𝄞", "", "e" * 256, "☃" * 21845, "$echo\0", "$echo\n", "@", "@$echo"):
         id = client.next_id()
         client.connection.send(message("LOOKUP_REQ", name, id=id))
-        await client.connection.ping(FENCE)
+        await client.connection.ping(FENCE_PING_ID)
         for received in client.connection.inbox.all:
             if received.kind == "LOOKUP_RES" and received["id"] == id and received["found"]:
                 raise received.failure(f"no actor with the name {name[:20]!r}", "found true", "found")
@@ -222,10 +229,10 @@ async def unknown_types_are_skipped(env: CaseEnv) -> None:
     expect: a LOOKUP_RES for every lookup
     why: later versions must be able to add types
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     for id, type in enumerate((0, 10, 11, 100, 200, 255)):
         client.connection.send(Frame(type, b"later", b"\xc1" * (1000 * id)), detail="malformed")
-        client.connection.send_bytes(lookup(id), "a LOOKUP_REQ")
+        client.connection.send_bytes(encode_lookup(id), "a LOOKUP_REQ")
         await client.connection.receive("LOOKUP_RES", id=id, found=True)
 
 
@@ -297,7 +304,7 @@ async def part_of_a_frame_has_no_effect(env: CaseEnv) -> None:
     expect: n1 closes the first connection and answers on the next one; the key has no value
     why: a frame is complete only when all of its declared length has arrived
     """
-    scripted, client = await alone(env)
+    scripted, client = await start_single_node(env)
     for frame in _padded_puts():
         client.connection.answers_pings = False  # a pong would complete the frame
         client.connection.send_bytes(frame.encode()[:-1], f"an {frame.kind} without its last byte")
@@ -336,7 +343,7 @@ async def sent_frames_keep_their_schema(env: CaseEnv) -> None:
     expect: every frame matches its schema, and no map has a duplicate key
     why: the specification does not say how to read a repeated key
     """
-    for frame in await _sent_frames(env):
+    for frame in await _collect_sent_frames(env):
         if frame.type in (10, 11):
             raise ExpectationFailed("no frame of the types 10 and 11", frame.kind, frame=frame)
         decode(frame)
@@ -357,7 +364,7 @@ async def sent_frames_are_canonical(env: CaseEnv) -> None:
     expect: each frame has the bytes of the canonical form of its message
     why: then equal messages have equal bytes, and recordings can be compared
     """
-    for frame in await _sent_frames(env):
+    for frame in await _collect_sent_frames(env):
         canonical = encode(decode(frame))
         if canonical != frame:
             expected = f"the canonical form {canonical.encode().hex()}"
@@ -373,7 +380,7 @@ async def short_answers_are_not_delayed(env: CaseEnv) -> None:
     expect: at least once, the second answer comes within 30 ms after the first
     why: with Nagle's algorithm it comes after 40 ms, and every commit is delayed as much
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     gaps: list[float] = []
     for _ in range(10):
         client.connection.delay_tcp_acks()
@@ -395,9 +402,9 @@ async def short_answers_are_not_delayed(env: CaseEnv) -> None:
     )
 
 
-async def _sent_frames(env: CaseEnv) -> list[Frame]:
+async def _collect_sent_frames(env: CaseEnv) -> list[Frame]:
     """Start the node as a leader, provoke frames of many types, and return all frames that it sent."""
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     client = await scripted.client()
     await _send_requests(client)
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")

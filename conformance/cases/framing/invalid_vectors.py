@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from conformance.case import Harm, case
-from conformance.cases.common.steps import FENCE
-from conformance.cases.common.vectors import expect_untouched, vector_cluster, with_vector
+from conformance.cases.common.steps import FENCE_PING_ID
+from conformance.cases.common.vectors import expect_untouched, start_vector_cluster, with_vector
 from conformance.harness.connection import Connection, Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.vectors import Vector, invalid
@@ -40,7 +40,7 @@ async def malformed_fields_have_no_effect(env: CaseEnv) -> None:
     why: languages convert wrong values differently; in some, true equals 1
     hint: check the kind of each field before you use any of them
     """
-    scripted, n1 = await vector_cluster(env)
+    scripted, n1 = await start_vector_cluster(env)
     await expect_no_effect(n1.raft, invalid("fields", "raft"))
     await expect_untouched(scripted)
 
@@ -54,7 +54,7 @@ async def invalid_msgpack_has_no_effect(env: CaseEnv) -> None:
     expect: no answer but an ERROR or ASK_RES with one of the vector's error codes; the connection stays open
     why: depth can exhaust the stack, and announced lengths can exhaust the memory
     """
-    scripted, n1 = await vector_cluster(env)
+    scripted, n1 = await start_vector_cluster(env)
     await expect_no_effect(n1.raft, invalid("msgpack"))
     await expect_untouched(scripted)
 
@@ -70,7 +70,7 @@ async def invalid_values_are_refused(env: CaseEnv) -> None:
     why: a silently misread value, such as a wrong date, is worse than an error, and an unanswered ask is hard
         to debug
     """
-    _, n1 = await vector_cluster(env)
+    _, n1 = await start_vector_cluster(env)
     for at, vector in enumerate(invalid("values")):
         frame = vector.frame
         assert frame is not None
@@ -87,7 +87,7 @@ async def invalid_values_are_refused(env: CaseEnv) -> None:
     large = Raw(b"\x92" + pack(bytes(20_000)) + b"\x82\x01\x01\xc3\x02")
     n1.raft.send(message("ASK_REQ", "$echo", id=1, message=large), detail="malformed")
     (await n1.raft.receive("ASK_RES", id=1)).expect(code="BAD_MESSAGE")  # VALUE-6, however large the value is
-    await n1.raft.ping(FENCE)
+    await n1.raft.ping(FENCE_PING_ID)
 
 
 @case(
@@ -101,7 +101,7 @@ async def malformed_hellos_close(env: CaseEnv) -> None:
     expect: n3 closes the connection, possibly after an ERROR, and still answers n1 and n2
     why: without a valid hello, the node does not know its peer
     """
-    scripted, _ = await vector_cluster(env)
+    scripted, _ = await start_vector_cluster(env)
     n9 = env.peer("n9")
     for vector in invalid("fields", "first", "frames"):
         if not vector.is_hello or not vector.uses_default_limits:
@@ -125,7 +125,7 @@ async def broken_frames_close_the_connection(env: CaseEnv) -> None:
         otherwise it stays open
     why: after a wrong length, the start of the next frame is unknown
     """
-    scripted, _ = await vector_cluster(env)
+    scripted, _ = await start_vector_cluster(env)
     for vector in invalid("frames"):
         if vector.is_hello or not vector.uses_default_limits:
             continue
@@ -174,9 +174,9 @@ async def expect_no_effect(connection: Connection, chosen: Iterable[Vector]) -> 
         before = len(connection.inbox.all)
         connection.send(frame, detail="malformed")
         try:
-            await connection.ping(FENCE)
+            await connection.ping(FENCE_PING_ID)
             for received in connection.inbox.all[before:]:
-                if not (received.kind == "PING" and received["pong"] and received["id"] == FENCE):
+                if not (received.kind == "PING" and received["pong"] and received["id"] == FENCE_PING_ID):
                     _expect_code(received, applicable_codes(vector))
         except ExpectationFailed as failure:
             raise with_vector(vector, failure) from None

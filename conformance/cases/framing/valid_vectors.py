@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from conformance.case import Harm, case
-from conformance.cases.common.steps import FENCE
-from conformance.cases.common.vectors import vector_cluster, with_vector
+from conformance.cases.common.steps import FENCE_PING_ID
+from conformance.cases.common.vectors import start_vector_cluster, with_vector
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
 from conformance.harness.vectors import Vector, valid
@@ -16,7 +16,7 @@ from conformance.wire.describe import summary
 from conformance.wire.message import Message, decode
 from conformance.wire.msgpack_writer import Raw
 
-ANSWERS: Final = {
+RESPONSE_KINDS: Final = {
     "LOOKUP_REQ": "LOOKUP_RES",
     "ASK_REQ": "ASK_RES",
     "VOTE_REQUEST": "VOTE_RESPONSE",
@@ -41,7 +41,7 @@ async def expect_accepted(connection: Connection, vector: Vector) -> None:
             await connection.drain()
     try:
         await _expect_answer(connection, decoded)
-        await connection.ping(FENCE)
+        await connection.ping(FENCE_PING_ID)
     except ExpectationFailed as failure:
         raise with_vector(vector, failure) from None
     for received in connection.inbox.all[before:]:
@@ -59,8 +59,8 @@ async def _expect_answer(connection: Connection, decoded: Message) -> None:
         answer = await connection.receive("ASK_RES", id=decoded["id"])
         if answer.get("code") != "UNKNOWN_TYPE":  # some vectors have unknown types
             answer.expect(code="ACTOR_NOT_FOUND")
-    elif decoded.kind in ANSWERS and decoded.kind != "ASK_REQ":
-        (await connection.receive(ANSWERS[decoded.kind], seq=decoded["seq"])).expect(
+    elif decoded.kind in RESPONSE_KINDS and decoded.kind != "ASK_REQ":
+        (await connection.receive(RESPONSE_KINDS[decoded.kind], seq=decoded["seq"])).expect(
             request_term=decoded["term"]
         )
 
@@ -76,7 +76,7 @@ async def valid_vectors_are_accepted(env: CaseEnv) -> None:
     hint: see spec/vectors/README.md; `conformance explain` shows the rules of a vector
     """
     env.setup.end()  # the handshake is the first test of the frame format
-    _, n1 = await vector_cluster(env)
+    _, n1 = await start_vector_cluster(env)
     for vector in valid("frames", "control", "asking", "lookups"):
         if vector.uses_default_limits and "SESSION-8" not in vector.rules:  # these frames need a capability
             await expect_accepted(n1.raft, vector)
@@ -92,7 +92,7 @@ async def msgpack_widths_are_equal(env: CaseEnv) -> None:
     why: some libraries encode an integer at the width of its variable's type
     hint: decode by kind, not by the first byte
     """
-    _, n1 = await vector_cluster(env, term=6)
+    _, n1 = await start_vector_cluster(env, term=6)
     for vector in valid("lookups", "control", "raft-votes", "asking"):
         if {"PAYLOAD-3", "PAYLOAD-4", "PAYLOAD-7"} & set(vector.rules) and vector.id != "VOTE-LARGEST":
             await expect_accepted(n1.raft, vector)
@@ -122,7 +122,7 @@ async def unknown_keys_are_ignored(env: CaseEnv) -> None:
     expect: the same answers as without these fields
     why: otherwise no later version could add a field
     """
-    scripted, n1 = await vector_cluster(env, term=6)
+    scripted, n1 = await start_vector_cluster(env, term=6)
     for vector in valid("lookups", "raft-append", "asking"):
         if "PAYLOAD-1" in vector.rules:
             await expect_accepted(n1.raft, vector)
@@ -176,7 +176,7 @@ async def every_valid_raft_request_is_answered(env: CaseEnv) -> None:
     expect: a refusal of each request with its seq and request_term; everything else is ignored
     why: a node that does not understand a request never answers it, and the sender repeats it forever
     """
-    _, n1 = await vector_cluster(env, term=6)
+    _, n1 = await start_vector_cluster(env, term=6)
     chosen = valid("raft-append", "raft-snapshots", "raft-transfer", "raft-votes")
     for vector in sorted(
         chosen, key=lambda each: each.id == "VOTE-LARGEST"

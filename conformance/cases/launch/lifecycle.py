@@ -11,7 +11,13 @@ from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import Harm, case
-from conformance.cases.common.steps import expect_exit, expect_refused, follow_n2, listed, start_n1
+from conformance.cases.common.steps import (
+    expect_exit,
+    expect_hello_refused,
+    follow_n2,
+    listed_addresses,
+    start_n1,
+)
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.contract import Launch, read_description
 from conformance.harness.node.disk import files
@@ -19,11 +25,11 @@ from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
 
-SECONDS = 10.0
+EXIT_SECONDS = 10.0
 """How long a node may take to exit, before the run's time scale is applied."""
 
 
-async def run(
+async def run_to_completion(
     env: CaseEnv, launch: Launch, *more: str, environment: Mapping[str, str] | None = None
 ) -> tuple[int, str, str]:
     """Run the node's command with the extra arguments `more`, and return its exit status, stdout and stderr.
@@ -44,7 +50,7 @@ async def run(
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        async with asyncio.timeout(env.scaled(2 * SECONDS)):
+        async with asyncio.timeout(env.scaled(2 * EXIT_SECONDS)):
             out, err = await process.communicate()
     except TimeoutError:
         process.kill()
@@ -76,7 +82,7 @@ async def only_ready_is_printed(env: CaseEnv) -> None:
     await client.value("$echo", "READY {}\n")
     client.connection.send_bytes(b"\x01\x00\x00\xff\xff\xff\xff", "a frame over the limit")
     await client.connection.expect_closed()
-    await scripted.node.terminate(env.scaled(SECONDS))
+    await scripted.node.terminate(env.scaled(EXIT_SECONDS))
     if scripted.node.remarks:
         raise ExpectationFailed("nothing on standard output after READY", "; ".join(scripted.node.remarks))
 
@@ -103,7 +109,7 @@ async def only_the_advertised_address_is_announced(env: CaseEnv) -> None:
         assert connection.hello is not None
         connection.hello.expect(address=address)
         received = await (await n3.dial(node.address, node.node_id)).receive("PEER_LIST.peers")
-        if node.address in listed(received).values() and address != node.address:
+        if node.address in listed_addresses(received).values() and address != node.address:
             raise received.failure(f"{node.node_id} at {address} or not at all", f"at {node.address}", "peers")
 
 
@@ -127,7 +133,7 @@ async def node_exits_on_sigterm(env: CaseEnv) -> None:
         non_reader.send_ask("$echo", "x" * 100_000)
     half.connection.send_bytes(b"\x01\x00\x05$echo\x00\x10", "half a frame")
     await n2.raft.ping()
-    status = await scripted.node.terminate(env.scaled(SECONDS))
+    status = await scripted.node.terminate(env.scaled(EXIT_SECONDS))
     expect_exit(status, 0, "after SIGTERM")
     await client.connection.expect_closed()
     await scripted.rejoin(n2)
@@ -145,7 +151,7 @@ async def node_exits_at_end_of_input(env: CaseEnv) -> None:
     """
     scripted, _, _ = await follow_n2(env)
     scripted.node.process.close_input()
-    status = await scripted.node.exited(env.scaled(SECONDS))
+    status = await scripted.node.exited(env.scaled(EXIT_SECONDS))
     expect_exit(status, 0, "at the end of standard input")
 
 
@@ -176,7 +182,7 @@ async def describe_prints_the_capabilities(env: CaseEnv) -> None:
     why: the suite uses these capabilities to select cases
     """
     launch = replace(env.launch(), data_dir=str(env.folder / "config.json" / "no-directory"))
-    status, out, err = await run(env, launch, "--describe")
+    status, out, err = await run_to_completion(env, launch, "--describe")
     if status != 0:
         raise ExpectationFailed("--describe to exit with status 0", f"status {status}: {err[-200:]}")
     described = read_description(out)
@@ -205,7 +211,7 @@ async def unknown_capability_is_refused(env: CaseEnv) -> None:
     why: otherwise cases could pass without testing the capability
     """
     wanted = env.launch(caps=[*sorted(env.settings.caps), "no-such-capability"])
-    status, out, err = await run(env, wanted)
+    status, out, err = await run_to_completion(env, wanted)
     if status != 127 or out or not err.strip():
         raise ExpectationFailed(
             "status 127, a line on standard error and no READY", f"status {status}, {out!r}, {err!r}"
@@ -226,7 +232,7 @@ async def directory_identifies_the_server(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 3))
     boot = _boot_id(n2)
-    await scripted.node.terminate(env.scaled(SECONDS))
+    await scripted.node.terminate(env.scaled(EXIT_SECONDS))
     await scripted.rejoin(n2)
     if _boot_id(n2) == boot:
         raise ExpectationFailed("a new boot id after a restart", "the same")
@@ -262,7 +268,7 @@ async def node_id_is_read_from_the_directory(env: CaseEnv) -> None:
     await node.start()
     n2 = env.peer("n2")
     first = (await n2.dial(node.address, "n7")).hello
-    await node.terminate(env.scaled(SECONDS))
+    await node.terminate(env.scaled(EXIT_SECONDS))
     node.launch = replace(node.launch, node_id="")
     await n2.restart()
     await node.start()
@@ -277,8 +283,8 @@ async def node_id_is_read_from_the_directory(env: CaseEnv) -> None:
 async def settings_are_used(env: CaseEnv) -> None:
     """A node uses the node id, size, cluster name, seeds and data directory with which it was started.
 
-    given: a node is told to be n5 of five in the cluster "rocket", with a seed and a directory that does not
-        exist
+    given: a node is configured as n5, one of five members of the cluster "rocket", with a seed and a directory
+        that does not exist
     when: it starts
     expect: it dials the seed, and its hello has these values. New files appear only in that directory
     why: operators and the suite configure nodes only this way
@@ -319,7 +325,7 @@ async def environment_overrides_the_file(env: CaseEnv) -> None:
     n2, n3 = scripted.peers
     n2.cluster = "rocket"
     await n2.dial(scripted.node.address, "n1")
-    await expect_refused(scripted, n3, n3.hello())
+    await expect_hello_refused(scripted, n3, n3.hello())
 
 
 @case("L-12", "LAUNCH-4", harm=Harm.HANG, takes=3)
@@ -339,7 +345,7 @@ async def node_exits_despite_repeated_sigterm(env: CaseEnv) -> None:
         non_reader.send_ask("$echo", "x" * 100_000)
     await n2.raft.ping()
     process = scripted.node.process
-    exit_task = asyncio.create_task(scripted.node.terminate(env.scaled(SECONDS)))
+    exit_task = asyncio.create_task(scripted.node.terminate(env.scaled(EXIT_SECONDS)))
     while not exit_task.done():
         await asyncio.wait([exit_task], timeout=0.005)
         if not exit_task.done() and process.status is None:

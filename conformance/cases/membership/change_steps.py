@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.membership import told_commit
+from conformance.cases.common.membership import wait_for_leader_commit
 from conformance.cases.common.stale_directories import disconnect
-from conformance.cases.common.steps import acknowledge_all, append_with, heartbeats, lead
-from conformance.cases.membership.inherited_changes import ALL, expect_configuration, next_configuration
+from conformance.cases.common.steps import acknowledge_all, next_heartbeats, start_as_leader, wait_for_entry
+from conformance.cases.membership.inherited_changes import ALL_ENTRIES, expect_configuration, next_configuration
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
@@ -16,12 +16,14 @@ from conformance.outcome import ExpectationFailed
 CAPS = ("members",)
 
 
-async def lead_beside_n4(env: CaseEnv, election_ms: int = LEADER_MS) -> tuple[ScriptedCluster, list[Peer]]:
+async def start_leader_with_spare(
+    env: CaseEnv, election_ms: int = LEADER_MS
+) -> tuple[ScriptedCluster, list[Peer]]:
     """Start the node under test as a leader with a spare server, n4, and return the cluster and n2, n3 and n4.
 
     The voters n2 and n3 acknowledge every entry. n4 is connected, has no log, and acknowledges nothing.
     """
-    scripted, n2, n3 = await lead(env, election_ms=election_ms)
+    scripted, n2, n3 = await start_as_leader(env, election_ms=election_ms)
     acknowledge_all(scripted)
     n4 = env.peer("n4")
     scripted.joined.append(n4)
@@ -41,7 +43,7 @@ async def expect_no_entry(scripted: ScriptedCluster, peer: Peer, index: int, why
 
     `why` is the reason that the failure message gives.
     """
-    for beat in await heartbeats(scripted, peer):
+    for beat in await next_heartbeats(scripted, peer):
         if beat["prev_log_index"] + len(beat["entries"]) >= index:
             raise beat.failure(f"no entry {index}, {why}", "a request that reaches it", "entries")
 
@@ -56,8 +58,8 @@ async def server_is_added(env: CaseEnv) -> None:
         n3; entry 4 with the voters n1 to n4; then the result `done`
     why: a cluster that cannot add servers eventually loses its majority as machines fail
     """
-    scripted, (n2, _, n4) = await lead_beside_n4(env)
-    n4.stored = ALL
+    scripted, (n2, _, n4) = await start_leader_with_spare(env)
+    n4.stored = ALL_ENTRIES
     n4.acks_heartbeats = True
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.timeout)
@@ -78,7 +80,7 @@ async def slow_newcomer_is_removed(env: CaseEnv) -> None:
         `refused`
     why: the joint configuration cannot be rolled back, and committing it could wait for n4 forever
     """
-    scripted, (n2, _, _) = await lead_beside_n4(env)
+    scripted, (n2, _, _) = await start_leader_with_spare(env)
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.scaled(1))
     await expect_configuration(scripted, n2, 2, "n1 n2 n3", newcomers="n4")
@@ -95,7 +97,7 @@ async def newcomer_must_answer_once_more(env: CaseEnv) -> None:
     expect: entry 3 with the voters n1, n2 and n3 and no other server; the result `refused`
     why: n4 may have lost its disk since it acknowledged the log. Then n1 waits for it forever
     """
-    scripted, (n2, _, n4) = await lead_beside_n4(env)
+    scripted, (n2, _, n4) = await start_leader_with_spare(env)
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.scaled(2))
     while n4.stored < 2:
@@ -114,10 +116,10 @@ async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
     why: the joint configuration cannot be rolled back. If one more server failed after it, the cluster could
         stop
     """
-    scripted, (n2, n3, n4) = await lead_beside_n4(env, election_ms=1000)
+    scripted, (n2, n3, n4) = await start_leader_with_spare(env, election_ms=1000)
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.scaled(2))
-    await told_commit(n2, 2)
+    await wait_for_leader_commit(n2, 2)
     n2.acks_heartbeats = n3.acks_heartbeats = False
     while n4.stored < 2:
         n4.follow(await n4.requests.receive("APPEND_ENTRIES_REQ"))
@@ -139,16 +141,16 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
     expect: both times, n4 gets a leader_commit that includes its removal
     why: n4 would still believe that it is a voter, and would campaign repeatedly
     """
-    scripted, (n2, _, n4) = await lead_beside_n4(env)
-    n4.stored = ALL
+    scripted, (n2, _, n4) = await start_leader_with_spare(env)
+    n4.stored = ALL_ENTRIES
     n4.acks_heartbeats = True
     client = await scripted.client()
     for _ in range(2):
         await expect_result(client, client.send_change(add=["n4"], seconds=env.timeout), "done")
         await expect_result(client, client.send_change(remove=["n4"], seconds=env.timeout), "done")
-        [beat] = await heartbeats(scripted, n2, 1)
-        await told_commit(n4, beat["prev_log_index"] + len(beat["entries"]))
-        await heartbeats(scripted, n2)  # by now, n1 has processed n4's response
+        [beat] = await next_heartbeats(scripted, n2, 1)
+        await wait_for_leader_commit(n4, beat["prev_log_index"] + len(beat["entries"]))
+        await next_heartbeats(scripted, n2)  # by now, n1 has processed n4's response
 
 
 @case("J-72", "MEMBERS-6", harm=Harm.LIVENESS, capabilities=CAPS)
@@ -160,15 +162,15 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
     expect: the result `done`
     why: if the leader keeps sending n3 only the entries up to its removal, n3 can never rejoin
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     n2.stored = 2
-    n3.stored = ALL
+    n3.stored = ALL_ENTRIES
     client = await scripted.client()
     removal = client.send_change(remove=["n3"], seconds=env.timeout)
-    await append_with(scripted, n3, 3)
+    await wait_for_entry(scripted, n3, 3)
     n3.acks_heartbeats = False
-    await heartbeats(scripted, n2)  # by now, n1 has processed n3's response
-    n2.stored = ALL
+    await next_heartbeats(scripted, n2)  # by now, n1 has processed n3's response
+    n2.stored = ALL_ENTRIES
     await expect_result(client, removal, "done")
     addition = client.send_change(add=["n3"], seconds=env.timeout)
     await expect_configuration(scripted, n2, 4, "n1 n2", newcomers="n3")
@@ -185,9 +187,9 @@ async def removal_needs_a_responsive_remaining_majority(env: CaseEnv) -> None:
     expect: the result `refused`, and no entry 2
     why: every commit would then need both n1 and n2, so the cluster would be unavailable without n2
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     n2.acks_heartbeats = False
-    n3.stored = ALL
+    n3.stored = ALL_ENTRIES
     client = await scripted.client()
     await expect_result(client, client.send_change(remove=["n3"], seconds=env.scaled(1)), "refused")
     await expect_no_entry(scripted, n3, 2, "because n2 does not answer (MEMBERS-9)")
@@ -203,7 +205,7 @@ async def lost_disk_is_replaced(env: CaseEnv) -> None:
     expect: entry 3 with the new storage of n3 among the voters, and the old one among the outgoing servers
     why: n2 and the old n3 may have granted votes or acknowledged entries that the new n3 knows nothing about
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     old = n3.server
     n3.store_id = env.rng.randbytes(16)
     await n3.restart()
@@ -226,11 +228,11 @@ async def one_change_at_a_time(env: CaseEnv) -> None:
     expect: the result `busy`, and no entry 3
     why: the majorities of two concurrent changes might not overlap
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     first = await scripted.client()
     second = await scripted.client()
     first.send_change(remove=["n3"])
-    await append_with(scripted, n2, 2)
+    await wait_for_entry(scripted, n2, 2)
     await expect_result(second, second.send_change(remove=["n2"]), "busy")
     await expect_no_entry(scripted, n2, 3, "while entry 2 is not committed (MEMBERS-7)")
 
@@ -245,7 +247,7 @@ async def invalid_requests_change_nothing(env: CaseEnv) -> None:
     expect: the results `refused`, `done` and `busy`, in that order, and no new log entry
     why: an operator's tool must get the same answers from every implementation
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     client = await scripted.client()
     await expect_result(client, client.send_change(add=["n3"], remove=["n3"], seconds=env.scaled(1)), "refused")
     await expect_result(client, client.send_transfer("n1"), "done")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from conformance.case import case
-from conformance.cases.common.cluster_ids import announce
-from conformance.cases.common.snapshots import chunk
+from conformance.cases.common.cluster_ids import announce_cluster_id
+from conformance.cases.common.snapshots import snapshot_chunk
 from conformance.cases.common.steps import follow_n2, start_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -17,7 +17,7 @@ from conformance.wire.message import Entry, Server, encode_configuration
 OTHER_ID: Final = b"another cluster!"
 
 
-async def expect_unread(scripted: ScriptedCluster, *strangers: Peer) -> None:
+async def expect_foreign_requests_ignored(scripted: ScriptedCluster, *strangers: Peer) -> None:
     """Send Raft requests of later terms from servers of another cluster, and require them to have no effect.
 
     The node under test must still follow n2 in term 1, with a log that ends at index 2. It may close the
@@ -27,7 +27,7 @@ async def expect_unread(scripted: ScriptedCluster, *strangers: Peer) -> None:
         peer.request(peer.request_vote(4, (9, 4), scripted.members, pre=True))
         peer.request(peer.request_vote(5, (9, 4), scripted.members))
         peer.request(peer.append(5, (2, 1), entries(5, first=3), commit=3))
-        peer.request(chunk(scripted, peer, (9, 5), term=5, cluster_id=OTHER_ID))
+        peer.request(snapshot_chunk(scripted, peer, (9, 5), term=5, cluster_id=OTHER_ID))
     for peer in strangers:
         try:
             await peer.raft.ping()
@@ -60,8 +60,8 @@ async def listed_server_joins_another_cluster(env: CaseEnv) -> None:
     scripted.joined.append(n4)
     await n4.dial(scripted.node.address, "n1")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n3", newcomers="n4")], commit=1)
-    announce(n4, OTHER_ID)
-    await expect_unread(scripted, n4)
+    announce_cluster_id(n4, OTHER_ID)
+    await expect_foreign_requests_ignored(scripted, n4)
 
 
 @case("J-76", "MEMBERS-15")
@@ -81,7 +81,7 @@ async def listed_server_was_in_another_cluster_first(env: CaseEnv) -> None:
     n2.cluster_id = scripted.cluster_id
     n3.cluster_id = OTHER_ID
     await scripted.meet(n2, n3, n4)
-    announce(n4, OTHER_ID)
+    announce_cluster_id(n4, OTHER_ID)
     await n4.raft.ping()
     scripted.term = 1
     voters = [n2.server, Server("n5", bytes(16)), Server("n6", bytes(16))]
@@ -90,4 +90,4 @@ async def listed_server_was_in_another_cluster_first(env: CaseEnv) -> None:
         for newcomers in ([], [scripted.server, n3.server, n4.server])
     ]
     await scripted.replicate(n2, (0, 0), log, commit=1)
-    await expect_unread(scripted, n3, n4)
+    await expect_foreign_requests_ignored(scripted, n3, n4)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from conformance.case import Harm, case
-from conformance.cases.common.steps import expect_quorum, follow_n2, follow_with, meet_n1
+from conformance.cases.common.steps import expect_quorum, follow_n2, start_and_connect_n1, start_eager_follower
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, entries
@@ -22,7 +22,7 @@ async def uncommitted_configuration_is_in_force(env: CaseEnv) -> None:
         leader only after n4's vote
     why: n3, n4 and n5 could have elected another leader in the same term
     """
-    scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
+    scripted, (n2, n3, n4, n5) = await start_eager_follower(env, "n4", "n5")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n3 n4 n5")])
     for peer in (n3, n5):
         asked = await peer.requests.receive("PRE_VOTE_REQUEST", last_log_index=2)
@@ -40,7 +40,7 @@ async def truncated_configuration_is_reverted(env: CaseEnv) -> None:
     why: with votes from a discarded configuration, it could become a second leader
     hint: keep the configurations by index, and remove them with their entries
     """
-    scripted, (n2, n3, _, n5) = await follow_with(env, "n4", "n5")
+    scripted, (n2, n3, _, n5) = await start_eager_follower(env, "n4", "n5")
     changes = [
         scripted.configuration("n1 n2 n3 n4"),
         scripted.configuration("n1 n4 n5", outgoing="n1 n2 n3 n4"),
@@ -61,7 +61,7 @@ async def new_voters_alone_elect_no_leader(env: CaseEnv) -> None:
     expect: n1 becomes the leader only after n2's vote
     why: n2 and n3 may not know of the change, and could elect another leader
     """
-    scripted, (n2, _, n4, n5) = await follow_with(env, "n4", "n5")
+    scripted, (n2, _, n4, n5) = await start_eager_follower(env, "n4", "n5")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n4 n5", outgoing="n1 n2 n3")])
     await expect_quorum(scripted, [n4, n5], n2)
 
@@ -77,7 +77,7 @@ async def vote_of_a_new_storage_id_does_not_count_for_the_old(env: CaseEnv) -> N
     why: n3 may have voted for n2 in the same term before it lost its disk
     hint: count pairs of node id and storage id, not node ids
     """
-    scripted, (n2, n3) = await follow_with(env)
+    scripted, (n2, n3) = await start_eager_follower(env)
     before = scripted.members
     n3.store_id = env.rng.randbytes(16)
     await n3.restart()
@@ -98,7 +98,7 @@ async def learner_does_not_campaign(env: CaseEnv) -> None:
     why: a campaigning learner raises terms needlessly. If it has the newest log, however, it may be the
         only server that can win
     """
-    scripted, (n2, n3, _) = await follow_with(env, "n4")
+    scripted, (n2, n3, _) = await start_eager_follower(env, "n4")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n2 n3 n4", learners="n1")], commit=2)
     await n3.raft.ping()
     for peer in (n2, n3):
@@ -119,7 +119,7 @@ async def vote_request_must_list_the_founding_members(env: CaseEnv) -> None:
     expect: the first request is denied, and the second is granted
     why: the members of entry 1 identify the cluster, because they never change
     """
-    scripted, (n2, _, n4) = await follow_with(env, "n4")
+    scripted, (n2, _, n4) = await start_eager_follower(env, "n4")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n4")], commit=2)
     now = sorted([scripted.server, n2.server, n4.server])
     (await n2.ask(n2.request_vote(2, (9, 1), now))).expect(vote_granted=False, term=2)
@@ -164,7 +164,7 @@ async def locked_server_follows_a_later_leader(env: CaseEnv) -> None:
     expect: success, and n1's hello has the cluster id
     why: otherwise a server that misses the formation can never follow
     """
-    scripted, n2, _ = await meet_n1(env)
+    scripted, n2, _ = await start_and_connect_n1(env)
     for pre in (True, False):
         request = n2.request_vote(1 - pre, (0, 0), scripted.members, formation=True, pre=pre)
         (await n2.ask(request)).expect(vote_granted=True)
@@ -218,7 +218,7 @@ async def member_survives_a_not_a_member_error(env: CaseEnv) -> None:
     why: the sender's configuration may be out of date. Two such errors would leave a three-member cluster
         without a majority
     """
-    scripted, (n2, n3) = await follow_with(env)
+    scripted, (n2, n3) = await start_eager_follower(env)
     for connection in n3.connections:
         connection.send(message("ERROR", "", code="NOT_A_MEMBER", rule="FORM-7", text="n1 is not a member"))
         await connection.ping()
@@ -226,7 +226,7 @@ async def member_survives_a_not_a_member_error(env: CaseEnv) -> None:
     await n3.requests.receive("PRE_VOTE_REQUEST", last_log_index=2)
 
 
-async def _between_two_clusters(env: CaseEnv, *, eager: bool) -> tuple[Peer, list[Entry]]:
+async def _start_between_two_clusters(env: CaseEnv, *, eager: bool) -> tuple[Peer, list[Entry]]:
     """Start a node with no log, and send it a heartbeat from n2, which leads term 1 of one cluster.
 
     With `eager`, the node has a short election timeout.
@@ -253,7 +253,7 @@ async def fresh_server_forgets_a_silent_leader(env: CaseEnv) -> None:
     expect: success for the last request
     why: otherwise n3 cannot add n1 for as long as it leads
     """
-    n3, log = await _between_two_clusters(env, eager=True)
+    n3, log = await _start_between_two_clusters(env, eager=True)
     for _ in range(9):
         await n3.ask(n3.append(1, (0, 0), log, commit=1))
         await asyncio.sleep(env.scaled(LEADER_MS / 1000) / 4)
@@ -270,5 +270,5 @@ async def fresh_server_follows_one_leader_at_a_time(env: CaseEnv) -> None:
     expect: success false, possibly with ERROR TWO_LEADERS
     why: the snapshots of two leaders would interrupt each other, and neither would arrive
     """
-    n3, log = await _between_two_clusters(env, eager=False)
+    n3, log = await _start_between_two_clusters(env, eager=False)
     (await n3.ask(n3.append(1, (0, 0), log, commit=1))).expect(success=False)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from conformance.case import Harm, case
-from conformance.cases.common.membership import expect_uncommitted, told_commit
-from conformance.cases.common.steps import append_with, follow_with, successor
+from conformance.cases.common.membership import expect_uncommitted, wait_for_leader_commit
+from conformance.cases.common.steps import start_eager_follower, wait_for_entry, wait_for_timeout_now
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -14,11 +14,13 @@ from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Configuration, Entry, decode_configuration
 
-ALL = 2**32
+ALL_ENTRIES = 2**32
 """The value of `Peer.stored` that makes a scripted peer acknowledge every entry."""
 
 
-async def take_over(scripted: ScriptedCluster, configuration: Entry, *voters: Peer) -> None:
+async def elect_with_uncommitted_configuration(
+    scripted: ScriptedCluster, configuration: Entry, *voters: Peer
+) -> None:
     """Replicate `configuration` to the node under test as the uncommitted entry 2, and let `voters` elect it.
 
     The new leader's first entry gets index 3. The peers do not acknowledge any entries yet.
@@ -35,14 +37,14 @@ async def next_configuration(
     Raises:
         ExpectationFailed: The entry is not a configuration entry.
     """
-    received = await append_with(scripted, peer, index)
+    received = await wait_for_entry(scripted, peer, index)
     entry = received["entries"][index - received["prev_log_index"] - 1]
     if entry.kind != "members":
         raise received.failure(f"entry {index} of kind members", f"one of kind {entry.kind}", "entries")
     return received, decode_configuration(entry.data)
 
 
-def ids(servers: Sequence[tuple[str, bytes]]) -> str:
+def format_node_ids(servers: Sequence[tuple[str, bytes]]) -> str:
     """Return the node ids of (node id, storage id) pairs, separated by spaces."""
     return " ".join(node_id for node_id, _ in servers)
 
@@ -63,7 +65,7 @@ async def expect_configuration(
     """
     received, found = await next_configuration(scripted, peer, index)
     wanted = (voters, outgoing, learners, newcomers)
-    got = tuple(map(ids, found[1:]))
+    got = tuple(map(format_node_ids, found[1:]))
     if got != wanted or found.cluster_id != scripted.cluster_id:
         lists = "voters, outgoing, learners and newcomers"
         raise received.failure(f"entry {index} with the {lists} {wanted} (MEMBERS-8, MEMBERS-9)", f"{got}")
@@ -82,14 +84,14 @@ async def new_leader_completes_a_change(env: CaseEnv) -> None:
     why: the leader that began the change may never come back. If the last step comes too early, the old and
         the new voters can elect two leaders
     """
-    scripted, (n2, n3, n4, _) = await follow_with(env, "n4", "n5")
+    scripted, (n2, n3, n4, _) = await start_eager_follower(env, "n4", "n5")
     joint = scripted.configuration("n1 n2 n4", outgoing="n1 n2 n3", learners="n5")
-    await take_over(scripted, joint, n2, n3, n4)
+    await elect_with_uncommitted_configuration(scripted, joint, n2, n3, n4)
     await expect_uncommitted(scripted, n3, 2, "because n1 alone has it")
     n2.stored = 3
-    n4.stored = ALL
+    n4.stored = ALL_ENTRIES
     await expect_configuration(scripted, n2, 4, "n1 n2 n4", learners="n5")
-    await told_commit(n2, 4)
+    await wait_for_leader_commit(n2, 4)
 
 
 @case("J-32", "MEMBERS-9", harm=Harm.LIVENESS)
@@ -101,9 +103,11 @@ async def new_leader_removes_newcomers(env: CaseEnv) -> None:
     expect: entry 4 with the same voters and learner, and without a newcomer
     why: the leader that wanted to add n5 is gone, and with it the client that asked for that
     """
-    scripted, (n2, n3, _, _) = await follow_with(env, "n4", "n5")
-    await take_over(scripted, scripted.configuration("n1 n2 n3", learners="n4", newcomers="n5"), n2, n3)
-    n2.stored = n3.stored = ALL
+    scripted, (n2, n3, _, _) = await start_eager_follower(env, "n4", "n5")
+    await elect_with_uncommitted_configuration(
+        scripted, scripted.configuration("n1 n2 n3", learners="n4", newcomers="n5"), n2, n3
+    )
+    n2.stored = n3.stored = ALL_ENTRIES
     await expect_configuration(scripted, n2, 4, "n1 n2 n3", learners="n4")
 
 
@@ -116,15 +120,17 @@ async def learners_get_the_log_but_do_not_count(env: CaseEnv) -> None:
     expect: n4 and n5 get entry 3. leader_commit stays below 2 until n2 has it; then it reaches 3
     why: n2 and n3 could elect a leader without these entries
     """
-    scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
-    await take_over(scripted, scripted.configuration("n1 n2 n3", learners="n4", newcomers="n5"), n2, n3)
+    scripted, (n2, n3, n4, n5) = await start_eager_follower(env, "n4", "n5")
+    await elect_with_uncommitted_configuration(
+        scripted, scripted.configuration("n1 n2 n3", learners="n4", newcomers="n5"), n2, n3
+    )
     for peer in (n4, n5):
-        peer.stored = ALL
+        peer.stored = ALL_ENTRIES
         peer.acks_heartbeats = True
-        await append_with(scripted, peer, 3)
+        await wait_for_entry(scripted, peer, 3)
     await expect_uncommitted(scripted, n3, 2, "because a learner and a newcomer do not count (MEMBERS-3)")
-    n2.stored = ALL
-    await told_commit(n3, 3)
+    n2.stored = ALL_ENTRIES
+    await wait_for_leader_commit(n3, 3)
 
 
 @case("J-34", "MEMBERS-3", "MEMBERS-10", "TRANSFER-1")
@@ -139,13 +145,15 @@ async def demoted_leader_does_not_count_itself(env: CaseEnv) -> None:
     why: n3 and n4 could elect a leader without these entries. If n1 stayed in office, it would lead a cluster
         in which it has no vote
     """
-    scripted, (n2, n3, n4) = await follow_with(env, "n4")
-    await take_over(scripted, scripted.configuration("n2 n3 n4", learners="n1"), n2, n3, n4)
-    n2.stored = ALL
-    await append_with(scripted, n2, 3)
+    scripted, (n2, n3, n4) = await start_eager_follower(env, "n4")
+    await elect_with_uncommitted_configuration(
+        scripted, scripted.configuration("n2 n3 n4", learners="n1"), n2, n3, n4
+    )
+    n2.stored = ALL_ENTRIES
+    await wait_for_entry(scripted, n2, 3)
     await expect_uncommitted(scripted, n4, 2, "because only n2 has it, out of n2, n3 and n4 (MEMBERS-3)")
-    n3.stored = ALL
-    peer, received = await successor(n2, n3, n4)
+    n3.stored = ALL_ENTRIES
+    peer, received = await wait_for_timeout_now(n2, n3, n4)
     received.expect(term=scripted.term)
     if peer is n4:
         raise received.failure(
@@ -162,11 +170,11 @@ async def removed_leader_steps_down(env: CaseEnv) -> None:
     expect: within three election timeouts, n1 sends no more AppendEntries
     why: its heartbeats would keep the others from electing a leader that belongs to the cluster
     """
-    scripted, (n2, n3, n4) = await follow_with(env, "n4")
-    await take_over(scripted, scripted.configuration("n2 n3 n4"), n2, n3, n4)
+    scripted, (n2, n3, n4) = await start_eager_follower(env, "n4")
+    await elect_with_uncommitted_configuration(scripted, scripted.configuration("n2 n3 n4"), n2, n3, n4)
     client = await scripted.client()
-    n2.stored = n3.stored = n4.stored = ALL
-    await told_commit(n2, 3)
+    n2.stored = n3.stored = n4.stored = ALL_ENTRIES
+    await wait_for_leader_commit(n2, 3)
     await client.value("$sleep", env.scaled(3 * LEADER_MS / 1000))
     for peer in (n2, n3, n4):
         peer.requests.skip()
@@ -190,7 +198,7 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
     """
     # A leader may forget a removed server at any heartbeat, so leave time to reconnect between two of them.
     launch = env.launch(election_ms=round(env.scaled(1200)), heartbeat_ms=round(env.scaled(400)))
-    scripted, (n2, n3) = await follow_with(env, launch=launch)
+    scripted, (n2, n3) = await start_eager_follower(env, launch=launch)
     n3.acks_heartbeats = True
     n3.stored = 2
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2")], commit=2)
@@ -200,7 +208,7 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
         if connection is not n3.raft:
             await n3.disconnect(connection)
     n3.requests.skip()
-    n2.stored = n3.stored = ALL
+    n2.stored = n3.stored = ALL_ENTRIES
 
     def last_index(request: Received) -> int:
         end: int = request["prev_log_index"] + len(request["entries"])
@@ -223,9 +231,9 @@ async def leader_needs_answers_of_both_majorities(env: CaseEnv) -> None:
     expect: PRE_VOTE_REQUEST in the same term
     why: n2 and n3 may have another leader, and n1 can commit nothing. Its clients must not wait for it
     """
-    scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
+    scripted, (n2, n3, n4, n5) = await start_eager_follower(env, "n4", "n5")
     joint = scripted.configuration("n1 n4 n5", outgoing="n1 n2 n3")
-    await take_over(scripted, joint, n2, n3, n4, n5)
+    await elect_with_uncommitted_configuration(scripted, joint, n2, n3, n4, n5)
     n2.acks_heartbeats = n3.acks_heartbeats = False
     n4.requests.skip()
     await n4.requests.receive("PRE_VOTE_REQUEST", term=scripted.term)

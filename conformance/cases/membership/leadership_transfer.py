@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.membership import told_commit
+from conformance.cases.common.membership import wait_for_leader_commit
 from conformance.cases.common.steps import (
     acknowledge_all,
-    append_with,
+    commit_put,
     expect_exit,
     follow_n2,
-    follow_with,
-    lead,
-    put,
+    start_as_leader,
+    start_eager_follower,
     start_n1,
-    successor,
+    wait_for_entry,
+    wait_for_timeout_now,
 )
-from conformance.cases.membership.inherited_changes import ALL
+from conformance.cases.membership.inherited_changes import ALL_ENTRIES
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -28,7 +28,7 @@ from conformance.wire.message import message
 CAPS = ("members",)
 
 
-def ask_to_campaign(peer: Peer, term: int) -> None:
+def send_timeout_now(peer: Peer, term: int) -> None:
     """Send TIMEOUT_NOW for `term` from `peer`, which tells the node under test to start an election at once."""
     peer.raft.send(message("TIMEOUT_NOW", peer.node_id, term=term))
 
@@ -45,7 +45,7 @@ async def follower_campaigns_at_once(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env, entries(1))
     for peer in (n2, n3):
         await peer.dialled()
-    ask_to_campaign(n2, 1)
+    send_timeout_now(n2, 1)
     for peer in (n2, n3):
         asked = await peer.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST")
         if asked.kind == "PRE_VOTE_REQUEST":
@@ -68,7 +68,7 @@ async def server_without_a_log_does_not_take_over(env: CaseEnv) -> None:
     vote = n2.request_vote(1, (0, 0), scripted.members, formation=True)
     (await n2.ask(vote)).expect(vote_granted=True)
     (await n2.ask(n2.append(1, (0, 0)))).expect(success=True)
-    ask_to_campaign(n2, 1)
+    send_timeout_now(n2, 1)
     await scripted.replicate(n2, (0, 0), [scripted.first_entry])
     n3.requests.expect_none("VOTE_REQUEST")
 
@@ -82,11 +82,11 @@ async def leader_transfers_leadership_before_shutdown(env: CaseEnv) -> None:
     expect: TIMEOUT_NOW in its term to n2 or n3; then it exits with status 0
     why: otherwise the others wait for an election timeout at each planned restart
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     acknowledge_all(scripted)
     exit_task = asyncio.create_task(scripted.node.terminate(env.timeout))
     env.closing.callback(exit_task.cancel)
-    peer, received = await successor(n2, n3)
+    peer, received = await wait_for_timeout_now(n2, n3)
     received.expect(term=scripted.term)
     peer.request(peer.request_vote(scripted.term + 1, (1, scripted.term), scripted.members))
     expect_exit(await exit_task, 0, "after SIGTERM (LAUNCH-4)")
@@ -103,9 +103,9 @@ async def successor_needs_the_whole_log(env: CaseEnv) -> None:
         follows n3, and answers done
     why: n3 cannot win without the entry, and never catches up if new entries keep arriving
     """
-    scripted, n2, n3 = await lead(env, election_ms=1000)
+    scripted, n2, n3 = await start_as_leader(env, election_ms=1000)
     client = await scripted.client()
-    await put(scripted, client, n2, 2)
+    await commit_put(scripted, client, n2, 2)
     id = client.send_transfer("n3")
     await client.value("$sleep", 0.05)  # two requests of one client may overtake each other
     answer = await client.kv("put", "k", value=1)
@@ -141,12 +141,12 @@ async def transfer_waits_for_the_whole_log_to_commit(env: CaseEnv) -> None:
     await scripted.lead()
     client = await scripted.client()
     client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-    n2.acknowledge(await append_with(scripted, n2, 2))
+    n2.acknowledge(await wait_for_entry(scripted, n2, 2))
     client.send_transfer("n2")
     await client.value("$sleep", 0.05)
     await scripted.fence(n2)
     n2.requests.expect_none("TIMEOUT_NOW")
-    n3.acknowledge(await append_with(scripted, n3, 2))
+    n3.acknowledge(await wait_for_entry(scripted, n3, 2))
     await n2.requests.receive("TIMEOUT_NOW", term=scripted.term)
 
 
@@ -159,14 +159,14 @@ async def learner_is_not_chosen_as_successor(env: CaseEnv) -> None:
     expect: TIMEOUT_NOW to n2 or n3
     why: a learner may not lead. The cluster would be without a leader until n1 gives up
     """
-    scripted, (n2, n3, n0) = await follow_with(env, "n0")
+    scripted, (n2, n3, n0) = await start_eager_follower(env, "n0")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n3", learners="n0")], commit=2)
     n0.acks_heartbeats = True
-    n0.stored = ALL
+    n0.stored = ALL_ENTRIES
     await scripted.commit(await scripted.elect())
-    await told_commit(n0, 3)
+    await wait_for_leader_commit(n0, 3)
     (await scripted.client()).send_transfer(None)
-    peer, asked = await successor(n0, n2, n3)
+    peer, asked = await wait_for_timeout_now(n0, n2, n3)
     if peer is n0:
         raise asked.failure("TIMEOUT_NOW to a voter (TRANSFER-1)", "TIMEOUT_NOW to the learner n0")
 
@@ -181,7 +181,7 @@ async def leader_resumes_after_a_failed_transfer(env: CaseEnv) -> None:
     expect: both times n1 remains the leader in its term, and a put succeeds again
     why: otherwise one lost frame leaves the cluster with a leader that accepts nothing
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     client = await scripted.client()
 
     async def expect_put() -> None:
@@ -192,8 +192,8 @@ async def leader_resumes_after_a_failed_transfer(env: CaseEnv) -> None:
                 raise ExpectationFailed(expected, f"{answer}")
             await client.value("$sleep", 0.05)
 
-    await put(scripted, client, n2, 2)
-    n2.stored = ALL
+    await commit_put(scripted, client, n2, 2)
+    n2.stored = ALL_ENTRIES
     await client.cluster_answer(client.send_transfer("n3"))
     await expect_put()
     acknowledge_all(scripted)
@@ -212,11 +212,11 @@ async def membership_change_pauses_during_a_transfer(env: CaseEnv) -> None:
     expect: n2 gets TIMEOUT_NOW before the last entry of the change
     why: with one more entry, n2 would again lack the whole log. The next leader completes the change
     """
-    scripted, n2, _ = await lead(env, election_ms=1000)
+    scripted, n2, _ = await start_as_leader(env, election_ms=1000)
     first = await scripted.client()
     second = await scripted.client()
     first.send_change(remove=["n3"])
-    await append_with(scripted, n2, 2)
+    await wait_for_entry(scripted, n2, 2)
     second.send_transfer("n2")
     await second.value("$sleep", 0.05)
     acknowledge_all(scripted)

@@ -7,13 +7,13 @@ import asyncio
 from conformance._protocol import FRAME_BYTES_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.common.steps import (
-    alone,
     expect_kv,
-    expect_refusal,
+    expect_kv_error,
     follow_n2,
     start_n1,
+    start_single_node,
+    start_with_client,
     value_of,
-    with_client,
 )
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import memory, peak
@@ -55,7 +55,7 @@ async def missing_actor_is_reported_at_once(env: CaseEnv) -> None:
     expect: ACTOR_NOT_FOUND each time; $echo still answers
     why: otherwise the error looks like a timeout, and its cause is hard to find
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     for name, timeout in (("nobody", 3_600_000), ("nobody", None), ("@123456789", None), ("$ECHO", None)):
         id = client.send_ask(name, 1, timeout_ms=timeout)
         (await client.connection.receive("ASK_RES", id=id)).expect(code="ACTOR_NOT_FOUND")
@@ -72,7 +72,7 @@ async def overlapping_asks_are_answered_once(env: CaseEnv) -> None:
     expect: a thousand answers with different ids, each with the right value or code
     why: a client must be able to match answers and asks
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     wanted: dict[int, object] = {}
     for number in range(1000):
         actor = ("$echo", "$sleep", "nobody")[number % 3]
@@ -97,7 +97,7 @@ async def failing_actor_reports_the_error(env: CaseEnv) -> None:
     expect: ACTOR_FAILED each time; then 0.01
     why: one bad message must not stop the actor or leave its sender waiting for a timeout
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     for invalid in ("soon", {"seconds": 1}, None, -1):
         (await client.ask("$sleep", invalid)).expect(code="ACTOR_FAILED")
     if await client.value("$sleep", 0.01) != 0.01:
@@ -136,7 +136,7 @@ async def messages_arrive_in_order(env: CaseEnv) -> None:
     expect: the get returns the appended texts in the order in which they were sent
     why: otherwise a client must wait for each answer to keep the order
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     letters = [chr(0x61 + number % 26) + str(number) for number in range(200)]
     letters[100:104] = ["same"] * 4
     letters[190] = "L" * 100_000
@@ -162,7 +162,7 @@ async def message_on_a_dialled_connection_is_handled(env: CaseEnv) -> None:
     expect: the ask returns 2, which shows that both increments were applied
     why: a message has no answer, so its sender would not notice the loss
     """
-    scripted, _ = await alone(env)
+    scripted, _ = await start_single_node(env)
     n9 = env.peer("n9", member=False)
     await n9.listen()
     await n9.dial(scripted.node.address, "n1", "actor")
@@ -187,7 +187,7 @@ async def undeliverable_messages_are_dropped(env: CaseEnv) -> None:
     expect: no answer and no ERROR; the connection stays open
     why: messages are delivered at most once; a sender that needs an answer uses an ask
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     client.connection.inbox.skip()
     for name, value in (
         ("nobody", 1),
@@ -235,7 +235,7 @@ async def expired_ask_is_not_handled(env: CaseEnv) -> None:
     expect: the value is still 1 after a third put, to another key; the asks with 0 ms get no answer
     why: its sender has already got a timeout and may have asked another node
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     put = {"op": "put", "key": "k"}
     id = client.send_ask("$kv", {**put, "value": 1}, timeout_ms=3_600_000)
     value_of(await client.kv_answer(id), "put")
@@ -256,7 +256,7 @@ async def too_large_reply_is_reported(env: CaseEnv) -> None:
     expect: REPLY_TOO_LARGE, then the small value; the connection stays open
     why: without a response, the client assumes that the reply was lost and retries
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     for half in (9 * MIB, 18 * MIB):
         await expect_kv(client, half, "append", "k", value="x" * (9 * MIB))
     await expect_kv(client, None, "put", "small", value=1)
@@ -274,7 +274,7 @@ async def reply_just_over_the_limit_is_not_sent(env: CaseEnv) -> None:
     expect: REPLY_TOO_LARGE, or a reply in a form that fits into a frame; then 1
     why: the asker would close the connection for such a frame, and lose all its other asks
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     rest = encode(message("ASK_RES", "", id=1, value=[bytes(MIB), *[1.5] * 10])).size - MIB
     value = [bytes(FRAME_BYTES_MAX + 1 - rest), *[Raw(b"\xca\x3f\xc0\x00\x00")] * 10]
     received = await client.ask("$echo", value, seconds=3 * env.timeout)  # 16 MiB take a while
@@ -292,7 +292,7 @@ async def too_deep_ask_is_answered(env: CaseEnv) -> None:
     expect: BAD_MESSAGE with the id of the ask
     why: without a response, the client would wait until its timeout
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     id = client.send_ask("$echo", Raw(b"\x91" * 300 + b"\xc0"), detail="malformed")
     (await client.connection.receive("ASK_RES", id=id)).expect(code="BAD_MESSAGE")
 
@@ -307,7 +307,7 @@ async def lookup_finds_local_actors(env: CaseEnv) -> None:
         id of its request
     why: each node answers only for its own actors
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     for name, found in (
         ("$echo", True),
         ("$sleep", True),
@@ -334,7 +334,7 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
     expect: n1's memory grows by less than 400 MiB; each ask of the other client is answered
     why: one slow client must not use up the memory of the node
     """
-    scripted, other = await alone(env)
+    scripted, other = await start_single_node(env)
     await expect_kv(other, None, "put", "k", value=b"x" * MIB)
     non_reader = await scripted.client()
     await non_reader.connection.ping()
@@ -394,7 +394,7 @@ async def client_that_reads_late_is_served(env: CaseEnv) -> None:
     expect: the client receives all forty-one replies
     why: a node may apply backpressure to a client that is not reading, but must resume when it does
     """
-    scripted, other = await alone(env)
+    scripted, other = await start_single_node(env)
     await expect_kv(other, None, "put", "k", value=b"x" * MIB)
     late = await scripted.client()
     await late.connection.ping()
@@ -417,7 +417,7 @@ async def context_frame_does_not_affect_delivery(env: CaseEnv) -> None:
     expect: $echo replies each time, and $kv counts each message
     why: a tracing problem must never cause a message to be lost
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     for number, values in enumerate((b"\x81\xa1a\x01", b"\x81\xa1a\xc7\x05\x01\x92\xa1x\xa1y\x80", b"\xc1")):
         client.connection.send(message("CONTEXT", "", values=values))
         if await client.value("$echo", number) != number:
@@ -437,7 +437,7 @@ async def unaccepted_type_is_refused(env: CaseEnv) -> None:
     expect: ACTOR_FAILED with error_type UnhandledMessage for each ask; then 0
     why: actors are written only for the types that they accept
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     for wrong in ("soon", None, [1]):
         client.connection.send(message("ACTOR_MSG", "$sleep", message=wrong))
         received = await client.ask("$sleep", wrong)
@@ -463,10 +463,10 @@ async def followers_name_the_leader(env: CaseEnv) -> None:
         if leader is not None:
             await scripted.follow(n2)
         for op in ("put", "get", "cas", "append", "delete"):
-            answer = await expect_refusal(client, "not_leader", {"op": op, **fields})
+            answer = await expect_kv_error(client, "not_leader", {"op": op, **fields})
             if answer["leader"] != leader:
                 raise ExpectationFailed(f"not_leader with leader {leader!r}", repr(answer))
-        await expect_refusal(client, "not_leader", {"op": "incr", "key": "k", "value": 1})
-        await expect_refusal(client, "bad_request", {"op": "put", "key": "k"})
+        await expect_kv_error(client, "not_leader", {"op": "incr", "key": "k", "value": 1})
+        await expect_kv_error(client, "bad_request", {"op": "put", "key": "k"})
     (await n2.ask(n2.append(1, (2, 1)))).expect(success=False)
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True)

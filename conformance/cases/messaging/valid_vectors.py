@@ -6,7 +6,7 @@ import math
 from dataclasses import replace
 
 from conformance.case import Harm, case
-from conformance.cases.common.vectors import vector_cluster, with_vector
+from conformance.cases.common.vectors import start_vector_cluster, with_vector
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.vectors import valid
@@ -29,7 +29,7 @@ async def echo_keeps_value_and_type(env: CaseEnv) -> None:
     expect: the same value; UNKNOWN_TYPE for dataclasses and enums, because the node admits none
     why: values must survive a round trip between languages: 1 is not 1.0, and a tuple is not a list
     """
-    scripted, _ = await vector_cluster(env)
+    scripted, _ = await start_vector_cluster(env)
     client = await scripted.client()
     for vector in valid("values-plain", "values-extensions"):
         assert vector.frame is not None

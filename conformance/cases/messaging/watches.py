@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.steps import expect_exit, with_client
+from conformance.cases.common.steps import expect_exit, start_with_client
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -20,7 +20,7 @@ async def _spawn(client: Client, name: str | None, value: Any = None) -> Receive
     return await client.ask("$probes", {"op": "spawn", "name": name, "value": value})
 
 
-async def _probes(client: Client, *names: str) -> None:
+async def _spawn_probes(client: Client, *names: str) -> None:
     """Spawn one test actor ("probe") for each name, and require that to succeed."""
     for name in names:
         (await _spawn(client, name)).expect(value=name)
@@ -31,7 +31,7 @@ def _watch(client: Client, name: str) -> int:
     return client.send_ask("$actors", {"op": "watch", "actor": name, "node": client.peer.node_id})
 
 
-async def _expect_open(client: Client, *ids: int) -> None:
+async def _expect_unanswered(client: Client, *ids: int) -> None:
     """Require that the node has not answered the asks with these ids, although it has answered a later one."""
     await client.connection.receive("ASK_RES", id=_watch(client, "nobody"))
     for id in ids:
@@ -48,7 +48,7 @@ async def probes_are_spawned(env: CaseEnv) -> None:
         values. The second p gets ACTOR_FAILED, and the first keeps its value
     why: the cases for watches and groups use these actors
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     (await _spawn(client, "p", [1, {"a": None}])).expect(value="p")
     received = await _spawn(client, None, "x")
     if not isinstance(number := received.get("value"), str) or not number.startswith("@"):
@@ -68,11 +68,11 @@ async def lookup_finds_only_running_actors(env: CaseEnv) -> None:
     expect: the first replies, and is found only while it runs; the second is never found
     why: other nodes rely on lookups to address their messages
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     name = "é" * 127 + "p"
     too_long = "é" * 128
     await _expect_lookup(client, name, "a probe before its start", found=False)
-    await _probes(client, name)
+    await _spawn_probes(client, name)
     await _spawn(client, too_long)
     await _expect_lookup(client, too_long, "a name of 256 bytes (MSG-11)", found=False)
     client.connection.send(message("ACTOR_MSG", name, message=7))
@@ -101,12 +101,12 @@ async def watchers_are_notified_of_termination(env: CaseEnv) -> None:
         then unknown for p. The other client also receives stopped
     why: a watcher would otherwise wait forever for an actor that is gone
     """
-    scripted, client = await with_client(env)
-    await _probes(client, "p", "q")
+    scripted, client = await start_with_client(env)
+    await _spawn_probes(client, "p", "q")
     asks = {name: _watch(client, name) for name in ("p", "q")}
     other = await scripted.client()
     shared = _watch(other, "p")
-    await _expect_open(client, *asks.values())
+    await _expect_unanswered(client, *asks.values())
     for name, op, reason in (("p", "stop", "stopped"), ("q", "fail", "failed"), ("p", "", "unknown")):
         if op:
             client.send_ask(name, {"op": op})
@@ -132,8 +132,8 @@ async def asks_queued_for_a_stopped_actor_are_answered(env: CaseEnv) -> None:
         when they arrive
     why: without an answer, the client waits for its timeout, or forever
     """
-    _, client = await with_client(env)
-    await _probes(client, "p")
+    _, client = await start_with_client(env)
+    await _spawn_probes(client, "p")
     ops = {client.next_id(): op for op in ("stop", "value", "value", "value")}
     client.connection.send(*(message("ASK_REQ", "p", id=id, message={"op": op}) for id, op in ops.items()))
     for _ in range(len(ops)):
@@ -156,8 +156,8 @@ async def members_of_groups_are_reported(env: CaseEnv) -> None:
         finally no members and version 0
     why: other nodes route work to the group's members
     """
-    _, client = await with_client(env)
-    await _probes(client, "p", "q")
+    _, client = await start_with_client(env)
+    await _spawn_probes(client, "p", "q")
     known = 0
     numbers = {0}
     for name, op, members in (
@@ -168,7 +168,7 @@ async def members_of_groups_are_reported(env: CaseEnv) -> None:
     ):
         request = {"op": "group", "group": "g", "known": known, "node": client.peer.node_id}
         id = client.send_ask("$actors", request)
-        await _expect_open(client, id)
+        await _expect_unanswered(client, id)
         client.send_ask(name, {"op": op, "group": "g"})
         received = await client.connection.receive("ASK_RES", id=id)
         match received.get("value"):
@@ -190,7 +190,7 @@ async def shutdown_is_announced(env: CaseEnv) -> None:
     expect: a PEER_LIST with leaving true, before the connection closes
     why: peers can then redirect their work before the node disappears
     """
-    scripted, client = await with_client(env)
+    scripted, client = await start_with_client(env)
     await client.connection.ping()
     status = await scripted.node.terminate(env.timeout)
     expect_exit(status, 0, "after SIGTERM (LAUNCH-4)")

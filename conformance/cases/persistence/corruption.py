@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.snapshots import chunk
+from conformance.cases.common.snapshots import snapshot_chunk
 from conformance.cases.common.steps import INSPECTION, expect_exit, follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import SECTOR, SmallDisk, files, flip_bit_in, has_io_uring, torn
@@ -46,7 +46,7 @@ async def refuses_to_start(scripted: ScriptedCluster, name: str) -> bool:
     return False
 
 
-async def keeps_promises(scripted: ScriptedCluster, promised: bytes) -> None:
+async def expect_vote_and_log_kept(scripted: ScriptedCluster, promised: bytes) -> None:
     """Require that a restarted node still has its vote for n2 in term 3 and its log up to index 4.
 
     `promised` is the storage id that the node had when it acknowledged them. A node that now has a different
@@ -62,7 +62,7 @@ async def keeps_promises(scripted: ScriptedCluster, promised: bytes) -> None:
     (await n2.ask(n2.append(3, (4, 1)))).expect(success=True, match_index=4)
 
 
-async def promise(scripted: ScriptedCluster) -> bytes:
+async def store_vote_and_log_then_kill(scripted: ScriptedCluster) -> bytes:
     """Make the node store entries up to 4 and vote for n2 in term 3, kill it, and return its storage id."""
     n2, _ = scripted.peers
     await scripted.follow(n2, entries(1, 1, 1))
@@ -160,7 +160,7 @@ async def _make_promises(scripted: ScriptedCluster, log: Path, made: list[tuple[
             await scripted.applied(last)
             await client.raft("snapshot")
             promised(has(last, 3))
-    (await n2.ask(chunk(scripted, n2, (9, 3)))).expect(installed=True)
+    (await n2.ask(snapshot_chunk(scripted, n2, (9, 3)))).expect(installed=True)
     promised(has(9, 3))
     return storing
 
@@ -282,7 +282,7 @@ async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
     why: a server that loses data but keeps its storage id can vote twice and lose acknowledged entries
     """
     scripted = await env.scripted()
-    promised = await promise(scripted)
+    promised = await store_vote_and_log_then_kill(scripted)
     folder = Path(scripted.node.launch.data_dir)
     kept = folder.with_name("kept")
     shutil.copytree(folder, kept)
@@ -300,7 +300,7 @@ async def damaged_file_is_refused_or_not_needed(env: CaseEnv) -> None:
             env.note(f"{name} {what}")
             if not await refuses_to_start(scripted, ""):
                 try:
-                    await keeps_promises(scripted, promised)
+                    await expect_vote_and_log_kept(scripted, promised)
                 except ExpectationFailed as failure:
                     raise ExpectationFailed(
                         f"status 78, or the vote and entries intact, with {name} {what}",
@@ -356,7 +356,7 @@ async def damaged_snapshot_file_is_found(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env)
     mark = env.rng.randbytes(24).hex()
-    (await n2.ask(chunk(scripted, n2, (9, 1), data=pack([["k", mark]])))).expect(installed=True)
+    (await n2.ask(snapshot_chunk(scripted, n2, (9, 1), data=pack([["k", mark]])))).expect(installed=True)
     await scripted.node.kill()
     path = flip_bit_in(scripted.node.launch.data_dir, mark.encode())
     if not await refuses_to_start(scripted, path.name):

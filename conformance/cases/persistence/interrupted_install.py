@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.snapshots import expect_values, install
+from conformance.cases.common.snapshots import expect_values, install_snapshot
 from conformance.cases.common.steps import INSPECTION
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import has_io_uring
@@ -61,7 +61,7 @@ async def _cut_power_during_install(env: CaseEnv, snapshot_index: int) -> None:
     await scripted.replicate(new_leader, (1, OLD_TERM), [])
 
     started_at = moment(trace_file)
-    await install(scripted, new_leader, (snapshot_index, SNAPSHOT_TERM))
+    await install_snapshot(scripted, new_leader, (snapshot_index, SNAPSHOT_TERM))
     confirmed_at = moment(trace_file)
 
     pid = node.process.pid

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.steps import under_load
+from conformance.cases.common.steps import cluster_under_load
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed
 
@@ -17,7 +17,7 @@ async def sigterm_under_load(env: CaseEnv) -> None:
     expect: exit status 0 each time; the clients make progress; no data is lost
     why: this is how supervisors stop a service
     """
-    async with under_load(env) as (cluster, clients):
+    async with cluster_under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         for name in (leader, *cluster.others(leader)):
             cluster.network.serve(name, None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from conformance.case import Harm, case
 from conformance.cases.common.compaction import compact
-from conformance.cases.common.steps import INSPECTION, expect_exit, follow_n2, meet_n1
+from conformance.cases.common.steps import INSPECTION, expect_exit, follow_n2, start_and_connect_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command, entries
 from conformance.outcome import ExpectationFailed
@@ -66,7 +66,7 @@ async def fresh_server_with_only_a_term_gets_a_new_storage_id(env: CaseEnv) -> N
     expect: a hello with a different storage id
     why: an old copy of its directory must count as another server, because n1 may have voted since
     """
-    scripted, n2, _ = await meet_n1(env, eager=True)
+    scripted, n2, _ = await start_and_connect_n1(env, eager=True)
     asked = await n2.requests.receive("PRE_VOTE_REQUEST", term=0)
     n2.answer(asked, term=5, vote_granted=False)
     await n2.requests.receive("PRE_VOTE_REQUEST", term=5)

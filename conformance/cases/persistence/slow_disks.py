@@ -11,9 +11,16 @@ from pathlib import Path
 
 from conformance._protocol import STALLED_DISK_SECONDS
 from conformance.case import Harm, Layer, Level, case
-from conformance.cases.common.slow_disks import DELAY, STRACE, Stopwatch
-from conformance.cases.common.snapshots import install
-from conformance.cases.common.steps import append_with, expect_exit, follow_n2, lead, state_bytes, value_of
+from conformance.cases.common.slow_disks import STRACE, SYNC_DELAY, Stopwatch
+from conformance.cases.common.snapshots import install_snapshot
+from conformance.cases.common.steps import (
+    expect_exit,
+    follow_n2,
+    start_as_leader,
+    state_bytes,
+    value_of,
+    wait_for_entry,
+)
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import SYNCS, failing, has_io_uring, slow
 from conformance.harness.node.power_cut import synced_paths
@@ -32,7 +39,7 @@ async def vote_waits_for_the_disk(env: CaseEnv) -> None:
     why: if n1 crashes before the sync completes, it can vote twice
     """
     scripted, _, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         for _ in range(2):
             n3.request(n3.request_vote(2, (1, 1), scripted.members))
@@ -52,7 +59,7 @@ async def granted_pre_vote_of_a_fresh_server_waits_for_the_disk(env: CaseEnv) ->
     scripted = await env.scripted()
     n2, _ = scripted.peers
     await scripted.meet()
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         request = n2.request_vote(0, (0, 0), scripted.members, formation=True, pre=True)
         received = (await n2.ask(request)).expect(vote_granted=True)
@@ -70,7 +77,7 @@ async def voter_compares_entries_that_are_not_durable(env: CaseEnv) -> None:
         lacks
     """
     scripted, n2, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         n2.request(n2.append(1, (1, 1), entries(1, 1)))
         await n2.raft.ping()
         (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=False)
@@ -86,7 +93,7 @@ async def acknowledgement_waits_for_the_disk(env: CaseEnv) -> None:
     why: the leader counts these entries, and a power cut could lose them
     """
     scripted, n2, _ = await follow_n2(env)
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         received = await scripted.replicate(n2, (1, 1), entries(1, 1))
         watch.expect_waited("the acknowledgement", received, "match_index")
@@ -104,10 +111,10 @@ async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
     why: the leader counts the answer as an acknowledgment of the entry
     """
     scripted, n2, _ = await follow_n2(env)
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         n2.request(n2.append(1, (1, 1), entries(1)))
-        received = await install(scripted, n2, (2, 1), state_bytes({"k2": "1:2"}))
+        received = await install_snapshot(scripted, n2, (2, 1), state_bytes({"k2": "1:2"}))
         watch.expect_waited("the confirmation", received, "installed")
 
 
@@ -124,9 +131,9 @@ async def replaced_entry_is_not_acknowledged(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     client = await scripted.client()
     await scripted.replicate(n2, (1, 1), entries(1))
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         n3.request(n3.append(2, (1, 1)))  # term first: a joint write would delay every response
-        await client.value("$sleep", DELAY / 2)
+        await client.value("$sleep", SYNC_DELAY / 2)
         watch = Stopwatch()
         n3.request(n3.append(2, (1, 1), entries(2)))
         await n3.raft.ping()
@@ -149,7 +156,7 @@ async def denial_waits_for_earlier_writes(env: CaseEnv) -> None:
     why: peers treat a later response as proof that earlier writes have completed
     """
     scripted, n2, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         n2.request(n2.append(1, (1, 1), entries(1)))
         await n2.raft.ping()
@@ -168,7 +175,7 @@ async def response_is_dropped_with_its_connection(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env)
     await n3.dialled()
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         n3.request(n3.request_vote(2, (1, 1), scripted.members))
         await n3.raft.ping()
         await n3.disconnect(n3.raft)
@@ -189,7 +196,7 @@ async def rejection_waits_until_its_term_is_durable(env: CaseEnv) -> None:
     why: a server that forgets a term may use it twice
     """
     scripted, _, n3 = await follow_n2(env, entries(1))
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         received = (await n3.ask(n3.append(7, (9, 6)))).expect(success=False, term=7)
         watch.expect_waited("term 7", received, "term")
@@ -211,23 +218,23 @@ async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
         whole sync of its own
     why: until the leader's sync completes, the entry is durable on only one of three disks
     """
-    scripted, n2, _ = await lead(env, election_ms=4000, heartbeat_ms=100)
+    scripted, n2, _ = await start_as_leader(env, election_ms=4000, heartbeat_ms=100)
     client = await scripted.client()
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         watch = Stopwatch()
         id = client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-        n2.acknowledge(await append_with(scripted, n2, 2))
+        n2.acknowledge(await wait_for_entry(scripted, n2, 2))
         received = await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=2)
         watch.expect_waited("leader_commit 2", received, "leader_commit")
         answer = await client.kv_answer(id)
         watch.expect_waited("the client's answer")
         value_of(answer, "put")
         client.send_ask("$kv", {"op": "put", "key": "k", "value": 2})
-        n2.acknowledge(await append_with(scripted, n2, 3))
-        await client.value("$sleep", DELAY / 2)
+        n2.acknowledge(await wait_for_entry(scripted, n2, 3))
+        await client.value("$sleep", SYNC_DELAY / 2)
         watch = Stopwatch()
         client.send_ask("$kv", {"op": "put", "key": "k", "value": 3})
-        n2.acknowledge(await append_with(scripted, n2, 4))
+        n2.acknowledge(await wait_for_entry(scripted, n2, 4))
         received = await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
         watch.expect_waited("leader_commit 4", received, "leader_commit")
 
@@ -250,7 +257,7 @@ async def leader_with_a_hanging_disk_steps_down(env: CaseEnv) -> None:
     expect: after stalled_disk_seconds, n1 stops leading and asks for pre-votes
     why: its heartbeats prevent a new election while its clients wait in vain
     """
-    scripted, n2, _ = await lead(env, election_ms=1000, heartbeat_ms=100)
+    scripted, n2, _ = await start_as_leader(env, election_ms=1000, heartbeat_ms=100)
     client = await scripted.client()
     async with slow(scripted.node, 600):
         began = env.trace.now()
@@ -281,7 +288,7 @@ async def leader_with_the_slowest_disk_steps_down(env: CaseEnv) -> None:
     expect: after about two election timeouts, n1 stops leading and asks for pre-votes
     why: the others could commit without it, but every client waits for its disk
     """
-    scripted, _, _ = await lead(env, election_ms=1000, heartbeat_ms=100)
+    scripted, _, _ = await start_as_leader(env, election_ms=1000, heartbeat_ms=100)
     client = await scripted.client()
     async with slow(scripted.node, 600):
         client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})

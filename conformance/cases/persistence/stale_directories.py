@@ -10,14 +10,14 @@ from conformance._protocol import BOOTS_MAX
 from conformance.case import Harm, Layer, case
 from conformance.cases.common.compaction import compact
 from conformance.cases.common.stale_directories import (
-    SECONDS,
-    announced,
-    boots,
+    ANNOUNCE_SECONDS,
     disconnect,
     expect_stale,
+    highest_announced_revision,
     latest_hello,
-    reboot,
-    revision_so_far,
+    random_boot_ids,
+    set_boot,
+    wait_for_revision,
 )
 from conformance.cases.common.steps import INSPECTION, follow_n2
 from conformance.harness.connection import Received
@@ -39,17 +39,17 @@ async def announced_revisions_survive(env: CaseEnv) -> None:
     """
     scripted = await env.scripted()
     n2, n3 = scripted.peers
-    first, second, third = boots(env, 3)
-    reboot(n2, first, 100)
+    first, second, third = random_boot_ids(env, 3)
+    set_boot(n2, first, 100)
     await scripted.follow(n2, entries(1, 1))
     await disconnect(n2)
     await scripted.node.kill()
     await n3.restart()
     await scripted.node.start()
     await scripted.meet(n3)
-    reboot(n2, second, 100)
+    set_boot(n2, second, 100)
     await expect_stale(scripted, n2)
-    reboot(n2, third, 101)
+    set_boot(n2, third, 101)
     await n2.dial(scripted.node.address, "n1")
 
 
@@ -66,7 +66,7 @@ async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
     """
     scripted = await env.scripted()
     n2, n3 = scripted.peers
-    reboot(n2, env.rng.randbytes(16), 100)
+    set_boot(n2, env.rng.randbytes(16), 100)
     await scripted.follow(n3, entries(1))
     await disconnect(n2)
     large = Entry(1, "command", command("put", "k", value=bytes(7 << 20)))
@@ -81,7 +81,7 @@ async def compaction_keeps_the_known_boots(env: CaseEnv) -> None:
     hello = latest_hello(scripted)
     if hello.get("boots") is not None and len(hello["boots"]) != 4:
         raise hello.failure("all four boots of the directory (HELLO-10)", f"{len(hello['boots'])}", "boots")
-    reboot(n2, env.rng.randbytes(16), 100)
+    set_boot(n2, env.rng.randbytes(16), 100)
     await expect_stale(scripted, n2)
 
 
@@ -164,11 +164,11 @@ async def restored_backup_is_detectable(env: CaseEnv) -> None:
     copy = data.with_name("copy")
     shutil.copytree(data, copy)
     await scripted.replicate(n2, (3, 1), entries(1, first=4))
-    before = await revision_so_far(scripted)
+    before = await highest_announced_revision(scripted)
     await scripted.replicate(n2, (4, 1), entries(1, first=5))
     connections = [connection for peer in scripted.peers for connection in peer.connections]
     try:
-        announced_revision = await announced(connections, before, env.scaled(SECONDS))
+        announced_revision = await wait_for_revision(connections, before, env.scaled(ANNOUNCE_SECONDS))
     except ExpectationFailed:
         raise Skip("the node announced no new revision after the copy, which PEER-11 only recommends") from None
     await scripted.node.kill()

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from conformance.case import Harm, Layer, case
-from conformance.cases.common.snapshots import install
-from conformance.cases.persistence.corruption import keeps_promises, promise
+from conformance.cases.common.snapshots import install_snapshot
+from conformance.cases.persistence.corruption import expect_vote_and_log_kept, store_vote_and_log_then_kill
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import RENAMES, renamed, traced
 from conformance.harness.node.node import Node
@@ -30,43 +30,43 @@ async def unfinished_files_do_no_harm(env: CaseEnv) -> None:
     fresh = env.node(env.launch(data="fresh"))
     await fresh.start(under=("strace", "-f", "-o", str(log), "-e", f"trace={RENAMES}"))
     await fresh.end()
-    for left, data in _unrenamed(log):
+    for left, data in _temporary_files(log):
         shutil.rmtree(fresh.launch.data_dir)
-        await _start_beside(fresh, left, data, fresh.kill)
+        await _start_with_leftover_file(fresh, left, data, fresh.kill)
 
     scripted = await env.scripted()
-    promised = await promise(scripted)
+    promised = await store_vote_and_log_then_kill(scripted)
     folder = Path(scripted.node.launch.data_dir)
     kept = folder.with_name("promised")
     shutil.copytree(folder, kept)
 
     async def check_promises() -> None:
-        await keeps_promises(scripted, promised)
+        await expect_vote_and_log_kept(scripted, promised)
         scripted.term = 3
         if "snapshot" in env.settings.caps:
-            await install(scripted, scripted.peers[0], (9, 3))
+            await install_snapshot(scripted, scripted.peers[0], (9, 3))
         await scripted.node.kill()
 
     log = env.folder / "installing.txt"
     await scripted.node.start()
     async with traced(scripted.node, "-e", f"trace={RENAMES}", log=log):
         await check_promises()
-    for left, data in [*_unrenamed(log), (folder / "left-behind.tmp", b"half a snapsh")]:
-        await _start_beside(scripted.node, left, data, check_promises, kept)
+    for left, data in [*_temporary_files(log), (folder / "left-behind.tmp", b"half a snapsh")]:
+        await _start_with_leftover_file(scripted.node, left, data, check_promises, kept)
 
 
-def _unrenamed(log: Path) -> list[tuple[Path, bytes]]:
+def _temporary_files(log: Path) -> list[tuple[Path, bytes]]:
     """Return the original path and current contents of each file that an strace log shows being renamed."""
     return [(old, new.read_bytes() if new.exists() else b"") for old, new in renamed(log)]
 
 
-def _put(path: Path, data: bytes) -> None:
+def _write_file(path: Path, data: bytes) -> None:
     """Write `data` to `path`, creating its parent directories."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
 
 
-async def _start_beside(
+async def _start_with_leftover_file(
     node: Node, left: Path, data: bytes, check: Callable[[], Awaitable[object]], kept: Path | None = None
 ) -> None:
     """Require `node` to start when a crash has left the file `left` in its data directory.
@@ -79,7 +79,7 @@ async def _start_beside(
         shutil.rmtree(folder, ignore_errors=True)
         if kept is not None:
             shutil.copytree(kept, folder)
-        _put(left, data[:size])
+        _write_file(left, data[:size])
         try:
             await node.start()
         except ExpectationFailed as failure:

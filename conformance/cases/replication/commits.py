@@ -5,13 +5,13 @@ from __future__ import annotations
 from conformance.case import Harm, case
 from conformance.cases.common.steps import (
     acknowledge_all,
-    append_with,
     connect_outsiders,
     follow_n2,
-    follow_with,
-    heartbeats,
-    lead,
+    next_heartbeats,
+    start_as_leader,
+    start_eager_follower,
     value_of,
+    wait_for_entry,
 )
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
@@ -22,7 +22,7 @@ from conformance.wire.message import Message, message
 
 async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int) -> None:
     """Require that the leader's next three heartbeats to `peer` announce a commit index below `index`."""
-    for received in await heartbeats(scripted, peer):
+    for received in await next_heartbeats(scripted, peer):
         if received["leader_commit"] >= index:
             raise received.failure(
                 f"leader_commit below {index}", f"{received['leader_commit']}", "leader_commit"
@@ -40,7 +40,7 @@ async def acknowledgements_of_other_nodes_do_not_count(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
     await scripted.make_leader()
-    noop = await append_with(scripted, n2, 3)
+    noop = await wait_for_entry(scripted, n2, 3)
     for connection in await connect_outsiders(env, scripted):
         connection.send(_success(connection.peer, noop, 3))
         await connection.ping()
@@ -58,7 +58,7 @@ async def impossible_match_index_is_ignored(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env, entries(1))
     await scripted.make_leader()
-    noop = await append_with(scripted, n2, 3)
+    noop = await wait_for_entry(scripted, n2, 3)
     for match in (900, 2**63 - 1):
         n2.answer(noop, success=True, match_index=match)
     await expect_uncommitted(scripted, n2, 3)
@@ -76,7 +76,7 @@ async def older_terms_are_not_committed_by_counting(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env, entries(2, 2))
     await scripted.make_leader()
-    sent = {peer: await append_with(scripted, peer, 4) for peer in (n2, n3)}
+    sent = {peer: await wait_for_entry(scripted, peer, 4) for peer in (n2, n3)}
     for peer, received in sent.items():
         peer.stored = 3
         peer.answer(received, success=True, match_index=3)
@@ -85,13 +85,13 @@ async def older_terms_are_not_committed_by_counting(env: CaseEnv) -> None:
     await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
 
 
-async def _noop_after(scripted: ScriptedCluster, peer: Peer, last: tuple[int, int]) -> Received:
+async def _expect_noop_after(scripted: ScriptedCluster, peer: Peer, last: tuple[int, int]) -> Received:
     """Return the AppendEntries request that carries a new leader's no-op entry to `peer`.
 
     The no-op must be of the current term, and must directly follow `last`, an (index, term) pair.
     """
     index, term = last
-    received = await append_with(scripted, peer, index + 1)
+    received = await wait_for_entry(scripted, peer, index + 1)
     at = index - received["prev_log_index"]
     noop = received["entries"][at]
     if (noop.kind, noop.term) != ("noop", scripted.term):
@@ -114,7 +114,7 @@ async def old_entries_are_committed_without_clients(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env, entries(2, 2))
     await scripted.make_leader()
-    n2.acknowledge(await _noop_after(scripted, n2, (3, 2)))
+    n2.acknowledge(await _expect_noop_after(scripted, n2, (3, 2)))
     await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
 
 
@@ -127,12 +127,12 @@ async def every_term_begins_with_a_noop(env: CaseEnv) -> None:
     expect: a noop at index 3, which n1 still has when it campaigns again; then a noop of the new term at 4
     why: a leader can neither serve reads nor commit older entries until it commits an entry of its own term
     """
-    scripted, peers = await follow_with(env)
+    scripted, peers = await start_eager_follower(env)
     await scripted.replicate(peers[0], (1, 1), entries(1), commit=2)
     for peer in peers:
         peer.stored = 2
     await scripted.elect()
-    await _noop_after(scripted, peers[0], (2, 1))
+    await _expect_noop_after(scripted, peers[0], (2, 1))
     term = scripted.term
     for peer in peers:
         peer.acks_heartbeats = False
@@ -141,7 +141,7 @@ async def every_term_begins_with_a_noop(env: CaseEnv) -> None:
         peer.grant(asked.expect(last_log_index=3, last_log_term=term))
     acknowledge_all(scripted)
     await scripted.elect()
-    await _noop_after(scripted, peers[0], (3, term))
+    await _expect_noop_after(scripted, peers[0], (3, term))
 
 
 @case("R-25", "COMMIT-4", "KV-2")
@@ -153,11 +153,11 @@ async def no_success_without_acknowledgements(env: CaseEnv) -> None:
     expect: the client gets no reply before n2's acknowledgment, and ok after it
     why: success must mean that a majority has the command
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     client = await scripted.client()
     id = client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-    sent = await append_with(scripted, n2, 2)
-    await heartbeats(scripted, n2)
+    sent = await wait_for_entry(scripted, n2, 2)
+    await next_heartbeats(scripted, n2)
     await client.connection.ping()
     client.connection.inbox.expect_none("ASK_RES", id=id)
     n2.acknowledge(sent)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from conformance.case import Harm, Layer, Level, case
-from conformance.cases.common.compaction import compacted_leader
-from conformance.cases.common.slow_disks import DELAY, STRACE
-from conformance.cases.common.steps import INSPECTION, follow_n2, put
+from conformance.cases.common.compaction import start_compacted_leader
+from conformance.cases.common.slow_disks import STRACE, SYNC_DELAY
+from conformance.cases.common.steps import INSPECTION, commit_put, follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import slow
 from conformance.harness.peer.scripted_cluster import entries
@@ -254,8 +254,8 @@ async def indexes_continue_after_compaction(env: CaseEnv) -> None:
     expect: it is committed at index 6, and prev_log_term is the term of entry 5
     why: reusing an index puts two commands at the same log position
     """
-    scripted, client = await compacted_leader(env)
-    await put(scripted, client, scripted.peers[1], 6)
+    scripted, client = await start_compacted_leader(env)
+    await commit_put(scripted, client, scripted.peers[1], 6)
 
 
 @case("R-50", "APPEND-8", level=Level.STRICT, layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
@@ -269,7 +269,7 @@ async def heartbeats_are_answered_during_a_sync(env: CaseEnv) -> None:
     why: without answers, a slow disk would make the leader step down
     """
     scripted, n2, n3 = await follow_n2(env)
-    async with slow(scripted.node, DELAY), env.in_time(DELAY):
+    async with slow(scripted.node, SYNC_DELAY), env.in_time(SYNC_DELAY):
         n2.request(n2.append(1, (1, 1), entries(1, 1)))
         beat = n2.request(n2.append(1, (3, 1)))
         (await n2.raft.receive("APPEND_ENTRIES_RES")).expect(seq=beat, success=True, match_index=1)

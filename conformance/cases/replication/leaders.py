@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from conformance._protocol import FRAME_BYTES_MAX, INFLIGHT_BYTES_MAX
 from conformance.case import Harm, Level, case
-from conformance.cases.common.leaders import cut_requests
-from conformance.cases.common.steps import alone, append_with, expect_kv, follow_n2, heartbeats, lead, put
+from conformance.cases.common.leaders import reset_dialed_connections
+from conformance.cases.common.steps import (
+    commit_put,
+    expect_kv,
+    follow_n2,
+    next_heartbeats,
+    start_as_leader,
+    start_single_node,
+    wait_for_entry,
+)
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -14,7 +22,7 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
 
 
-async def append_before(peer: Peer, index: int) -> Received:
+async def next_append_before(peer: Peer, index: int) -> Received:
     """Return the next AppendEntries request to `peer` whose `prev_log_index` is below `index`."""
     return await peer.requests.receive(
         "APPEND_ENTRIES_REQ",
@@ -41,12 +49,12 @@ async def leader_finds_the_match_without_hints(env: CaseEnv) -> None:
         if received["prev_log_index"] <= 2:
             break
         n2.answer(received, success=False, match_index=0)
-        received = await append_before(n2, received["prev_log_index"])
+        received = await next_append_before(n2, received["prev_log_index"])
     received.expect(prev_log_index=2, prev_log_term=2)
     n2.acknowledge(received)
     n2.acks_heartbeats = True
     if not received["entries"]:
-        n2.acknowledge(await append_with(scripted, n2, 3))
+        n2.acknowledge(await wait_for_entry(scripted, n2, 3))
 
 
 @case("R-17", "LEADER-5", harm=Harm.LIVENESS)
@@ -82,7 +90,7 @@ async def refused_first_entry_waits_for_a_heartbeat(env: CaseEnv) -> None:
     expect: each retry has prev_log_index 0, and the five retries take at least 0.2 seconds
     why: there is no earlier entry to try, so immediate retries would flood the network
     """
-    scripted, _, n3 = await lead(env)
+    scripted, _, n3 = await start_as_leader(env)
     n3.acks_heartbeats = False
     n3.store_id = env.rng.randbytes(16)
     await n3.restart()
@@ -90,7 +98,7 @@ async def refused_first_entry_waits_for_a_heartbeat(env: CaseEnv) -> None:
     received = await n3.requests.receive("APPEND_ENTRIES_REQ")
     while received["prev_log_index"]:
         n3.answer(received, success=False, match_index=0, conflict_index=1)
-        received = await append_before(n3, received["prev_log_index"])
+        received = await next_append_before(n3, received["prev_log_index"])
     began = env.trace.now()
     for _ in range(5):
         n3.answer(received, success=False, match_index=0)
@@ -119,10 +127,10 @@ async def match_index_never_falls(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1))
     await scripted.make_leader()
-    n2.acknowledge(await append_with(scripted, n2, 6))
+    n2.acknowledge(await wait_for_entry(scripted, n2, 6))
     client = await scripted.client()
     client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-    sent = await append_with(scripted, n2, 7)
+    sent = await wait_for_entry(scripted, n2, 7)
     n2.acks_heartbeats = False
     n2.requests.skip()
     for match in (6, 2):
@@ -133,7 +141,7 @@ async def match_index_never_falls(env: CaseEnv) -> None:
         beats += [await n2.requests.receive("APPEND_ENTRIES_REQ") for _ in range(3)]
     for beat in beats:
         _expect_after(beat, 6)
-    cut_requests(n2)
+    reset_dialed_connections(n2)
     _expect_after(await n2.requests.receive("APPEND_ENTRIES_REQ"), 6)
 
 
@@ -157,13 +165,13 @@ async def lost_connection_restarts_replication(env: CaseEnv) -> None:
     why: requests in flight are lost with their connection; a leader that assumes they arrived leaves a gap in
         the follower's log
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     client = await scripted.client()
     for number in (2, 3):
         client.send_ask("$kv", {"op": "put", "key": f"k{number}", "value": number})
-        n3.acknowledge(await append_with(scripted, n3, number))
-    await append_with(scripted, n2, 2)
-    cut_requests(n2)
+        n3.acknowledge(await wait_for_entry(scripted, n3, number))
+    await wait_for_entry(scripted, n2, 2)
+    reset_dialed_connections(n2)
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")
     if received["prev_log_index"] > 1:
         raise received.failure(
@@ -186,12 +194,12 @@ async def full_window_does_not_stop_heartbeats(env: CaseEnv) -> None:
     expect: n2 still receives three more AppendEntries requests
     why: if its responses are lost, only a heartbeat stops n2 from campaigning and reopens the window
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     n2.acks_heartbeats = False
     client = await scripted.client()
     for index in range(2, 302):
-        await put(scripted, client, n3, index)
-    await heartbeats(scripted, n2)
+        await commit_put(scripted, client, n3, index)
+    await next_heartbeats(scripted, n2)
 
 
 @case("R-63", "LEADER-7", harm=Harm.LIVENESS, seconds=90)
@@ -203,13 +211,13 @@ async def lost_connection_empties_the_window(env: CaseEnv) -> None:
     expect: n2 gets the whole log
     why: a window that stays full starves n2, and nothing is committed when n3 fails
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     n2.acks_heartbeats = False
     client = await scripted.client()
     last = 3 + INFLIGHT_BYTES_MAX // 900_000
     for index in range(2, last + 1):
-        await put(scripted, client, n3, index, b"x" * 900_000)
-    cut_requests(n2)
+        await commit_put(scripted, client, n3, index, b"x" * 900_000)
+    reset_dialed_connections(n2)
     end = env.trace.now() + env.timeout
     while (stored := n2.stored) < last:
         n2.follow(await n2.requests.receive("APPEND_ENTRIES_REQ"))
@@ -228,11 +236,11 @@ async def batches_respect_the_size_limit(env: CaseEnv) -> None:
     expect: entries 2 to 6, in requests of at most 1 MiB if they have more than one entry
     why: a larger frame delays the heartbeats, or is refused
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     n2.acks_heartbeats = False
     client = await scripted.client()
     for index in range(2, 7):
-        await put(scripted, client, n3, index, b"x" * 400_000)
+        await commit_put(scripted, client, n3, index, b"x" * 400_000)
     n2.requests.skip()
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, success=False, match_index=0, conflict_index=2)
@@ -259,7 +267,7 @@ async def command_too_large_to_replicate_is_refused(env: CaseEnv) -> None:
     expect: the put does not succeed, and the get returns nil
     why: an entry too large for any frame blocks replication until a snapshot covers it
     """
-    scripted, _ = await alone(env)
+    scripted, _ = await start_single_node(env)
     client = await scripted.client()  # a new client, so that its ask id has the size assumed below
     request = {"op": "put", "key": "k", "value": b""}
     rest = encode(message("ASK_REQ", "$kv", id=100, message={**request, "value": bytes(1 << 20)})).size
@@ -279,10 +287,10 @@ async def inflight_bytes_are_limited(env: CaseEnv) -> None:
     expect: at most 8 MiB of entries reach n2 before it acknowledges them, and all 20 in the end
     why: otherwise a slow link loses its connection, and everything is sent again, forever
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     client = await scripted.client()
     for index in range(2, 22):
-        await put(scripted, client, n3, index, b"x" * 600_000)
+        await commit_put(scripted, client, n3, index, b"x" * 600_000)
     await scripted.fence(n2)
     sizes = {
         received["prev_log_index"] + offset: len(entry.data)
@@ -294,7 +302,7 @@ async def inflight_bytes_are_limited(env: CaseEnv) -> None:
         raise ExpectationFailed(
             f"at most {INFLIGHT_BYTES_MAX} bytes of entries before an answer", f"{size} bytes"
         )
-    n2.acknowledge(await append_with(scripted, n2, max(sizes)))
+    n2.acknowledge(await wait_for_entry(scripted, n2, max(sizes)))
     while n2.stored < 21:
         n2.acknowledge(
             await n2.requests.receive(

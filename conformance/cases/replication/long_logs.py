@@ -64,7 +64,7 @@ async def long_logs_are_sent_in_batches(env: CaseEnv) -> None:
     expect: it gets all entries; no request with more than one entry has more than 1 MiB
     why: one large request is refused, or delays the heartbeats after it
     """
-    await _catch_up(env, 1_000, 4_000)
+    await _expect_catch_up(env, 1_000, 4_000)
 
 
 @case("R-39", "LEADER-8", "APPEND-4", layer=Layer.LIVE, tags=NIGHTLY, seconds=900)
@@ -76,10 +76,10 @@ async def very_long_logs_are_sent_in_batches(env: CaseEnv) -> None:
     expect: it gets all entries; no request with more than one entry has more than 1 MiB
     why: the missing entries do not fit into one frame, and large requests delay the heartbeats behind them
     """
-    await _catch_up(env, 50_000, 400)
+    await _expect_catch_up(env, 50_000, 400)
 
 
-async def _catch_up(env: CaseEnv, count: int, size: int) -> None:
+async def _expect_catch_up(env: CaseEnv, count: int, size: int) -> None:
     """Write `count` values of `size` bytes while one node is down, and require that node to catch up.
 
     No AppendEntries request with several entries may exceed the size limit for batches (LEADER-8).

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from conformance.case import Harm, case
-from conformance.cases.common.membership import expect_uncommitted, told_commit
-from conformance.cases.common.stale_directories import dialled_after_restart, expect_stale
-from conformance.cases.common.steps import append_with, heartbeats, lead
+from conformance.cases.common.membership import expect_uncommitted, wait_for_leader_commit
+from conformance.cases.common.stale_directories import expect_stale, restart_follower
+from conformance.cases.common.steps import next_heartbeats, start_as_leader, wait_for_entry
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import ExpectationFailed, Unsupported
 
 
-async def return_without_log(scripted: ScriptedCluster, peer: Peer) -> None:
+async def expect_lost_log_detected(scripted: ScriptedCluster, peer: Peer) -> None:
     """Restart `peer` without its log, and require the leader to disconnect it (LEADER-10)."""
-    received = await dialled_after_restart(scripted, peer)
+    received = await restart_follower(scripted, peer)
     if not 0 < received["prev_log_index"] <= peer.stored:
         wanted = f"AppendEntries after an entry from 1 to {peer.stored}, which {peer.node_id} has acknowledged"
         raise received.failure(f"{wanted} (LEADER-7)", f"{received['prev_log_index']}", "prev_log_index")
@@ -35,10 +35,10 @@ async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
         command is committed only when n3 has it
     why: n2's data directory is stale. Its vote could elect a leader that lacks the lost entries
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     for peer in (n2, n3):
-        peer.acknowledge(await append_with(scripted, peer, 1))
-    await return_without_log(scripted, n2)
+        peer.acknowledge(await wait_for_entry(scripted, peer, 1))
+    await expect_lost_log_detected(scripted, n2)
     errors = [each for connection in n2.connections for each in connection.inbox.all if each.kind == "ERROR"]
     for error in errors:
         if error["code"] != "STALE_DATA":
@@ -47,10 +47,10 @@ async def follower_with_lost_entries_is_excluded(env: CaseEnv) -> None:
     n2.acks_heartbeats = n3.acks_heartbeats = True
     client = await scripted.client()
     client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-    await append_with(scripted, n3, 2)
-    await heartbeats(scripted, n3)
+    await wait_for_entry(scripted, n3, 2)
+    await next_heartbeats(scripted, n3)
     client.connection.inbox.expect_none("ASK_RES")
-    n3.acknowledge(await append_with(scripted, n3, 2))
+    n3.acknowledge(await wait_for_entry(scripted, n3, 2))
     await client.connection.receive("ASK_RES")
 
 
@@ -65,9 +65,9 @@ async def follower_is_excluded_again(env: CaseEnv) -> None:
         connection again
     why: n2 may have granted a vote that it has forgotten. Another restart does not change that
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     for _ in range(2):
-        await return_without_log(scripted, n2)
+        await expect_lost_log_detected(scripted, n2)
 
 
 @case("R-60", "LEADER-7", "COMMIT-1", harm=Harm.DURABILITY)
@@ -85,12 +85,12 @@ async def acknowledgements_of_earlier_boots_do_not_count(env: CaseEnv) -> None:
     client = await scripted.client()
     n2.stored = 2
     client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-    await (await append_with(scripted, n2, 2)).connection.ping()
-    await dialled_after_restart(scripted, n2)
+    await (await wait_for_entry(scripted, n2, 2)).connection.ping()
+    await restart_follower(scripted, n2)
     n3.stored = 2
     await expect_uncommitted(scripted, n3, 2, "because only n1 and n3, of five voters, are known to have it")
     n4.stored = 2
-    await told_commit(n3, 2)
+    await wait_for_leader_commit(n3, 2)
 
 
 @case("R-52", "LEADER-10", "LEADER-6", harm=Harm.LIVENESS)
@@ -102,15 +102,15 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
     expect: n2's connections stay open, and n1 sends the entries after the acknowledged ones
     why: on two connections the second request may arrive first; a healthy member must not be excluded
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     client = await scripted.client()
     client.send_ask("$kv", {"op": "put", "key": "k2", "value": 2})
-    first = await append_with(scripted, n2, 2)
+    first = await wait_for_entry(scripted, n2, 2)
     n2.acks_heartbeats = False
-    n3.acknowledge(await append_with(scripted, n3, 2))
+    n3.acknowledge(await wait_for_entry(scripted, n3, 2))
     client.send_ask("$kv", {"op": "put", "key": "k3", "value": 3})
-    n3.acknowledge(await append_with(scripted, n3, 3))
-    await heartbeats(scripted, n3)
+    n3.acknowledge(await wait_for_entry(scripted, n3, 3))
+    await next_heartbeats(scripted, n3)
     later = (each for each in n2.requests.all if each.get("prev_log_index") == 2 and each["entries"])
     if (second := next(later, None)) is None:
         raise Unsupported("the node does not pipeline requests, which is allowed")
@@ -123,6 +123,6 @@ async def late_refusal_is_ignored(env: CaseEnv) -> None:
         "APPEND_ENTRIES_REQ", where=lambda request: request["prev_log_index"] >= 2, that="begins after entry 2"
     )
     n2.acknowledge(received)
-    n2.acknowledge(await append_with(scripted, n2, 3))
+    n2.acknowledge(await wait_for_entry(scripted, n2, 3))
     if n2.raft.closed.is_set():
         raise ExpectationFailed("n2's connections to stay open", f"closed: {n2.raft.closed_how}")

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Final
 
 from conformance.case import Harm, case
-from conformance.cases.common.steps import expect_refused, follow_n2
+from conformance.cases.common.steps import expect_hello_refused, follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
@@ -15,7 +15,9 @@ from conformance.outcome import ExpectationFailed
 REQUESTS_VERSION: Final = 4
 
 
-async def light_client(env: CaseEnv, scripted: ScriptedCluster, name: str = "web", address: str = "") -> Client:
+async def connect_light_client(
+    env: CaseEnv, scripted: ScriptedCluster, name: str = "web", address: str = ""
+) -> Client:
     """Connect a client whose hello has `light: true`, the node id `name` and the advertised `address`.
 
     The trace calls every such client "web", whatever node id it claims.
@@ -45,7 +47,7 @@ async def light_clients_stay_out_of_the_mesh(env: CaseEnv) -> None:
     hidden = env.peer("hidden", member=False)
     late = env.peer("n4")
     address = await hidden.listen()
-    clients = [await light_client(env, scripted, name, address) for name in ("web", "web", "n1", "n2")]
+    clients = [await connect_light_client(env, scripted, name, address) for name in ("web", "web", "n1", "n2")]
     for client in clients:
         client.connection.send(client.peer.peers(("hidden", address)))
         await client.value("$echo", 1)
@@ -73,7 +75,7 @@ async def light_client_learns_of_each_leader(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env, commit=1)
     await scripted.client()
-    connection = (await light_client(env, scripted)).connection
+    connection = (await connect_light_client(env, scripted)).connection
     members = [(peer.node_id, peer.address) for peer in (n2, n3)]
     for leader in (n2, n3):
         await scripted.replicate(leader, (1, 1), [], commit=1)
@@ -96,4 +98,4 @@ async def light_client_with_another_request_version_is_refused(env: CaseEnv) -> 
     web = env.peer("web", member=False)
     for version in (None, REQUESTS_VERSION - 1, REQUESTS_VERSION + 1):
         hello = web.hello("actor", light=True, requests=version)
-        await expect_refused(scripted, web, hello, code="VERSION_MISMATCH")
+        await expect_hello_refused(scripted, web, hello, code="VERSION_MISMATCH")

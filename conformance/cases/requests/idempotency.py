@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 from conformance.case import Harm, case
-from conformance.cases.common.sessions import CAPS, COUNTER, failed, item, ok, open_session, open_sessions
-from conformance.cases.common.steps import alone
-from conformance.cases.requests.replicated_store import MINUTE_MS, counter, now_ms, succeed
+from conformance.cases.common.sessions import (
+    CAPS,
+    COUNTER,
+    failed,
+    ok,
+    open_session,
+    open_sessions,
+    session_message,
+)
+from conformance.cases.common.steps import start_single_node
+from conformance.cases.requests.replicated_store import MINUTE_MS, counter_record, now_ms, start_as_successor
 from conformance.cases.requests.sessions import expect_count
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Response
@@ -35,8 +43,8 @@ async def application_error_is_a_value(env: CaseEnv) -> None:
         a casty:Error value. The counter is still 0
     why: clients need to catch the error by its type
     """
-    _, client = await alone(env)
-    response = await (await open_session(client)).ask(item(1, ["reject"]))
+    _, client = await start_single_node(env)
+    response = await (await open_session(client)).ask(session_message(1, ["reject"]))
     match response.status == "rejected" and response.value:
         case [str(), "no", bytes(error)]:
             _expect_error(error)
@@ -63,23 +71,23 @@ async def message_with_a_key_runs_once(env: CaseEnv) -> None:
         reject is consumed. The empty and 256-byte keys get `invalid`, and the 255-byte key works
     why: a retried HTTP request may reach a different worker process
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     one, other = await open_sessions(client, 2)
     reused = failed("$IdempotencyKeyReusedError")
-    await one.expect(ok(5), item(1, ["add", 5], key="k"))
-    await other.expect(ok(5), item(1, ["add", Raw(b"\xcd\0\5")], key="k"))
-    await other.expect(reused, item(2, ["add", 6], key="k"))
-    await other.expect(ok(6), item(3, ["add", 6], to="$counter/b", key="k"))
-    await one.expect(failed("ValueError"), item(2, ["fail"], key="failed"))
-    await one.expect(ok(6), item(3, ["add", 1], key="failed"))
-    await one.expect("rejected", item(4, ["reject"], key="rejected"))
-    await one.expect(reused, item(5, ["add", 1], key="rejected"))
+    await one.expect(ok(5), session_message(1, ["add", 5], key="k"))
+    await other.expect(ok(5), session_message(1, ["add", Raw(b"\xcd\0\5")], key="k"))
+    await other.expect(reused, session_message(2, ["add", 6], key="k"))
+    await other.expect(ok(6), session_message(3, ["add", 6], to="$counter/b", key="k"))
+    await one.expect(failed("ValueError"), session_message(2, ["fail"], key="failed"))
+    await one.expect(ok(6), session_message(3, ["add", 1], key="failed"))
+    await one.expect("rejected", session_message(4, ["reject"], key="rejected"))
+    await one.expect(reused, session_message(5, ["add", 1], key="rejected"))
     for key in ("", "é" * 128):
-        await one.expect("invalid", item(6, ["add", 1], key=key))
-    await one.expect(ok(7), item(6, ["add", 1], key="k" * 255))
+        await one.expect("invalid", session_message(6, ["add", 1], key=key))
+    await one.expect(ok(7), session_message(6, ["add", 1], key="k" * 255))
 
 
-def _record(key: str, expires: int) -> dict[bytes, bytes]:
+def _idempotency_record(key: str, expires: int) -> dict[bytes, bytes]:
     """Return the store entries which record that the message `[add, 1]` with this key got the reply "stored".
 
     `expires` is the record's expiry time in milliseconds since the Unix epoch (SESSION-10).
@@ -100,10 +108,12 @@ async def new_leader_knows_the_idempotency_keys(env: CaseEnv) -> None:
         retries return 6
     why: clients retry after a failover, and the new leader may be a different implementation
     """
-    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 5)}
-    keys |= _record("recent", now_ms() + 60 * MINUTE_MS) | _record("old", now_ms() - MINUTE_MS)
-    _, client = await succeed(env, keys)
+    keys = {b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 5)}
+    keys |= _idempotency_record("recent", now_ms() + 60 * MINUTE_MS) | _idempotency_record(
+        "old", now_ms() - MINUTE_MS
+    )
+    _, client = await start_as_successor(env, keys)
     session = await open_session(client)
-    await session.expect(ok("stored"), item(1, ["add", 1], key="recent"))
+    await session.expect(ok("stored"), session_message(1, ["add", 1], key="recent"))
     for sequence_number in (2, 3):
-        await session.expect(ok(6), item(sequence_number, ["add", 1], key="old"))
+        await session.expect(ok(6), session_message(sequence_number, ["add", 1], key="old"))

@@ -11,9 +11,23 @@ from itertools import count
 from typing import Any, Final
 
 from conformance.case import Level, case
-from conformance.cases.common.jobs import QUEUE, STAMP
-from conformance.cases.common.sessions import CAPS, COUNTER, Session, expect_response, item, ok, open_session
-from conformance.cases.requests.replicated_store import counter, observe, stored, succeed, timer
+from conformance.cases.common.jobs import FIRST_JOB, QUEUE
+from conformance.cases.common.sessions import (
+    CAPS,
+    COUNTER,
+    Session,
+    expect_response,
+    ok,
+    open_session,
+    session_message,
+)
+from conformance.cases.requests.replicated_store import (
+    counter_record,
+    observe,
+    outbox_record,
+    start_as_successor,
+    timer_records,
+)
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
@@ -87,13 +101,13 @@ class _Worker:
         self._session = session
         self._serials = count(1)
 
-    def item(self, *message: object) -> list[Any]:
+    def session_message(self, *message: object) -> list[Any]:
         """Build the session's next request, which sends `message` to the queue."""
-        return item(next(self._serials), message, to=QUEUE)
+        return session_message(next(self._serials), message, to=QUEUE)
 
     async def expect(self, reply: object, *message: object) -> None:
         """Send `message` to the queue, and require `reply`."""
-        await self._session.expect(ok(reply), self.item(*message))
+        await self._session.expect(ok(reply), self.session_message(*message))
 
     async def heartbeat(self, *attempts: object, stops: Sequence[object] = ()) -> None:
         """Send a heartbeat for `attempts`, and require the queue to name `stops` as the attempts to stop."""
@@ -115,7 +129,7 @@ class _Worker:
 
     async def report(self, serial: int, outcome: str, data: bytes = b"") -> None:
         """Report the outcome of the attempt `serial` of the first job."""
-        await self._session.expect(ok(None), self.item("report", STAMP, serial, outcome, data))
+        await self._session.expect(ok(None), self.session_message("report", FIRST_JOB, serial, outcome, data))
 
 
 async def _status(client: Client) -> list[Any]:
@@ -160,13 +174,13 @@ async def job_has_one_attempt_at_a_time(env: CaseEnv) -> None:
         reported, then serial 3 with number 2. The queue ends up empty
     why: two workers would act at the same time, and a worker in another language needs these fields
     """
-    _, client = await succeed(env, _queue(None))
+    _, client = await start_as_successor(env, _queue(None))
     session = await open_session(client)
     worker = _Worker(session)
-    await session.expect("failed", worker.item("cancel", STAMP))
+    await session.expect("failed", worker.session_message("cancel", FIRST_JOB))
     await _expect_status(client, 1, 0, 0, SINCE, 0)
     await worker.take(1, 1)
-    await session.expect(ok([]), worker.item("take", 10))
+    await session.expect(ok([]), worker.session_message("take", 10))
     await worker.report(1, "returned")
     await worker.take(2, 1)
     await worker.report(1, "failed", b"too late")
@@ -190,7 +204,7 @@ async def unhandled_job_failure_becomes_a_dead_letter(env: CaseEnv) -> None:
         the same id, and after the result no dead letter remains
     why: a payment that has failed must not disappear
     """
-    _, client = await succeed(env, _queue(1))
+    _, client = await start_as_successor(env, _queue(1))
     worker = _Worker(await open_session(client))
     await worker.take(1, 1)
     await worker.report(1, "failed", b"no answer")
@@ -220,12 +234,14 @@ async def new_leader_keeps_work_paused(env: CaseEnv) -> None:
         and the counter reaches 111
     why: a restored cluster must not repeat a payment before its operator has looked at it
     """
-    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"u": b"restore"}
-    _, client = await succeed(env, keys | _queue(None) | timer(4, 2000, ["add", 10]) | stored(5, ["add", 100]))
+    keys = {b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 0), b"u": b"restore"}
+    _, client = await start_as_successor(
+        env, keys | _queue(None) | timer_records(4, 2000, ["add", 10]) | outbox_record(5, ["add", 100])
+    )
     session = await open_session(client)
     worker = _Worker(other := await open_session(client))
-    await session.expect(ok(1), item(1, ["add", 1]))
-    await other.expect(ok([]), worker.item("take", 10))
+    await session.expect(ok(1), session_message(1, ["add", 1]))
+    await other.expect(ok([]), worker.session_message("take", 10))
     await _expect_status(client, 0, 0, 0, None, 0)
     (await client.ask("$replicas", {"op": "resume", "name": ""})).expect(value={"found": True, "paused": {}})
     await worker.take(1, 1)
@@ -244,7 +260,7 @@ async def job_keys_take_turns_within_their_limit(env: CaseEnv) -> None:
         job's retry, and after the success the last job of a
     why: one tenant's backlog would block the others, or a job would overtake an earlier one
     """
-    _, client = await succeed(env, _queue(None, "aaab"))
+    _, client = await start_as_successor(env, _queue(None, "aaab"))
     worker = _Worker(await open_session(client), per_key=2)
     for job in (0, 3, 1):
         await worker.take(1, 1, job=job)
@@ -269,7 +285,7 @@ async def lost_last_attempt_frees_its_slot(env: CaseEnv) -> None:
         lost attempt as revivable. The third job starts only after the result of the second
     why: a dead worker would block the key for an hour, or two current attempts would share one slot
     """
-    _, client = await succeed(env, _queue(1, "aaa"))
+    _, client = await start_as_successor(env, _queue(1, "aaa"))
     silent = _Worker(await open_session(client), per_key=1, heartbeat_timeout=3)
     healthy = _Worker(await open_session(client), per_key=1)
     await silent.take(1, 1)
@@ -278,8 +294,8 @@ async def lost_last_attempt_frees_its_slot(env: CaseEnv) -> None:
         await client.value("$sleep", 0.25)
     await healthy.take(1, 1, job=1)
     await _expect_status(client, 0, 2, 0, None, 2)
-    await silent.expect([], "progress", [STAMP, 1, pack("late")])
-    await silent.heartbeat([STAMP, 1])
+    await silent.expect([], "progress", [FIRST_JOB, 1, pack("late")])
+    await silent.heartbeat([FIRST_JOB, 1])
     await silent.report(1, "done", pack("receipt"))
     await healthy.take_nothing()
     await healthy.expect(None, "report", _revision(1), 1, "done", pack("receipt"))
@@ -295,7 +311,7 @@ async def workers_share_the_rate_limit(env: CaseEnv) -> None:
     expect: one job for the first, none for the second, and a status without waiting jobs
     why: each new worker would raise the load on the provider, and throttled workers would poll
     """
-    _, client = await succeed(env, _queue(None, "ab"))
+    _, client = await start_as_successor(env, _queue(None, "ab"))
     await _Worker(await open_session(client), rate=0.001).take(1, 1)
     await _Worker(await open_session(client), rate=0.001).take_nothing()
     await _expect_status(client, 0, 1, 0, None, 1)
@@ -310,9 +326,9 @@ async def burst_is_a_tenth_of_the_rate(env: CaseEnv) -> None:
     expect: the claim starts only one or two jobs
     why: a full bucket and its refill would start almost twice the limit within one second
     """
-    _, client = await succeed(env, _queue(None, "abcde", bucket=[20, 20.0, SINCE, 0, b""]))
+    _, client = await start_as_successor(env, _queue(None, "abcde", bucket=[20, 20.0, SINCE, 0, b""]))
     session = await open_session(client)
-    await session.expect("ok", _Worker(session).item("take", 10, None, 20))
+    await session.expect("ok", _Worker(session).session_message("take", 10, None, 20))
     running = (await _status(client))[1]
     if running not in (1, 2):
         raise ExpectationFailed("one or two running jobs (JOB-8)", said(running))
@@ -328,7 +344,7 @@ async def attempt_without_heartbeats_is_lost(env: CaseEnv) -> None:
     expect: only the silent attempt is retried; after the result, a heartbeat's reply names the retry
     why: the job of a dead worker would wait for its whole timeout
     """
-    _, client = await succeed(env, _queue(None, "ab"))
+    _, client = await start_as_successor(env, _queue(None, "ab"))
     worker = _Worker(await open_session(client), heartbeat_timeout=8)
     await worker.take(1, 1)
     await worker.take(1, 1, job=1)
@@ -339,9 +355,9 @@ async def attempt_without_heartbeats_is_lost(env: CaseEnv) -> None:
         await client.value("$sleep", 0.25)
     await worker.take(2, 2)
     await _expect_status(client, 0, 2, 0, None, 3)
-    await worker.heartbeat(healthy, [STAMP, 2])
+    await worker.heartbeat(healthy, [FIRST_JOB, 2])
     await worker.report(1, "done", pack("receipt"))
-    await worker.heartbeat(healthy, [STAMP, 2], stops=[[STAMP, 2]])
+    await worker.heartbeat(healthy, [FIRST_JOB, 2], stops=[[FIRST_JOB, 2]])
 
 
 @case("Q-99", "JOB-10", "JOB-4", capabilities=CAPS)
@@ -354,11 +370,11 @@ async def next_attempt_gets_the_progress(env: CaseEnv) -> None:
     expect: the first two claims carry the stored progress, and the third the progress of the second attempt
     why: a restart would fail healthy jobs, and a stale worker would overwrite newer progress
     """
-    _, client = await succeed(env, _queue(1) | {b"h" + STAMP: stamp(1, 4) + pack("stored")})
+    _, client = await start_as_successor(env, _queue(1) | {b"h" + FIRST_JOB: stamp(1, 4) + pack("stored")})
     worker = _Worker(await open_session(client))
     await worker.take(1, 1, progress=pack("stored"))
     await worker.report(1, "stopped")
     await worker.take(2, 2, progress=pack("stored"))
-    await worker.expect([], "progress", [STAMP, 2, pack("current")], [STAMP, 1, pack("stale")])
+    await worker.expect([], "progress", [FIRST_JOB, 2, pack("current")], [FIRST_JOB, 1, pack("stale")])
     await worker.report(2, "retry", (100).to_bytes(8))
     await worker.take(3, 3, progress=pack("current"))

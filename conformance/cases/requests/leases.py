@@ -11,12 +11,12 @@ from conformance.cases.common.leases import (
     LEASE,
     NEXT_BOOT_ID,
     STORE_ID,
+    acquire_message,
     expect_renewal,
     expect_token,
-    take,
 )
-from conformance.cases.common.sessions import CAPS, expect_response, item, ok, open_session
-from conformance.cases.common.steps import alone
+from conformance.cases.common.sessions import CAPS, expect_response, ok, open_session, session_message
+from conformance.cases.common.steps import start_single_node
 from conformance.cases.requests.replicated_store import observe
 from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed
@@ -37,21 +37,23 @@ async def lease_has_one_holder(env: CaseEnv) -> None:
         released. The request for more than an hour fails, and the one for an hour gets a still higher token
     why: two holders would act at the same time, and an external service could not tell which is newer
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
     index = (await client.kv("put", "k", value=1))["index"]
-    old = await expect_token(session, 1, take(), above=index - 1)
-    await session.expect(ok(0), item(2, take(old, store=bytes(16), boot=NEXT_BOOT_ID), to=LEASE))
-    await session.expect(ok(0), item(3, take(boot=NEXT_BOOT_ID), to=LEASE))
-    new = await expect_token(session, 4, take(old, boot=NEXT_BOOT_ID), above=old)
+    old = await expect_token(session, 1, acquire_message(), above=index - 1)
+    await session.expect(
+        ok(0), session_message(2, acquire_message(old, store=bytes(16), boot=NEXT_BOOT_ID), to=LEASE)
+    )
+    await session.expect(ok(0), session_message(3, acquire_message(boot=NEXT_BOOT_ID), to=LEASE))
+    new = await expect_token(session, 4, acquire_message(old, boot=NEXT_BOOT_ID), above=old)
     await expect_renewal(client, old, succeeds=False)
     await expect_renewal(client, new, succeeds=True)
-    await session.expect(ok(False), item(5, ["release", old], to=LEASE))
+    await session.expect(ok(False), session_message(5, ["release", old], to=LEASE))
     expect_response(await client.request("query", *LOOK), ok([new, "web", STORE_ID, NEXT_BOOT_ID]), "look")
-    await session.expect(ok(True), item(6, ["release", new], to=LEASE))
+    await session.expect(ok(True), session_message(6, ["release", new], to=LEASE))
     expect_response(await client.request("query", *LOOK), ok(None), "look")
-    await session.expect("failed", item(7, take(millis=HOUR_MS + 1), to=LEASE))
-    await expect_token(session, 8, take(), above=new)
+    await session.expect("failed", session_message(7, acquire_message(millis=HOUR_MS + 1), to=LEASE))
+    await expect_token(session, 8, acquire_message(), above=new)
 
 
 @case("Q-81", "LEASE-3", "LEASE-4", capabilities=CAPS)
@@ -64,11 +66,11 @@ async def lease_expires_only_after_its_duration(env: CaseEnv) -> None:
         after the renewal was sent
     why: a free lease can be acquired immediately, so the previous holder must have stopped by then
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
     began = time.monotonic()
-    token = await expect_token(session, 1, take(millis=800), above=0)
-    await session.expect("failed", item(2, ["expire", token, 0], to=LEASE))
+    token = await expect_token(session, 1, acquire_message(millis=800), above=0)
+    await session.expect("failed", session_message(2, ["expire", token, 0], to=LEASE))
     await client.value("$sleep", 0.4)
     sent = time.monotonic()
     if await client.request("renew", LEASE, token) == ok(True):  # on a busy machine it may be too late
@@ -90,10 +92,10 @@ async def broken_lease_gets_a_higher_token(env: CaseEnv) -> None:
         reports found false
     why: a retried request must not break the next holder's lease
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
-    token = await expect_token(session, 1, take(), 0)
+    token = await expect_token(session, 1, acquire_message(), 0)
     request = {"op": "break", "name": LEASE.partition("/")[2], "token": token}
     (await client.ask("$replicas", request)).expect(value={"found": True})
-    await expect_token(session, 2, take(), token)
+    await expect_token(session, 2, acquire_message(), token)
     (await client.ask("$replicas", request)).expect(value={"found": False})

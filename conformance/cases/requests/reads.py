@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.stale_directories import dialled_after_restart
-from conformance.cases.common.steps import acknowledge_all, expect_kv, follow_n2, lead, put
+from conformance.cases.common.stale_directories import restart_follower
+from conformance.cases.common.steps import acknowledge_all, commit_put, expect_kv, follow_n2, start_as_leader
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import LEADER_MS, command
@@ -18,7 +18,7 @@ CAPS: Final = ("reads",)
 GET: Final = {"op": "get", "key": "k2"}
 
 
-async def expect_open(client: Client, *reads: int) -> None:
+async def expect_unanswered(client: Client, *reads: int) -> None:
     """Require that the node has not answered the asks `reads`, although it has answered a later ask."""
     await client.value("$echo", None)
     for id in reads:
@@ -34,19 +34,19 @@ async def read_waits_for_later_answers(env: CaseEnv) -> None:
     expect: no answer to the client at first, and then 2
     why: another leader may have been elected after these heartbeats, and may have changed k2
     """
-    scripted, *peers = await lead(env)
+    scripted, *peers = await start_as_leader(env)
     client = await scripted.client()
-    await put(scripted, client, peers[1], 2)
+    await commit_put(scripted, client, peers[1], 2)
     for peer in peers:
         peer.acks_heartbeats = False
         peer.requests.skip()
     earlier = [await peer.requests.receive("APPEND_ENTRIES_REQ") for peer in peers]
     read = client.send_ask("$kv", GET)
-    await expect_open(client, read)
+    await expect_unanswered(client, read)
     for peer, received in zip(peers, earlier, strict=True):
         peer.follow(received)
         await received.connection.ping(1)
-    await expect_open(client, read)
+    await expect_unanswered(client, read)
     acknowledge_all(scripted)
     for peer in peers:
         peer.acks_heartbeats = True
@@ -65,17 +65,17 @@ async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
     why: n2 may have committed the put and answered its client
     """
     scripted, _, _ = await follow_n2(env, [Entry(1, "command", command("put", "k2", value=2))])
-    firsts = await scripted.make_leader()
+    first_requests = await scripted.make_leader()
     client = await scripted.client()
     read = client.send_ask("$kv", GET)
-    await expect_open(client, read)
+    await expect_unanswered(client, read)
     for _ in range(3):
         for peer in scripted.peers:
             received = await peer.requests.receive("APPEND_ENTRIES_REQ")
             await received.connection.ping(1)
-    await expect_open(client, read)
+    await expect_unanswered(client, read)
     acknowledge_all(scripted)
-    await scripted.commit(firsts)
+    await scripted.commit(first_requests)
     answer = await client.kv_answer(read)
     if not answer["ok"] or answer["value"] != 2:
         raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
@@ -109,7 +109,7 @@ async def new_leader_gives_no_stale_read_index(env: CaseEnv) -> None:
         raise Unsupported("the node has no actor $log, which READ-5 only recommends")
     answer = response.get("value")
     if not is_dict(answer) or "index" not in answer:
-        await _expect_of_log(client, "read", index=3)
+        await _expect_log_reply(client, "read", index=3)
     elif is_early:
         raise ExpectationFailed("no read index before entry 3 is committed", repr(answer))
     elif answer["index"] != 3:
@@ -125,16 +125,16 @@ async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
     expect: the read fails instead of returning a value
     why: a later leader may have changed k2
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     client = await scripted.client()
-    await put(scripted, client, n3, 2)
+    await commit_put(scripted, client, n3, 2)
     for peer in (n2, n3):
         peer.acks_heartbeats = False
-    await expect_open(client)
+    await expect_unanswered(client)
     n2.requests.skip()
     n3.requests.skip()
     read = client.send_ask("$kv", GET)
-    await expect_open(client, read)
+    await expect_unanswered(client, read)
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, term=scripted.term + 1, success=False, match_index=0)
     await received.connection.ping(1)
@@ -155,17 +155,17 @@ async def follower_that_lost_its_log_cannot_confirm_a_read(env: CaseEnv) -> None
     expect: no answer to the client before n3 answers
     why: n2 has also forgotten for whom it voted, so another server may lead by now
     """
-    scripted, n2, n3 = await lead(env, election_ms=1000)
+    scripted, n2, n3 = await start_as_leader(env, election_ms=1000)
     client = await scripted.client()
     n3.acks_heartbeats = False
-    asked = await dialled_after_restart(scripted, n2)
+    asked = await restart_follower(scripted, n2)
     n2.requests.skip()
     read = client.send_ask("$kv", GET)
-    await expect_open(client, read)
+    await expect_unanswered(client, read)
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, success=False, match_index=0, conflict_index=1)
     await asked.connection.expect_closed("the connection to n2, which lost entries, to be closed")
-    await expect_open(client, read)
+    await expect_unanswered(client, read)
     n3.acks_heartbeats = True
     await client.connection.receive("ASK_RES", id=read)
 
@@ -207,14 +207,14 @@ async def leader_gives_read_indexes(env: CaseEnv) -> None:
     why: the other members need the index to read their own state
     """
     scripted, _, _ = await follow_n2(env)
-    await _expect_of_log(await scripted.client(), "read", code="not_executed")
+    await _expect_log_reply(await scripted.client(), "read", code="not_executed")
     await scripted.commit(await scripted.make_leader())
     client = await scripted.client()
-    await _expect_of_log(client, "read", index=2)
-    await _expect_of_log(client, "execute", code="invalid")
+    await _expect_log_reply(client, "read", index=2)
+    await _expect_log_reply(client, "execute", code="invalid")
 
 
-async def _expect_of_log(client: Client, op: str, **wanted: object) -> None:
+async def _expect_log_reply(client: Client, op: str, **wanted: object) -> None:
     """Send the operation `op` to the `$log` actor, and require a reply that includes the fields in `wanted`."""
     answer = await client.value("$log", {"op": op})
     if not is_dict(answer) or not wanted.items() <= answer.items():

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.compaction import take_snapshot
-from conformance.cases.common.replicated_store import batch
+from conformance.cases.common.compaction import receive_snapshot
+from conformance.cases.common.replicated_store import batch_entry
 from conformance.cases.common.sessions import (
     CAPS,
     COUNTER,
@@ -19,13 +19,20 @@ from conformance.cases.common.sessions import (
     Session,
     expect_response,
     failed,
-    item,
     ok,
     open_session,
+    session_message,
 )
-from conformance.cases.common.snapshots import expect_values, install
-from conformance.cases.common.steps import acknowledge_all, alone, expect_exit, follow_n2, lead, state_bytes
-from conformance.cases.requests.sessions import OUTDATED, expect_count, serve
+from conformance.cases.common.snapshots import expect_values, install_snapshot
+from conformance.cases.common.steps import (
+    acknowledge_all,
+    expect_exit,
+    follow_n2,
+    start_as_leader,
+    start_single_node,
+    state_bytes,
+)
+from conformance.cases.requests.sessions import OUTDATED, enable_store, expect_count
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import COUNTER_QUERY, Client, Response
 from conformance.harness.peer.peer import Peer
@@ -66,7 +73,9 @@ async def follow_log(env: CaseEnv, *log: Entry) -> ScriptedCluster:
     return scripted
 
 
-async def expect_sent(scripted: ScriptedCluster, last: int, store: Store, **values: object) -> None:
+async def expect_snapshot_contents(
+    scripted: ScriptedCluster, last: int, store: Store, **values: object
+) -> None:
     """Check the state of the node under test by electing it and making it send a snapshot to n2.
 
     The node must be a follower that has applied its log up to index `last`. The snapshot must contain exactly
@@ -80,7 +89,7 @@ async def expect_sent(scripted: ScriptedCluster, last: int, store: Store, **valu
     await (await scripted.client()).raft("snapshot")
     n2.acks_heartbeats = False
     n2.requests.skip()  # n2 has already answered these requests
-    data = await take_snapshot(scripted, n2, last + 1)
+    data = await receive_snapshot(scripted, n2, last + 1)
     wanted = f"a snapshot with {store} and the values {values}"
     try:
         state, dictionary = split_snapshot(data)
@@ -105,14 +114,14 @@ async def batch_must_be_based_on_the_current_revision(env: CaseEnv) -> None:
     why: the other batches were computed from a state that never existed
     """
     log = (
-        batch(0, 1, dict.fromkeys((b"z1", b"z2", b"z3", b"z4", b"z5"), b"first"), at=2000),
-        batch(0, 2, {b"z6": b"second"}, at=9000),
-        batch(2, 3, {b"z7": b"third"}),
+        batch_entry(0, 1, dict.fromkeys((b"z1", b"z2", b"z3", b"z4", b"z5"), b"first"), at=2000),
+        batch_entry(0, 2, {b"z6": b"second"}, at=9000),
+        batch_entry(2, 3, {b"z7": b"third"}),
         Entry(1, "command", command(value=0xC1)),
-        batch(1, 4, {b"z2": b"last", b"z5": None, b"z8": None}, (b"z1", b"z4")),
+        batch_entry(1, 4, {b"z2": b"last", b"z5": None, b"z8": None}, (b"z1", b"z4")),
     )
     store = Store(stamp(1, 4), 2000, {b"z2": b"last", b"z4": b"first"})
-    await expect_sent(await follow_log(env, *log), 1 + len(log), store, k=0xC1)
+    await expect_snapshot_contents(await follow_log(env, *log), 1 + len(log), store, k=0xC1)
 
 
 @case("Q-43", "REPLICA-5", "REQUEST-5", capabilities=INSPECTION)
@@ -125,18 +134,18 @@ async def snapshot_replaces_the_keys(env: CaseEnv) -> None:
     expect: a snapshot with that time and exactly the remaining keys, in the order of their bytes
     why: members of different implementations restore each other's snapshots
     """
-    scripted = await follow_log(env, batch(0, 1, {b"z": b"old"}))
+    scripted = await follow_log(env, batch_entry(0, 1, {b"z": b"old"}))
     n2, _ = scripted.peers
     keys = {f"z{chr(0x100 + number)}".encode(): pack(number) for number in range(300)}
-    await install(
+    await install_snapshot(
         scripted, n2, (20, 1), join_snapshot(Store(stamp(1, 7), 5000, keys).state(), state_bytes({"n": 7}))
     )
     start, *inside, stop = sorted(keys)[10:20]
-    await scripted.replicate(n2, (20, 1), [batch(7, 8, {}, (start, stop))], commit=21)
+    await scripted.replicate(n2, (20, 1), [batch_entry(7, 8, {}, (start, stop))], commit=21)
     await scripted.applied(21)
     await (await scripted.client()).raft("snapshot")  # the election restarts n1, which would hide old keys
     remaining = {key: keys[key] for key in keys.keys() - {start, *inside}}
-    await expect_sent(scripted, 21, Store(stamp(1, 8), 5000, remaining), n=7)
+    await expect_snapshot_contents(scripted, 21, Store(stamp(1, 8), 5000, remaining), n=7)
 
 
 @case("Q-71", "REPLICA-2", "COMMIT-5", capabilities=CAPS)
@@ -185,12 +194,12 @@ def _batches_for(peer: Peer) -> list[Batch]:
     return [found[index] for index in sorted(found)]
 
 
-def counter(version: bytes, value: int) -> bytes:
+def counter_record(version: bytes, value: int) -> bytes:
     """Encode the stored record of a `$counter` actor with this version and value (REPLICA-6)."""
     return version + pack({"value": pack(value)})
 
 
-def shortest(data: bytes) -> bytes:
+def canonicalize(data: bytes) -> bytes:
     """Re-encode a msgpack value in its shortest form, including msgpack nested in its binary values.
 
     This makes values comparable, since nodes may use longer formats (PAYLOAD-3). Bytes that are not valid
@@ -202,7 +211,7 @@ def shortest(data: bytes) -> bytes:
             return [shortened(each) for each in value]
         if is_dict(value):
             return {key: shortened(each) for key, each in value.items()}
-        return shortest(value) if isinstance(value, bytes) else value
+        return canonicalize(value) if isinstance(value, bytes) else value
 
     try:
         return pack(shortened(value_in(data)))
@@ -220,13 +229,13 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
         current time. They leave three keys: the counter, the session, and the second answer
     why: followers of other implementations apply them, and continue from these keys when they lead
     """
-    scripted, n2, n3 = await lead(env)
-    client = await serve(scripted)
+    scripted, n2, n3 = await start_as_leader(env)
+    client = await enable_store(scripted)
     n3.stored = 1  # so n2 has each batch before the client has its answer
     began = now_ms()
     session = await open_session(client)
-    await session.expect(ok(5), item(1, ["add", 5]))
-    await session.expect(ok(10), item(2, ["add", 5]), first_open=2)
+    await session.expect(ok(5), session_message(1, ["add", 5]))
+    await session.expect(ok(10), session_message(2, ["add", 5]), first_open=2)
     ended = now_ms()
     store = Store()
     for each in _batches_for(n2):
@@ -241,19 +250,19 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
         b"p" + session.id + (2).to_bytes(8): pack([[2, "ok", pack(10)]]),
     }
     found = {key: value[STAMP_BYTES:] if key.startswith(b"a") else value for key, value in store.keys.items()}
-    if {key: shortest(value) for key, value in found.items()} != keys:
+    if {key: canonicalize(value) for key, value in found.items()} != keys:
         raise ExpectationFailed(f"the keys {keys}, and a version in the first (REPLICA-6)", repr(store.keys))
 
 
-async def succeed(env: CaseEnv, keys: Mapping[bytes, bytes]) -> tuple[ScriptedCluster, Client]:
+async def start_as_successor(env: CaseEnv, keys: Mapping[bytes, bytes]) -> tuple[ScriptedCluster, Client]:
     """Elect the node under test after a previous leader has written `keys` to the replicated store.
 
     Returns:
         The cluster, and a client of the new leader.
     """
-    scripted, _, _ = await follow_n2(env, [batch(0, 99, keys)], commit=2)
+    scripted, _, _ = await follow_n2(env, [batch_entry(0, 99, keys)], commit=2)
     await scripted.commit(await scripted.make_leader())
-    return scripted, await serve(scripted)
+    return scripted, await enable_store(scripted)
 
 
 @case("Q-74", "SESSION-5", "SESSION-4", "REPLICA-6", capabilities=CAPS)
@@ -271,21 +280,23 @@ async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
     recent = b"r" * 16
     idle = b"i" * 16
     keys = {
-        b"a" + COUNTER.encode(): counter(stamp(1, 1), 5),
+        b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 5),
         b"s" + recent: pack(["", 1, now_ms() - 50 * MINUTE_MS]),
         b"s" + idle: pack(["", 1, now_ms() - 70 * MINUTE_MS]),
         b"p" + recent + (1).to_bytes(8): pack([[1, "ok", pack("stored")]]),
     }
-    _, client = await succeed(env, keys)
-    await Session(client, recent).expect(ok("stored"), item(1, ["add", 5]))
+    _, client = await start_as_successor(env, keys)
+    await Session(client, recent).expect(ok("stored"), session_message(1, ["add", 5]))
     end = time.monotonic() + env.timeout
-    while (got := await Session(client, idle).ask(item(1, ["add", 1]))) == OUTDATED and time.monotonic() < end:
+    while (
+        got := await Session(client, idle).ask(session_message(1, ["add", 1]))
+    ) == OUTDATED and time.monotonic() < end:
         await client.value("$sleep", 0.05)
     expect_response(got, EXPIRED, "a duplicate in a session that was not used for 70 minutes")
-    await Session(client, recent).expect(ok(6), item(2, ["add", 1]))
+    await Session(client, recent).expect(ok(6), session_message(2, ["add", 1]))
 
 
-def timer(number: int, due: int, value: list[object]) -> dict[bytes, bytes]:
+def timer_records(number: int, due: int, value: list[object]) -> dict[bytes, bytes]:
     """Return the store entries of a one-shot timer that sends `value` to the test counter (REPLICA-6).
 
     `number` identifies the timer, and `due` is its deadline in milliseconds since the Unix epoch.
@@ -296,7 +307,7 @@ def timer(number: int, due: int, value: list[object]) -> dict[bytes, bytes]:
     return {b"t" + address + b"\0" + position: pack(fields), b"d" + position + address: b""}
 
 
-def stored(number: int, value: object) -> dict[bytes, bytes]:
+def outbox_record(number: int, value: object) -> dict[bytes, bytes]:
     """Return the store entry of an outbox message that sends `value` to the test counter (REPLICA-6).
 
     `number` identifies the message.
@@ -330,10 +341,10 @@ async def new_leader_runs_timers_and_the_outbox(env: CaseEnv) -> None:
     expect: the value reaches 111. No message waits, and there is one timer and one dead letter
     why: an actor's outgoing messages and timers must survive a leader change
     """
-    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
-    keys |= timer(2, 2000, ["add", 1]) | timer(3, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1000])
-    keys |= stored(4, ["add", 10]) | stored(5, ["fail"]) | stored(6, ["add", 100])
-    _, client = await succeed(env, keys)
+    keys = {b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 0)}
+    keys |= timer_records(2, 2000, ["add", 1]) | timer_records(3, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1000])
+    keys |= outbox_record(4, ["add", 10]) | outbox_record(5, ["fail"]) | outbox_record(6, ["add", 100])
+    _, client = await start_as_successor(env, keys)
     version, value = await observe(client, None)
     while value < 111:
         version, value = await observe(client, version)
@@ -355,8 +366,10 @@ async def operator_sets_and_deletes_an_actor(env: CaseEnv) -> None:
         counter is 0 and has no timer
     why: an operator repairs a cluster with the same command, whichever implementation leads
     """
-    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
-    _, client = await succeed(env, keys | timer(2, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1]))
+    keys = {b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 0)}
+    _, client = await start_as_successor(
+        env, keys | timer_records(2, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1])
+    )
     request = {"op": "set", "actor": COUNTER, "attribute": "value", "force": False}
     for value, answer in (("7", {"refusal": "type"}), (7, {"readable": True})):
         (await client.ask("$replicas", request | {"value": pack(value)})).expect(
@@ -383,11 +396,11 @@ async def due_timers_come_before_a_message(env: CaseEnv) -> None:
     why: for example, an expired seat hold must be released before the next reservation is handled
     """
     session = b"s" * 16
-    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"s" + session: pack(["", 0, now_ms()])}
+    keys = {b"a" + COUNTER.encode(): counter_record(stamp(1, 1), 0), b"s" + session: pack(["", 0, now_ms()])}
     for number in range(2000):
-        keys |= timer(100 + number, 2000, ["add", 1])
-    _, client = await succeed(env, keys)
-    await Session(client, session).expect(ok(2001), item(1, ["add", 1]))
+        keys |= timer_records(100 + number, 2000, ["add", 1])
+    _, client = await start_as_successor(env, keys)
+    await Session(client, session).expect(ok(2001), session_message(1, ["add", 1]))
 
 
 @case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -401,12 +414,12 @@ async def message_to_an_unknown_actor_type_fails(env: CaseEnv) -> None:
         number, and the query all fail with $ActorNotFoundError
     why: an address with a zero byte would name the keys of another actor
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
     for address in ("$counter/", "$counter/\0", "event/" + "é" * 125):
-        await session.expect("invalid", item(1, ["add", 1], to=address))
+        await session.expect("invalid", session_message(1, ["add", 1], to=address))
     for address in ("event/x", COUNTER):
-        await session.expect(failed("$ActorNotFoundError"), item(1, ["add", 1], to=address))
+        await session.expect(failed("$ActorNotFoundError"), session_message(1, ["add", 1], to=address))
     got = await client.request("query", "event/x", COUNTER_QUERY, None)
     expect_response(got, failed("$ActorNotFoundError"), "the query")
 
@@ -420,8 +433,8 @@ async def query_waits_for_a_read_index(env: CaseEnv) -> None:
     expect: no response until n2 and n3 answer; then the reply 0, with no new log entry
     why: a leader that is cut off would answer from an old state
     """
-    scripted, n2, _ = await lead(env)
-    client = await serve(scripted)
+    scripted, n2, _ = await start_as_leader(env)
+    client = await enable_store(scripted)
     last = (await scripted.status())["last_log_index"]
     for peer in scripted.peers:
         peer.acks_heartbeats = False
@@ -448,7 +461,7 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
         increasing versions. The only key is a, and add fails as a query
     why: clients can observe an actor without polling, and nodes without sessions can still call it
     """
-    scripted, client = await alone(env)
+    scripted, client = await start_single_node(env)
     other = await scripted.client()
     version, value = await observe(client, None)
     if (version, value) != (b"", 0):
@@ -462,7 +475,7 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
         first = await client.response(id)
         later, value = await observe(client, version)
         if first.status != "unchanged":
-            first = first._replace(data=shortest(first.data))
+            first = first._replace(data=canonicalize(first.data))
             expect_response(first, ok([later, pack(count)]), "the observer that has waited")
         if later <= version or value != count:
             wanted = f"{count} and a version above {revision_text(version)}"

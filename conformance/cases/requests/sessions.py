@@ -13,12 +13,19 @@ from conformance.cases.common.sessions import (
     SESSIONS_MAX,
     expect_response,
     failed,
-    item,
     ok,
     open_session,
     open_sessions,
+    session_message,
 )
-from conformance.cases.common.steps import acknowledge_all, alone, append_with, follow_n2, lead, tell_machines
+from conformance.cases.common.steps import (
+    acknowledge_all,
+    advertise_machines,
+    follow_n2,
+    start_as_leader,
+    start_single_node,
+    wait_for_entry,
+)
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import COUNTER_QUERY, Client, Response
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
@@ -38,13 +45,13 @@ async def expect_count(client: Client, wanted: int, address: str = COUNTER) -> N
     expect_response(got, ok(wanted), f"the query of {address}")
 
 
-async def serve(scripted: ScriptedCluster) -> Client:
+async def enable_store(scripted: ScriptedCluster) -> Client:
     """Let the leader under test commit store batches, and return a client connected to it.
 
     The scripted peers advertise a replicated store, and acknowledge every entry from now on.
     """
     acknowledge_all(scripted)
-    await tell_machines(scripted, ["", STORE])
+    await advertise_machines(scripted, ["", STORE])
     return await scripted.client()
 
 
@@ -59,17 +66,17 @@ async def duplicate_gets_the_stored_response(env: CaseEnv) -> None:
         other session's add returns 12, so no duplicate took effect
     why: a client retries when it gets no response, so the message would be applied twice
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     one, other = await open_sessions(client, 2)
     steps = (
-        (item(1, ["add", 5]), ok(5)),
-        (item(2, ["add", 5]), ok(10)),
-        (item(3, ["fail"]), failed("ValueError")),
-        (item(4, ["large", 100_000]), ok(bytes(100_000))),
+        (session_message(1, ["add", 5]), ok(5)),
+        (session_message(2, ["add", 5]), ok(10)),
+        (session_message(3, ["fail"]), failed("ValueError")),
+        (session_message(4, ["large", 100_000]), ok(bytes(100_000))),
     )
     for sent, wanted in (*steps, *reversed(steps)):
         await one.expect(wanted, sent)
-    await other.expect(ok(12), item(1, ["add", 1]))
+    await other.expect(ok(12), session_message(1, ["add", 1]))
 
 
 @case("Q-60", "SESSION-2", "SESSION-9", "SESSION-3", capabilities=CAPS)
@@ -84,15 +91,15 @@ async def messages_keep_the_order_of_their_client(env: CaseEnv) -> None:
         and 5 get `outdated`, and 6 returns 67
     why: after a timeout, a query must show conclusively whether the message took effect
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
-    await session.expect(EARLY, item(2, ["add", 2]))
-    await session.expect(ok(1), item(1, ["add", 1]))
-    await session.expect(ok(3), item(2, ["add", 2]))
+    await session.expect(EARLY, session_message(2, ["add", 2]))
+    await session.expect(ok(1), session_message(1, ["add", 1]))
+    await session.expect(ok(3), session_message(2, ["add", 2]))
     await session.expect(ok(None), [4, 2, "", b"", None, None], first_open=4)
-    await session.expect(OUTDATED, item(3, ["add", 8]), first_open=3)
-    await session.expect(OUTDATED, item(5, ["add", 32]), first_open=6)
-    await session.expect(ok(67), item(6, ["add", 64]), first_open=6)
+    await session.expect(OUTDATED, session_message(3, ["add", 8]), first_open=3)
+    await session.expect(OUTDATED, session_message(5, ["add", 32]), first_open=6)
+    await session.expect(ok(67), session_message(6, ["add", 64]), first_open=6)
 
 
 @case("Q-61", "SESSION-5", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -107,19 +114,19 @@ async def stored_answers_are_deleted(env: CaseEnv) -> None:
         gets `outdated`, and that of 3 its stored reply
     why: otherwise the store would grow with every message
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
     for sequence_number in (1, 2, 3):
-        await session.expect(ok(sequence_number), item(sequence_number, ["add", 1]))
-    await session.expect(ok(4), item(4, ["add", 1]), first_open=2)
-    await session.expect(OUTDATED, item(1, ["add", 1]))
-    await session.expect(ok(2), item(2, ["add", 1]))
+        await session.expect(ok(sequence_number), session_message(sequence_number, ["add", 1]))
+    await session.expect(ok(4), session_message(4, ["add", 1]), first_open=2)
+    await session.expect(OUTDATED, session_message(1, ["add", 1]))
+    await session.expect(ok(2), session_message(2, ["add", 1]))
     sequence_numbers = range(5, 3 + ANSWERS_MAX)
-    ids = session.send(*(item(sequence_number, ["add", 1]) for sequence_number in sequence_numbers))
+    ids = session.send(*(session_message(sequence_number, ["add", 1]) for sequence_number in sequence_numbers))
     for sequence_number, id in zip(sequence_numbers, ids, strict=True):
         expect_response(await client.response(id), ok(sequence_number), f"sequence number {sequence_number}")
-    await session.expect(OUTDATED, item(2, ["add", 1]))
-    await session.expect(ok(3), item(3, ["add", 1]))
+    await session.expect(OUTDATED, session_message(2, ["add", 1]))
+    await session.expect(ok(3), session_message(3, ["add", 1]))
 
 
 @case("Q-62", "SESSION-4", "SESSION-1", capabilities=CAPS)
@@ -133,18 +140,18 @@ async def sessions_are_closed_and_evicted(env: CaseEnv) -> None:
         evicted, and the first, which was used more recently, survives
     why: a client must learn that the leader no longer recognizes its duplicates
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     closed = await open_session(client)
     for _ in range(2):
         await closed.close()
-    await closed.expect(EXPIRED, item(1, ["add", 1]))
+    await closed.expect(EXPIRED, session_message(1, ["add", 1]))
     first, second = [await open_session(client) for _ in range(2)]
     await client.value("$sleep", 0.01)  # the store's clock has a resolution of 1 ms
     await open_sessions(client, SESSIONS_MAX - 2)
-    await first.expect(ok(1), item(1, ["add", 1]))
+    await first.expect(ok(1), session_message(1, ["add", 1]))
     await open_session(client)
-    await second.expect(EXPIRED, item(1, ["add", 1]))
-    await first.expect(ok(2), item(2, ["add", 1]))
+    await second.expect(EXPIRED, session_message(1, ["add", 1]))
+    await first.expect(ok(2), session_message(2, ["add", 1]))
 
 
 @case("Q-04", "SESSION-8", "SESSION-3", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -160,7 +167,7 @@ async def only_the_leader_executes_requests(env: CaseEnv) -> None:
     client = await scripted.client()
     requests: tuple[tuple[str, bytes, list[Any]], ...] = (
         ("open", b"", []),
-        ("message", NO_SESSION, item(1, ["add", 1])),
+        ("message", NO_SESSION, session_message(1, ["add", 1])),
         ("close", NO_SESSION, []),
         ("renew", b"", ["$lease/job", 7]),
         ("heartbeat", b"", ["$jobs/shop:Charge", pack(["heartbeat"])]),
@@ -180,14 +187,14 @@ async def requests_of_one_frame_keep_their_order(env: CaseEnv) -> None:
     expect: the replies 1, 1 and 3, the status `early`, and the reply 11, each with the id of its request
     why: a client batches concurrent messages and relies on their order
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
     steps = (
-        (item(1, ["add", 1]), ok(1)),
-        (item(1, ["add", 1]), ok(1)),
-        (item(2, ["add", 2]), ok(3)),
-        (item(4, ["add", 4]), EARLY),
-        (item(2**63 - 1, ["add", 8], after=2), ok(11)),
+        (session_message(1, ["add", 1]), ok(1)),
+        (session_message(1, ["add", 1]), ok(1)),
+        (session_message(2, ["add", 2]), ok(3)),
+        (session_message(4, ["add", 4]), EARLY),
+        (session_message(2**63 - 1, ["add", 8], after=2), ok(11)),
     )
     ids = session.send(*(sent for sent, _ in steps))
     for id, (sent, wanted) in zip(ids, steps, strict=True):
@@ -205,15 +212,15 @@ async def malformed_frame_runs_nothing(env: CaseEnv) -> None:
         effect
     why: a client could not tell which of the messages have taken effect
     """
-    scripted, client = await alone(env)
+    scripted, client = await start_single_node(env)
     session = await open_session(client)
-    valid = [7, *item(1, ["add", 5])]
+    valid = [7, *session_message(1, ["add", 5])]
     own = (pack(["message", session.id, 1, items]) for items in ([valid, valid[:-1]], [valid] * 4097))
     for requests in (*invalid_requests(), *own, pack(["open", b"", 0, [[7]] * 4097])):
         sender = await scripted.client()
         sender.connection.send(message("REQUESTS", "", requests=requests), detail="malformed")
         (await sender.connection.receive("ERROR", "RESPONSES")).expect(code="BAD_PAYLOAD")
-    await session.expect(ok(1), item(1, ["add", 1]))
+    await session.expect(ok(1), session_message(1, ["add", 1]))
 
 
 def _stop_acknowledging(scripted: ScriptedCluster) -> None:
@@ -236,20 +243,20 @@ async def answers_wait_for_the_commit(env: CaseEnv) -> None:
     expect: 0 for the query, and no other response at first; then 5, 5, ValueError, ok and expired
     why: the next leader may lack the batch, and none of these answers would then be true
     """
-    scripted, _, _ = await lead(env)
-    client = await serve(scripted)
+    scripted, _, _ = await start_as_leader(env)
+    client = await enable_store(scripted)
     one, other, closed = await open_sessions(client, 3)
     _stop_acknowledging(scripted)
     wanted: dict[int, Response | str] = {}
     for session, sent, response in (
-        (one, item(1, ["add", 5]), ok(5)),
-        (one, item(1, ["add", 5]), ok(5)),
-        (other, item(1, ["fail"]), failed("ValueError")),
+        (one, session_message(1, ["add", 5]), ok(5)),
+        (one, session_message(1, ["add", 5]), ok(5)),
+        (other, session_message(1, ["fail"]), failed("ValueError")),
     ):
         wanted[session.send(sent)[0]] = response
         await client.connection.ping()
     wanted[client.send_requests("close", (), session=closed.id)[0]] = "ok"
-    wanted[closed.send(item(1, ["add", 1]))[0]] = EXPIRED
+    wanted[closed.send(session_message(1, ["add", 1]))[0]] = EXPIRED
     await client.value("$sleep", env.scaled(0.1))
     await expect_count(client, 0)
     await client.expect_no_response(*wanted)
@@ -267,12 +274,12 @@ async def deposed_leader_does_not_know_the_outcome(env: CaseEnv) -> None:
     expect: the message gets the status `uncertain`
     why: n2 may commit the batch. After not_executed, the client would believe that it has no effect
     """
-    scripted, n2, n3 = await lead(env)
-    client = await serve(scripted)
+    scripted, n2, n3 = await start_as_leader(env)
+    client = await enable_store(scripted)
     session = await open_session(client)
     _stop_acknowledging(scripted)
-    [id] = session.send(item(1, ["add", 5]))
-    await append_with(scripted, n2, n2.stored + 1)
+    [id] = session.send(session_message(1, ["add", 5]))
+    await wait_for_entry(scripted, n2, n2.stored + 1)
     await n3.ask(n3.append(scripted.term + 1, (1, scripted.term)))
     expect_response(await client.response(id), "uncertain", "a message whose batch is not committed")
 
@@ -288,15 +295,15 @@ async def late_requests_are_shed(env: CaseEnv) -> None:
         The counter stays at 5
     why: a client reports that a shed message had no effect, so it must neither have run nor run later
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     session = await open_session(client)
     shed = failed("$OverloadedError")
-    await session.expect(ok(5), [*item(1, ["add", 5], key="k"), 60_000])
-    await session.expect(ok(5), [*item(1, ["add", 5], key="k"), 0])
-    await session.expect(ok(5), [*item(2, ["add", 5], key="k"), 0])
-    await session.expect(shed, [*item(3, ["add", 1]), 0])
-    await session.expect(shed, [*item(3, ["add", 1]), 60_000])
-    await session.expect(ok(None), [*item(4, [], to=""), 0])
+    await session.expect(ok(5), [*session_message(1, ["add", 5], key="k"), 60_000])
+    await session.expect(ok(5), [*session_message(1, ["add", 5], key="k"), 0])
+    await session.expect(ok(5), [*session_message(2, ["add", 5], key="k"), 0])
+    await session.expect(shed, [*session_message(3, ["add", 1]), 0])
+    await session.expect(shed, [*session_message(3, ["add", 1]), 60_000])
+    await session.expect(ok(None), [*session_message(4, [], to=""), 0])
     response = await client.request("query", COUNTER, COUNTER_QUERY, None, 0)
     expect_response(response, shed, "a query with a budget of 0")
     await expect_count(client, 5)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from conformance.case import Harm, case
 from conformance.cases.common.steps import expect_ignored
-from conformance.cases.common.vectors import expect_untouched, vector_cluster
+from conformance.cases.common.vectors import expect_untouched, start_vector_cluster
 from conformance.harness.env import CaseEnv
 from conformance.harness.vectors import valid
 from conformance.outcome import ExpectationFailed
@@ -37,13 +37,13 @@ REPLACEMENTS: Final = [pack(value) for value in _KINDS]
 """Encoded values of every msgpack type, which the fuzzer substitutes for values in a payload."""
 
 
-def seeds() -> list[Frame]:
+def seed_frames() -> list[Frame]:
     """Return the fuzzer's inputs: the frames of all valid golden vectors with a payload under 600 bytes."""
     frames = [vector.frame for vector in valid(*FILES)]
     return [frame for frame in frames if frame is not None and len(frame.payload) < 600]
 
 
-def mutant(frame: Frame, rng: Random) -> Frame:
+def mutate(frame: Frame, rng: Random) -> Frame:
     """Return a copy of `frame` with payload bytes changed, removed, added or repeated, or a value replaced."""
     payload = bytearray(frame.payload)
     for _ in range(rng.choice((1, 1, 1, 2, 4))):
@@ -124,11 +124,11 @@ async def damaged_payloads_have_no_effect(env: CaseEnv) -> None:
     why: fuzzing finds bugs that handwritten tests miss
     hint: the same seed reproduces the same frames; the trace contains them
     """
-    scripted, n1 = await vector_cluster(env)
-    chosen = seeds()
+    scripted, n1 = await start_vector_cluster(env)
+    chosen = seed_frames()
     count = 0
     while count < 3000:
-        mutants = [mutant(env.rng.choice(chosen), env.rng) for _ in range(20)]
+        mutants = [mutate(env.rng.choice(chosen), env.rng) for _ in range(20)]
         if broken := [frame for frame in mutants if is_malformed(frame)]:
             await expect_ignored(n1.raft, broken)
             count += len(broken)
@@ -145,8 +145,8 @@ async def corrupt_stream_affects_only_its_connection(env: CaseEnv) -> None:
     expect: n3 closes their connections; n3 still answers n1 and n2; term, vote and log do not change
     why: after a corrupt length, every later byte is misinterpreted
     """
-    scripted, _ = await vector_cluster(env)
-    harmless = [frame for frame in seeds() if frame.kind in ("PING", "LOOKUP_REQ", "ACTOR_MSG", "ERROR")]
+    scripted, _ = await start_vector_cluster(env)
+    harmless = [frame for frame in seed_frames() if frame.kind in ("PING", "LOOKUP_REQ", "ACTOR_MSG", "ERROR")]
     for _ in range(80):
         connection = (await scripted.client()).connection
         stream = bytearray(b"".join(frame.encode() for frame in env.rng.choices(harmless, k=10)))

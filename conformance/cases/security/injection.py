@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.steps import expect_refused, follow_n2, with_client
+from conformance.cases.common.steps import expect_hello_refused, follow_n2, start_with_client
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import stderr_excerpt
 from conformance.harness.peer.client import Client
@@ -34,7 +34,7 @@ async def message_runs_no_code(env: CaseEnv) -> None:
     expect: UNKNOWN_TYPE for each ask; the file does not exist
     why: a decoder that imports types by name runs any code that a peer names
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     made = env.folder / "made-by-a-message"
     touch = ["touch", str(made)]
     path = str(made)
@@ -93,7 +93,7 @@ async def unknown_extension_codes_are_refused(env: CaseEnv) -> None:
     expect: BAD_MESSAGE each time
     why: msgpack libraries use such codes for their own types, for example pickled objects
     """
-    _, client = await with_client(env)
+    _, client = await start_with_client(env)
     body = b"\x01\0\0\0"  # a library may be unable to read a timestamp (code -1) of another length
     wrong = [Ext(code, body) for code in (*range(-128, 1), *range(15, 128))]
     zones = ("/etc/passwd", "../../etc/passwd", "", ".", "Europe/../../x", "a" * 300)
@@ -119,7 +119,7 @@ async def other_clusters_raft_frames_are_ignored(env: CaseEnv) -> None:
     twin.store_id = n3.store_id
     vote = message("VOTE_REQUEST", "n3", seq=1, **n3.request_vote(9, (9, 8), scripted.members).fields)
     beat = message("APPEND_ENTRIES_REQ", "n3", seq=2, **n3.append(9, (1, 1)).fields)
-    await expect_refused(scripted, twin, twin.hello(cluster_id=b"y" * 16), vote, beat)
+    await expect_hello_refused(scripted, twin, twin.hello(cluster_id=b"y" * 16), vote, beat)
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True, term=1)
 
 
@@ -138,7 +138,7 @@ async def names_are_not_used_as_paths(env: CaseEnv) -> None:
     for name in names:
         other = env.peer("n9")
         other.node_id = name
-        await expect_refused(scripted, other, other.hello())
+        await expect_hello_refused(scripted, other, other.hello())
     client = await scripted.client()
     client.connection.send(client.peer.peers(*((name, "127.0.0.1:9") for name in names)))
     for name in names:
@@ -204,7 +204,7 @@ async def texts_of_peers_are_escaped_in_the_log(env: CaseEnv) -> None:
     expect: standard error has no such line and no such escape, and less than 100,000 bytes
     why: otherwise a peer could forge log lines
     """
-    scripted, client = await with_client(env)
+    scripted, client = await start_with_client(env)
     forged = "oops\n2024-01-01 00:00:00 INFO forged line\r\x1b[2J\x1b]0;title\x07\u202e\x00"
     client.connection.send(message("ERROR", "", code=forged, rule=forged, text=forged + "z" * (1 << 20)))
     client.connection.send(message("ERROR", forged, code="BAD_PAYLOAD", rule="PAYLOAD-2", text=forged))
@@ -226,7 +226,7 @@ async def messages_are_not_logged(env: CaseEnv) -> None:
     expect: answers, the last one UNKNOWN_TYPE; the secret is not on standard error
     why: logs are usually readable by more people than the data is
     """
-    scripted, client = await with_client(env)
+    scripted, client = await start_with_client(env)
     secret = "swordfish-4711"
     for actor in ("$echo", "nobody"):
         client.connection.send(message("ACTOR_MSG", actor, message=secret))

@@ -8,20 +8,20 @@ import ssl
 from typing import Final
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.jobs import QUEUE, STAMP
-from conformance.cases.common.leases import LEASE, NEXT_BOOT_ID, expect_renewal, expect_token, take
+from conformance.cases.common.jobs import FIRST_JOB, QUEUE
+from conformance.cases.common.leases import LEASE, NEXT_BOOT_ID, acquire_message, expect_renewal, expect_token
 from conformance.cases.common.sessions import (
     EXPIRED,
     SESSIONS_MAX,
     Session,
     expect_response,
     failed,
-    item,
     ok,
     open_session,
     open_sessions,
+    session_message,
 )
-from conformance.cases.common.steps import expect_follower, expect_refused, wait_for_leadership
+from conformance.cases.common.steps import expect_follower, expect_hello_refused, wait_for_leadership
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -33,11 +33,11 @@ from conformance.wire.describe import summary
 from conformance.wire.message import message
 from conformance.wire.value import pack
 
-BAD: Final = ("wrong-authority", "expired", "not-yet-valid")
+INVALID_CERTIFICATES: Final = ("wrong-authority", "expired", "not-yet-valid")
 """The names of test certificates that are issued to n3, but that a node must reject."""
 
 
-async def secured(env: CaseEnv, *, check_node_id: bool = False) -> ScriptedCluster:
+async def start_tls_follower(env: CaseEnv, *, check_node_id: bool = False) -> ScriptedCluster:
     """Start the node under test with a certificate, as a follower of n2 in term 1, and return the cluster.
 
     All connections use TLS. With `check_node_id`, the node matches each peer's node id against its certificate.
@@ -84,7 +84,7 @@ async def plain_text_is_refused(env: CaseEnv) -> None:
     expect: n1 closes the connection without a frame. It has shown its certificate to n2, and still follows n2
     why: a port that also accepts plain text has no protection
     """
-    scripted = await secured(env)
+    scripted = await start_tls_follower(env)
     n2, n3 = scripted.peers
     expect_certificate(n2.raft, "a peer that dials it")
     n3.credentials = None
@@ -104,12 +104,12 @@ async def missing_or_invalid_certificates_are_refused(env: CaseEnv) -> None:
     why: otherwise any process that reaches the port can use every actor and depose every leader
     hint: check both ends of a certificate's validity period
     """
-    scripted = await secured(env)
+    scripted = await start_tls_follower(env)
     n2, n3 = scripted.peers
     expect_certificate(
         next(connection for connection in n2.connections if connection is not n2.raft), "a peer that it dials"
     )
-    for name in (None, *BAD):
+    for name in (None, *INVALID_CERTIFICATES):
         env.note(f"n3 shows {name or 'no certificate'}")
         n3.credentials = Credentials(name)
         await expect_no_access(scripted, n3)
@@ -128,10 +128,10 @@ async def certificate_must_match_the_node_id(env: CaseEnv) -> None:
         own certificate
     why: otherwise any member can impersonate any other
     """
-    scripted = await secured(env, check_node_id=True)
+    scripted = await start_tls_follower(env, check_node_id=True)
     n2, n3 = scripted.peers
     n3.credentials = Credentials("n2")
-    await expect_refused(scripted, n3, n3.hello())
+    await expect_hello_refused(scripted, n3, n3.hello())
     n4 = env.peer("n4")
     n4.credentials = Credentials("n3")
     n2.raft.send(n2.peers(("n4", await n4.listen())))
@@ -156,20 +156,22 @@ async def nothing_is_sent_to_an_invalid_server(env: CaseEnv) -> None:
     expect: n1 dials them and stops during the handshake; it still follows n2
     why: an attacker who redirects an address would read everything that is meant for that node
     """
-    scripted = await secured(env)
+    scripted = await start_tls_follower(env)
     n2, _ = scripted.peers
     listeners: dict[str, socket.socket] = {}
-    for name in BAD:
+    for name in INVALID_CERTIFICATES:
         listening = env.closing.enter_context(socket.create_server(("127.0.0.1", 0)))
         listening.setblocking(False)
         listeners[name] = listening
     addresses = [f"127.0.0.1:{listening.getsockname()[1]}" for listening in listeners.values()]
     n2.raft.send(n2.peers(*((f"n{number}", address) for number, address in enumerate(addresses, 4))))
-    await asyncio.gather(*(_offer(env, name, listening) for name, listening in listeners.items()))
+    await asyncio.gather(
+        *(_expect_handshake_failure(env, name, listening) for name, listening in listeners.items())
+    )
     await expect_follower(scripted)
 
 
-async def _offer(env: CaseEnv, name: str, listening: socket.socket) -> None:
+async def _expect_handshake_failure(env: CaseEnv, name: str, listening: socket.socket) -> None:
     """Accept the node's connection on `listening`, and require it to reject the certificate called `name`."""
     loop = asyncio.get_running_loop()
     protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader())
@@ -198,10 +200,10 @@ async def a_client_cannot_act_as_a_member(env: CaseEnv) -> None:
         NOT_PERMITTED, and still follows n2
     why: otherwise every web worker can take over the cluster
     """
-    scripted = await secured(env)
+    scripted = await start_tls_follower(env)
     n4 = env.peer("n4")
     n4.credentials = Credentials("client")
-    await expect_refused(scripted, n4, n4.hello(), code="CERTIFICATE_MISMATCH")
+    await expect_hello_refused(scripted, n4, n4.hello(), code="CERTIFICATE_MISMATCH")
     connection = await n4.connect(scripted.node.address, "n1")
     connection.send(n4.hello("actor", member=False))
     await connection.receive("PEER_LIST.hello")
@@ -212,7 +214,7 @@ async def a_client_cannot_act_as_a_member(env: CaseEnv) -> None:
     await expect_follower(scripted)
 
 
-async def _clients_of_one(env: CaseEnv, *certificates: str) -> list[Client]:
+async def _start_tls_leader_with_clients(env: CaseEnv, *certificates: str) -> list[Client]:
     """Start a single-node cluster that uses TLS, and return one connected client for each named certificate."""
     launch = env.launch(size=1, election_ms=round(env.scaled(EAGER_MS)))
     scripted = await env.scripted(1, launch=launch, environment=environment("n1"))
@@ -225,11 +227,11 @@ async def _clients_of_one(env: CaseEnv, *certificates: str) -> list[Client]:
     return clients
 
 
-OWNERS: Final = ("mtls", "roles", "replicas")
+OWNERSHIP_CAPS: Final = ("mtls", "roles", "replicas")
 """The capabilities that a node needs to tie sessions, leases and jobs to a certificate's identity."""
 
 
-@case("T-14", "SESSION-1", "SESSION-4", harm=Harm.SECURITY, capabilities=OWNERS)
+@case("T-14", "SESSION-1", "SESSION-4", harm=Harm.SECURITY, capabilities=OWNERSHIP_CAPS)
 async def session_belongs_to_its_owner(env: CaseEnv) -> None:
     """Only the identity (name and role) that opened a session can use or close it.
 
@@ -240,9 +242,9 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
         reply, 5
     why: a client could read another client's replies, or make the outcome of its requests unknown
     """
-    owner, again, client, member = await _clients_of_one(env, "n3", "n3", "client", "n2")
+    owner, again, client, member = await _start_tls_leader_with_clients(env, "n3", "n3", "client", "n2")
     session = await open_session(owner)
-    add = item(1, ["add", 5])
+    add = session_message(1, ["add", 5])
     await session.expect(ok(5), add)
     for other in (client, member):
         await Session(other, session.id).expect(EXPIRED, add)
@@ -254,7 +256,7 @@ async def session_belongs_to_its_owner(env: CaseEnv) -> None:
     await Session(again, session.id).expect(ok(5), add)
 
 
-@case("T-15", "LEASE-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
+@case("T-15", "LEASE-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERSHIP_CAPS)
 async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
     """A client cannot renew, release or inherit another owner's lease, or acquire one reserved for members.
 
@@ -266,21 +268,21 @@ async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
         The forward request gets `invalid`, and the ask NOT_PERMITTED
     why: a client could stop a singleton permanently, or let it run twice
     """
-    member, client = await _clients_of_one(env, "n3", "client")
+    member, client = await _start_tls_leader_with_clients(env, "n3", "client")
     own = await open_session(member)
     other = await open_session(client)
-    token = await expect_token(own, 1, take(), above=0)
+    token = await expect_token(own, 1, acquire_message(), above=0)
     await expect_renewal(client, token, succeeds=False)
-    await other.expect(ok(False), item(1, ["release", token], to=LEASE))
-    await other.expect(ok(0), item(2, take(token, boot=NEXT_BOOT_ID), to=LEASE))
+    await other.expect(ok(False), session_message(1, ["release", token], to=LEASE))
+    await other.expect(ok(0), session_message(2, acquire_message(token, boot=NEXT_BOOT_ID), to=LEASE))
     await expect_renewal(member, token, succeeds=True)
-    await other.expect("failed", item(3, take(), to="$lease/$job"))
-    await expect_token(own, 2, take(), above=token, to="$lease/$job")
+    await other.expect("failed", session_message(3, acquire_message(), to="$lease/$job"))
+    await expect_token(own, 2, acquire_message(), above=token, to="$lease/$job")
     expect_response(await client.request("forward", LEASE, pack(["look"]), None), "invalid", "forward")
-    (await client.ask("$lease/$other", take())).expect(code="NOT_PERMITTED")
+    (await client.ask("$lease/$other", acquire_message())).expect(code="NOT_PERMITTED")
 
 
-@case("T-16", "JOB-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
+@case("T-16", "JOB-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERSHIP_CAPS)
 async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
     """A peer with the client role can neither claim jobs nor report their results.
 
@@ -291,18 +293,18 @@ async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
         NOT_PERMITTED
     why: a client could read pending payments, or mark them as paid
     """
-    member, client = await _clients_of_one(env, "n3", "client")
+    member, client = await _start_tls_leader_with_clients(env, "n3", "client")
     own = await open_session(member)
     other = await open_session(client)
     steps: tuple[tuple[list[object], object], ...] = (
         (["take", 1], []),
-        (["report", STAMP, 1, "done", pack(None)], None),
-        (["heartbeat", [STAMP, 1]], [[STAMP, 1]]),
-        (["progress", [STAMP, 1, pack(1)]], []),
+        (["report", FIRST_JOB, 1, "done", pack(None)], None),
+        (["heartbeat", [FIRST_JOB, 1]], [[FIRST_JOB, 1]]),
+        (["progress", [FIRST_JOB, 1, pack(1)]], []),
     )
     for sequence_number, (sent, reply) in enumerate(steps, 1):
-        await own.expect(ok(reply), item(sequence_number, sent, to=QUEUE))
-        await other.expect(failed("$NotPermittedError"), item(sequence_number, sent, to=QUEUE))
-    response = await client.request("heartbeat", QUEUE, pack(["heartbeat", [STAMP, 1]]))
+        await own.expect(ok(reply), session_message(sequence_number, sent, to=QUEUE))
+        await other.expect(failed("$NotPermittedError"), session_message(sequence_number, sent, to=QUEUE))
+    response = await client.request("heartbeat", QUEUE, pack(["heartbeat", [FIRST_JOB, 1]]))
     expect_response(response, failed("$NotPermittedError"), "heartbeat")
     (await client.ask(QUEUE, ["take", 1])).expect(code="NOT_PERMITTED")

@@ -10,16 +10,16 @@ from conformance.cases.common.sessions import expect_response, open_session
 from conformance.cases.common.stale_directories import disconnect
 from conformance.cases.common.steps import (
     acknowledge_all,
-    alone,
-    append_with,
+    advertise_machines,
     expect_kv,
-    expect_refusal,
+    expect_kv_error,
     follow_n2,
-    lead,
-    meet_n1,
+    start_and_connect_n1,
+    start_as_leader,
     start_n1,
-    tell_machines,
+    start_single_node,
     value_of,
+    wait_for_entry,
 )
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -46,7 +46,7 @@ async def put_get_and_delete(env: CaseEnv) -> None:
         indexes
     why: most other cases rely on these operations
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     index = 0
     for number, value in enumerate(VALUES):
         key = f"k{number}"
@@ -69,7 +69,7 @@ async def compare_and_set(env: CaseEnv) -> None:
     expect: false, true, false; k is 2
     why: clients build locks and counters on compare-and-set
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     await expect_kv(client, None, "put", "k", value=1)
     for expected, value, done in ((2, 3, False), (1, 2, True), (1, 4, False)):
         await expect_kv(client, done, "cas", "k", expect=expected, value=value)
@@ -87,7 +87,7 @@ async def increment_and_append(env: CaseEnv) -> None:
         definite true, and change nothing
     why: if only some nodes accept a request, their states differ
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     for by, total in ((5, 5), (-7, -2), (1.5, -0.5)):
         await expect_kv(client, total, "incr", "n", value=by)
     for more, length in (("ab", 2), ("c", 3)):
@@ -100,7 +100,7 @@ async def increment_and_append(env: CaseEnv) -> None:
         ("incr", "n", True),
     )
     for op, key, value in wrong:
-        await expect_refusal(client, "bad_request", {"op": op, "key": key, "value": value})
+        await expect_kv_error(client, "bad_request", {"op": op, "key": key, "value": value})
     await expect_kv(client, -0.5, "get", "n")
     await expect_kv(client, "abc", "get", "t")
 
@@ -115,7 +115,7 @@ async def malformed_requests_are_refused(env: CaseEnv) -> None:
     expect: ok false, bad_request, definite true and a text, each time; k is still 1
     why: otherwise a client waits for an answer that cannot come
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     await expect_kv(client, None, "put", "k", value=1)
     for request in (
         {"op": "put", "key": "k"},
@@ -131,7 +131,7 @@ async def malformed_requests_are_refused(env: CaseEnv) -> None:
         {"op": "cas", "key": "k", "expect": [1], "value": 2},
         {},
     ):
-        await expect_refusal(client, "bad_request", request)
+        await expect_kv_error(client, "bad_request", request)
     await expect_kv(client, 1, "get", "k")
 
 
@@ -221,7 +221,7 @@ async def appended_commands_are_portable(env: CaseEnv) -> None:
         request
     why: a follower of another implementation must apply them
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     client = await scripted.client()
     asked: list[dict[str, Any]] = [
         {"op": "put", "key": "a", "value": b"\0\1"},
@@ -232,7 +232,7 @@ async def appended_commands_are_portable(env: CaseEnv) -> None:
     ]
     for index, request in enumerate(asked, start=2):
         client.send_ask("$kv", request)
-        received = await append_with(scripted, n2, index)
+        received = await wait_for_entry(scripted, n2, index)
         n2.acknowledge(received)
         entry: Entry = received["entries"][index - received["prev_log_index"] - 1]
         logged: object = value_in(entry.data)
@@ -275,12 +275,12 @@ async def unreadable_commands_are_not_appended(env: CaseEnv) -> None:
     expect: the first and last attempts get `unsupported`, and the retry in between succeeds
     why: those members could apply neither the batch nor any later entry
     """
-    scripted, _, n3 = await lead(env)
+    scripted, _, n3 = await start_as_leader(env)
     client = await scripted.client()
     acknowledge_all(scripted)
-    await tell_machines(scripted, [""])
+    await advertise_machines(scripted, [""])
     await _expect_unsupported(client)
-    await tell_machines(scripted, ["", STORE])
+    await advertise_machines(scripted, ["", STORE])
     await open_session(client)
     await n3.restart()
     await scripted.meet(n3)
@@ -302,12 +302,12 @@ async def offline_members_restrict_commands(env: CaseEnv) -> None:
     expect: the request gets `unsupported`
     why: when n3 comes back, it could apply neither the batch nor any later entry
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, n2, n3 = await start_as_leader(env)
     client = await scripted.client()
-    await tell_machines(scripted, [""], n3)
+    await advertise_machines(scripted, [""], n3)
     await disconnect(n3)
     await client.value("$sleep", 2.0)
-    await tell_machines(scripted, ["", STORE], n2)
+    await advertise_machines(scripted, ["", STORE], n2)
     acknowledge_all(scripted)
     await _expect_unsupported(client)
 
@@ -321,7 +321,7 @@ async def member_with_an_incompatible_log_format_is_refused(env: CaseEnv) -> Non
     expect: VERSION_MISMATCH each time
     why: as a leader, such a member would append commands that n1 cannot read
     """
-    scripted, n2, n3 = await meet_n1(env)
+    scripted, n2, n3 = await start_and_connect_n1(env)
     for peer, name in ((n2, "$replicas"), (n3, "$leases"), (n2, "$store")):
         if name == "$store":
             await scripted.meet(peer)

@@ -7,14 +7,14 @@ from hashlib import sha256
 from typing import Any, Final
 
 from conformance.case import Harm, case
-from conformance.cases.common.compaction import take_snapshot
+from conformance.cases.common.compaction import receive_snapshot
 from conformance.cases.common.steps import (
     acknowledge_all,
-    alone,
     expect_kv,
     follow_n2,
-    lead,
-    meet_n1,
+    start_and_connect_n1,
+    start_as_leader,
+    start_single_node,
     state_bytes,
 )
 from conformance.cases.services.builtin_actors import FOREIGN_STATE, foreign_log
@@ -37,7 +37,7 @@ STATE: Final[Mapping[str, Any]] = {
 """A `$kv` state whose keys sort differently by UTF-8 bytes than by UTF-16 units or by locale."""
 
 
-def hashed(reported: object) -> str:
+def normalize_digest(reported: object) -> str:
     """Return a SHA-256 digest as lowercase hex. A node may report it as bytes, or as hex in either case."""
     return reported.hex() if isinstance(reported, bytes) else str(reported).lower()
 
@@ -46,7 +46,10 @@ async def expect_digest(client: Client, state: Mapping[str, Any], applied: int) 
     """Require `$raft digest` to report the hash of the `$kv` state `state` and the applied index `applied`."""
     reported = await client.raft("digest")
     wanted = {"last_applied": applied, "sha256": sha256(state_bytes(state)).hexdigest()}
-    if {"last_applied": reported.get("last_applied"), "sha256": hashed(reported.get("sha256"))} != wanted:
+    if {
+        "last_applied": reported.get("last_applied"),
+        "sha256": normalize_digest(reported.get("sha256")),
+    } != wanted:
         raise ExpectationFailed(f"$raft digest of {dict(state)!r}: {wanted}", repr(reported))
 
 
@@ -59,7 +62,7 @@ async def status_is_correct(env: CaseEnv) -> None:
     expect: the fields of spec/launch.md with the right values
     why: many other cases rely on the status
     """
-    scripted, n2, _ = await meet_n1(env)
+    scripted, n2, _ = await start_and_connect_n1(env)
     await scripted.expect_status(node_id="n1", store_id=scripted.server.store_id, term=0, last_log_index=0)
     await scripted.expect_status(leader=None, voted_for=None, commit_index=0, cluster_id=None)
     await scripted.form(n2)
@@ -94,7 +97,7 @@ async def log_lists_the_entries(env: CaseEnv) -> None:
     client = await scripted.client()
     for begin, end, wanted in ((2, 3, rows[:2]), (0, 99, None), (5, 9, [])):
         reported = await client.raft("log", **{"from": begin, "to": end})
-        got = [(index, term, hashed(digest)) for index, term, digest in reported]
+        got = [(index, term, normalize_digest(digest)) for index, term, digest in reported]
         if wanted is None:
             wanted = [(1, 1, sha256(b"members\0" + first).hexdigest()), *rows]
         if got != wanted:
@@ -116,7 +119,7 @@ async def digest_is_of_the_sorted_pairs(env: CaseEnv) -> None:
     why: nodes of different implementations must return equal digests for equal states
     hint: sort by UTF-8 bytes, not by UTF-16 units or the default order of the language
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     state: dict[str, Any] = {}
     for key, value in STATE.items():
         answer = await client.kv("put", key, value=value)
@@ -137,7 +140,7 @@ async def snapshot_compacts_and_loses_nothing(env: CaseEnv) -> None:
         the index and term of the last applied one; all values survive the restart
     why: compaction must remove only the history, not the state
     """
-    scripted, client = await alone(env)
+    scripted, client = await start_single_node(env)
     for key, value in STATE.items():
         await client.kv("put", key, value=value)
     before = await scripted.status()
@@ -189,7 +192,7 @@ async def sent_snapshot_has_the_sorted_pairs(env: CaseEnv) -> None:
     expect: INSTALL_SNAPSHOT_REQ with the pairs sorted by the bytes of their keys, and the right CRC-32 and size
     why: a follower of another implementation must be able to install it
     """
-    scripted, n2, _ = await lead(env)
+    scripted, n2, _ = await start_as_leader(env)
     acknowledge_all(scripted)
     client = await scripted.client()
     last = 0
@@ -201,6 +204,6 @@ async def sent_snapshot_has_the_sorted_pairs(env: CaseEnv) -> None:
     n2.store_id = env.rng.randbytes(16)
     await n2.restart()
     await scripted.meet(n2, back=True)
-    data = await take_snapshot(scripted, n2, last, members)
+    data = await receive_snapshot(scripted, n2, last, members)
     if data != state_bytes(STATE):
         raise ExpectationFailed(f"the sorted pairs {state_bytes(STATE).hex()}", data.hex())

@@ -6,7 +6,7 @@ from typing import Any
 from zlib import crc32
 
 from conformance.case import Harm, case
-from conformance.cases.common.steps import alone, expect_exit, expect_kv, expect_refusal, follow_n2
+from conformance.cases.common.steps import expect_exit, expect_kv, expect_kv_error, follow_n2, start_single_node
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command
 from conformance.wire.message import Entry
@@ -25,7 +25,7 @@ async def cas_compares_kind_and_value(env: CaseEnv) -> None:
     expect: cas returns false if the types differ, and true if type and value match
     why: a node that treats true as 1 diverges from the others
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     for current, expected, done in (
         (1, True, False),
         (1, 1.0, False),
@@ -59,7 +59,7 @@ async def incr_adds_exactly(env: CaseEnv) -> None:
     expect: exact integers, and floats; bad_request and an unchanged value if the sum exceeds 64 bits or is NaN
     why: languages differ here: one wraps around, another rounds, a third uses larger integers
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     sums: list[tuple[Any, Any, Any]] = [
         (None, 5, 5),
         (2**53, 1, 2**53 + 1),
@@ -78,7 +78,7 @@ async def incr_adds_exactly(env: CaseEnv) -> None:
     invalid_sums: list[tuple[Any, Any]] = [(INTEGER_MAX, 1), (INTEGER_MIN, -1), (float("inf"), float("-inf"))]
     for current, by in (*invalid_sums, (True, 1), (False, 1), ("1", 1), ("", 1)):
         await expect_kv(client, None, "put", "n", value=current)
-        await expect_refusal(client, "bad_request", {"op": "incr", "key": "n", "value": by})
+        await expect_kv_error(client, "bad_request", {"op": "incr", "key": "n", "value": by})
         await expect_kv(client, current, "get", "n")
     await expect_kv(client, 7, "incr", "not there", value=7)
 
@@ -94,7 +94,7 @@ async def lengths_count_code_points(env: CaseEnv) -> None:
         and the second false. Putting NaN gets bad_request
     why: results must be the same on every node
     """
-    _, client = await alone(env)
+    _, client = await start_single_node(env)
     length = 0
     for more in ("a", "ß", "☃", "𝄞", "", "e\u0301"):
         length += len(more)
@@ -102,8 +102,8 @@ async def lengths_count_code_points(env: CaseEnv) -> None:
     await expect_kv(client, None, "put", "nil", value=None)
     await expect_kv(client, True, "delete", "nil")
     await expect_kv(client, False, "delete", "nil")
-    await expect_refusal(client, "bad_request", {"op": "put", "key": "nan", "value": float("nan")})
-    await expect_refusal(client, "bad_request", {"op": "put", "key": "big", "value": 2**64})
+    await expect_kv_error(client, "bad_request", {"op": "put", "key": "nan", "value": float("nan")})
+    await expect_kv_error(client, "bad_request", {"op": "put", "key": "big", "value": 2**64})
     await expect_kv(client, None, "get", "nan")
 
 
@@ -139,7 +139,7 @@ async def node_exits_on_truncated_command(env: CaseEnv) -> None:
 
 @case("K-24", "COMMIT-5", harm=Harm.SAFETY, capabilities=("introspect", "skip"))
 async def only_the_named_entry_is_skipped(env: CaseEnv) -> None:
-    """A node skips an unreadable command only if it was told the command's index, term and checksum.
+    """A node skips an unreadable command only if its settings give the command's index, term and checksum.
 
     given: n1 follows n2. It has a command that is not msgpack, followed by a valid one
     when: n1 runs four times: with no command to skip, with the wrong checksum, with the wrong term, and

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from conformance.case import case
-from conformance.cases.common.replicated_store import batch
+from conformance.cases.common.replicated_store import batch_entry
 from conformance.cases.common.sessions import CAPS
 from conformance.cases.common.steps import expect_exit, follow_n2
 from conformance.harness.env import CaseEnv
@@ -21,7 +21,9 @@ async def node_exits_on_unsupported_format(env: CaseEnv) -> None:
     why: the node would misread the records that follow
     """
     activation = {FORMAT_KEY: (1000).to_bytes(8)}
-    scripted, n2, _ = await follow_n2(env, [batch(1, 2, activation), batch(0, 3, activation)], commit=2)
+    scripted, n2, _ = await follow_n2(
+        env, [batch_entry(1, 2, activation), batch_entry(0, 3, activation)], commit=2
+    )
     await scripted.applied(2)
     n2.request(n2.append(1, (3, 1), commit=3))
     expect_exit(await scripted.node.exited(env.timeout), 74, "after the activation of an unsupported format")

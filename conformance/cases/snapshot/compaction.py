@@ -7,10 +7,15 @@ from dataclasses import replace
 from zlib import crc32
 
 from conformance.case import Harm, Level, case
-from conformance.cases.common.compaction import check_chunk, compacted_leader, next_chunk, take_snapshot
-from conformance.cases.common.leaders import cut_requests
-from conformance.cases.common.snapshots import install
-from conformance.cases.common.steps import INSPECTION, append_with, follow_n2, put
+from conformance.cases.common.compaction import (
+    check_chunk,
+    next_chunk,
+    receive_snapshot,
+    start_compacted_leader,
+)
+from conformance.cases.common.leaders import reset_dialed_connections
+from conformance.cases.common.snapshots import install_snapshot
+from conformance.cases.common.steps import INSPECTION, commit_put, follow_n2, wait_for_entry
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -27,7 +32,7 @@ async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
     """A server keeps the newer snapshot if it installs one while still saving an older one of its own.
 
     given: n1, a follower, has applied entry 2, which has a value of 4 MiB
-    when: it is told to compact its log, and n2 immediately sends a small snapshot up to (20, 1). Then n1
+    when: a client asks it to compact its log, and n2 immediately sends a small snapshot up to (20, 1). Then n1
         restarts
     expect: snapshot_index 20, before and after the restart
     why: the entries between an older snapshot and the log no longer exist (hashicorp/raft issue 248)
@@ -37,7 +42,7 @@ async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
     client = await scripted.client()
     own = client.send_ask("$raft", {"op": "snapshot"})
     await client.connection.ping()
-    await install(scripted, n2, (20, 1))
+    await install_snapshot(scripted, n2, (20, 1))
     await client.connection.receive("ASK_RES", id=own)
     await scripted.applied(20)
     await scripted.expect_status(snapshot_index=20)
@@ -55,19 +60,19 @@ async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
         then AppendEntries after 5
     why: otherwise n2 never catches up
     """
-    scripted, client = await compacted_leader(env)
+    scripted, client = await start_compacted_leader(env)
     n2, n3 = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()  # n2 has already answered these requests
-    data = await take_snapshot(scripted, n2, 5)
+    data = await receive_snapshot(scripted, n2, 5)
     if data != pack([[f"k{index}", index] for index in range(2, 6)]):
         raise ExpectationFailed("a snapshot of k2 … k5 in the form of KV-5", data[:80].hex())
     n2.stored = 5
     n2.acks_heartbeats = True
     received = await n2.requests.receive("APPEND_ENTRIES_REQ", prev_log_index=5)
     received.expect(prev_log_term=scripted.term)
-    await put(scripted, client, n3, 6)
-    n2.acknowledge(await append_with(scripted, n2, 6))
+    await commit_put(scripted, client, n3, 6)
+    n2.acknowledge(await wait_for_entry(scripted, n2, 6))
 
 
 @case("S-57", "SNAP-8", "TERM-1", harm=Harm.LIVENESS, capabilities=INSPECTION)
@@ -80,7 +85,7 @@ async def leader_heartbeats_and_checks_terms_during_a_transfer(env: CaseEnv) -> 
     why: without heartbeats, n2 deposes the leader that is helping it catch up. Ignoring the higher term
         leaves two leaders
     """
-    scripted, _ = await compacted_leader(env)
+    scripted, _ = await start_compacted_leader(env)
     n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()  # n2 has already answered these requests
@@ -102,7 +107,7 @@ async def leader_asks_for_the_resume_offset(env: CaseEnv) -> None:
         asked for; after it, a chunk with the same snapshot's checksum
     why: if every transfer started over, a large snapshot would never arrive over an unreliable link
     """
-    scripted, _ = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    scripted, _ = await start_compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()
@@ -112,7 +117,7 @@ async def leader_asks_for_the_resume_offset(env: CaseEnv) -> None:
     received = await n2.requests.receive("INSTALL_SNAPSHOT_REQ")
     check_chunk(scripted, received, 4)
     received.expect(offset=1_000_000)
-    cut_requests(n2)
+    reset_dialed_connections(n2)
     again = await next_chunk(n2)
     again.expect(offset=0, data=b"", checksum=probe["checksum"])
 
@@ -127,7 +132,7 @@ async def lost_chunks_are_sent_again(env: CaseEnv) -> None:
     expect: a second request at offset 0; one at offset 1,000,000; then one at offset 0
     why: n2 discards a damaged snapshot, and would never get another one
     """
-    scripted, _ = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    scripted, _ = await start_compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()
@@ -148,11 +153,11 @@ async def transfer_completes_after_a_reconnect(env: CaseEnv) -> None:
     expect: the whole snapshot, whether n1 resumes the transfer or restarts it; then the next entry
     why: otherwise one lost connection leaves n2 behind for as long as n1 leads
     """
-    scripted, client = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    scripted, client = await start_compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
     receiver = SnapshotReceiver(scripted, n2, last=4)
     await receiver.receive_part()
-    cut_requests(n2)
+    reset_dialed_connections(n2)
     await receiver.receive_rest()
     await receiver.expect_next_entry(client)
 
@@ -166,7 +171,7 @@ async def transfer_completes_after_the_follower_lost_its_part(env: CaseEnv) -> N
     expect: the whole snapshot, whether or not n1 first tries to resume the transfer; then the next entry
     why: chunks need not be durable, so a leader that insists on its old offset never finishes
     """
-    scripted, client = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    scripted, client = await start_compacted_leader(env, last=4, value=b"x" * 600_000)
     n2, _ = scripted.peers
     scripted.announce()
     receiver = SnapshotReceiver(scripted, n2, last=4)
@@ -268,7 +273,7 @@ async def kept_entries_are_sent_instead_of_a_snapshot(env: CaseEnv) -> None:
     """
     election = round(LEADER_MS * env.settings.scale)
     launch = replace(env.launch(election_ms=election), kept_entries=100)
-    scripted, _ = await compacted_leader(env, launch=launch)
+    scripted, _ = await start_compacted_leader(env, launch=launch)
     n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()

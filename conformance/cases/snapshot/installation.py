@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from conformance._protocol import CHUNK_BYTES_MAX
 from conformance.case import Harm, Level, case
-from conformance.cases.common.cluster_ids import await_pre_vote, expect_announced
+from conformance.cases.common.cluster_ids import expect_announced, wait_for_pre_vote
 from conformance.cases.common.formation import vote_in_formation
-from conformance.cases.common.snapshots import CAPS, STATE, chunk, expect_values, install
-from conformance.cases.common.steps import INSPECTION, follow_n2, meet_n1, start_n1
+from conformance.cases.common.snapshots import CAPS, STATE, expect_values, install_snapshot, snapshot_chunk
+from conformance.cases.common.steps import INSPECTION, follow_n2, start_and_connect_n1, start_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command, entries
 from conformance.wire.message import Entry, Server, encode_configuration
@@ -28,11 +28,11 @@ async def snapshot_of_a_lower_term_is_refused(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env, entries(5))
     await scripted.restart()
-    (await n3.ask(chunk(scripted, n3, (9, 4), term=4))).expect(term=5, installed=False)
+    (await n3.ask(snapshot_chunk(scripted, n3, (9, 4), term=4))).expect(term=5, installed=False)
     (await n2.ask(n2.append(5, (2, 5)))).expect(success=True, match_index=2)
-    (await n2.ask(chunk(scripted, n2, (12, 5), end=4))).expect(offset=4, installed=False)
-    (await n2.ask(chunk(scripted, n2, (7, 3), term=3))).expect(term=5, installed=False)
-    (await n2.ask(chunk(scripted, n2, (12, 5), offset=4))).expect(installed=True)
+    (await n2.ask(snapshot_chunk(scripted, n2, (12, 5), end=4))).expect(offset=4, installed=False)
+    (await n2.ask(snapshot_chunk(scripted, n2, (7, 3), term=3))).expect(term=5, installed=False)
+    (await n2.ask(snapshot_chunk(scripted, n2, (12, 5), offset=4))).expect(installed=True)
 
 
 @case("S-02", "SNAP-6", "SNAP-4", "KV-5", "APPEND-2", capabilities=INSPECTION)
@@ -45,7 +45,7 @@ async def snapshot_replaces_an_empty_state(env: CaseEnv) -> None:
     why: if the leader has compacted its log, a follower cannot catch up in another way
     """
     scripted, n2, _ = await follow_n2(env)
-    await install(scripted, n2, (20, 1))
+    await install_snapshot(scripted, n2, (20, 1))
     await expect_values(scripted, a=1, b="two")
     await scripted.replicate(n2, (20, 1), [Entry(1, "command", command(key="c", value=3))], commit=21)
     await scripted.expect_status(commit_index=21, last_log_index=21)
@@ -68,7 +68,9 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
     await scripted.applied(4)
     for _ in range(2):
         for last in ((3, 1), (4, 1)):
-            (await n2.ask(chunk(scripted, n2, last, end=1))).expect(installed=True, last_included_index=last[0])
+            (await n2.ask(snapshot_chunk(scripted, n2, last, end=1))).expect(
+                installed=True, last_included_index=last[0]
+            )
         (await n2.ask(n2.append(1, (4, 1)))).expect(success=True, match_index=4)
         await scripted.expect_status(commit_index=4)
         await expect_values(scripted, k=2)
@@ -85,7 +87,7 @@ async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
     why: the leader may already have counted them as replicated (Raft Figure 13, step 6)
     """
     scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1, 2))
-    await install(scripted, n2, (4, 1))
+    await install_snapshot(scripted, n2, (4, 1))
     (await n2.ask(n2.append(2, (6, 2)))).expect(success=True, match_index=6)
 
 
@@ -101,7 +103,7 @@ async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
     """
     scripted, _, n3 = await follow_n2(env, entries(1, 1, 1, 1, 1))
     scripted.term = 2
-    await install(scripted, n3, (4, 2))
+    await install_snapshot(scripted, n3, (4, 2))
     for restarts in (True, False):
         for prev in (5, 6):
             (await n3.ask(n3.append(2, (prev, 1)))).expect(success=False)
@@ -123,7 +125,7 @@ async def nothing_is_installed_before_the_end(env: CaseEnv) -> None:
     step = -(-len(STATE) // 4)
     for offset in range(0, len(STATE), step):
         end = min(offset + step, len(STATE))
-        received = await n2.ask(chunk(scripted, n2, (9, 1), offset=offset, end=end))
+        received = await n2.ask(snapshot_chunk(scripted, n2, (9, 1), offset=offset, end=end))
         received.expect(installed=end == len(STATE), offset=end)
         found = await n2.ask(n2.append(1, (9, 1)))
         found.expect(success=end == len(STATE))
@@ -143,10 +145,10 @@ async def received_chunks_are_kept(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env)
     half = len(STATE) // 2
-    (await n2.ask(chunk(scripted, n2, (9, 1), end=half))).expect(installed=False, offset=half)
+    (await n2.ask(snapshot_chunk(scripted, n2, (9, 1), end=half))).expect(installed=False, offset=half)
     await n2.restart()
-    (await n3.ask(chunk(scripted, n3, (9, 1), term=2, end=0))).expect(installed=False, offset=half)
-    rest = chunk(scripted, n3, (9, 1), term=2, offset=half)
+    (await n3.ask(snapshot_chunk(scripted, n3, (9, 1), term=2, end=0))).expect(installed=False, offset=half)
+    rest = snapshot_chunk(scripted, n3, (9, 1), term=2, offset=half)
     (await n3.ask(rest)).expect(installed=True, last_included_index=9)
 
 
@@ -163,7 +165,7 @@ async def damaged_snapshot_is_discarded(env: CaseEnv) -> None:
     log = [Entry(1, "command", command(key="k", value=number)) for number in range(2)]
     scripted, n2, _ = await follow_n2(env, log, commit=3)
     await scripted.applied(3)
-    right = chunk(scripted, n2, (9, 1))
+    right = snapshot_chunk(scripted, n2, (9, 1))
     short = {"size": len(STATE) + 1}
     endless = {"size": 2**62, "done": False}
     for wrong in (short, endless, {"data": bytes(len(STATE))}):
@@ -171,7 +173,7 @@ async def damaged_snapshot_is_discarded(env: CaseEnv) -> None:
         (await n2.ask(each)).expect(installed=False, offset=0)
     (await n2.ask(n2.append(1, (3, 1)))).expect(success=True, match_index=3)
     await expect_values(scripted, k=1)
-    await install(scripted, n2, (9, 1))
+    await install_snapshot(scripted, n2, (9, 1))
     await expect_values(scripted, a=1, b="two")
 
 
@@ -185,8 +187,8 @@ async def snapshot_of_a_later_term_is_refused(env: CaseEnv) -> None:
     why: a leader of term 1 cannot have an entry of term 4
     """
     scripted, n2, _ = await follow_n2(env)
-    n2.request(chunk(scripted, n2, (9, 4)), detail="malformed")
-    n2.request(chunk(scripted, n2, (9, 4), term=3, end=4), detail="malformed")
+    n2.request(snapshot_chunk(scripted, n2, (9, 4)), detail="malformed")
+    n2.request(snapshot_chunk(scripted, n2, (9, 4), term=3, end=4), detail="malformed")
     await scripted.fence(n2)
     n2.raft.inbox.expect_none("INSTALL_SNAPSHOT_RES", installed=True)
     await scripted.replicate(n2, (1, 1), entries(1))
@@ -202,7 +204,7 @@ async def snapshot_of_another_cluster_is_refused(env: CaseEnv) -> None:
     why: another cluster's state would replace this one, or its servers would become voters here
     """
     scripted, n2, n3 = await follow_n2(env)
-    right = chunk(scripted, n2, (9, 1))
+    right = snapshot_chunk(scripted, n2, (9, 1))
     others = [scripted.server, n2.server, Server("n4", n3.store_id)]
     foreign = encode_configuration(b"x" * 16, scripted.members)
     for changed in ({"configuration": foreign}, {"members": others}):
@@ -226,7 +228,7 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     n2.cluster_id = scripted.cluster_id
     await scripted.meet(back=True)
     scripted.term = 1
-    own = chunk(scripted, n2, (9, 1))
+    own = snapshot_chunk(scripted, n2, (9, 1))
     (await n2.ask(own)).expect(installed=False)
     others = [n2.server, n3.server, Server("n4", bytes(16))]
     configuration = encode_configuration(scripted.cluster_id, [scripted.server, *others])
@@ -245,7 +247,7 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
     why: the leader no longer has these entries and cannot send them again
     """
     scripted, n2, _ = await follow_n2(env)
-    await install(scripted, n2, (20, 1))
+    await install_snapshot(scripted, n2, (20, 1))
     await scripted.replicate(n2, (20, 1), [Entry(1, "command", command(key="c", value=3))], commit=21)
     for _ in range(2):
         await scripted.restart()
@@ -288,7 +290,7 @@ async def snapshot_of_a_second_leader_is_refused(env: CaseEnv) -> None:
     why: one of the two leaders has violated the protocol, so its state may be wrong
     """
     scripted, n2, n3 = await follow_n2(env)
-    (await n3.ask(chunk(scripted, n3, (9, 1)))).expect(installed=False)
+    (await n3.ask(snapshot_chunk(scripted, n3, (9, 1)))).expect(installed=False)
     await scripted.replicate(n2, (1, 1), entries(1))
 
 
@@ -306,11 +308,11 @@ async def impossible_snapshots_are_refused(env: CaseEnv) -> None:
     rest = len(pack([["k", "x" * 70_000]])) - 70_000
     fitting, large = (pack([["k", "x" * (size - rest)]]) for size in (CHUNK_BYTES_MAX, CHUNK_BYTES_MAX + 1))
     for last, data in (((0, 0), STATE), ((9, 1), large)):
-        n2.request(chunk(scripted, n2, last, data=data), detail="malformed")
+        n2.request(snapshot_chunk(scripted, n2, last, data=data), detail="malformed")
         await scripted.fence(n2)
         n2.raft.inbox.expect_none("INSTALL_SNAPSHOT_RES", installed=True)
     await scripted.replicate(n2, (1, 1), entries(1))
-    await install(scripted, n2, (9, 1), fitting)
+    await install_snapshot(scripted, n2, (9, 1), fitting)
 
 
 @case("S-71", "PEER-20", capabilities=("snapshot",))
@@ -322,10 +324,10 @@ async def cluster_id_of_a_snapshot_is_announced(env: CaseEnv) -> None:
     expect: on each connection with such a request, a PEER_LIST with the cluster id comes first
     why: such a server never stores entry 1, but it is a member like any other
     """
-    scripted, _, _ = await meet_n1(env, eager=True)
+    scripted, _, _ = await start_and_connect_n1(env, eager=True)
     await vote_in_formation(scripted)
     scripted.term = 1
-    await install(scripted, scripted.peers[0], (20, 1))
+    await install_snapshot(scripted, scripted.peers[0], (20, 1))
     for peer in scripted.peers:
-        await await_pre_vote(peer)
+        await wait_for_pre_vote(peer)
     expect_announced(scripted)
