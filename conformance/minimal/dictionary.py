@@ -19,12 +19,13 @@ type Reply = Callable[[dict[str, object]], None]
 class Dictionary:
     def __init__(self, raft: Raft) -> None:
         self.raft = raft
-        raft.on_commit, raft.on_step_down = self.apply, self.give_up
+        raft.on_commit = self.apply
+        raft.on_step_down = self.fail_pending
         self.state: dict[str, Any] = {}
-        self.clients: dict[int, Reply] = {}  # who waits for the entry at an index
+        self.clients: dict[int, Reply] = {}  # the waiting clients, by the index of their entry
 
     def request(self, request: dict[Any, Any], reply: Reply) -> None:
-        """Appends a command to the log. `reply` gets the result when the command is applied (KV-2)."""
+        """Append a client's command to the log, and call `reply` with its result once applied (KV-2)."""
         try:
             data = encode(read_request(request))
             if len(data) + 4096 > FRAME_MAX:
@@ -52,8 +53,8 @@ class Dictionary:
         if reply := self.clients.pop(index, None):
             reply(answer)
 
-    def give_up(self) -> None:
-        """Answers all clients, because this node no longer leads. Another leader may commit their commands."""
+    def fail_pending(self) -> None:
+        """Tell all waiting clients that their outcome is unknown, because this node is no longer the leader."""
         for reply in self.clients.values():
             reply(self.failure("uncertain", "this node is no longer the leader"))  # COMMIT-4
         self.clients.clear()
@@ -65,8 +66,9 @@ class Dictionary:
 
 
 def read_request(request: dict[Any, Any]) -> dict[str, Any]:
-    """Returns the fields that matter. Raises Refused if the request is invalid by itself."""
-    op, key = request.get("op"), request.get("key")
+    """Validate a `$kv` request and return only the fields that its operation uses. Raise `Refused`."""
+    op = request.get("op")
+    key = request.get("key")
     if op not in OPERATIONS or not isinstance(key, str):
         raise Refused("KV-2", f"expected a key and one of the ops {', '.join(OPERATIONS)}")
     names = {"get": [], "delete": [], "cas": ["expect", "value"]}.get(op, ["value"])
@@ -84,9 +86,10 @@ def is_in_range(value: object) -> bool:
 
 
 def change(state: dict[str, Any], request: dict[str, Any]) -> object:
-    """Changes the state and returns the result. Raises Refused if the request changes nothing (KV-6)."""
+    """Apply a `$kv` command to `state` and return its result. Raise `Refused` if it is invalid (KV-6)."""
     command = read_request(request)
-    key, value = command["key"], command.get("value", 0)
+    key = command["key"]
+    value = command.get("value", 0)
     present: Any = state.get(key)
     match command["op"]:
         case "get":

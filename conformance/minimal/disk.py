@@ -14,34 +14,37 @@ BOOTS_MAX: Final = 32
 
 
 def die(status: int, text: str) -> NoReturn:
-    """Ends the process at once. Everything that the node has promised is durable at any time."""
+    """Print `text` and exit immediately. No cleanup is needed, because every promise is already durable."""
     print(text, file=sys.stderr, flush=True)
     os._exit(status)
 
 
-def unknown(server: Server, refused: list[bytes]) -> Struct:
-    """Returns what is known of another member's directory before a hello: the starts that were refused."""
+def new_directory_record(server: Server, refused: list[bytes]) -> Struct:
+    """Return an empty record of a peer's data directory, which lists only its `refused` boot ids."""
     return Struct("directory", server=server, boot_id=b"", revision=0, earlier=[], refused=refused[:BOOTS_MAX])
 
 
 class Disk:
-    """The persistent state of a server (Figure 2 of the Raft paper). It changes only when a record is durable.
+    """The persistent state of a server (Figure 2 of the Raft paper), stored as a journal of records.
 
-    A record begins with its size, the checksum of its body, and the checksum of these two numbers. If the file
-    ends within a record or with zeros, the last write was interrupted, and nothing depends on it. Any other
-    damage is refused (PERSIST-5).
+    The attributes change only once a record is durable. Each record starts with its size, the checksum of its
+    body, and a checksum of those two numbers. If the file ends inside a record or with zeros, the last write
+    was interrupted, and nothing depends on it. Any other damage makes the node refuse to start (PERSIST-5).
     """
 
     def __init__(self, directory: str, node_id: str) -> None:
-        """Without a directory, the state is only in memory. An empty `node_id` means that of the directory."""
+        """Load the state from `directory`, or keep it only in memory if that is empty.
+
+        An empty `node_id` selects the id stored in the directory.
+        """
         self.server = Server(node_id, b"")
         self.term = 0
         self.vote: Server | None = None
-        self.locked: list[Server] = []  # the list that is to form the cluster (FORM-5)
+        self.locked: list[Server] = []  # the founders that this server voted for (FORM-5)
         self.log: list[Struct] = []  # entry 1 is log[0]
-        self.configurations: dict[int, Struct] = {}  # those in the log, by index (MEMBERS-2)
-        self.directories: dict[Server, Struct] = {}  # what other members have told about theirs
-        self.boots: list[tuple[bytes, int]] = []  # the starts of processes, newest first, and their revisions
+        self.configurations: dict[int, Struct] = {}  # the configurations in the log, by index (MEMBERS-2)
+        self.directories: dict[Server, Struct] = {}  # what peers reported about their directories
+        self.boots: list[tuple[bytes, int]] = []  # (boot id, revision) of each start, newest first
         self.revision = 0  # the number of records (HELLO-10)
         self.path = os.path.join(directory, "journal") if directory else None
         if self.path is not None:
@@ -57,7 +60,7 @@ class Disk:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the server has promised nothing (FORM-2)."""
+        """Whether the server has neither a log nor a vote for the founders of a cluster (FORM-2)."""
         return not (self.log or self.locked)
 
     def open(self, path: str) -> None:
@@ -76,7 +79,7 @@ class Disk:
             die(78, f"{path} is in use or cannot be used: {error}")
 
     def load(self, data: bytes) -> int:
-        """Reads all records and returns the offset at which the last complete one ends."""
+        """Apply all records in the journal `data`, and return the offset after the last complete one."""
         at = 0
         while at + 12 <= len(data):
             size, checksum, head_checksum = struct.unpack_from(">III", data, at)
@@ -92,7 +95,7 @@ class Disk:
         return at
 
     def write(self, **changes: Any) -> None:
-        """Returns when the changes are durable. If that is impossible, the process ends (PERSIST-4)."""
+        """Append a record with `changes`, sync it and apply it. Exit if the write fails (PERSIST-4)."""
         record = Struct("record", directories=[*self.directories.values()], **changes)
         if self.path is not None:
             body = encode(record)
@@ -113,7 +116,8 @@ class Disk:
         if record.boot_id:
             self.boots.insert(0, (record.boot_id, self.revision))
         if record.term is not None:
-            self.term, self.vote = record.term, record.vote
+            self.term = record.term
+            self.vote = record.vote
         if record.entries is not None:  # they replace everything after an index
             self.log[record.after :] = record.entries
             kept = {index: known for index, known in self.configurations.items() if index <= record.after}
@@ -123,20 +127,25 @@ class Disk:
         if record.directories:
             self.directories = {known.server: known for known in record.directories}
 
-    def is_older_copy(self, server: Server, hello: Struct) -> bool:
-        """Returns whether a hello comes from an older copy of a directory than an earlier one (HELLO-11)."""
-        known = self.directories.setdefault(server, unknown(server, []))
+    def is_stale_directory(self, server: Server, hello: Struct) -> bool:
+        """Return whether a peer's hello shows that its data directory was rolled back (HELLO-11).
+
+        Also record the hello, so that later ones can be compared with it.
+        """
+        known = self.directories.setdefault(server, new_directory_record(server, []))
         boots: list[tuple[bytes, int]] = hello.boots or []
         ids = [boot_id for boot_id, _ in boots]
-        is_older = bool({hello.boot_id, *ids} & {*known.refused})
-        if hello.revision is not None and known.boot_id not in (b"", hello.boot_id) and not is_older:
+        is_stale = bool({hello.boot_id, *ids} & {*known.refused})
+        if hello.revision is not None and known.boot_id not in (b"", hello.boot_id) and not is_stale:
             if known.boot_id in ids[1:]:  # the next start shows where the copy was made
-                is_older = boots[ids.index(known.boot_id) - 1][1] <= known.revision
+                is_stale = boots[ids.index(known.boot_id) - 1][1] <= known.revision
             else:
-                is_older = 0 < len(ids) < BOOTS_MAX or hello.revision <= known.revision
-        if is_older and hello.boot_id not in known.earlier:
+                is_stale = 0 < len(ids) < BOOTS_MAX or hello.revision <= known.revision
+        if is_stale and hello.boot_id not in known.earlier:
             known.refused = [*dict.fromkeys([hello.boot_id, *known.refused])][:BOOTS_MAX]
-        elif not is_older and hello.revision is not None:
+        elif not is_stale and hello.revision is not None:
             revision = max(hello.revision, known.revision if known.boot_id == hello.boot_id else 0)
-            known.boot_id, known.revision, known.earlier = hello.boot_id, revision, ids
-        return is_older
+            known.boot_id = hello.boot_id
+            known.revision = revision
+            known.earlier = ids
+        return is_stale

@@ -42,7 +42,8 @@ class Node:
     def __init__(self, settings: dict[str, str]) -> None:
         self.disk = Disk(settings["data_dir"], settings["node_id"])
         self.peers = Peers(settings, self.disk, self.handle)
-        heartbeat, election = int(settings["heartbeat_ms"]) / 1000, int(settings["election_ms"]) / 1000
+        heartbeat = int(settings["heartbeat_ms"]) / 1000
+        election = int(settings["election_ms"]) / 1000
         self.raft = Raft(self.peers, self.disk, heartbeat, election)
         self.dictionary = Dictionary(self.raft)
 
@@ -58,7 +59,7 @@ class Node:
             await asyncio.sleep(0.01)
 
     def handle(self, link: Link, number: int, name: str, payload: bytes) -> None:
-        """Does what a frame asks for. If its payload is invalid, the only effect is an ERROR (PAYLOAD-2)."""
+        """Dispatch one received frame. An invalid payload has no effect except an ERROR (PAYLOAD-2)."""
         type = TYPES.get(number)
         if type is None:  # FRAME-6
             return link.refuse_once(Refused("FRAME-6", f"type {number} is unknown", "UNKNOWN_FRAME_TYPE"))
@@ -93,7 +94,7 @@ class Node:
         return None
 
     def deliver(self, link: Link, actor: str, message: Any, id: int | None = None) -> None:
-        """Gives a message to an actor. Only an ask has an id, and gets an answer."""
+        """Deliver a message to a built-in actor. If it is an ask, which has an `id`, send the reply."""
 
         def reply(**answer: Any) -> None:
             if id is not None:
@@ -125,7 +126,7 @@ class Node:
 
 
 def read_settings() -> dict[str, str]:
-    """Returns the settings of the file and the environment, which takes precedence (LAUNCH-1)."""
+    """Return the settings from the configuration file, overridden by the environment (LAUNCH-1)."""
     settings = dict.fromkeys(SETTINGS, "") | DEFAULTS | {"cluster": "casty"}
     try:
         if path := os.environ.get("CF_CONFIG"):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Any, Final
 
-from disk import BOOTS_MAX, Disk, unknown
+from disk import BOOTS_MAX, Disk, new_directory_record
 from values import NODE_ID, Map, Refused, check_payload, decode
 from wire import NUMBERS, SCALARS, Link, Server, Struct, parse
 
@@ -24,11 +24,12 @@ STALE: Final = Refused("HELLO-11", "your data directory is stale: restore the la
 
 
 def parse_address(address: str) -> tuple[str, int] | None:
-    """Returns host and port, or None if the address is invalid (HELLO-5)."""
+    """Split an address into host and port, or return None if it is invalid (HELLO-5)."""
     found = re.fullmatch(r"(?:\[([^\s\[\]]+)\]|([^\s\[\]:]+)):([0-9]{1,5})", address)
     if not found or not address.isprintable():
         return None
-    host, port = found[1] or found[2], int(found[3])
+    host = found[1] or found[2]
+    port = int(found[3])
     return (host, port) if len(host.encode()) <= 253 and 1 <= port <= 65535 else None
 
 
@@ -37,47 +38,59 @@ def format_address(host: str, port: int) -> str:
 
 
 def log(text: str, error: Struct) -> None:
-    """Shows an ERROR of a peer, shortened and escaped (ERROR-1)."""
+    """Print an ERROR received from a peer, truncated and escaped (ERROR-1)."""
     print(text, ascii(error.code[:40]), ascii(error.text[:200]), file=sys.stderr, flush=True)
 
 
 @dataclass
-class Place:
-    """An address at which there may be a node."""
+class DialTarget:
+    """The state of dialing one address at which there may be a node."""
 
-    node_id: str = ""  # that node, as far as it is known
-    pause: float = 0.1  # after the next attempt to connect
+    node_id: str = ""  # the node at this address, if known
+    backoff: float = 0.1  # seconds to wait after the next attempt
     due: float = 0.0
-    attempt: asyncio.Task[None] | None = None  # the latest; it lasts as long as its connection
+    attempt: asyncio.Task[None] | None = None  # the latest attempt, which runs until its connection closes
 
 
 class Peers:
-    """The connections. Requests leave on those that this node dialled, and answers return there (PEER-6)."""
+    """A node's connections to its peers.
+
+    Requests go out on the connections that this node dialed, and their responses return on the same ones
+    (PEER-6).
+    """
 
     members: Callable[[], Struct]  # returns the configuration in force
 
     def __init__(self, settings: dict[str, str], disk: Disk, handle: Callable[..., None]) -> None:
-        """`handle` is called with the connection, number, name and payload of each frame after the hellos."""
-        self.settings, self.disk, self.me, self.handle = settings, disk, disk.server, handle
+        """Prepare to connect to peers.
+
+        `handle` is called with the link, type number, name and payload of each frame after the hellos.
+        """
+        self.settings = settings
+        self.disk = disk
+        self.me = disk.server
+        self.handle = handle
         self.size = int(settings["n"])
         self.links: list[Link] = []  # the connections with accepted hellos
-        self.dialled: dict[str, Link] = {}  # those that this node dialled, by node id
-        self.lost: list[Link] = []  # those that ended less than three seconds ago
-        self.places: dict[str, Place] = {}  # by address
-        self.announced = (0, 0.0)  # the last revision that all were told, and when
+        self.dialled: dict[str, Link] = {}  # the outbound connections, by node id
+        self.lost: list[Link] = []  # the connections that closed in the last three seconds
+        self.targets: dict[str, DialTarget] = {}  # by address
+        self.announced = (0, 0.0)  # the last revision announced to peers, and when
         self.free_dials = asyncio.Semaphore(64)
 
     async def listen(self) -> str:
-        """Returns the address at which other nodes can connect from now on."""
+        """Start accepting connections, and return the address that was bound."""
         server = await asyncio.start_server(self.accept, self.settings["host"], int(self.settings["port"]))
         bound = format_address(*server.sockets[0].getsockname()[:2])
         self.address = self.settings["advertise"] or bound
-        self.places |= {seed: Place() for seed in self.settings["seeds"].split(",") if parse_address(seed)}
-        self.places |= {own: Place(self.me.node_id) for own in (self.address, bound)}
+        self.targets |= {
+            seed: DialTarget() for seed in self.settings["seeds"].split(",") if parse_address(seed)
+        }
+        self.targets |= {own: DialTarget(self.me.node_id) for own in (self.address, bound)}
         return bound
 
     def tick(self) -> None:
-        """Closes dead connections (PEER-9), and dials the nodes that are not connected (PEER-2)."""
+        """Close dead connections (PEER-9), and dial the known nodes that are not connected (PEER-2)."""
         now = monotonic()
         for link in self.links.copy():
             if now - link.heard > PING_DEAD_SECONDS:
@@ -88,50 +101,53 @@ class Peers:
         if self.disk.revision > self.announced[0] and now - self.announced[1] > 0.5:  # PEER-11
             self.announced = (self.disk.revision, now)
             self.announce(revision=self.disk.revision)
-        for address, place in self.places.items():
-            is_idle = place.attempt is None or place.attempt.done()
-            if is_idle and place.due <= now and place.node_id not in (self.me.node_id, *self.dialled):
-                place.attempt = asyncio.create_task(self.dial(address, place))
+        for address, target in self.targets.items():
+            is_idle = target.attempt is None or target.attempt.done()
+            if is_idle and target.due <= now and target.node_id not in (self.me.node_id, *self.dialled):
+                target.attempt = asyncio.create_task(self.dial(address, target))
 
     # Connections
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         link = Link(self.me, reader, writer)
-        if not await self.meet(link):
+        if not await self.receive_hello(link):
             return link.close()
         for other in [other for other in self.links if other not in self.dialled.values()]:
             if (other.hello.boot_id, other.hello.lane) == (link.hello.boot_id, link.hello.lane):
                 self.drop(other)  # PEER-7
-        self.say_hello(link, link.hello.lane)
+        self.send_hello(link, link.hello.lane)
         return await self.serve(link)
 
-    async def dial(self, address: str, place: Place) -> None:
-        """Connects to a node, and returns when the connection has ended."""
+    async def dial(self, address: str, target: DialTarget) -> None:
+        """Connect to `address` and serve the connection until it closes. Then schedule a retry with backoff."""
         try:
             async with self.free_dials, asyncio.timeout(HELLO_SECONDS):
                 host, port = parse_address(address) or ("", 0)
                 link = Link(self.me, *await asyncio.open_connection(host, port, happy_eyeballs_delay=0.25))
-            self.say_hello(link, "all")
-            if await self.meet(link, place) and link.server.node_id not in self.dialled:
-                place.node_id, place.pause = link.server.node_id, 0.1
-                self.dialled[place.node_id] = link
+            self.send_hello(link, "all")
+            if await self.receive_hello(link, target) and link.server.node_id not in self.dialled:
+                target.node_id = link.server.node_id
+                target.backoff = 0.1
+                self.dialled[target.node_id] = link
                 await self.serve(link)
             link.close()
         except (OSError, UnicodeError):
             pass  # no node answers
-        place.due = monotonic() + place.pause * random.uniform(0.5, 1)
-        place.pause = min(2 * place.pause, 10)
+        target.due = monotonic() + target.backoff * random.uniform(0.5, 1)
+        target.backoff = min(2 * target.backoff, 10)
 
     async def serve(self, link: Link) -> None:
-        """Handles the frames of a connection until it ends."""
+        """Exchange peer lists on an established connection, and handle its frames until it closes."""
         self.links.append(link)
         host, port = parse_address(link.hello.address) or ("", 0)
         if host in ("0.0.0.0", "::"):  # PEER-4
             host = link.writer.get_extra_info("peername")[0]
         link.address = format_address(host, port)
-        if link.address in self.places or len(self.places) < PEERS_MAX:
-            place = self.places.setdefault(link.address, Place())
-            place.node_id, place.pause, place.due = link.server.node_id, 0.1, 0
+        if link.address in self.targets or len(self.targets) < PEERS_MAX:
+            target = self.targets.setdefault(link.address, DialTarget())
+            target.node_id = link.server.node_id
+            target.backoff = 0.1
+            target.due = 0
         known = {other.server.node_id: other.address for other in self.links}  # PEER-1
         link.send("PEER_LIST", peers=[*known.items()], cluster_id=self.members().cluster_id)  # PEER-20
         try:
@@ -155,21 +171,21 @@ class Peers:
         link.close()
 
     def route(self, server: Server) -> Link | None:
-        """Returns the connection for requests to a server, if there is one."""
+        """Return the connection on which to send requests to a server, or None if there is none."""
         link = self.dialled.get(server.node_id)
         return link if link and link.server == server else None
 
     # Discovery
 
     def discovered(self) -> list[Server]:
-        """Returns the list that is to form a cluster, or an empty one if it is not complete (FORM-4)."""
+        """Return the servers that will found the cluster, or an empty list until all are known (FORM-4)."""
         links = [link for link in self.links + self.lost if link.is_member]
         found = {self.me, *(link.server for link in links)}
         is_complete = len(found) == len({server.node_id for server in found}) == self.size
         return sorted(found) if is_complete and not any(link.cluster_id for link in links) else []
 
     def announce(self, **fields: Any) -> None:
-        """Tells all connected nodes what is new about this one."""
+        """Send all connected nodes a PEER_LIST with updated `fields` of this node, such as its revision."""
         for link in self.links:
             link.send("PEER_LIST", peers=[], **fields)
 
@@ -177,8 +193,8 @@ class Peers:
         connected = {self.me.node_id, *(other.server.node_id for other in self.links)}
         for node_id, address in message.peers:
             is_valid = NODE_ID.fullmatch(node_id) and parse_address(address)
-            if is_valid and node_id not in connected and len(self.places) < PEERS_MAX // 2:  # PEER-5
-                self.places.setdefault(address, Place(node_id))
+            if is_valid and node_id not in connected and len(self.targets) < PEERS_MAX // 2:  # PEER-5
+                self.targets.setdefault(address, DialTarget(node_id))
         for other in self.links:
             if message.cluster_id and other.server == link.server:
                 other.cluster_id = message.cluster_id
@@ -188,22 +204,25 @@ class Peers:
 
     # Hellos
 
-    def say_hello(self, link: Link, lane: str) -> None:
+    def send_hello(self, link: Link, lane: str) -> None:
         cluster = {"cluster": self.settings["cluster"], "cluster_id": self.members().cluster_id}
         node = {"store_id": self.me.store_id, "boot_id": self.disk.boot_id, "address": self.address}
         disk = {"revision": self.disk.revision, "boots": self.disk.boots[:BOOTS_MAX]} if self.disk.path else {}
         link.send("hello", version=VERSION, lane=lane, expected_size=self.size, **cluster, **node, **disk)
 
-    async def meet(self, link: Link, place: Place | None = None) -> bool:
-        """Returns whether the first frame is a valid hello. `place` is the one that this node dialled."""
+    async def receive_hello(self, link: Link, target: DialTarget | None = None) -> bool:
+        """Read and check the peer's hello, and return whether it was accepted.
+
+        `target` is the dialed address's state, or None for an inbound connection.
+        """
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 number, name, payload = await link.read(HELLO_MAX)
                 if number == NUMBERS["ERROR"]:
                     error = parse("ERROR", decode(payload))
                     log("Rejected by a peer:", error)
-                    if place and error.code == "SELF_CONNECTION":
-                        place.node_id = self.me.node_id  # PEER-3
+                    if target and error.code == "SELF_CONNECTION":
+                        target.node_id = self.me.node_id  # PEER-3
                     return False
                 if number != NUMBERS["PEER_LIST"]:
                     raise Refused("HELLO-1", f"a frame of type {number} before the hello", "HELLO_EXPECTED")
@@ -219,13 +238,14 @@ class Peers:
         return False
 
     def check_hello(self, link: Link, node_id: str, payload: Any) -> None:
-        """Checks a hello in the order of spec/cluster.md."""
+        """Validate a hello in the order given by spec/cluster.md, and store its fields in `link`."""
         version = dict(payload).get("version") if isinstance(payload, Map) else None
         if version != VERSION and SCALARS["u64"](version):
             raise Refused("HELLO-4", f"version {version}; this node has version {VERSION}", "VERSION_MISMATCH")
         check_payload(payload)
         link.hello = hello = parse("hello", payload)
-        link.server, link.cluster_id = Server(node_id, hello.store_id), hello.cluster_id
+        link.server = Server(node_id, hello.store_id)
+        link.cluster_id = hello.cluster_id
         link.is_member = hello.member is not False
         if not (NODE_ID.fullmatch(node_id) and parse_address(hello.address) and hello.expected_size):
             raise Refused("HELLO-5", "an invalid node id, address or size")
@@ -240,21 +260,31 @@ class Peers:
             raise Refused("HELLO-4", f"this node expects {self.size} members", "SIZE_MISMATCH")
 
     async def check_id_conflict(self, link: Link) -> None:
-        """Decides between processes with the same node id.
+        """Raise `Refused` unless a new connection may replace those of other processes with its node id.
 
-        The new one may stay if the cluster needs it more (HELLO-12), or if the others do not answer (HELLO-7).
+        It may if the cluster needs the new process more (HELLO-12), or if the others do not answer a ping
+        (HELLO-7).
         """
-        node_id, members = link.server.node_id, self.members()
-        voters, others = members.voters + members.outgoing, members.learners + members.newcomers
+        node_id = link.server.node_id
+        members = self.members()
+        voters = members.voters + members.outgoing
+        others = members.learners + members.newcomers
         incumbents = [other for other in self.links if other.server.node_id == node_id]
         incumbents = [other for other in incumbents if other.hello.boot_id != link.hello.boot_id]
-        if self.disk.is_fresh:  # the list that it has discovered does not count
+        if self.disk.is_fresh:  # merely discovered founders do not count as voters
             voters = []
 
-        def need(it: Link) -> tuple[bool, bool, bool]:
-            return it.server in voters, it.server in voters + others, it.cluster_id is not None
+        def need(candidate: Link) -> tuple[bool, bool, bool]:
+            return (
+                candidate.server in voters,
+                candidate.server in voters + others,
+                candidate.cluster_id is not None,
+            )
 
-        if any(not link.is_member or it.server == link.server or need(it) >= need(link) for it in incumbents):
+        if any(
+            not link.is_member or candidate.server == link.server or need(candidate) >= need(link)
+            for candidate in incumbents
+        ):
             asked = monotonic()
             for other in incumbents:
                 other.send("PING", id=0, pong=False)
@@ -262,16 +292,16 @@ class Peers:
                 if any(other.heard > asked for other in incumbents):
                     raise Refused("HELLO-7", f"another process answers as {node_id}", "NODE_ID_IN_USE")
                 await asyncio.sleep(0.01)
-        if link.is_member and self.disk.is_older_copy(link.server, link.hello):
+        if link.is_member and self.disk.is_stale_directory(link.server, link.hello):
             raise STALE
         for other in incumbents:
             other.refuse(Refused("HELLO-12", f"another process is {node_id} now", "NODE_ID_IN_USE"))
             self.drop(other)
 
     def refuse_lost_data(self, link: Link) -> None:
-        """Excludes a follower that has lost entries which it had acknowledged (LEADER-10)."""
+        """Disconnect and ban a follower that has lost entries that it had acknowledged (LEADER-10)."""
         refused = [link.hello.boot_id, *self.disk.directories[link.server].refused]
-        self.disk.directories[link.server] = unknown(link.server, refused)
+        self.disk.directories[link.server] = new_directory_record(link.server, refused)
         link.refuse(STALE)
         for other in [other for other in self.links if other.server == link.server]:
             self.drop(other)

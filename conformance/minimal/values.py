@@ -16,27 +16,29 @@ NODE_ID: Final = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 ZONE: Final = re.compile(r"[A-Za-z0-9_+-]+(/[A-Za-z0-9_+-]+)*")
 OFFSET: Final = re.compile(r"((?!-00:00$)[+-]([01]\d|2[0-3]):[0-5]\d((?!:00$):[0-5]\d((?!\.0{6})\.\d{6})?)?)?")
 NESTED: Final = {1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 14}
-"""The extension values whose body is another value. The bodies of 12 and 13 are plain bytes."""
+"""The extension codes whose body is a msgpack value. The bodies of 12 and 13 are raw bytes."""
 
 
 class Refused(Exception):
-    """A peer broke a rule. An ERROR or the answer to an ask reports it."""
+    """A peer broke a rule. This is reported to it in an ERROR frame, or in the response to its ask."""
 
     def __init__(self, rule: str, text: str, code: str = "BAD_PAYLOAD") -> None:
         super().__init__(rule, text, code)
-        self.rule, self.text, self.code = rule, text, code
+        self.rule = rule
+        self.text = text
+        self.code = code
 
 
 class Array(list[Any]):
-    """An array of a peer."""
+    """A decoded msgpack array. It is a separate type so that it cannot be confused with a `Map`."""
 
 
 class Map(list[tuple[Any, Any]]):
-    """A map as pairs. A dict would lose one of the keys 1, 1.0 and True, and cannot have a list as a key."""
+    """A decoded msgpack map, as pairs. A dict would merge the keys 1, 1.0 and True, and reject lists."""
 
 
 def decode(data: bytes) -> Any:
-    """Returns the one value in `data`, with extension values as ExtType."""
+    """Decode exactly one msgpack value, leaving extensions as `ExtType`. Raise `Refused` otherwise."""
     scanner = msgpack.Unpacker(max_buffer_size=len(data) or 1)
     scanner.feed(data)
     try:
@@ -53,18 +55,18 @@ def read_extension(code: int, data: bytes) -> object:
 
 
 def encode(value: object) -> bytes:
-    """Returns the shortest msgpack of a value or a Struct (PAYLOAD-7)."""
+    """Encode a value or a `Struct` as msgpack in its shortest form (PAYLOAD-7)."""
     return msgpack.packb(value, default=simplify, strict_types=True)
 
 
 def simplify(value: Any) -> object:
-    """An Array or a tuple becomes an array. A Map or a Struct consists of pairs, and becomes a map."""
+    """Convert an `Array` or tuple to a list, and a `Map` or `Struct` to a dict, for msgpack."""
     make: type[Any] = list if isinstance(value, Array | tuple) else dict
     return make(value)
 
 
 def check_payload(value: object, level: int = 1, is_user_value: bool = False) -> None:
-    """Refuses too many levels (PAYLOAD-6) and, outside of user values, an array or map as a key (PAYLOAD-1)."""
+    """Refuse nesting that is too deep (PAYLOAD-6), and array or map keys outside user values (PAYLOAD-1)."""
     if level > DEPTH_MAX:
         raise Refused("PAYLOAD-6", f"more than {DEPTH_MAX} levels")
     parts: list[object] = value if isinstance(value, Array) else []
@@ -81,9 +83,9 @@ def check_payload(value: object, level: int = 1, is_user_value: bool = False) ->
 
 
 def check_value(value: object) -> Hashable:
-    """Refuses a value that breaks one of VALUE-1 to VALUE-7.
+    """Raise `Refused` if a user value breaks one of VALUE-1 to VALUE-7.
 
-    Returns what it equals as a key, or ... if it cannot be one. For Python, 1, 1.0 and True are equal.
+    Return a hashable stand-in for comparing the value as a map key, or `...` if it cannot be a key.
     """
     match value:
         case Map():
@@ -120,7 +122,10 @@ def check_keys(keys: list[Hashable]) -> None:
 
 
 def has_valid_form(code: int, body: Any) -> bool:
-    """Each body has one valid form. Parsers accept others, too, so the parsed value is written and compared."""
+    """Return whether an extension's body is in the one canonical form for its code.
+
+    Python's parsers accept other forms too, so the parsed value is formatted again and compared.
+    """
     match code, body:
         case 1 | 6, [str(name), _]:
             raise Refused(
@@ -134,7 +139,8 @@ def has_valid_form(code: int, body: Any) -> bool:
             return True
         case 7 | 9, [str(text), 0 | 1 as fold, None | str() as zone] if type(fold) is int:
             size = 26 if code == 7 else 15
-            local, offset = text[:size], text[size:]
+            local = text[:size]
+            offset = text[size:]
             moment = (datetime if code == 7 else time).fromisoformat(local)
             if zone is not None and not (offset == "" and ZONE.fullmatch(zone) and ZoneInfo(zone).key):
                 return False

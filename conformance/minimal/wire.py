@@ -50,9 +50,10 @@ TABLES: Final = """
 -  record                server:server? boot_id:bin16? term:u63? vote:server? locked:members? after:u63?
                          entries:[entry]? directories:[directory]?
 """
-"""Number, name and fields of each frame, and then of the structs in them. A field with a ? may be absent.
+"""The number, name and fields of each frame type, followed by the structs. A field with a ? is optional.
 
-The first PEER_LIST on a connection is a hello. ACTOR_MSG is a user's value. The last two are only on the disk.
+The first PEER_LIST on a connection is a hello. The payload of ACTOR_MSG is a user value. The last two structs
+appear only on disk.
 """
 ROWS: Final = [row.split() for row in re.split(r"\n(?=\S)", TABLES.strip())]
 FIELDS: Final = {name: dict(field.split(":") for field in fields) for _, name, *fields in ROWS}
@@ -63,7 +64,7 @@ SIGNED: Final = {"hello", "PEER_LIST", *RAFT}  # their frames have the sender's 
 
 
 class Struct(SimpleNamespace):
-    """A message or a part of one. `type` is the name of its table, and absent fields are None."""
+    """A message or a struct within one. `type` names its row in `TABLES`, and absent fields are None."""
 
     __slots__ = ("type",)  # so it is none of the fields
 
@@ -72,7 +73,7 @@ class Struct(SimpleNamespace):
         self.type = type
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        """The fields that are sent. nil is sent only as the value of an answer, which then has no code."""
+        """Iterate over the fields to send. None is omitted, except as the `value` of a successful ASK_RES."""
         pairs = vars(self).items()
         return (pair for pair in pairs if pair[1] is not None or (pair[0] == "value" and not self.code))
 
@@ -81,7 +82,7 @@ class Struct(SimpleNamespace):
 
 
 class Server(NamedTuple):
-    """A node with its data directory. Without the directory, its promises are lost: it is another server."""
+    """A node id with the id of its data directory. A node that loses its directory is a new server."""
 
     node_id: str
     store_id: bytes
@@ -102,7 +103,7 @@ SCALARS: Final[dict[str, Callable[[Any], bool]]] = {
 
 
 def read(type: str, value: Any) -> Any:
-    """Returns the value of a field if it is of the field's type (PAYLOAD-2 to PAYLOAD-4)."""
+    """Convert a decoded value to a field type of `TABLES`, or raise `Refused` (PAYLOAD-2 to PAYLOAD-4)."""
     if type in SCALARS:
         if SCALARS[type](value):
             return value
@@ -122,10 +123,11 @@ def read(type: str, value: Any) -> Any:
 
 
 def parse(type: str, payload: object) -> Struct:
-    """Returns the message or struct in a map. Other keys of the map are ignored (PAYLOAD-1)."""
+    """Convert a decoded map to the message or struct `type`, ignoring unknown keys (PAYLOAD-1)."""
     if not isinstance(payload, Map) or [key for key, _ in payload if not isinstance(key, str)]:
         raise Refused("PAYLOAD-1", f"{type} is not a map with str keys")
-    given, found = dict(payload), Struct(type)
+    given = dict(payload)
+    found = Struct(type)
     for name, kind in FIELDS[type].items():
         if name in given:
             setattr(found, name, read(kind.rstrip("?"), given[name]))
@@ -135,7 +137,7 @@ def parse(type: str, payload: object) -> Struct:
 
 
 def read_configuration(data: bytes) -> Struct:
-    """Returns the configuration in an entry of kind members. Refuses one of a later version (MEMBERS-13)."""
+    """Decode the data of a `members` entry. Refuse one from a later protocol version (MEMBERS-13)."""
     found = parse("configuration", decode(data))
     if found.version not in (None, 2):
         raise Refused("MEMBERS-13", f"the configuration uses protocol version {found.version}")
@@ -143,7 +145,7 @@ def read_configuration(data: bytes) -> Struct:
 
 
 def check_raft(message: Struct) -> None:
-    """Refuses fields that contradict each other (FORM-8, APPEND-9, SNAP-10, SNAP-11)."""
+    """Refuse a Raft message whose fields contradict each other (FORM-8, APPEND-9, SNAP-10, SNAP-11)."""
     if message.type == "INSTALL_SNAPSHOT_REQ":
         read_configuration(message.configuration)
         if message.last_included_term > message.term:
@@ -162,7 +164,7 @@ def check_raft(message: Struct) -> None:
 
 
 class Link:
-    """A connection with another node. These values come with its hello."""
+    """A connection to another node. The attributes declared here are set from that node's hello."""
 
     hello: Struct
     server: Server
@@ -171,12 +173,14 @@ class Link:
     address: str
 
     def __init__(self, me: Server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.me, self.reader, self.writer = me, reader, writer
+        self.me = me
+        self.reader = reader
+        self.writer = writer
         self.heard = self.pinged = monotonic()
         self.reported: set[str] = set()
 
-    async def take(self, size: int) -> bytes:
-        """Returns the next bytes of a frame. It needs memory only for what has arrived (FRAME-4)."""
+    async def read_bytes(self, size: int) -> bytes:
+        """Read the next `size` bytes of a frame, allocating memory only as they arrive (FRAME-4)."""
         self.allowed -= size
         if self.allowed < 0:
             raise Refused("FRAME-4", "the frame is larger than the limit", "FRAME_TOO_LARGE")
@@ -189,11 +193,11 @@ class Link:
         return bytes(taken)
 
     async def read(self, limit: int = FRAME_MAX) -> tuple[int, str, bytes]:
-        """Returns type number, name and payload of the next frame."""
+        """Read the next frame, of at most `limit` bytes, and return its type number, name and payload."""
         self.allowed = limit
-        number, size = struct.unpack(">BH", await self.take(3))
-        name = await self.take(size)
-        payload = await self.take(int.from_bytes(await self.take(4)))
+        number, size = struct.unpack(">BH", await self.read_bytes(3))
+        name = await self.read_bytes(size)
+        payload = await self.read_bytes(int.from_bytes(await self.read_bytes(4)))
         try:
             return number, name.decode(), payload
         except UnicodeDecodeError:
@@ -223,6 +227,6 @@ class Link:
             self.refuse(error)
 
     def close(self) -> None:
-        """Ends the connection. What was sent before has a second to leave."""
+        """Close the connection, allowing one second for buffered data to be sent."""
         self.writer.close()
         asyncio.get_running_loop().call_later(1, self.writer.transport.abort)

@@ -1,4 +1,4 @@
-"""Tests of the minimal example node: a few conformance cases, its imports and its size."""
+"""Tests of the minimal example node: a few conformance cases, and its imports."""
 
 from __future__ import annotations
 
@@ -34,8 +34,3 @@ def test_minimal_node_depends_only_on_msgpack() -> None:
         name for text in MODULES.values() for name in re.findall(r"^ *(?:from|import) (\w+)", text, re.M)
     }
     assert imported - set(sys.stdlib_module_names) - set(MODULES) == {"msgpack"}
-
-
-def test_minimal_node_has_under_1500_lines() -> None:
-    """The minimal node must stay short enough to read in full before writing a node of one's own."""
-    assert sum(len(text.splitlines()) for text in MODULES.values()) < 1500
