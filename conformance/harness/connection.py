@@ -25,7 +25,7 @@ from conformance.wire.describe import summary, tree
 from conformance.wire.frame import Frame, FrameError, FrameReader
 from conformance.wire.message import Message, PayloadError, Server, decode, encode, message
 from conformance.wire.msgpack_writer import is_tuple
-from conformance.wire.problem import shown
+from conformance.wire.problem import short_description
 
 _CLOSE_DESCRIPTIONS: Final = {
     "fin": "was closed by the node",
@@ -84,7 +84,9 @@ class Received:
 def _format_field(value: object) -> str:
     """Format a field value for a failure message, abbreviating a member list to its node and storage ids."""
     servers = [each for each in value if isinstance(each, Server)] if is_tuple(value) else []
-    return ",".join(f"{node_id}/{store_id[:4].hex()}" for node_id, store_id in servers) or shown(value)
+    return ",".join(f"{node_id}/{store_id[:4].hex()}" for node_id, store_id in servers) or short_description(
+        value
+    )
 
 
 class Inbox:
@@ -140,7 +142,9 @@ class Inbox:
         """
         wanted = " or ".join(kinds) or "a message"
         if fields:
-            wanted += " with " + ", ".join(f"{name}={shown(value)}" for name, value in fields.items())
+            wanted += " with " + ", ".join(
+                f"{name}={short_description(value)}" for name, value in fields.items()
+            )
         if where is not None:
             assert that, "a failure must say what the case waits for"
             wanted += f" that {that}"

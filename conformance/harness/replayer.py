@@ -17,7 +17,7 @@ from conformance._protocol import REPLIES
 from conformance.harness.connection import Connection, Received
 from conformance.outcome import ExpectationFailed
 from conformance.trace.store import Trace
-from conformance.wire.describe import said
+from conformance.wire.describe import value_text
 from conformance.wire.frame import Frame
 from conformance.wire.message import Message, PayloadError, decode
 
@@ -122,7 +122,10 @@ def differences(then: Frame | None, now: Frame | None) -> Iterator[str]:
         return
     for name in dict.fromkeys([*before.fields, *after.fields]):
         if before.get(name) != after.get(name) and name not in _RANDOM_FIELDS:
-            yield f"{before.kind}.{name}: recorded {said(before.get(name))}, now {said(after.get(name))}"
+            yield (
+                f"{before.kind}.{name}: recorded {value_text(before.get(name))}, "
+                f"now {value_text(after.get(name))}"
+            )
 
 
 def decoded(frame: Frame) -> Message | None:

@@ -29,7 +29,7 @@ from conformance.model.machine import StateMachine
 from conformance.model.plan import Choices, Plan
 from conformance.model.server import RaftServer
 from conformance.outcome import ExpectationFailed, blaming
-from conformance.wire.describe import said, summary
+from conformance.wire.describe import summary, value_text
 from conformance.wire.message import Entry, Message, Server, decode_configuration, message
 
 POLL_SECONDS: Final = 0.02
@@ -673,7 +673,7 @@ class Trial:
         require(applied <= server.commit_max, "COMMIT-3", "only committed entries to be applied")
         state = StateMachine(server.log[:applied])
         rule = server.last_rules.commit if server.last_rules.commit.startswith("SNAP") else "COMMIT-3"
-        expected = f"the digest of {said(state.values)} after entry {applied}"
+        expected = f"the digest of {value_text(state.values)} after entry {applied}"
         require(digest["sha256"] == sha256(state.dictionary()).hexdigest(), rule, expected)
 
 

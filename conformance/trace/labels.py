@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from conformance.wire.describe import members_text, said
+from conformance.wire.describe import members_text, value_text
 from conformance.wire.extension import Dataclass
 from conformance.wire.message import Message
 
@@ -97,14 +97,14 @@ def _higher(message: Message) -> str:
 def _value(value: Any) -> str:
     match value:
         case {"op": str(op), "key": key}:
-            return f"{op} {said(key)}"
+            return f"{op} {value_text(key)}"
         case {"op": str(op)}:
             return op
         case {"ok": True, "index": index}:
-            return f"ok, entry {said(index)}"
+            return f"ok, entry {value_text(index)}"
         case {"ok": False, "code": code}:
-            return f"✗ {said(code)}"
+            return f"✗ {value_text(code)}"
         case Dataclass(tag, fields):
-            return f"{tag.rpartition(':')[2]}({', '.join(f'{k}={said(v)}' for k, v in fields.items())})"
+            return f"{tag.rpartition(':')[2]}({', '.join(f'{k}={value_text(v)}' for k, v in fields.items())})"
         case _:
-            return said(value)
+            return value_text(value)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from conformance.wire.problem import InvalidBodyError, shown
+from conformance.wire.problem import InvalidBodyError, short_description
 
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _TIME = re.compile(r"([0-9]{2}):([0-9]{2}):([0-9]{2})\.[0-9]{6}")
@@ -47,7 +47,7 @@ def datetime_of(text: str, fold: int, zone: str | None) -> DateTime:
     expected = "YYYY-MM-DDTHH:MM:SS.ffffff with an optional offset"
     date, separator, time = text.partition("T")
     if not separator or not is_date(date):
-        raise InvalidBodyError(expected, shown(text))
+        raise InvalidBodyError(expected, short_description(text))
     _check(text, time, fold, zone, expected)
     return DateTime(text, fold, zone)
 
@@ -70,13 +70,13 @@ def _check(text: str, time: str, fold: int, zone: str | None, expected: str) -> 
     offset = time[_TIME_LENGTH:]
     found = _TIME.fullmatch(time[:_TIME_LENGTH])
     if found is None or not _in_range(found.groups()) or (offset and not _is_offset(offset)):
-        raise InvalidBodyError(expected, shown(text))
+        raise InvalidBodyError(expected, short_description(text))
     if fold not in (0, 1):
-        raise InvalidBodyError("fold 0 or 1", shown(fold))
+        raise InvalidBodyError("fold 0 or 1", short_description(fold))
     if zone is not None and not _ZONE.fullmatch(zone):
-        raise InvalidBodyError("zone nil or an IANA key", shown(zone))
+        raise InvalidBodyError("zone nil or an IANA key", short_description(zone))
     if zone is not None and offset:
-        raise InvalidBodyError(f"no offset in the text beside zone {zone}", shown(text))
+        raise InvalidBodyError(f"no offset in the text beside zone {zone}", short_description(text))
 
 
 def _is_offset(text: str) -> bool:

@@ -18,7 +18,7 @@ from conformance.wire.hexdump import hexdump
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
-from conformance.wire.problem import PayloadError, shown
+from conformance.wire.problem import PayloadError, short_description
 from conformance.wire.structs import Entry
 from conformance.wire.tree import Line, tree
 from conformance.wire.value import value_in
@@ -36,9 +36,9 @@ __all__ = [
     "queue_message_text",
     "response_text",
     "revision_text",
-    "said",
     "summary",
     "tree",
+    "value_text",
 ]
 
 _ITEMS_MAX = 6
@@ -78,7 +78,7 @@ def details(message: Message) -> str:
     return escaped(" ".join(filter(None, parts)))
 
 
-def said(value: object, depth: int = 0) -> str:
+def value_text(value: object, depth: int = 0) -> str:
     """Format a user value briefly, such as ``shop.orders:Add(amount=2)`` or ``[1, 2, … 7 more]``.
 
     Control characters are escaped. `depth` is the value's nesting level; deeper parts become an ellipsis.
@@ -88,25 +88,30 @@ def said(value: object, depth: int = 0) -> str:
         return "…"
     match value:
         case Dataclass("casty:Error", {"value": [str(tag), str(why), _, attributes]}) if is_dict(attributes):
-            parts = [said(why), *(_field(str(name), item, depth + 1) for name, item in attributes.items())]
+            parts = [
+                value_text(why),
+                *(_field(str(name), item, depth + 1) for name, item in attributes.items()),
+            ]
             text = f"{escaped(tag)}({_listed(parts, len(parts))})"
         case Dataclass(tag, fields):
             named = (_field(name, item, depth + 1) for name, item in fields.items())
             text = f"{escaped(tag)}({_listed(named, len(fields))})"
         case EnumMember(tag, member):
-            text = f"{escaped(tag)}({said(member, depth + 1)})"
+            text = f"{escaped(tag)}({value_text(member, depth + 1)})"
         case NamedMember(tag, names):
-            text = f"{escaped(tag)}[{said(names, depth + 1)}]"
+            text = f"{escaped(tag)}[{value_text(names, depth + 1)}]"
         case Ref(node_id, name):
             text = f"ref {escaped(node_id)}/{escaped(name)}"
         case DateTime() | Time():
             text = " ".join(filter(None, (escaped(value.text), value.zone, "fold" * value.fold)))
         case _ if is_list(value) or is_tuple(value) or is_set(value):
             brackets = "[]" if is_list(value) else "()" if is_tuple(value) else "{}"
-            items = _listed((said(item, depth + 1) for item in value), len(value))
+            items = _listed((value_text(item, depth + 1) for item in value), len(value))
             text = brackets[0] + items + brackets[1]
         case _ if is_dict(value):
-            pairs = (f"{said(key, depth + 1)}: {said(item, depth + 1)}" for key, item in value.items())
+            pairs = (
+                f"{value_text(key, depth + 1)}: {value_text(item, depth + 1)}" for key, item in value.items()
+            )
             text = "{" + _listed(pairs, len(value)) + "}"
         case None | bool() | int() | float() | str() | bytes():
             text = _scalar_text(value)
@@ -125,20 +130,24 @@ def _scalar_text(value: object) -> str:
         case str() if _is_expanded.get():
             return repr(value)
         case _:
-            return shown(value)
+            return short_description(value)
 
 
 def encoded_text(data: bytes, depth: int = 0) -> str:
     """Decode msgpack bytes and format their value briefly. Show the raw bytes if they are invalid."""
     try:
-        return said(value_in(data), depth)
+        return value_text(value_in(data), depth)
     except PackedError:
-        return said(data, depth)
+        return value_text(data, depth)
 
 
 def _field(name: str, value: object, depth: int) -> str:
     """Format a dataclass field. One whose name ends in `?` holds its value as encoded bytes (COMMIT-8)."""
-    text = encoded_text(value, depth) if name.endswith("?") and isinstance(value, bytes) else said(value, depth)
+    text = (
+        encoded_text(value, depth)
+        if name.endswith("?") and isinstance(value, bytes)
+        else value_text(value, depth)
+    )
     return f"{escaped(name)}={text}"
 
 
@@ -156,11 +165,11 @@ def escaped(text: str) -> str:
 
 
 def _all(message: Message) -> Iterable[str]:
-    yield from (f"{name}={said(value)}" for name, value in message.fields.items())
+    yield from (f"{name}={value_text(value)}" for name, value in message.fields.items())
 
 
 def _hello(message: Message) -> Iterable[str]:
-    yield f"lane={message['lane']} cluster={said(message['cluster'])} size={message['expected_size']}"
+    yield f"lane={message['lane']} cluster={value_text(message['cluster'])} size={message['expected_size']}"
     yield f"address={escaped(message['address'])}"
     yield "light" * (message.get("light") is True)
     yield "client" * (message.get("member") is False)
@@ -199,20 +208,20 @@ def _actor(message: Message) -> str:
 
 
 def _actor_message(message: Message) -> Iterable[str]:
-    yield from (_actor(message), said(message["message"]))
+    yield from (_actor(message), value_text(message["message"]))
 
 
 def _lookup(message: Message) -> Iterable[str]:
     yield f"{_actor(message)} id={message['id']}"
     if "found" in message.fields:
-        yield f"found={shown(message['found'])}"
+        yield f"found={short_description(message['found'])}"
         yield f"class={escaped(message['actor_class'])}" if "actor_class" in message.fields else ""
 
 
 def _ask(message: Message) -> Iterable[str]:
     yield f"{_actor(message)} id={message['id']}"
     yield f"timeout={message['timeout_ms']}ms" if "timeout_ms" in message.fields else ""
-    yield said(message["message"])
+    yield value_text(message["message"])
 
 
 def _requests(message: Message) -> Iterable[str]:
@@ -223,8 +232,8 @@ def _requests(message: Message) -> Iterable[str]:
     kind, session, first_open, items = value_in(message["requests"])
     yield escaped(kind)
     yield f"session={id_text(session)}" if session else ""
-    yield f"first_open={said(first_open)}" if kind == "message" else ""
-    yield _listed((f"id={said(id)} {_item(kind, rest)}".rstrip() for id, *rest in items), len(items))
+    yield f"first_open={value_text(first_open)}" if kind == "message" else ""
+    yield _listed((f"id={value_text(id)} {_item(kind, rest)}".rstrip() for id, *rest in items), len(items))
 
 
 def _item(kind: str, fields: list[Any]) -> str:
@@ -233,13 +242,15 @@ def _item(kind: str, fields: list[Any]) -> str:
         case "open" | "close", []:
             return ""
         case ("message", [_, _, _, _, _, _, int(budget)]) | ("query", [_, _, _, int(budget)]):
-            return f"{_item(kind, fields[:-1])} budget={said(budget)}ms"
+            return f"{_item(kind, fields[:-1])} budget={value_text(budget)}ms"
         case "message", [serial, after, address, data, context, key]:
-            order = "" if after == serial - 1 else f" after={said(after)}"
+            order = "" if after == serial - 1 else f" after={value_text(after)}"
             call = _call(address, data, context) if address else "(empty)"
-            return f"serial={said(serial)}{order} {call}" + ("" if key is None else f" key={said(key)}")
+            return f"serial={value_text(serial)}{order} {call}" + (
+                "" if key is None else f" key={value_text(key)}"
+            )
         case "renew", [address, token]:
-            return f"{escaped(address)} token={said(token)}"
+            return f"{escaped(address)} token={value_text(token)}"
         case "heartbeat", [address, data]:
             return _call(address, data, None)
         case "query" | "forward", [address, data, context]:
@@ -251,7 +262,7 @@ def _item(kind: str, fields: list[Any]) -> str:
             after = "" if cursor is None else f" after={_cursor_text(cursor)}"
             return _call(name, data, context) + after + " up_to_date" * is_up_to_date
         case _:
-            return f"(invalid) {said(fields)}"
+            return f"(invalid) {value_text(fields)}"
 
 
 def _call(address: str, data: bytes, context: bytes | None) -> str:
@@ -268,24 +279,24 @@ def queue_message_text(data: bytes) -> str:
     match _value_or_bytes(data):
         case ["take", count, per_key, rate, timeout]:
             return (
-                f"take {said(count)} concurrency_per_key={said(per_key)} rate_limit={said(rate)} "
-                f"heartbeat_timeout={said(timeout)}"
+                f"take {value_text(count)} concurrency_per_key={value_text(per_key)} "
+                f"rate_limit={value_text(rate)} heartbeat_timeout={value_text(timeout)}"
             )
         case ["heartbeat" | "progress" as operation, *attempts]:
             return f"{operation} [{_listed(map(_attempt_text, attempts), len(attempts))}]"
         case ["report", bytes(stamp), serial, "retry", bytes(delay)] if len(delay) <= 8:
             millis = int.from_bytes(delay)
-            return f"report job {revision_text(stamp)} serial={said(serial)} retry after {millis:,} ms"
+            return f"report job {revision_text(stamp)} serial={value_text(serial)} retry after {millis:,} ms"
         case ["report", bytes(stamp), serial, str(outcome), bytes(result)]:
             is_value = outcome in ("done", "rejected")
-            text = encoded_text(result) if is_value else said(result.decode(errors="replace"))
-            return f"report job {revision_text(stamp)} serial={said(serial)} {escaped(outcome)} {text}"
+            text = encoded_text(result) if is_value else value_text(result.decode(errors="replace"))
+            return f"report job {revision_text(stamp)} serial={value_text(serial)} {escaped(outcome)} {text}"
         case ["enqueue", bytes(stamp), [bytes(id), str(actor), bytes(job), *_]] if len(id) == 16:
             return f"enqueue job {revision_text(stamp)} {job_text(id, actor, job)}"
         case ["due", bytes(stamp)]:
             return f"due job {revision_text(stamp)}"
         case other:
-            return said(other)
+            return value_text(other)
 
 
 def job_text(id: bytes, actor: str, job: bytes) -> str:
@@ -303,7 +314,7 @@ def _value_or_bytes(data: bytes) -> Any:
 
 def _responses(message: Message) -> Iterable[str]:
     responses = value_in(message["responses"])
-    texts = (f"id={said(id)} {response_text(status, data)}" for id, status, data in responses)
+    texts = (f"id={value_text(id)} {response_text(status, data)}" for id, status, data in responses)
     yield _listed(texts, len(responses))
 
 
@@ -329,35 +340,35 @@ def response_text(status: str, data: bytes) -> str:
         case _ if not data:
             return escaped(status)
         case _ if status != "ok":
-            return f"{escaped(status)} {said(data.decode(errors='replace'))}"
+            return f"{escaped(status)} {value_text(data.decode(errors='replace'))}"
         case _ if value is data and len(data) == 16:
             return f"ok session={id_text(data)}"
         case _:
-            return f"ok {said(value)}"
+            return f"ok {value_text(value)}"
 
 
 def _change_text(item: Any) -> str:
     match item:
         case [bytes(), str(key), str(status), bytes(data)]:
-            return f"{said(key)}: {response_text(status, data)}"
+            return f"{value_text(key)}: {response_text(status, data)}"
         case _:
-            return said(item)
+            return value_text(item)
 
 
 def _attempt_text(attempt: Any) -> str:
     match attempt:
         case [bytes(stamp), serial, number, bytes(id), str(actor), bytes(job), _, _, *rest] if len(id) == 16:
-            name = f"job {revision_text(stamp)} serial={said(serial)} attempt={said(number)}"
+            name = f"job {revision_text(stamp)} serial={value_text(serial)} attempt={value_text(number)}"
             text = f"{name} {job_text(id, actor, job)}"
             if rest and isinstance(rest[0], bytes):
                 text += f" progress={encoded_text(rest[0])}"
             return text
         case [bytes(stamp), serial]:  # JOB-9
-            return f"job {revision_text(stamp)} serial={said(serial)}"
+            return f"job {revision_text(stamp)} serial={value_text(serial)}"
         case [bytes(stamp), serial, bytes(progress)]:  # JOB-10
-            return f"job {revision_text(stamp)} serial={said(serial)} {encoded_text(progress)}"
+            return f"job {revision_text(stamp)} serial={value_text(serial)} {encoded_text(progress)}"
         case _:
-            return said(attempt)
+            return value_text(attempt)
 
 
 def _version_text(version: bytes) -> str:
@@ -377,10 +388,10 @@ def revision_text(stamp: bytes) -> str:
 
 def _answer(message: Message) -> Iterable[str]:
     yield f"id={message['id']}"
-    yield f"value={said(message['value'])}" if "value" in message.fields else ""
+    yield f"value={value_text(message['value'])}" if "value" in message.fields else ""
     for name in ("code", "error_type"):
         yield escaped(message.get(name, ""))
-    yield said(message["text"]) if "text" in message.fields else ""
+    yield value_text(message["text"]) if "text" in message.fields else ""
     yield f"error={encoded_text(message['error'])}" if "error" in message.fields else ""
 
 
@@ -395,7 +406,7 @@ def _names(message: Message) -> str:
 
 
 def _vote_response(message: Message) -> Iterable[str]:
-    yield f"term={message['term']} vote_granted={shown(message['vote_granted'])}"
+    yield f"term={message['term']} vote_granted={short_description(message['vote_granted'])}"
     yield from _request(message)
 
 
@@ -460,7 +471,7 @@ def members_text(data: bytes) -> str:
 
 
 def _append_response(message: Message) -> Iterable[str]:
-    yield f"term={message['term']} success={shown(message['success'])}"
+    yield f"term={message['term']} success={short_description(message['success'])}"
     yield f"match={message['match_index']}" * bool(message["success"])
     if "conflict_index" in message.fields:
         term = f",{message['conflict_term']}" if "conflict_term" in message.fields else ""
@@ -478,12 +489,12 @@ def _snapshot(message: Message) -> Iterable[str]:
 
 def _snapshot_response(message: Message) -> Iterable[str]:
     yield f"term={message['term']} last={message['last_included_index']}"
-    yield f"installed={shown(message['installed'])} offset={message['offset']}"
+    yield f"installed={short_description(message['installed'])} offset={message['offset']}"
     yield from _request(message)
 
 
 def _error(message: Message) -> Iterable[str]:
-    yield f"{escaped(message['code'])} {escaped(message['rule'])} {said(message['text'])}"
+    yield f"{escaped(message['code'])} {escaped(message['rule'])} {value_text(message['text'])}"
 
 
 def _ping(message: Message) -> Iterable[str]:

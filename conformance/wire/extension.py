@@ -14,7 +14,7 @@ from typing import Any
 from conformance import _protocol as protocol
 from conformance.wire.date_time import DateTime, Time, body_of, datetime_of, is_date, time_of
 from conformance.wire.msgpack_writer import Ext, is_list, is_set, is_tuple, pack
-from conformance.wire.problem import InvalidBodyError, shown
+from conformance.wire.problem import InvalidBodyError, short_description
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ def _packed(element: object) -> bytes:
 def _array(body: object, expected: str) -> list[Any]:
     """Return `body` if it is a list, and raise `InvalidBodyError` otherwise."""
     if not is_list(body):
-        raise InvalidBodyError(expected, shown(body))
+        raise InvalidBodyError(expected, short_description(body))
     return body
 
 
@@ -155,7 +155,7 @@ def _items(body: object, expected: str, *kinds: tuple[type, ...]) -> list[Any]:
     fit = (not kind or type(item) in kind for item, kind in zip(items, kinds, strict=False))
     if len(items) != len(kinds) or not all(fit):
         raise InvalidBodyError(
-            expected, f"an array [{', '.join(map(shown, items[:4]))}{', …' * (len(items) > 4)}]"
+            expected, f"an array [{', '.join(map(short_description, items[:4]))}{', …' * (len(items) > 4)}]"
         )
     return items
 
@@ -165,14 +165,16 @@ def _dataclass(body: object) -> Dataclass:
     [tag, fields] = _items(body, expected, (str,), (dict,))
     for key in fields:
         if type(key) is not str:
-            raise InvalidBodyError(expected, f"a field called {shown(key)}")
+            raise InvalidBodyError(expected, f"a field called {short_description(key)}")
     return Dataclass(tag, fields)
 
 
 def _ref(body: object) -> Ref:
     node_id, name = _items(body, "array [node_id, name] of two strs", (str,), (str,))
     if _NODE_ID.fullmatch(node_id) is None or not name:
-        raise InvalidBodyError("a node id and the name of an actor", f"[{shown(node_id)}, {shown(name)}]")
+        raise InvalidBodyError(
+            "a node id and the name of an actor", f"[{short_description(node_id)}, {short_description(name)}]"
+        )
     return Ref(node_id, name)
 
 
@@ -184,7 +186,7 @@ def _set(body: object) -> frozenset[Any]:
     elements = _array(body, "an array")
     for element in elements:
         if not is_hashable(element):
-            raise InvalidBodyError("immutable elements", shown(element))
+            raise InvalidBodyError("immutable elements", short_description(element))
     if (distinct := count_distinct(elements)) != len(elements):
         raise InvalidBodyError(
             "no duplicate elements", f"{len(elements)} elements, {distinct} of them distinct"
@@ -240,7 +242,7 @@ def _time(body: object) -> Time:
 
 def _date(body: object) -> datetime.date:
     if type(body) is not str or not is_date(body):
-        raise InvalidBodyError("a date as YYYY-MM-DD", shown(body))
+        raise InvalidBodyError("a date as YYYY-MM-DD", short_description(body))
     return datetime.date.fromisoformat(body)
 
 
@@ -257,13 +259,13 @@ def text_of_decimal(number: decimal.Decimal) -> str:
 def _decimal(body: object) -> decimal.Decimal:
     expected = "a decimal as it is printed, such as -12.50 or 1E+3"
     if type(body) is not str:
-        raise InvalidBodyError(expected, shown(body))
+        raise InvalidBodyError(expected, short_description(body))
     try:
         number = decimal.Decimal(body, _DECIMALS)
     except ArithmeticError:
-        raise InvalidBodyError(expected, shown(body)) from None
+        raise InvalidBodyError(expected, short_description(body)) from None
     if text_of_decimal(number) != body:
-        raise InvalidBodyError(expected, shown(body))
+        raise InvalidBodyError(expected, short_description(body))
     return number
 
 
@@ -271,26 +273,28 @@ def _timedelta(body: object) -> datetime.timedelta:
     expected = "array [days, seconds, microseconds], 0 <= seconds < 86400, 0 <= microseconds < 1000000"
     days, seconds, micros = _items(body, expected, (int,), (int,), (int,))
     if not (0 <= seconds < 86_400 and 0 <= micros < 1_000_000):
-        raise InvalidBodyError(expected, f"[{shown(days)}, {shown(seconds)}, {shown(micros)}]")
+        raise InvalidBodyError(
+            expected, f"[{short_description(days)}, {short_description(seconds)}, {short_description(micros)}]"
+        )
     try:
         return datetime.timedelta(days, seconds, micros)
     except OverflowError:
-        raise InvalidBodyError("days from -999999999 to 999999999", shown(days)) from None
+        raise InvalidBodyError("days from -999999999 to 999999999", short_description(days)) from None
 
 
 def _uuid(body: object) -> uuid.UUID:
     if type(body) is not bytes or len(body) != 16:
-        raise InvalidBodyError("16 raw bytes", shown(body))
+        raise InvalidBodyError("16 raw bytes", short_description(body))
     return uuid.UUID(bytes=body)
 
 
 def _bigint(body: object) -> int:
     expected = "an integer outside -2^63 … 2^64-1 in the fewest bytes of two's complement"
     if not isinstance(body, bytes):
-        raise InvalidBodyError("a body of bytes", shown(body))
+        raise InvalidBodyError("a body of bytes", short_description(body))
     number = int.from_bytes(body, signed=True)
     if -(1 << 63) <= number < 1 << 64 or to_extension(number).body != body:
-        raise InvalidBodyError(expected, shown(body))
+        raise InvalidBodyError(expected, short_description(body))
     return number
 
 
@@ -302,20 +306,20 @@ def _deque(body: object) -> Collection:
     expected = "array [items, maxlen], maxlen nil or from the number of items to 2^63-1"
     items, maxlen = _items(body, expected, (list,), (int, NoneType))
     if maxlen is not None and not len(items) <= maxlen < 1 << 63:
-        raise InvalidBodyError(expected, f"{len(items)} items and maxlen {shown(maxlen)}")
+        raise InvalidBodyError(expected, f"{len(items)} items and maxlen {short_description(maxlen)}")
     return Collection(protocol.EXT_DEQUE, body)
 
 
 def _defaultdict(body: object) -> Collection:
     factory, _ = _items(body, "array [factory, map]", (str, NoneType), (dict,))
     if factory is not None and factory not in _FACTORIES:
-        raise InvalidBodyError(f"nil or one of {', '.join(_FACTORIES)}", shown(factory))
+        raise InvalidBodyError(f"nil or one of {', '.join(_FACTORIES)}", short_description(factory))
     return Collection(protocol.EXT_DEFAULTDICT, body)
 
 
 def _counter(body: object) -> Collection:
     if type(body) is not dict:
-        raise InvalidBodyError("a map", shown(body))
+        raise InvalidBodyError("a map", short_description(body))
     return Collection(protocol.EXT_COUNTER, body)
 
 
@@ -325,7 +329,7 @@ def _member(body: object) -> NamedMember:
     if isinstance(name, str):
         return NamedMember(tag, name)
     if not all(type(each) is str for each in name[:-1]) or (name and type(name[-1]) not in (str, int)):
-        raise InvalidBodyError(expected, shown(name))
+        raise InvalidBodyError(expected, short_description(name))
     return NamedMember(tag, tuple(name))
 
 

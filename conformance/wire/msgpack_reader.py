@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from conformance._protocol import DEPTH_MAX
-from conformance.wire.problem import Label, joined
+from conformance.wire.problem import Label, child_path
 
 type Kind = Literal["nil", "bool", "int", "float", "str", "bin", "array", "map", "ext"]
 type Scalar = bool | int | float | str | bytes | None
@@ -210,7 +210,7 @@ class _Reader:
         path = ""
         for depth, (node, children) in enumerate(self._open, 1):
             node.end = end
-            path = joined(path, _label(node, len(children) - (depth < len(self._open))))
+            path = child_path(path, _label(node, len(children) - (depth < len(self._open))))
         return error(rule, path, expected, got, start, end, self._root)
 
 

@@ -55,14 +55,14 @@ class PayloadError(Exception):
         self.end = end
 
 
-def joined(path: str, label: Label) -> str:
+def child_path(path: str, label: Label) -> str:
     """Append an array index or a field name to a path, as in ``entries[2]`` or ``entry.term``."""
     if isinstance(label, int):
         return f"{path}[{label}]"
     return f"{path}.{label}" if path else label
 
 
-def extended(path: str, rest: str) -> str:
+def concatenate_paths(path: str, rest: str) -> str:
     """Concatenate two paths: ``message`` and ``[1].amount`` give ``message[1].amount``."""
     return f"{path}{rest}" if not path or not rest or rest.startswith("[") else f"{path}.{rest}"
 
@@ -76,7 +76,7 @@ class InvalidBodyError(Exception):
         self.got = got
 
 
-def shown(value: object) -> str:
+def short_description(value: object) -> str:
     """Describe a value of any size in a few words, for an error message."""
     match value:
         case None:

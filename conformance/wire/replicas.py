@@ -16,7 +16,7 @@ from conformance.wire.describe import (
     queue_message_text,
     response_text,
     revision_text,
-    said,
+    value_text,
 )
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError
@@ -50,7 +50,7 @@ def batch_lines(message: Message) -> Iterator[str]:
             try:
                 lines = list(_write(key, value))
             except _MALFORMED:
-                lines = [f"key {said(key)} = {said(value)}"]
+                lines = [f"key {value_text(key)} = {value_text(value)}"]
             yield from (f"  {line}" for line in lines)
 
 
@@ -65,7 +65,7 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             yield f"{_key(key)}, version {revision_text(value[:STAMP_BYTES])}"
             for name, content in value_in(value[STAMP_BYTES:]).items():
                 if name == "":  # REPLICA-6 reserves the empty name for type metadata.
-                    yield f"  type metadata: {said(content)}"
+                    yield f"  type metadata: {value_text(content)}"
                     continue
                 text = f"table {content}" if isinstance(content, int) else encoded_text(content)
                 yield f"  {escaped(name)} = {text}"
@@ -80,7 +80,7 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             yield f"{_key(key)}{repeats}: {_message(key, message, context)}"
         case b"o" | b"x":
             message, context, _, detail = value_in(value[TIME_BYTES:])
-            error = f", error {said(detail)}" if key.startswith(b"x") else ""
+            error = f", error {value_text(detail)}" if key.startswith(b"x") else ""
             time = _time(int.from_bytes(value[:TIME_BYTES]))
             if key.startswith(b"o") and detail is not None:  # JOB-5
                 text = _message(key, message, context) if message else "not taken"
@@ -100,16 +100,17 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             yield f"{_key(key)} since {revision_text(stamp)}: {state}, forgotten {revision_text(forgotten)}"
         case b"c":
             verb = {b"+": "changed", b"-": "deleted"}[value[:1]]
-            yield f"{_key(key)}: {said(value[1:].decode())} {verb}"
+            yield f"{_key(key)}: {value_text(value[1:].decode())} {verb}"
         case b"s":
             owner, last, used = value_in(value)
             yield (
-                f"{_key(key)}: owner {said(owner)}, last sequence number {said(last)}, used at {_time(used)}"
+                f"{_key(key)}: owner {value_text(owner)}, last sequence number {value_text(last)}, "
+                f"used at {_time(used)}"
             )
         case b"p":
             yield _key(key)
             for serial, status, data in value_in(value):
-                yield f"  serial {said(serial)}: {response_text(status, data)}"
+                yield f"  serial {value_text(serial)}: {response_text(status, data)}"
         case b"u":
             yield f"{_key(key)} by {_text(value)}"
         case b"m" | b"n" | b"w":
@@ -129,23 +130,26 @@ def _queue_row(row: Any) -> str:
     """Format a row of a job queue's tables (JOB-3, JOB-7). Rows written by Casty 0.3 have fewer fields."""
     match row:
         case [bytes(id), actor, job, _, _, _, timeout, max_attempts, _, _, *rest]:
-            text = f": {job_text(id, actor, job)}, timeout {timeout:,} ms, max_attempts {said(max_attempts)}"
+            text = (
+                f": {job_text(id, actor, job)}, timeout {timeout:,} ms, max_attempts {value_text(max_attempts)}"
+            )
             if rest:
                 max_crashes, job_key = rest
-                text += f", max_crashes {said(max_crashes)}, key {said(job_key or actor)}"
+                text += f", max_crashes {value_text(max_crashes)}, key {value_text(job_key or actor)}"
             return text
         case [slots, bytes(head), backlog, _]:
             return (
-                f": slots {said(slots)}, next job {revision_text(head[-STAMP_BYTES:])}, backlog {said(backlog)}"
+                f": slots {value_text(slots)}, next job {revision_text(head[-STAMP_BYTES:])}, "
+                f"backlog {value_text(backlog)}"
             )
         case [_, _, phase, _, serial, attempts, _, _, problem, result, error, _, *rest]:
-            text = f": {escaped(phase)}, serial {said(serial)}, attempts {said(attempts)}"
+            text = f": {escaped(phase)}, serial {value_text(serial)}, attempts {value_text(attempts)}"
             if rest:
                 _, has_slot, _, _, _, lost, is_interrupted = rest
                 text += ", holds a slot" if has_slot else ""
                 text += f", lost attempts {len(lost)}" if lost else ""
                 text += ", interrupted" if is_interrupted else ""
-            text += f", problem {said(problem)}" if problem else ""
+            text += f", problem {value_text(problem)}" if problem else ""
             text += "" if result is None else f", result {encoded_text(result)}"
             return text + ("" if error is None else f", error {encoded_text(error)}")
         case None:
@@ -162,15 +166,15 @@ def _queue_row_key(row: bytes) -> str:
     """
     key = _unescaped(row[1:])
     if row.startswith(b"s"):
-        return f"key {said(key.decode())}"
+        return f"key {value_text(key.decode())}"
     if key.startswith(b"\xff"):
         waiting = 2**32 - 1 - int.from_bytes(key[:4])
-        return f"key {said(key[4:].decode())}, count {waiting:,}"
+        return f"key {value_text(key[4:].decode())}, count {waiting:,}"
     job = f"job {revision_text(key[-STAMP_BYTES:])}"
     if key.startswith(b"\0"):
         return job
     job_key, _, _ = key.partition(b"\xff")
-    return f"key {said(job_key.decode())}, {job}"
+    return f"key {value_text(job_key.decode())}, {job}"
 
 
 def _key(key: bytes) -> str:
@@ -199,7 +203,7 @@ def _key(key: bytes) -> str:
             return f"progress of job {revision_text(rest)}"
         case b"y":
             address, name = rest.split(b"\0", 1)
-            return f"idempotency key {said(name.decode())} of {_text(address)}"
+            return f"idempotency key {value_text(name.decode())} of {_text(address)}"
         case b"f":
             return f"index of {_text(rest)}"
         case b"s":
@@ -235,7 +239,7 @@ def _range(start: bytes, stop: bytes) -> str:
             what = {b"r": "rows", b"t": "timers", b"i": "times of repeating timers", b"j": "jobs"}[start[:1]]
             return f"all {what} of {_text(address)}"
         case _:
-            return f"the keys from {said(start)} to {said(stop)}"
+            return f"the keys from {value_text(start)} to {value_text(stop)}"
 
 
 def _table(key: bytes) -> tuple[str, bytes]:
@@ -249,11 +253,11 @@ def _table_key(key: bytes) -> str:
     kind = key[:1]
     rest = key[1:]
     if kind == b"s":
-        return said(_unescaped(rest).decode())
+        return value_text(_unescaped(rest).decode())
     if kind == b"i":
         number = int.from_bytes(rest[1:])
-        return said(number if rest[0] >= 0x80 else number + 1 - (1 << 8 * len(rest[1:])))
-    return said(UUID(bytes=rest)) if kind == b"u" else f"key {key.hex()}"
+        return value_text(number if rest[0] >= 0x80 else number + 1 - (1 << 8 * len(rest[1:])))
+    return value_text(UUID(bytes=rest)) if kind == b"u" else f"key {key.hex()}"
 
 
 def _unescaped(content: bytes) -> bytes:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from conformance._protocol import NUMBER_MAX, SHAPES, STRUCT_FORMS, STRUCTS, Field
 from conformance.wire.msgpack_reader import Node
-from conformance.wire.problem import PayloadError, Stage, joined, shown
+from conformance.wire.problem import PayloadError, Stage, child_path, short_description
 from conformance.wire.structs import Boot, Configuration, Entry, Peer, Server
 from conformance.wire.value import errors_in_ignored_value, unpack
 
@@ -70,16 +70,18 @@ class Fields:
     def _map(self, node: Node, fields: tuple[Field, ...], path: str) -> dict[str, Any]:
         if node.kind != "map":
             rule = "PAYLOAD-2" if path else "PAYLOAD-1"
-            self.add(path, node, rule, f"a map of {', '.join(field.name for field in fields)}", described(node))
+            self.add(
+                path, node, rule, f"a map of {', '.join(field.name for field in fields)}", describe_node(node)
+            )
             return {}
         present = self._keys(node, path)
         known = {field.name for field in fields}
         for name, value in present.items():
             if name not in known and value.level:
-                self._check_unknown_field(joined(path, name), value)
+                self._check_unknown_field(child_path(path, name), value)
         found: dict[str, Any] = {}
         for field in fields:
-            here = joined(path, field.name)
+            here = child_path(path, field.name)
             if field.name in present:
                 found[field.name] = self._field(present[field.name], field, here)
             elif not field.optional:
@@ -95,7 +97,7 @@ class Fields:
                 # Many msgpack parsers cannot represent an array or a map as a key.
                 stage = self.stage
                 self.stage = "msgpack" if key.kind in ("array", "map") else self.stage
-                self.add(path, key, "PAYLOAD-1", "a str as a key", described(key))
+                self.add(path, key, "PAYLOAD-1", "a str as a key", describe_node(key))
                 self.stage = stage
         return present
 
@@ -104,7 +106,7 @@ class Fields:
         stage = self.stage
         self.stage = "msgpack"
         for rule, at, expected in errors_in_ignored_value(self.data, node):
-            self.add(path, at, rule, expected, described(at))
+            self.add(path, at, rule, expected, describe_node(at))
         self.stage = stage
 
     def _field(self, node: Node, field: Field, path: str) -> Any:
@@ -116,15 +118,17 @@ class Fields:
         if field.kind in STRUCTS:
             return self._struct(node, field.kind, path)
         if not _FITS[field.kind](node) or (field.choices and node.value not in field.choices):
-            self.add(path, node, _rule(field, node), expectation(field), described(node))
+            self.add(path, node, _rule(field, node), expectation(field), describe_node(node))
             return BROKEN
         return node.value
 
     def _list(self, node: Node, element: Field, path: str) -> Any:
         if node.kind != "array":
-            self.add(path, node, "PAYLOAD-2", f"an array of {element.kind}", described(node))
+            self.add(path, node, "PAYLOAD-2", f"an array of {element.kind}", describe_node(node))
             return BROKEN
-        return tuple(self._field(child, element, joined(path, at)) for at, child in enumerate(node.children))
+        return tuple(
+            self._field(child, element, child_path(path, at)) for at, child in enumerate(node.children)
+        )
 
     def _struct(self, node: Node, struct: str, path: str) -> Any:
         fields = STRUCTS[struct]
@@ -133,10 +137,10 @@ class Fields:
             values = [found.get(field.name, BROKEN) for field in fields]
         elif node.kind == "array" and len(node.children) == len(fields):
             pairs = zip(node.children, fields, strict=True)
-            values = [self._field(child, field, joined(path, field.name)) for child, field in pairs]
+            values = [self._field(child, field, child_path(path, field.name)) for child, field in pairs]
         else:
             names = ", ".join(field.name for field in fields)
-            self.add(path, node, "PAYLOAD-2", f"an array [{names}]", described(node))
+            self.add(path, node, "PAYLOAD-2", f"an array [{names}]", describe_node(node))
             return BROKEN
         return BROKEN if BROKEN in values else _RECORDS[struct](*values)
 
@@ -179,7 +183,7 @@ def _rule(field: Field, node: Node) -> str:
     return {"u63": "PAYLOAD-3", "u64": "PAYLOAD-3", "bool": "PAYLOAD-2"}.get(field.kind, "PAYLOAD-4")
 
 
-def described(node: Node) -> str:
+def describe_node(node: Node) -> str:
     """Describe a parsed msgpack value in a few words, for an error message."""
     match node.kind:
         case "array":
@@ -189,4 +193,4 @@ def described(node: Node) -> str:
         case "ext":
             return f"extension value {node.code}"
         case _:
-            return shown(node.value)
+            return short_description(node.value)

@@ -8,7 +8,7 @@ from typing import Any
 
 from conformance._protocol import CHUNK_BYTES_MAX, MEMBERS_MAX, PROTOCOL_VERSION
 from conformance.wire.msgpack_reader import PackedError, read
-from conformance.wire.problem import extended, joined
+from conformance.wire.problem import child_path, concatenate_paths
 from conformance.wire.schema import Fields
 from conformance.wire.structs import Configuration, Entry, Server
 
@@ -65,14 +65,14 @@ def configuration(data: bytes, start: int, end: int, fields: Fields, path: str) 
     try:
         root = read(data, start, end)
     except PackedError as error:
-        place = extended(path, error.path)
+        place = concatenate_paths(path, error.path)
         fields.add_at(place, error.start, error.end, "PAYLOAD-2", error.expected, error.got)
         return None
     found = fields.configuration(root, path)
     if found is not None:
-        _members(found.voters, fields, joined(path, "voters"))
+        _members(found.voters, fields, child_path(path, "voters"))
         for name in _MAY_BE_EMPTY:
-            _members(getattr(found, name), fields, joined(path, name), minimum=0)
+            _members(getattr(found, name), fields, child_path(path, name), minimum=0)
     return found
 
 

@@ -10,8 +10,8 @@ from conformance.wire.batch import is_batch
 from conformance.wire.examine import examine
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import Node, PackedError, key_label, read
-from conformance.wire.problem import Label, joined
-from conformance.wire.schema import described
+from conformance.wire.problem import Label, child_path
+from conformance.wire.schema import describe_node
 
 
 class Line(NamedTuple):
@@ -73,7 +73,7 @@ def _text(node: Node) -> str:
     if node.kind == "ext":
         name = EXT_NAMES.get(node.code, "of no known code")
         return f"extension {node.code}: {name}, a body of {node.count:,} bytes"
-    return described(node)
+    return describe_node(node)
 
 
 def _parts(data: bytes, item: _Item) -> Iterator[_Item]:
@@ -87,11 +87,11 @@ def _parts(data: bytes, item: _Item) -> Iterator[_Item]:
                 kind = fields.get(label, fallback)
                 if kind == "bin":
                     kind = _kind_of_bin(item.kind, node, label)
-                yield _Item(value, joined(item.path, label), item.depth + 1, kind)
+                yield _Item(value, child_path(item.path, label), item.depth + 1, kind)
         case "array":
             for at, child in enumerate(node.children):
                 step, kind = _element(item.kind, at)
-                yield _Item(child, joined(item.path, step), item.depth + 1, kind)
+                yield _Item(child, child_path(item.path, step), item.depth + 1, kind)
         case "ext" if item.kind == "value" and node.code in EXT_NAMES and node.code not in EXT_RAW:
             yield from _body(data, node.body_start, node.end, item, "value")
         case "bin" if item.kind == "configuration":

@@ -32,9 +32,26 @@ from conformance.wire.extension import (
     to_extension,
 )
 from conformance.wire.msgpack_reader import Node, PackedError, TooDeep, key_label, read
-from conformance.wire.problem import InvalidBodyError, Label, PayloadError, extended, joined, shown
+from conformance.wire.problem import (
+    InvalidBodyError,
+    Label,
+    PayloadError,
+    child_path,
+    concatenate_paths,
+    short_description,
+)
 
-__all__ = ["Dataclass", "DateTime", "EnumMember", "Ref", "Time", "pack", "shown", "unpack", "value_in"]
+__all__ = [
+    "Dataclass",
+    "DateTime",
+    "EnumMember",
+    "Ref",
+    "Time",
+    "pack",
+    "short_description",
+    "unpack",
+    "value_in",
+]
 
 
 def pack(value: Any) -> bytes:
@@ -174,7 +191,7 @@ class _ValueDecoder:
         for child in step.nested:
             if id(child.node) in keys and not is_hashable(child.value):
                 expected = "a key that neither is nor contains a list, map or set"
-                self._add(child, "BAD_MESSAGE", "VALUE-1", expected, shown(child.value))
+                self._add(child, "BAD_MESSAGE", "VALUE-1", expected, short_description(child.value))
                 return _BROKEN
         others = [key for key in values[::2] if type(key) is not str and type(key) is not bytes]
         if count_distinct(others) != len(others):
@@ -217,7 +234,7 @@ class _ValueDecoder:
             "BAD_PAYLOAD" if deep else "BAD_MESSAGE",
             error.rule if deep else "VALUE-4",
             kind=self._kind,
-            path=extended(self._path_of(step), error.path),
+            path=concatenate_paths(self._path_of(step), error.path),
             expected=error.expected,
             got=error.got,
             start=error.start,
@@ -234,5 +251,5 @@ class _ValueDecoder:
             at = at.parent
         path = self._path
         for label in reversed(labels):
-            path = joined(path, label)
+            path = child_path(path, label)
         return path

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from conformance.wire.batch import Batch, stamp
-from conformance.wire.describe import details, hexdump, said, summary, tree
+from conformance.wire.describe import details, hexdump, summary, tree, value_text
 from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, Message, Peer, Server, decode, encode, encode_configuration, message
 from conformance.wire.msgpack_writer import Ext
@@ -119,12 +119,12 @@ def test_message_is_summarized_in_one_line(sent: Message, expected: str) -> None
     ],
 )
 def test_value_is_summarized_briefly(value: Any, expected: str) -> None:
-    assert said(value) == expected
+    assert value_text(value) == expected
 
 
 def test_an_integer_of_many_digits_is_not_spelled_out() -> None:
     """Converting a huge integer to decimal is slow, and Python refuses to do it."""
-    assert said({"x": 10**5000}) == "{'x': an integer of 16,610 bits}"
+    assert value_text({"x": 10**5000}) == "{'x': an integer of 16,610 bits}"
 
 
 ZEROS = " ".join(["00"] * 16)
@@ -225,8 +225,8 @@ def test_every_field_is_in_the_tree_with_its_bytes(kind: str, drawn: st.DataObje
 @examples()
 @given(VALUES)
 def test_any_value_is_summarized_in_one_short_line(value: Any) -> None:
-    assert len(said(value)) <= 200
-    assert said(value).isprintable()
+    assert len(value_text(value)) <= 200
+    assert value_text(value).isprintable()
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from conformance._protocol import EXT_NAMES, EXT_RAW, TYPE_NAMES
-from conformance.wire.describe import said
+from conformance.wire.describe import value_text
 from conformance.wire.extension import Collection, Dataclass, EnumMember, NamedMember
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import Node, PackedError, read
@@ -108,7 +108,7 @@ def _readable_scalar(value: object) -> Any:
         case None | int() | float() | str():
             return value
         case _:
-            return said(value)
+            return value_text(value)
 
 
 def _object(data: bytes, node: Node, level: int) -> Any:

@@ -19,7 +19,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Response
 from conformance.outcome import ExpectationFailed
 from conformance.wire.batch import stamp
-from conformance.wire.describe import response_text, said
+from conformance.wire.describe import response_text, value_text
 from conformance.wire.msgpack_writer import Raw
 from conformance.wire.value import Dataclass, pack
 
@@ -30,7 +30,7 @@ def _expect_error(data: bytes) -> None:
         case Dataclass("casty:Error", {"value": [str(), "no", list(), dict()]}):
             pass
         case _:
-            raise ExpectationFailed("casty:Error with the text no (VALUE-9)", said(error))
+            raise ExpectationFailed("casty:Error with the text no (VALUE-9)", value_text(error))
 
 
 @case("Q-66", "VALUE-9", "REPLICA-1", harm=Harm.PROTOCOL, capabilities=CAPS)

@@ -32,7 +32,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
 from conformance.wire.batch import stamp
-from conformance.wire.describe import said
+from conformance.wire.describe import value_text
 from conformance.wire.value import Dataclass, pack
 
 JOB: Final = (b"i" * 16, COUNTER, pack(Dataclass("shop:Charge", {"cents": 250})), None)
@@ -139,13 +139,13 @@ async def _status(client: Client) -> list[Any]:
         case [int(), int(), int(), int() | None, int()]:
             return [*response.value]
         case other:
-            raise ExpectationFailed("[waiting, running, paused, since, attempts] (JOB-1)", said(other))
+            raise ExpectationFailed("[waiting, running, paused, since, attempts] (JOB-1)", value_text(other))
 
 
 async def _expect_status(client: Client, *wanted: int | None) -> None:
     """Require the test queue's status to be `wanted`: waiting, running, paused, since and attempts (JOB-1)."""
     if (status := await _status(client)) != [*wanted]:
-        raise ExpectationFailed(f"the status {said([*wanted])} (JOB-1, JOB-4)", said(status))
+        raise ExpectationFailed(f"the status {value_text([*wanted])} (JOB-1, JOB-4)", value_text(status))
 
 
 async def _dead_letters(client: Client) -> list[Any]:
@@ -156,7 +156,7 @@ async def _dead_letters(client: Client) -> list[Any]:
             case {"waiting": 0, "letters": list()}:
                 return [*outbox["letters"]]
             case _ if time.monotonic() > end:
-                raise ExpectationFailed("an outbox with no pending messages (JOB-5)", said(outbox))
+                raise ExpectationFailed("an outbox with no pending messages (JOB-5)", value_text(outbox))
             case _:
                 await client.value("$sleep", 0.01)
 
@@ -215,11 +215,13 @@ async def unhandled_job_failure_becomes_a_dead_letter(env: CaseEnv) -> None:
         ):
             (await client.ask("$replicas", {"op": "retry", "id": id})).expect(value={"found": True})
         case _:
-            raise ExpectationFailed(f"one dead letter from {COUNTER} to {QUEUE} (JOB-4, JOB-5)", said(letters))
+            raise ExpectationFailed(
+                f"one dead letter from {COUNTER} to {QUEUE} (JOB-4, JOB-5)", value_text(letters)
+            )
     await worker.take(1, 1)
     await worker.report(1, "done", pack("receipt"))
     if letters := await _dead_letters(client):
-        raise ExpectationFailed("no dead letter after a success (JOB-5)", said(letters))
+        raise ExpectationFailed("no dead letter after a success (JOB-5)", value_text(letters))
 
 
 @case("Q-92", "REPAIR-2", level=Level.STRICT, capabilities=CAPS)
@@ -331,7 +333,7 @@ async def burst_is_a_tenth_of_the_rate(env: CaseEnv) -> None:
     await session.expect("ok", _Worker(session).session_message("take", 10, None, 20))
     running = (await _status(client))[1]
     if running not in (1, 2):
-        raise ExpectationFailed("one or two running jobs (JOB-8)", said(running))
+        raise ExpectationFailed("one or two running jobs (JOB-8)", value_text(running))
 
 
 @case("Q-98", "JOB-9", capabilities=CAPS)

@@ -18,7 +18,7 @@ from conformance.harness.setup import DIAL, ELECTION, FIRST_COMMIT, FORMATION, H
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Sent
 from conformance.trace.store import Trace
-from conformance.wire.describe import said
+from conformance.wire.describe import value_text
 from conformance.wire.message import (
     Entry,
     PayloadError,
@@ -260,7 +260,7 @@ class ScriptedCluster:
             self._introspection = await self.client()
         status: dict[str, Any] = await self._introspection.raft("status")
         if "last_applied" not in status:  # for example, an error from a node that is shutting down
-            raise ExpectationFailed("$raft status with the fields of spec/launch.md", said(status))
+            raise ExpectationFailed("$raft status with the fields of spec/launch.md", value_text(status))
         return status
 
     async def expect_status(self, **fields: Any) -> None:
@@ -268,7 +268,9 @@ class ScriptedCluster:
         status = await self.status()
         for name, wanted in fields.items():
             if status.get(name) != wanted:
-                raise ExpectationFailed(f"$raft status with {name} {said(wanted)}", said(status.get(name)))
+                raise ExpectationFailed(
+                    f"$raft status with {name} {value_text(wanted)}", value_text(status.get(name))
+                )
 
     async def applied(self, index: int) -> None:
         """Poll the node until it has applied the entry at `index`, or fail the case after the timeout."""

@@ -38,7 +38,7 @@ from conformance.model.steps.crashing import (
 )
 from conformance.model.trial import Follower, PendingResponse, Trial, checking
 from conformance.outcome import ExpectationFailed
-from conformance.wire.describe import said
+from conformance.wire.describe import value_text
 
 APPEND_SECONDS = 0.05
 """How long a step waits for the leader to append a command before moving on. Taking longer is not a failure."""
@@ -138,7 +138,7 @@ async def follower_responds(trial: Trial, choices: Choices) -> None:
             is_partial = choices.chance("partial", 0.2)
             request = trial.follower(peer).open[0][1].message
             fields = _reply(trial, leadership, peer, is_partial=is_partial)
-            trial.record(f"{peer.node_id} answers {said(fields)} to", request)
+            trial.record(f"{peer.node_id} answers {value_text(fields)} to", request)
             trial.server.events.append("partial answer" if is_partial else "answer")
             if is_partial:
                 break
@@ -219,7 +219,7 @@ def _pending_work(trial: Trial, leadership: Leadership, group: Sequence[Peer]) -
     for ask in waiting:
         if ask.actor != "$cluster" or is_all:
             rule = "MEMBERS-7" if ask.actor == "$cluster" else "COMMIT-4" if ask.is_command else "READ-2"
-            return rule, f"an answer to {said(ask.request)}"
+            return rule, f"an answer to {value_text(ask.request)}"
     if members.newcomers and not waiting:
         return "MEMBERS-9", f"the newcomers {format_servers(members.newcomers)} to be removed"
     for gone, index in leadership.removed.items():
@@ -296,7 +296,7 @@ async def _ask(trial: Trial, actor: str, request: dict[str, Any]) -> ClientReque
     ask = ClientRequest(actor, request, leadership, len(server.log))
     if leadership is not None and request["op"] in ("get", "read") and "reads" in trial.caps:
         ask.read = leadership.on_read(max(server.commit, len(trial.history.committed)))
-    trial.record(f"a client asks {actor} {said(request)}")
+    trial.record(f"a client asks {actor} {value_text(request)}")
     id = trial.ask(actor, request)
     trial.asks[id] = ask
     if leadership is None:
@@ -465,7 +465,7 @@ async def _retry_until_served(
             return
         if trial.leadership is before and len(asks) > 1:
             trial.transcript[transcript_length:] = [("the client keeps retrying", None)] * (len(asks) == 2)
-        last = next((said(ask.answer) for ask in reversed(asks) if ask.answer), "no response")
+        last = next((value_text(ask.answer) for ask in reversed(asks) if ask.answer), "no response")
         await trial.wait_for(
             ("LEADER-13", f"{actor} to eventually serve {asks[0].request['op']}, not {last}"), began
         )
@@ -498,7 +498,7 @@ async def power_cut_after_commit(trial: Trial, choices: Choices) -> None:
         if _reply_to_all(trial, leadership, group) or not group:
             await trial.inspect()
         if is_pending():
-            await trial.wait_for(("COMMIT-4", f"an answer to {said(ask.request)}"), began)
+            await trial.wait_for(("COMMIT-4", f"an answer to {value_text(ask.request)}"), began)
     if server.commit < len(server.log) or server.log == old:
         return
     trial.record_durable_point()

@@ -12,7 +12,7 @@ from typing import Any, Final, get_args
 
 from conformance._protocol import SHAPES, STRUCTS, TYPE_NAMES, Field
 from conformance.trace.record import Fate
-from conformance.wire.describe import said
+from conformance.wire.describe import value_text
 from conformance.wire.extension import Collection, NamedMember
 from conformance.wire.message import Message
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
@@ -275,4 +275,4 @@ def _whole(value: object) -> str:
     try:
         return str(value)
     except ValueError:  # it contains such an integer
-        return said(value)
+        return value_text(value)
