@@ -1,1 +1,1 @@
-"""Test reports for the terminal, the browser and other programs."""
+"""Reports the results of a run on the console, as HTML and as JSON."""

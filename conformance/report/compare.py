@@ -1,4 +1,4 @@
-"""Compares the results of several runs: as a table for the terminal, and as a web page."""
+"""Compares the results of several runs side by side, as a text table or an HTML page."""
 
 from __future__ import annotations
 
@@ -18,8 +18,12 @@ _ABSENT = "·"
 
 
 def table(runs: Sequence[Json], *, is_whole: bool = False) -> str:
-    """A table for the terminal: a column for each run, a row for each case that did not pass everywhere (all
-    cases if `is_whole`)."""
+    """Format a text table with a column per run and a row per case.
+
+    Args:
+        runs: The contents of each run's `results.json`.
+        is_whole: Whether to include the cases that passed in every run.
+    """
     columns = [_column(run) for run in runs]
     names = _names(runs)
     width = max(14, *(len(name) + 2 for name in names))
@@ -41,7 +45,7 @@ def table(runs: Sequence[Json], *, is_whole: bool = False) -> str:
 
 
 def page(runs: Sequence[Json]) -> str:
-    """A web page with all cases."""
+    """Render an HTML page that compares several runs, given the contents of their `results.json`."""
     return document(f"Conformance of {', '.join(_names(runs))}", "\n".join(_parts(runs)))
 
 
@@ -86,13 +90,13 @@ def _cell(state: str | None) -> str:
 
 
 def _passed(column: Mapping[str, str], ids: Sequence[str]) -> str:
-    """How many of the cases that ran have passed; empty if none ran."""
-    played = [column[id] for id in ids if id in column]
-    return f"{played.count(State.PASS)} of {len(played)}" if played else ""
+    """Count the given cases that passed in one run, as in "3 of 4". Return "" if none of them ran."""
+    states = [column[id] for id in ids if id in column]
+    return f"{states.count(State.PASS)} of {len(states)}" if states else ""
 
 
 def _column(run: Json) -> dict[str, str]:
-    """The worst state of each case."""
+    """Return each case's state in a run, by case id. A repeated case gets its worst state."""
     states: dict[str, list[str]] = {}
     for outcome in run["outcomes"]:
         states.setdefault(outcome["case"], []).append(outcome["state"])
@@ -100,7 +104,7 @@ def _column(run: Json) -> dict[str, str]:
 
 
 def _names(runs: Sequence[Json]) -> list[str]:
-    """The names of the implementations, with a number if several runs have the same name."""
+    """Return a column heading for each run: the implementation's name, numbered if several runs share it."""
     counts = Counter(run["impl"] for run in runs)
     seen: Counter[str] = Counter()
     names: list[str] = []
@@ -112,7 +116,7 @@ def _names(runs: Sequence[Json]) -> list[str]:
 
 
 def _by_group(runs: Sequence[Json]) -> Iterator[tuple[str, list[str]]]:
-    """The groups in the order of the catalogue, each with the ids of its cases in any run."""
+    """Yield each group's name and the sorted ids of its cases that appear in any of the runs."""
     letters = {group: letter for letter, group in GROUPS.items()}
     cases = {id: case for run in runs for id, case in run["cases"].items()}
     groups = [*GROUPS.values(), *sorted({case["group"] for case in cases.values()} - letters.keys())]

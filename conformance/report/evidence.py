@@ -1,5 +1,4 @@
-"""The evidence for one outcome on the web page: expectation, bytes, frames, picture, and the nodes' last
-output."""
+"""Renders the evidence for one outcome in the HTML report: expectation, frames, diagram and node output."""
 
 from __future__ import annotations
 
@@ -23,24 +22,27 @@ from conformance.wire.message import PayloadError, decode
 
 _BEFORE: Final = 10
 _AFTER: Final = 4
-"""Number of records listed before and after the one with the failure."""
+"""The number of trace records to list after the offending one. `_BEFORE` are listed before it."""
 _TREE_LINES_MAX: Final = 120
 _DRAWN_MAX: Final = 400
-"""Number of records drawn before the failure in a long trace."""
+"""The maximum number of records before the failure to draw in a diagram."""
 _PICTURE_BYTES_MAX: Final = 6_000_000
-"""The most bytes of all pictures together, so that a phone can open the page. Further pictures get their own
-files."""
+"""The total size of embedded diagrams beyond which further ones are linked, to keep the page small."""
 
 
 class Evidence:
-    """Reads the kept artifacts, and counts the bytes of pictures on the page."""
+    """A renderer for the evidence sections of one HTML report.
+
+    Args:
+        folder: The run's output directory, to which the outcomes' artifact paths are relative.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._pictured = 0
+        self._diagram_bytes = 0
 
     def of(self, outcome: Mapping[str, Any], case: Mapping[str, Any]) -> Iterator[str]:
-        """The HTML parts for one outcome."""
+        """Yield the HTML evidence for an outcome and its case, both given as in `results.json`."""
         if outcome["reason"]:
             yield f"<p><b>{outcome['state']}</b>: {text(outcome['reason'])}</p>"
         if outcome["expected"] or outcome["got"]:
@@ -49,35 +51,35 @@ class Evidence:
                 f'<div class="got"><b>got</b>{text(outcome["got"])}</div></div>'
             )
         if outcome["hexdump"]:
-            yield f"<h3>{text(outcome['frame'])}</h3><pre>{_carets(outcome['hexdump'])}</pre>"
+            yield f"<h3>{text(outcome['frame'])}</h3><pre>{_highlight_carets(outcome['hexdump'])}</pre>"
         for rerun in outcome.get("reruns", ()):
             yield f"<p><b>Rerun</b>: {text(rerun)}</p>"
-        # The nodes' last output comes below, in full.
+        # Omit excerpts of standard error, because a later section shows more of it.
         notes = [note.rstrip() for note in outcome["notes"] if not (outcome["artifacts"] and " said: " in note)]
         if notes:
             yield f'<pre class="wraps">{text(chr(10).join(notes))}</pre>'
         if not outcome["artifacts"] or outcome["state"] == State.PASS:
             return
-        kept = self._folder / outcome["artifacts"]
+        artifact_dir = self._folder / outcome["artifacts"]
         if case["group"] == "library":
-            yield from _schedule(kept, outcome)
+            yield from _schedule(artifact_dir, outcome)
             return
-        records = list(artifacts.records(kept))
+        records = list(artifacts.records(artifact_dir))
         is_store = case["group"] == "store"
         if not is_store:
             yield from _frames(records, outcome)
         elif outcome["steps"]:
             yield f"<h3>What happened</h3><pre>{text(chr(10).join(outcome['steps']))}</pre>"
         yield from self._picture(records, outcome, case)
-        yield from _said(kept)
-        for place in sorted(kept.glob("timeline*.html")):
+        yield from _stderr_sections(artifact_dir)
+        for place in sorted(artifact_dir.glob("timeline*.html")):
             link = text(f"{outcome['artifacts']}/{place.name}")
             yield f'<p>The clients\' operations: <a href="{link}">{link}</a></p>'
         beside = "the logs of nodes and clients" if is_store else "<code>wire.pcap</code> for Wireshark"
         yield (
             f'<p>Saved in <a href="{text(outcome["artifacts"])}/">{text(outcome["artifacts"])}</a>, with '
             f"{beside}. Rerun: <code>conformance replay "
-            f"{text(shlex.quote(str(kept)))}</code></p>"
+            f"{text(shlex.quote(str(artifact_dir)))}</code></p>"
         )
 
     def _picture(
@@ -86,66 +88,69 @@ class Evidence:
         if not any(isinstance(record, Sent | Raw) for record in records):
             return
         yield "<h3>Messages between the nodes</h3>"
-        if self._pictured > _PICTURE_BYTES_MAX:
+        if self._diagram_bytes > _PICTURE_BYTES_MAX:
             place = text(f"{outcome['artifacts']}/picture.html")
             yield f'<p>The page is too large for another picture: <a href="{place}">{place}</a></p>'
             return
-        focus = _focus(records, outcome)
+        focus = _focus_index(records, outcome)
         begin = max(0, focus - _DRAWN_MAX)
         shown = [
             *records[max(0, begin - artifacts.DRAWN_MAX) : focus + 1],  # earlier ones only set the roles
-            _remark(records[focus], outcome),
+            _failure_mark(records[focus], outcome),
             *records[focus + 1 : focus + 1 + _AFTER * 5],
         ]
         drawn = svg(build_timeline(shown, since=records[begin].time if begin else None))
         drawn = drawn.replace('aria-labelledby="t d"', f'aria-label="{text(case["title"])}"', 1)
         drawn = drawn.replace('<title id="t">', "<title>", 1).replace('<desc id="d">', "<desc>", 1)
-        self._pictured += len(drawn)
+        self._diagram_bytes += len(drawn)
         yield f'<div class="scrolls drawn" tabindex="0">{drawn}</div>'
 
 
-def _remark(record: Record, outcome: Mapping[str, Any]) -> Marked:
-    """A line in the picture at the moment when the case failed."""
-    said = outcome["expected"] or outcome["reason"]
-    return Marked(record.time, None, outcome["state"], f"wanted {said}" if outcome["expected"] else said)
+def _failure_mark(record: Record, outcome: Mapping[str, Any]) -> Marked:
+    """Return a mark that shows the failure in the diagram, at the time of `record`."""
+    description = outcome["expected"] or outcome["reason"]
+    return Marked(
+        record.time, None, outcome["state"], f"wanted {description}" if outcome["expected"] else description
+    )
 
 
-def _schedule(kept: Path, outcome: Mapping[str, Any]) -> Iterator[str]:
+def _schedule(artifact_dir: Path, outcome: Mapping[str, Any]) -> Iterator[str]:
     """Yield the evidence of a `library` case: its schedule as a diagram and as text, and how to replay it."""
-    if (diagram := kept / DIAGRAM_FILE).exists():
+    if (diagram := artifact_dir / DIAGRAM_FILE).exists():
         yield "<h3>The schedule</h3>"
         yield f'<div class="scrolls" tabindex="0">{diagram.read_text(encoding="utf-8")}</div>'
     if outcome["steps"]:
         yield "<details><summary>The schedule as text</summary>"
         yield f"<pre>{text(chr(10).join(outcome['steps']))}</pre></details>"
-    yield from _said(kept)
+    yield from _stderr_sections(artifact_dir)
     folder = text(outcome["artifacts"])
     yield (
         f'<p>Saved in <a href="{folder}/">{folder}</a>. '
-        f"Replay: <code>conformance replay {text(shlex.quote(str(kept)))}</code></p>"
+        f"Replay: <code>conformance replay {text(shlex.quote(str(artifact_dir)))}</code></p>"
     )
 
 
-def _carets(dump: str) -> str:
-    """The dump, with its lines of carets marked. Only they begin with a space."""
+def _highlight_carets(dump: str) -> str:
+    """Escape a hex dump for HTML, and highlight the lines of carets that point to the offending bytes."""
     return "\n".join(
         f'<span class="caret">{text(line)}</span>' if line.lstrip().startswith("^") else text(line)
         for line in dump.splitlines()
     )
 
 
-def _focus(records: Sequence[Record], outcome: Mapping[str, Any]) -> int:
-    """The index of the record with the failure, or of the last one before the case ended."""
-    number, last = int(outcome["record"]), len(records) - 1
+def _focus_index(records: Sequence[Record], outcome: Mapping[str, Any]) -> int:
+    """Return the index of the record that shows the failure, or else of the case's last record."""
+    number = int(outcome["record"])
+    last = len(records) - 1
     return number if 0 <= number <= last else min(last, max(0, int(outcome["seen"]) - 1))
 
 
 def _frames(records: Sequence[Record], outcome: Mapping[str, Any]) -> Iterator[str]:
-    """The records around the failure, or the last ones, and the failed frame field by field."""
+    """Yield an HTML table of the records around the failure, followed by the fields of the offending frame."""
     if not records:
         return
     number = outcome["record"] if 0 <= outcome["record"] < len(records) else -1
-    focus = _focus(records, outcome)
+    focus = _focus_index(records, outcome)
     around = range(max(0, focus - _BEFORE), min(len(records), focus + _AFTER + 1))
     yield f"<h3>{'The frames around it' if number >= 0 else 'The last frames'}</h3>"
     yield '<div class="scrolls" tabindex="0"><table class="frames mono"><tbody>'
@@ -154,15 +159,15 @@ def _frames(records: Sequence[Record], outcome: Mapping[str, Any]) -> Iterator[s
     for at in around:
         record = records[at]
         kind = "here" if at == number else "" if isinstance(record, Sent | Raw) else "act"
-        way, said = _line(record)
+        direction, description = _line(record)
         yield (
             f'<tr class="{kind}"><td class="num">{numbers.get(at, "")}</td>'
             f'<td class="num">{record.time:.3f}</td>'
-            f'<td class="way">{text(way)}</td><td>{text(said)}</td></tr>'
+            f'<td class="way">{text(direction)}</td><td>{text(description)}</td></tr>'
         )
     yield "</tbody></table></div>"
-    if number >= 0 and isinstance(in_question := records[number], Sent):
-        yield from _tree(in_question.frame, outcome["start"], outcome["end"])
+    if number >= 0 and isinstance(offending := records[number], Sent):
+        yield from _field_table(offending.frame, outcome["start"], outcome["end"])
 
 
 def _line(record: Record) -> tuple[str, str]:
@@ -171,8 +176,11 @@ def _line(record: Record) -> tuple[str, str]:
             fate = "" if record.fate == "passed" else f" · {record.fate}"
             return f"{record.source or '?'} → {record.target or '?'}", f"{_summary(record.frame)}{fate}"
         case Raw():
-            way = f"{record.source or '?'} → {record.target or '?'}"
-            return way, f"{len(record.data):,} bytes, no frame ({record.problem}): {record.data[:24].hex(' ')}"
+            direction = f"{record.source or '?'} → {record.target or '?'}"
+            return (
+                direction,
+                f"{len(record.data):,} bytes, no frame ({record.problem}): {record.data[:24].hex(' ')}",
+            )
         case Opened():
             lane = f", lane {record.lane}" if record.lane else ""
             return (
@@ -192,8 +200,8 @@ def _summary(frame: Frame) -> str:
         return f"{frame.kind}, malformed: {error}"
 
 
-def _tree(frame: Frame, start: int, end: int) -> Iterator[str]:
-    """All fields of the frame with their bytes. The fields that broke the expectation are marked."""
+def _field_table(frame: Frame, start: int, end: int) -> Iterator[str]:
+    """Yield an HTML table of a frame's fields, highlighting those within the bytes from `start` to `end`."""
     yield "<details><summary>The frame, field by field</summary>"
     yield '<div class="scrolls" tabindex="0"><table class="frames mono"><tbody>'
     lines = list(tree(frame))
@@ -209,9 +217,9 @@ def _tree(frame: Frame, start: int, end: int) -> Iterator[str]:
     yield "</tbody></table></div></details>"
 
 
-def _said(kept: Path) -> Iterator[str]:
-    """The last lines that each node wrote to its standard error."""
-    for errors in sorted(kept.glob("nodes/*/stderr.txt")):
+def _stderr_sections(artifact_dir: Path) -> Iterator[str]:
+    """Yield a collapsible HTML section with an excerpt of each node's standard error."""
+    for errors in sorted(artifact_dir.glob("nodes/*/stderr.txt")):
         lines = stderr_excerpt(errors, 12)
         if lines:
             yield f"<details><summary>Last output of {text(errors.parent.name)}</summary>"

@@ -1,5 +1,4 @@
-"""Writes the files of a run: `report.html`, `results.json` and `badge.json`; removes those of an earlier
-run."""
+"""Writes and removes a run's report files: `report.html`, `results.json` and `badge.json`."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ NAMES: Final = {"report": "report.html", "results": "results.json", "junit": "ju
 
 
 def forget_reports(out: Path) -> None:
-    """Removes the reports of an earlier run, so that they are not taken for this one's if it writes none."""
+    """Delete an earlier run's reports from `out`, so that they are not mistaken for new results."""
     for name in NAMES.values():
         (out / name).unlink(missing_ok=True)
 
@@ -27,7 +26,11 @@ def forget_reports(out: Path) -> None:
 def write_reports(
     settings: Settings, run: Run, status: Exit, cases: Mapping[str, Case], selected: int
 ) -> list[str]:
-    """Writes the reports; returns one line for each file with its path."""
+    """Write the HTML report, the JSON results and the badge to the output directory.
+
+    Returns:
+        One line for the console per report file, with its kind and path.
+    """
     found = results(settings, run, status, cases, selected)
     out = settings.out
     texts = {

@@ -13,22 +13,22 @@ TONES: Final[dict[str, str]] = {
     State.PASS: "good", State.FAIL: "bad", State.XPASS: "bad", State.NONSTRICT: "warn", State.XFAIL: "warn",
     State.INCONCLUSIVE: "odd", State.HARNESS_ERROR: "odd", State.SKIP: "none", State.UNSUPPORTED: "none",
 }  # fmt: skip
-"""The CSS class that colours a state."""
+"""The CSS class that sets each state's color."""
 SIGNS: Final[dict[str, str]] = {
     State.PASS: "✓", State.FAIL: "✗", State.XPASS: "✗", State.NONSTRICT: "!", State.XFAIL: "!",
     State.INCONCLUSIVE: "?", State.HARNESS_ERROR: "?", State.SKIP: "–", State.UNSUPPORTED: "–",
 }  # fmt: skip
-"""Signs of the states, for readers who do not see colours."""
+"""The symbol of each state, so that the report does not rely on color alone."""
 WORST: Final = (
     State.HARNESS_ERROR, State.FAIL, State.XPASS, State.INCONCLUSIVE, State.NONSTRICT, State.XFAIL, State.PASS,
     State.SKIP, State.UNSUPPORTED,
 )  # fmt: skip
-"""States from worst to best. A case that ran several times shows the first of these."""
+"""All states, from worst to best. A repeated case is shown with its worst state."""
 _FOLDER: Final = Path(__file__).parent
 
 
 def document(title: str, body: str, *, script: bool = False) -> str:
-    """A whole page that includes its style and, if wanted, its script."""
+    """Wrap `body` in a complete HTML page with the report's style sheet and, optionally, its script."""
     style = (_FOLDER / "page.css").read_text(encoding="utf-8")
     code = f"\n<script>\n{(_FOLDER / 'page.js').read_text(encoding='utf-8')}</script>" if script else ""
     return (
@@ -39,15 +39,15 @@ def document(title: str, body: str, *, script: bool = False) -> str:
 
 
 def text(value: object) -> str:
-    """Any value as HTML text; unsafe characters are replaced."""
+    """Convert a value to a string that is safe in HTML, escaping markup and control characters."""
     return escape(printable(str(value)))
 
 
 def pill(state: str) -> str:
-    """A state as a coloured label."""
+    """Render a result state, such as PASS, as a colored HTML label."""
     return f'<span class="pill {TONES[state]}">{state}</span>'
 
 
 def worst(states: list[str]) -> str:
-    """The worst of these states."""
+    """Return the most severe of the given result states, in the order of `WORST`."""
     return next(state for state in WORST if state in states)

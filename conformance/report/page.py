@@ -22,34 +22,40 @@ _FINDINGS = (State.FAIL, State.XPASS, State.HARNESS_ERROR, State.INCONCLUSIVE, S
 
 
 def page(results: Json, folder: Path) -> str:
-    """The web page for the results of a run. Evidence is read from the artifacts in `folder`."""
-    played: dict[str, list[Json]] = {}
+    """Render the HTML report of a run.
+
+    Args:
+        results: The contents of `results.json`.
+        folder: The run's output directory, from which the artifacts of failed cases are read.
+    """
+    by_case: dict[str, list[Json]] = {}
     for outcome in results["outcomes"]:
-        played.setdefault(outcome["case"], []).append(outcome)
+        by_case.setdefault(outcome["case"], []).append(outcome)
     evidence = Evidence(folder)
     parts = [
-        *_head(results),
-        *_matrix(results, played),
+        *_header(results),
+        *_matrix(results, by_case),
         *_findings(results),
         *_setup_failures(results, evidence),
-        *_groups(results, played, evidence),
-        _foot(results),
+        *_groups(results, by_case, evidence),
+        _footer(results),
     ]
     return document(f"Conformance of {results['impl']}", "\n".join(parts), script=True)
 
 
-def _head(results: Json) -> Iterator[str]:
-    played = sum(results["summary"].values())
+def _header(results: Json) -> Iterator[str]:
+    total = sum(results["summary"].values())
     yield '<header><p class="kicker">Conformance report</p>'
     yield f"<h1>{text(results['impl'])}</h1>"
-    yield f'<p class="sentence {_TONE_OF_STATUS[results["status"]]}">{text(_sentence(results))}</p>'
+    yield f'<p class="sentence {_TONE_OF_STATUS[results["status"]]}">{text(_verdict_sentence(results))}</p>'
     if any(case["group"] == "store" for case in results["cases"].values()):
         yield f"<p>{STORE_PASS}</p>"
     yield from _safety(results.get("safety", []))
     yield from _deviations(results.get("deviations", []))
+    selected = f"{results['selected']} selected{_selection_phrase(results)}"
     facts = {
         "command": f"<code>{text(shlex.join(results['command']))}</code>",
-        "cases": f"{played} of {results['selected']} selected{_chosen(results)}, in {results['seconds']:.1f} s",
+        "cases": f"{total} of {selected}, in {results['seconds']:.1f} s",
         "declares": text(", ".join(results["capabilities"]) or "no capabilities"),
         "seed": f"<code>{text(results['seed'])}</code>, timeouts × {results['scale']:g}",
         "ended": text(f"{results['ended']}, {results['system']}"),
@@ -103,7 +109,7 @@ def _links(ids: Iterable[str]) -> str:
 
 
 def _setup_failures(results: Json, evidence: Evidence) -> Iterator[str]:
-    """One block for each group of cases that failed in the same setup step, with the evidence of the first."""
+    """Yield an HTML section for each failed setup step, with its cases and the first one's evidence."""
     groups = group_setup_failures(map(Outcome.from_dict, results["outcomes"]))
     if groups:
         yield '<h2 id="setup">Failures during setup</h2>'
@@ -116,7 +122,7 @@ def _setup_failures(results: Json, evidence: Evidence) -> Iterator[str]:
         for heading, rules in (("Broken rules", first.rules), ("Possible causes", first.candidates)):
             if rules:
                 yield f"<h3>{heading}</h3>"
-                yield from map(_norm, rules)
+                yield from map(_render_rule, rules)
         yield from evidence.of(first.as_dict(), results["cases"][first.case])
         yield "</section>"
 
@@ -137,13 +143,13 @@ def _setup_reference(outcome: Json) -> Iterator[str]:
         yield f'<p>Saved in <a href="{folder}/">{folder}</a>.</p>'
 
 
-def _chosen(results: Json) -> str:
-    """The selection that was asked for, if not all cases were."""
+def _selection_phrase(results: Json) -> str:
+    """Return an HTML phrase with the arguments that selected the cases, or "" if there were none."""
     words = results.get("selection")
     return f" by <code>{text(shlex.join(words))}</code>" if words else ""
 
 
-def _sentence(results: Json) -> str:
+def _verdict_sentence(results: Json) -> str:
     counts = results["summary"]
     failed = counts.get(State.FAIL, 0) + counts.get(State.XPASS, 0)
     match results["status"]:
@@ -161,14 +167,14 @@ def _sentence(results: Json) -> str:
             return "The suite or this machine failed: the result says nothing about the node."
 
 
-def _matrix(results: Json, played: Mapping[str, list[Json]]) -> Iterator[str]:
+def _matrix(results: Json, by_case: Mapping[str, list[Json]]) -> Iterator[str]:
     yield '<h2>All cases</h2><table class="matrix"><tbody>'
     for group, ids in _by_group(results):
-        passed = sum(_state(played[id]) == State.PASS for id in ids)
-        seconds = sum(outcome["seconds"] for id in ids for outcome in played[id])
+        passed = sum(_state(by_case[id]) == State.PASS for id in ids)
+        seconds = sum(outcome["seconds"] for id in ids for outcome in by_case[id])
         sums = f"{passed} of {len(ids)} · {seconds:.1f} s"
         yield f'<tr><th scope="row">{group}<span class="sum">{sums}</span></th>'
-        tiles = "".join(_tile(id, results["cases"][id], _state(played[id])) for id in ids)
+        tiles = "".join(_tile(id, results["cases"][id], _state(by_case[id])) for id in ids)
         yield f'<td><div class="tiles">{tiles}</div></td></tr>'
     yield "</tbody></table>"
 
@@ -177,12 +183,12 @@ def _tile(id: str, case: Json, state: str) -> str:
     sign = "" if state == State.PASS else f"{SIGNS[state]} "
     return (
         f'<a class="tile {TONES[state]}" href="#{id}" title="{text(f"{id}: {case['title']} {state}")}" '
-        f"{_data(id, case, state)}>{sign}{id}</a>"
+        f"{_filter_attributes(id, case, state)}>{sign}{id}</a>"
     )
 
 
-def _data(id: str, case: Json, state: str) -> str:
-    """The attributes that the page's filters use."""
+def _filter_attributes(id: str, case: Json, state: str) -> str:
+    """Return the `data-` attributes by which the page's script filters a case."""
     words = " ".join(
         [id, case["title"], case["level"], case["layer"], case["harm"], case["group"], *case["rules"]]
     )
@@ -198,16 +204,16 @@ def _findings(results: Json) -> Iterator[str]:
         id = outcome["case"]
         case = results["cases"][id]
         yield f'<li>{pill(outcome["state"])} <a href="#{id}">{id}</a> {text(case["title"])}'
-        said = outcome["reason"] or f"wanted {outcome['expected']}, got {outcome['got']}"
-        yield f"<p>{text(shortened(said, 260))}</p></li>"
+        description = outcome["reason"] or f"wanted {outcome['expected']}, got {outcome['got']}"
+        yield f"<p>{text(shortened(description, 260))}</p></li>"
     yield "</ol>"
 
 
-def _groups(results: Json, played: Mapping[str, list[Json]], evidence: Evidence) -> Iterator[str]:
+def _groups(results: Json, by_case: Mapping[str, list[Json]], evidence: Evidence) -> Iterator[str]:
     for group, ids in _by_group(results):
         yield f'<section class="group"><h2>{group.capitalize()}</h2>'
         for id in ids:
-            yield from _entry(id, results["cases"][id], played[id], evidence)
+            yield from _entry(id, results["cases"][id], by_case[id], evidence)
         yield "</section>"
 
 
@@ -215,7 +221,8 @@ def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Ite
     state = _state(outcomes)
     seconds = sum(outcome["seconds"] for outcome in outcomes)
     is_open = " open" if any(map(_is_own_finding, outcomes)) else ""
-    yield f'<details class="entry" id="{id}" {_data(id, case, state)}{is_open}><summary>{pill(state)}'
+    attributes = _filter_attributes(id, case, state)
+    yield f'<details class="entry" id="{id}" {attributes}{is_open}><summary>{pill(state)}'
     yield f'<span class="id mono">{id}</span><span class="what">{text(case["title"])}</span>'
     remarks = [case["level"]] if case["level"] != "core" else []
     if any(outcome.get("reruns") for outcome in outcomes):
@@ -234,7 +241,7 @@ def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Ite
         yield "<h3>The rules of the specification</h3>"
         found = [rule for each in outcomes for rule in each.get("rules", ())]
         for rule in dict.fromkeys([*found, *case["rules"]]):
-            yield _norm(rule)
+            yield _render_rule(rule)
     yield "</div></details>"
 
 
@@ -244,8 +251,8 @@ def _clauses(case: Json, *names: str) -> str:
     return f'<dl class="clauses">{"".join(rows)}</dl>'
 
 
-def _norm(id: str) -> str:
-    """The full text of a rule."""
+def _render_rule(id: str) -> str:
+    """Render a rule of the specification as HTML, with its level, source, clauses and rationale."""
     rule = RULES.get(id)
     if rule is None:
         return f'<div class="norm"><p><b>{text(id)}</b></p></div>'
@@ -257,7 +264,7 @@ def _norm(id: str) -> str:
     return f'<div class="norm"><p>{head}: {text(rule.text)}</p>{clauses}{why}</div>'
 
 
-def _foot(results: Json) -> str:
+def _footer(results: Json) -> str:
     chosen = [*results.get("selection", ()), "--seed", results["seed"]]
     command = f"{shlex.join(chosen)} -- {shlex.join(results['command'])}"
     return (

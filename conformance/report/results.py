@@ -33,7 +33,15 @@ VERDICTS: Final = {
 def results(
     settings: Settings, run: Run, status: Exit, cases: Mapping[str, Case], selected: int
 ) -> dict[str, Any]:
-    """The results of a run for JSON. Paths are relative to the folder of the reports."""
+    """Build the contents of `results.json`. Artifact paths are made relative to the output directory.
+
+    Args:
+        settings: The settings of the run.
+        run: The outcomes and duration of the run.
+        status: The run's exit status.
+        cases: All known cases, by id.
+        selected: The number of outcomes that a complete run would have.
+    """
     order = list(cases)
     outcomes = [outcome.as_dict() for outcome in run.outcomes]
     for outcome in outcomes:
@@ -83,13 +91,13 @@ def _describe_assessment(assessment: Assessment) -> dict[str, Any]:
 
 
 def summary(states: Iterable[str]) -> dict[str, int]:
-    """The number of outcomes in each state that occurs."""
+    """Count how often each result state occurs, omitting states that do not."""
     counts = Counter(states)
     return {state.value: counts[state.value] for state in State if counts[state.value]}
 
 
 def describe(case: Case) -> dict[str, Any]:
-    """The description of a case for JSON."""
+    """Return a case's documentation and metadata as an object for `results.json`."""
     texts = ("title", "group", "given", "when", "expect", "why", "hint")
     return {
         **{name: getattr(case, name) for name in texts},
@@ -102,22 +110,26 @@ def describe(case: Case) -> dict[str, Any]:
 
 
 def badge(results: Mapping[str, Any]) -> dict[str, Any]:
-    """A badge in the endpoint format of shields.io."""
+    """Summarize the contents of `results.json` as a badge in the JSON endpoint format of shields.io."""
     counts = results["summary"]
-    played = sum(counts.values()) - counts.get(State.UNSUPPORTED, 0) - counts.get(State.SKIP, 0)
-    colour = {0: "brightgreen", 1: "red", 2: "yellow"}.get(results["status"], "lightgrey")
-    message = f"{counts.get(State.PASS, 0)} of {played}" + (" selected" if results.get("selection") else "")
+    ran = sum(counts.values()) - counts.get(State.UNSUPPORTED, 0) - counts.get(State.SKIP, 0)
+    color = {0: "brightgreen", 1: "red", 2: "yellow"}.get(results["status"], "lightgrey")
+    message = f"{counts.get(State.PASS, 0)} of {ran}" + (" selected" if results.get("selection") else "")
     if results["status"] not in (0, 1):
         message += f", {results['verdict']}"
-    return {"schemaVersion": 1, "label": "casty conformance", "message": message, "color": colour}
+    return {"schemaVersion": 1, "label": "casty conformance", "message": message, "color": color}
 
 
 class ResultsError(ValueError):
-    """The file is no `results.json` of this suite."""
+    """A file cannot be read as a `results.json` of this suite."""
 
 
 def read_results(path: Path) -> dict[str, Any]:
-    """Reads the results from this file, or from this folder. Raises ResultsError if there are none."""
+    """Load a `results.json`, given its path or the directory that contains it.
+
+    Raises:
+        ResultsError: The file is unreadable, is not JSON, or has an unsupported format.
+    """
     if path.is_dir():
         path /= "results.json"
     try:

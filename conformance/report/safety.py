@@ -23,7 +23,7 @@ _FAILED: Final = (State.FAIL, State.XFAIL, State.NONSTRICT)
 
 @dataclass(frozen=True, slots=True)
 class SafetyProperty:
-    """A safety property, with the rules and trace invariants that belong to it and to no other."""
+    """A Raft safety property, with the ids of the rules and trace invariants whose violation breaks it."""
 
     name: str
     statement: str
@@ -79,11 +79,11 @@ class Assessment:
 
     subject: SafetyProperty
     passed: list[str]
-    """The safety and durability cases that cite one of the property's rules and passed."""
+    """The ids of the safety and durability cases that cite one of the property's rules and passed."""
     broken: list[str]
-    """The cases that broke one of its rules or invariants, whatever they were meant to test."""
+    """The ids of the cases that proved the property broken, whatever they were meant to test."""
     suspected: list[str]
-    """The failed cases in which one of its rules is only a possible cause."""
+    """The ids of the failed cases in which one of the property's rules is a possible but unproven cause."""
 
     @property
     def tested(self) -> int:
@@ -92,7 +92,7 @@ class Assessment:
 
     @property
     def verdict(self) -> str:
-        """FAIL, INCONCLUSIVE, PASS or "not tested"."""
+        """The property's overall result: FAIL, INCONCLUSIVE, PASS or "not tested"."""
         if self.broken:
             return State.FAIL
         if self.suspected:
@@ -103,7 +103,10 @@ class Assessment:
 
 
 def assess(cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> list[Assessment]:
-    """Assesses every safety property. The list is empty for the store profile, which cannot observe Raft."""
+    """Return an assessment of each safety property, given all cases by id and the outcomes of a run.
+
+    The list is empty for the store profile, which cannot observe Raft.
+    """
     if all(cases[outcome.case].profile == "store" for outcome in outcomes):
         return []
     if all(cases[outcome.case].profile == "library" for outcome in outcomes):
@@ -148,7 +151,7 @@ def _assess(subject: SafetyProperty, cases: Mapping[str, Case], outcomes: Sequen
 
 
 def _tests(subject: SafetyProperty, case: Case) -> bool:
-    """Whether passing a case is evidence of the property.
+    """Return whether passing a case is evidence that the property holds.
 
     Citing a rule is not enough: a node that grants every vote passes the liveness cases for the voting rules.
     """
@@ -158,7 +161,7 @@ def _tests(subject: SafetyProperty, case: Case) -> bool:
 
 
 def _breaks(subject: SafetyProperty, outcome: Outcome) -> bool:
-    """Whether a failed outcome proves that one of the property's rules or invariants was broken."""
+    """Return whether a failed outcome proves behavior that can break the property in correct Raft."""
     harmless = harmless_checks(outcome).keys()
     if set(subject.invariants).intersection(outcome.invariants) - harmless:
         return True
@@ -179,7 +182,7 @@ def _may_break(subject: SafetyProperty, outcome: Outcome) -> bool:
 
 
 def _proven_rules(outcome: Outcome) -> set[str]:
-    """The outcome's rules, except those that its invariant lists as alternative causes."""
+    """Return an outcome's broken rules, without those that its invariant lists only as alternative causes."""
     rules = set(outcome.rules)
     if outcome.invariant:
         _, alternatives = INVARIANTS[outcome.invariant]

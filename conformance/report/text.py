@@ -21,10 +21,10 @@ STORE_PASS: Final = (
 
 
 def explanation(case: Case, width: int = WIDTH) -> str:
-    """The full description of a case, for `conformance explain`."""
-    lines = [f"{case.id}  {case.title}", f"  {case.level}, {case.layer}, {case.harm}{_needs(case)}", ""]
+    """Format a case's documentation and the text of its rules, for `conformance explain`."""
+    lines = [f"{case.id}  {case.title}", f"  {case.level}, {case.layer}, {case.harm}{_requirements(case)}", ""]
     lines += [
-        _part(name, getattr(case, name), width)
+        _paragraph(name, getattr(case, name), width)
         for name in ("given", "when", "expect", "why", "hint")
         if getattr(case, name)
     ]
@@ -34,10 +34,10 @@ def explanation(case: Case, width: int = WIDTH) -> str:
 
 
 def rule_text(rule: Rule, width: int = WIDTH) -> str:
-    """A rule with its level, place and reason."""
+    """Format a rule of the specification with its level, location, clauses and rationale."""
     indent = " " * 4
     lines = [
-        f"  {rule.id} ({rule.level}, {_place(rule)})",
+        f"  {rule.id} ({rule.level}, {_location(rule)})",
         fill(rule.text, width, initial_indent=indent, subsequent_indent=indent),
         *_clauses(rule, indent, width),
     ]
@@ -47,22 +47,21 @@ def rule_text(rule: Rule, width: int = WIDTH) -> str:
 
 
 def _clauses(rule: Rule, indent: str, width: int) -> Iterator[str]:
-    """One numbered paragraph for each clause."""
+    """Yield each clause of a rule as a numbered paragraph, wrapped to `width` columns."""
     for number, clause in enumerate(rule.clauses, 1):
         label = f"{indent}{number}. "
         yield fill(clause, width, initial_indent=label, subsequent_indent=" " * len(label))
 
 
 def failure(case: Case, outcome: Outcome, width: int = WIDTH) -> str:
-    """One failure as the console shows it: rule, steps of the case, expectation, bytes, reason, and how to
-    repeat it."""
+    """Format a failed case for the console, with its rules, evidence and replay command."""
     if outcome.setup_step:
         return setup_failure([outcome], width)
     return "\n".join([_head(case, outcome, width), *_body(case, outcome, width)])
 
 
 def group_setup_failures(outcomes: Iterable[Outcome]) -> list[list[Outcome]]:
-    """Groups the unexpected setup failures by step and broken rules. Each group starts with its worst state."""
+    """Group the unexpected setup failures by step and broken rules. Within a group, FAIL precedes NONSTRICT."""
     groups: dict[tuple[str, ...], list[Outcome]] = {}
     for outcome in sorted(outcomes, key=lambda each: (each.state is not State.FAIL, each.case, each.repeat)):
         if is_setup_failure(outcome):
@@ -71,55 +70,55 @@ def group_setup_failures(outcomes: Iterable[Outcome]) -> list[list[Outcome]]:
 
 
 def is_setup_failure(outcome: Outcome) -> bool:
-    """Whether a case failed during its setup, and the baseline does not expect it to fail."""
+    """Return whether a case failed during its setup, and the baseline does not expect it to fail."""
     return bool(outcome.setup_step) and outcome.state in (State.FAIL, State.NONSTRICT)
 
 
 def setup_failure(group: Sequence[Outcome], width: int = WIDTH) -> str:
-    """Formats one report for all cases that failed in the same setup step, with the evidence of the first."""
+    """Format one report for all cases that failed in the same setup step, with the evidence from the first."""
     first = group[0]
     ids = sorted({outcome.case for outcome in group})
     lines = [
         fill(f"{first.state} in setup, while {first.setup_step}  seed={seed_of(first)}", width),
-        _part("cases", " ".join(ids), width),
+        _paragraph("cases", " ".join(ids), width),
     ]
     if len(ids) > 1:
         note = f"These {len(ids)} cases stopped before their own checks. The details are from {first.case}."
-        lines.append(_part("note", note, width))
+        lines.append(_paragraph("note", note, width))
     return "\n".join([*lines, *_rules(first, width), *_evidence(first, width), *_artifacts(first, width)])
 
 
 def counted(count: int, noun: str) -> str:
-    """Formats a count with its noun, such as "1 case" or "2 cases"."""
+    """Format a count with its noun, as in "1 case" or "2 cases"."""
     return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def _head(case: Case, outcome: Outcome, width: int) -> str:
     left = f"{outcome.state} {case.id} {case.level}  {case.title}"
     right = f"{outcome.seconds:.2f}s  seed={seed_of(outcome)}"
-    room = width - len(right) - 2
-    if len(left) > room:
+    available = width - len(right) - 2
+    if len(left) > available:
         return f"{fill(left, width, subsequent_indent='     ')}\n{right:>{width}}"
-    return f"{left:<{room}}  {right}"
+    return f"{left:<{available}}  {right}"
 
 
 def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
     rules = outcome.rules
-    is_about_them = not rules or not set(rules).isdisjoint(case.rules) or bool(outcome.candidates)
+    is_case_rule = not rules or not set(rules).isdisjoint(case.rules) or bool(outcome.candidates)
     yield from _rules(outcome, width)
-    if not is_about_them:
-        yield _part(
+    if not is_case_rule:
+        yield _paragraph(
             "note", f"{case.id} tests {', '.join(case.rules)}, but this failure has a different cause.", width
         )
     for name in ("given", "when", "expect"):
-        yield _part(name, getattr(case, name), width)
+        yield _paragraph(name, getattr(case, name), width)
     yield from _evidence(outcome, width)
-    if is_about_them or case.layer is Layer.LIVE:
-        yield _part("why", case.why, width)
+    if is_case_rule or case.layer is Layer.LIVE:
+        yield _paragraph("why", case.why, width)
         if case.hint:
-            yield _part("hint", case.hint, width)
+            yield _paragraph("hint", case.hint, width)
     elif why := " ".join(RULES[id].why for id in rules if RULES[id].why):
-        yield _part("why", why, width)
+        yield _paragraph("why", why, width)
     yield from _artifacts(outcome, width)
 
 
@@ -130,56 +129,56 @@ def _rules(outcome: Outcome, width: int) -> Iterator[str]:
             attribution = "The following rule is the likely cause."
         else:
             attribution = "The failure cannot be attributed to a single rule."
-        yield _part("rule", f"{attribution} See `got` for what happened.", width)
+        yield _paragraph("rule", f"{attribution} See `got` for what happened.", width)
     for id in (*rules, *outcome.candidates):
         rule = RULES[id]
-        yield _part("rule" if id in rules else "maybe", f"{id} ({_place(rule)}): {rule.text}", width)
+        yield _paragraph("rule" if id in rules else "maybe", f"{id} ({_location(rule)}): {rule.text}", width)
         yield from _clauses(rule, " " * _INDENT, width)
 
 
 def _evidence(outcome: Outcome, width: int) -> Iterator[str]:
     for number, step in enumerate(outcome.steps):
-        yield _part("" if number else "steps", step, width)
+        yield _paragraph("" if number else "steps", step, width)
     if outcome.expected:
-        yield _part("wanted", outcome.expected, width)
+        yield _paragraph("wanted", outcome.expected, width)
     if outcome.got:
-        yield _part("got", outcome.got, width)
+        yield _paragraph("got", outcome.got, width)
     if outcome.frame:
-        yield _part("", f"{outcome.frame}{':' if outcome.hexdump else ''}", width)
+        yield _paragraph("", f"{outcome.frame}{':' if outcome.hexdump else ''}", width)
     yield from (f"{' ' * _INDENT}{line}" for line in outcome.hexdump.splitlines())
     if outcome.reason:
-        yield _part("reason", outcome.reason, width)
+        yield _paragraph("reason", outcome.reason, width)
     for rerun in outcome.reruns:
-        yield _part("rerun", rerun, width)
+        yield _paragraph("rerun", rerun, width)
     for note in outcome.notes:
-        yield _part("note", note, width)
+        yield _paragraph("note", note, width)
 
 
 def _artifacts(outcome: Outcome, width: int) -> Iterator[str]:
     if outcome.artifacts:
         folder = nearby(outcome.artifacts)
-        yield _part("kept", folder, width)
-        yield _part("again", f"{program()} replay {folder}", width)
+        yield _paragraph("kept", folder, width)
+        yield _paragraph("again", f"{program()} replay {folder}", width)
 
 
 def program() -> str:
-    """The command that started the suite. `tools/dev` sets it, because `conformance` may not be on the PATH."""
+    """Return the command that runs the suite: `$CONFORMANCE`, which `tools/dev` sets, or else "conformance"."""
     return os.environ.get("CONFORMANCE") or "conformance"
 
 
 def seed_of(outcome: Outcome) -> str:
-    """The seed of the run, without the part that the case adds."""
+    """Return the run's seed, which is an outcome's seed without its case id and repeat number."""
     return outcome.seed.partition("/")[0]
 
 
 def nearby(path: str | Path) -> str:
-    """The path relative to the current directory, if that is shorter."""
+    """Return `path` relative to the current directory if that is shorter, and unchanged otherwise."""
     relative = os.path.relpath(path)
     return relative if len(relative) < len(str(path)) else str(path)
 
 
 def printable(text: str) -> str:
-    """The text with control characters escaped, because a node may send some that change the terminal."""
+    """Escape control characters except newlines, so that a node's text cannot affect the terminal."""
     return "".join(
         c if c.isprintable() or c == "\n" else c.encode("unicode_escape", "surrogatepass").decode()
         for c in text
@@ -187,16 +186,16 @@ def printable(text: str) -> str:
 
 
 def shortened(text: str, most: int) -> str:
-    """The text, cut to at most `most` characters."""
+    """Truncate text to at most `most` characters, ending it with an ellipsis if it was cut."""
     return text if len(text) <= most else text[: most - 1] + "…"
 
 
-def _place(rule: Rule) -> str:
+def _location(rule: Rule) -> str:
     return f"{rule.place}, {rule.source}" if rule.source else rule.place
 
 
-def _part(name: str, text: str, width: int) -> str:
-    """One paragraph with its label."""
+def _paragraph(name: str, text: str, width: int) -> str:
+    """Format one paragraph of a console report, with `name` as its label in the left margin."""
     return fill(
         printable(text),
         width,
@@ -206,6 +205,6 @@ def _part(name: str, text: str, width: int) -> str:
     )
 
 
-def _needs(case: Case) -> str:
+def _requirements(case: Case) -> str:
     needs = sorted(case.capabilities) + sorted(case.tools) + sorted(case.tags)
     return f"; needs {', '.join(needs)}" if needs else ""

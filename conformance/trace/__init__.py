@@ -1,1 +1,1 @@
-"""Traces: the records of what nodes sent and what the suite did, their file format, and pictures of them."""
+"""Records what nodes send during a case, and stores, checks and draws the resulting trace."""

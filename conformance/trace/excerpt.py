@@ -13,23 +13,31 @@ from conformance.wire.message import Message, PayloadError, decode
 
 LINES_MAX: Final = 6
 CHARACTERS_MAX: Final = 300
-"""Of each line."""
-_LOOKED_AT: Final = 400
-"""Records that are decoded at most."""
+"""The length at which a line is truncated."""
+_RECORDS_MAX: Final = 400
+"""The number of records at the end of the trace that are searched for messages."""
 _GROUP_MAX: Final = 4
 _VARYING: Final = re.compile(r"^[\d.]+s | seq=\d+")
 _QUIET: Final = frozenset({"PING", "HEARTBEAT", "PEER_LIST.hello", "PEER_LIST.peers"})
 
 
 def last_messages(records: Sequence[Record], nodes: Collection[str], keep: Frame | None = None) -> list[str]:
-    """The last messages of these records, oldest first, such as ``0.28s n3→n1 VOTE_REQUEST term=3``.
+    """Format the last messages of a trace, oldest first, as in `0.28s n3→n1 VOTE_REQUEST term=3`.
 
-    The times are seconds after the start of the case. `nodes` are those under test. Leaves out routine, unless
-    it is the frame `keep`: hellos, peer lists, pings, the heartbeats of `nodes` with their answers, and
-    requests of term 0, with which cases wait for earlier answers.
+    Routine traffic is omitted: hellos, peer lists, pings, heartbeats and their responses, and the vote requests
+    of term 0 that cases use to wait for earlier responses.
+
+    Args:
+        records: The trace up to the failure.
+        nodes: The ids of the nodes under test. Only their heartbeats count as routine.
+        keep: A frame to include even if it is routine.
+
+    Returns:
+        At most `LINES_MAX` lines. Their times are seconds since the start of the case.
     """
-    lines, beats = list[str](), set[tuple[int, object]]()
-    for record in records[-_LOOKED_AT:]:
+    lines = list[str]()
+    heartbeats = set[tuple[int, object]]()
+    for record in records[-_RECORDS_MAX:]:
         if not isinstance(record, Sent):
             continue
         try:
@@ -39,8 +47,8 @@ def last_messages(records: Sequence[Record], nodes: Collection[str], keep: Frame
         else:
             request = record.connection, message.get("seq")
             if message.kind == "APPEND_ENTRIES_REQ" and record.source in nodes and not message["entries"]:
-                beats.add(request)
-            if _is_routine(message, is_beat=request in beats) and record.frame is not keep:
+                heartbeats.add(request)
+            if _is_routine(message, is_heartbeat=request in heartbeats) and record.frame is not keep:
                 continue
             text = summary(message)
         line = f"{record.time:.2f}s {record.source or '?'}→{record.target or '?'} {text}"
@@ -49,12 +57,18 @@ def last_messages(records: Sequence[Record], nodes: Collection[str], keep: Frame
 
 
 def folded(lines: Sequence[str]) -> list[str]:
-    """The lines, with one line for the repetitions of each group. Times and `seq` may differ. The last line
-    stays, because it shows the failure."""
-    keys, result, at = [_VARYING.sub("", line) for line in lines[:-1]], list[str](), 0
+    """Collapse each group of lines that repeats three or more times into one copy and a count.
+
+    Timestamps and sequence numbers are ignored when comparing lines. The last line is always kept, because it
+    shows the failure.
+    """
+    keys = [_VARYING.sub("", line) for line in lines[:-1]]
+    result = list[str]()
+    at = 0
     while at < len(keys):
         for size in range(1, _GROUP_MAX + 1):
-            group, times = keys[at : at + size], 1
+            group = keys[at : at + size]
+            times = 1
             while keys[at + times * size : at + (times + 1) * size] == group:
                 times += 1
             if times > 2:
@@ -68,12 +82,12 @@ def folded(lines: Sequence[str]) -> list[str]:
     return [*result, *lines[-1:]]
 
 
-def _is_routine(message: Message, *, is_beat: bool) -> bool:
+def _is_routine(message: Message, *, is_heartbeat: bool) -> bool:
     match message.kind:
         case "APPEND_ENTRIES_REQ":
-            return is_beat
+            return is_heartbeat
         case "APPEND_ENTRIES_RES":
-            return is_beat and bool(message["success"] and message["term"] == message["request_term"])
+            return is_heartbeat and bool(message["success"] and message["term"] == message["request_term"])
         case "VOTE_REQUEST":
             return bool(message["term"] == 0)
         case "VOTE_RESPONSE":

@@ -11,11 +11,14 @@ from conformance.wire.frame import Frame, FrameError, FrameReader
 
 FATES: Final[frozenset[str]] = frozenset(get_args(Fate.__value__))
 PART_BYTES: Final = 32 << 10
-"""The most bytes of a frame in one part of a line."""
+"""The number of frame bytes that are converted to hex at a time when a record is written."""
 
 
 def line_parts(record: Record) -> Iterator[str]:
-    """The line in parts, without its end. Its `kind` is only for people; `from_line` ignores it."""
+    """Encode a record as one line of JSON, yielded in pieces and without a newline.
+
+    The line's `kind` field is only for human readers. `from_line` ignores it.
+    """
     match record:
         case Opened(time, connection, dialler, listener, lane):
             fields = {
@@ -28,8 +31,8 @@ def line_parts(record: Record) -> Iterator[str]:
             return _line(time, fields)
         case Sent(time, connection, source, target, frame, fate, detail):
             fields = {"event": "sent", "conn": connection, "from": source, "to": target, "kind": frame.kind}
-            said = {"fate": fate, "detail": detail} if detail else {"fate": fate}
-            return _line(time, fields | said, frame.encode())
+            fate_fields = {"fate": fate, "detail": detail} if detail else {"fate": fate}
+            return _line(time, fields | fate_fields, frame.encode())
         case Raw(time, connection, source, target, data, problem):
             fields = {"event": "raw", "conn": connection, "from": source, "to": target, "problem": problem}
             return _line(time, fields, data)
@@ -42,9 +45,13 @@ def line_parts(record: Record) -> Iterator[str]:
 
 
 def from_line(line: str) -> Record:
-    """The record of a line. Unknown keys are ignored. Raises ValueError with the reason if it is no record."""
+    """Decode one line of a trace file into a record, ignoring unknown keys.
+
+    Raises:
+        ValueError: The line is not a valid record.
+    """
     try:
-        fields = json.loads(line, parse_constant=_no_number)
+        fields = json.loads(line, parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
         raise ValueError(f"not JSON: {error}") from None
     if not isinstance(fields, dict):
@@ -53,25 +60,27 @@ def from_line(line: str) -> Record:
 
 
 class _Fields:
-    """Reads the fields of a record and checks them, because the file may have been edited."""
+    """A validating reader for the JSON object of one record. Trace files may have been edited by hand."""
 
     def __init__(self, fields: dict[str, Any]) -> None:
         self._fields = fields
 
     def record(self) -> Record:
-        time = self._take("t", int, float)
-        match self._take("event", str):
+        time = self._get("t", int, float)
+        match self._get("event", str):
             case "opened":
                 return Opened(
                     time, self._connection(), self._name("dialler"), self._text("listener"), self._name("lane")
                 )
             case "sent":
-                source, target = self._name("from"), self._name("to")
+                source = self._name("from")
+                target = self._name("to")
                 return Sent(
                     time, self._connection(), source, target, self._frame(), self._fate(), self._detail()
                 )
             case "raw":
-                source, target = self._name("from"), self._name("to")
+                source = self._name("from")
+                target = self._name("to")
                 return Raw(time, self._connection(), source, target, self._bytes(), self._text("problem"))
             case "closed":
                 return Closed(time, self._connection(), self._name("from"), self._text("how"))
@@ -80,7 +89,7 @@ class _Fields:
             case event:
                 raise ValueError(f"event is {event!r}; expected one of opened, sent, raw, closed, marked")
 
-    def _take(self, key: str, *types: type) -> Any:
+    def _get(self, key: str, *types: type) -> Any:
         value = self._fields.get(key)
         if not isinstance(value, types) or isinstance(value, bool):
             names = " or ".join(type.__name__ for type in types)
@@ -90,15 +99,15 @@ class _Fields:
         return value
 
     def _connection(self) -> int:
-        number: int = self._take("conn", int)
+        number: int = self._get("conn", int)
         return number
 
     def _text(self, key: str) -> str:
-        text: str = self._take(key, str)
+        text: str = self._get(key, str)
         return text
 
     def _name(self, key: str) -> str | None:
-        name: str | None = self._take(key, str, type(None))
+        name: str | None = self._get(key, str, type(None))
         return name
 
     def _detail(self) -> str:
@@ -136,12 +145,12 @@ def _line(time: float, fields: dict[str, Any], data: bytes | None = None) -> Ite
     if data is None:
         yield line
         return
-    # A frame may have megabytes. `json.dumps` would look at each digit, and copies of the whole line take long.
+    # A frame can be megabytes long, so avoid `json.dumps`, which would scan and copy all of its hex digits.
     yield f'{line[:-1]}, "bytes": "'
     for at in range(0, len(data), PART_BYTES):
         yield data[at : at + PART_BYTES].hex()
     yield '"}'
 
 
-def _no_number(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not a JSON number")

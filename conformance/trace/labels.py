@@ -9,11 +9,11 @@ from conformance.wire.extension import Dataclass
 from conformance.wire.message import Message
 
 type Tone = Literal["vote", "append", "quiet", "snapshot", "actor", "control", "error", "lead", "fault", "note"]
-"""What kind of message or event something is. Pictures have a colour for each."""
+"""The category of a message or event, which determines its color in a diagram."""
 
 
 def caption(message: Message) -> tuple[str, Tone]:
-    """The label of the message's arrow, and its tone."""
+    """Return the label and the color category of a message's arrow in a diagram."""
     match message.kind:
         case "PRE_VOTE_REQUEST":
             return f"PreVote for term {message['term'] + 1}, log {_last(message)}", "vote"
@@ -71,7 +71,8 @@ def caption(message: Message) -> tuple[str, Tone]:
 
 
 def _append(message: Message) -> tuple[str, Tone]:
-    entries, first = message["entries"], message["prev_log_index"] + 1
+    entries = message["entries"]
+    first = message["prev_log_index"] + 1
     if not entries:
         return f"heartbeat, commit {message['leader_commit']}", "quiet"
     last = first + len(entries) - 1

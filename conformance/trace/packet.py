@@ -1,7 +1,7 @@
-"""Synthesizes IPv4 and TCP packets from a recorded byte stream.
+"""Synthesizes IPv4 packets from a recorded byte stream.
 
-The suite sees streams, but capture tools read packets. These are the packets of a network without loss or
-reordering: a handshake, segments with one acknowledgement each, and a FIN or RST.
+The suite records TCP streams, but capture tools read packets. This module produces the packets that a network
+without loss or reordering would carry: a handshake, segments with one acknowledgment each, and a FIN or RST.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 SEGMENT_BYTES_MAX: Final = 65495
-"""The data that fits into an IPv4 packet of 65,535 bytes after both headers."""
+"""The largest TCP payload in bytes that fits into an IPv4 packet."""
 
 FIN: Final = 1
 SYN: Final = 2
@@ -26,21 +26,20 @@ _UDP = struct.Struct(">HHHH")
 _PROTOCOL_UDP: Final = 17
 _PSEUDO = struct.Struct(">4s4sBBH")
 _WINDOW: Final = 65535
-_SCALED: Final = bytes([3, 3, 14, 1])
-"""The window scale option of the SYN: windows are 2^14 times as large, so that Wireshark never calls one
-full."""
+_WINDOW_SCALE_OPTION: Final = bytes([3, 3, 14, 1])
+"""The TCP option that scales windows by 2^14, so that Wireshark never reports a full window."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One side's IPv4 address, as 4 bytes, and TCP port."""
+    """A 4-byte IPv4 address and a port."""
 
     address: bytes
     port: int
 
 
 class Side:
-    """One direction of a connection: its next sequence number, and whether it has ended."""
+    """The state of one direction of a TCP connection: its next sequence number and whether it is closed."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
@@ -49,7 +48,7 @@ class Side:
 
 
 class Conversation:
-    """The packets of one connection. Bytes after the end of a side give no packets."""
+    """A generator of the packets of one TCP connection. Data sent after a side has closed is discarded."""
 
     def __init__(self, dialler: Endpoint, listener: Endpoint) -> None:
         self._dialler = Side(dialler)
@@ -57,13 +56,13 @@ class Conversation:
         self._packets = 0
 
     def handshake(self) -> Iterator[bytes]:
-        """SYN, SYN and ACK, ACK."""
-        yield self._packet(self._dialler, SYN, options=_SCALED)
-        yield self._packet(self._listener, SYN | ACK, options=_SCALED)
+        """Yield the three packets of the TCP handshake."""
+        yield self._packet(self._dialler, SYN, options=_WINDOW_SCALE_OPTION)
+        yield self._packet(self._listener, SYN | ACK, options=_WINDOW_SCALE_OPTION)
         yield self._packet(self._dialler, ACK)
 
     def data(self, data: bytes, *, from_listener: bool) -> Iterator[bytes]:
-        """Segments of at most `SEGMENT_BYTES_MAX`, each acknowledged."""
+        """Yield `data` as TCP segments of at most `SEGMENT_BYTES_MAX` bytes, each followed by its ACK."""
         side, other = self._sides(from_listener)
         if side.ended:
             return
@@ -72,7 +71,7 @@ class Conversation:
             yield self._packet(other, ACK)
 
     def fin(self, *, from_listener: bool) -> Iterator[bytes]:
-        """This side sends nothing more."""
+        """Close one direction of the connection, and yield the FIN and its ACK."""
         side, other = self._sides(from_listener)
         if not side.ended:
             yield self._packet(side, FIN | ACK)
@@ -80,7 +79,7 @@ class Conversation:
             side.ended = True
 
     def reset(self, *, from_listener: bool) -> Iterator[bytes]:
-        """Both sides send nothing more."""
+        """Abort both directions of the connection, and yield the RST packet."""
         side, other = self._sides(from_listener)
         if not (side.ended and other.ended):
             yield self._packet(side, RST | ACK)
@@ -115,7 +114,8 @@ class Conversation:
 
     def _ip(self, side: Side, other: Side, segment: bytes) -> bytes:
         self._packets += 1
-        size, number = _IP.size + len(segment), self._packets % (1 << 16)
+        size = _IP.size + len(segment)
+        number = self._packets % (1 << 16)
         ends = side.endpoint.address, other.endpoint.address
         check = checksum(_IP.pack(0x45, 0, size, number, 0x4000, 64, 6, 0, *ends))
         return _IP.pack(0x45, 0, size, number, 0x4000, 64, 6, check, *ends) + segment
@@ -140,9 +140,8 @@ def parse_udp_packet(packet: bytes) -> tuple[Endpoint, Endpoint, bytes] | None:
 
 
 def checksum(data: bytes) -> int:
-    """The internet checksum (RFC 1071) of an even number of bytes.
+    """Return the Internet checksum (RFC 1071) of an even number of bytes.
 
-    The carry of each sum is added at the low end. So the sum of the 16-bit words is the whole number modulo
-    2^16 - 1.
+    The one's complement sum of the 16-bit words equals the data, read as one integer, modulo 2^16 - 1.
     """
     return -int.from_bytes(data) % 0xFFFF

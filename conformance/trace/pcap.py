@@ -29,7 +29,7 @@ LINKTYPE_RAW: Final = 101
 PACKET_BYTES_MAX: Final = 65535
 LISTENER_PORT: Final = 47000
 DIALLER_PORTS: Final = range(49152, 65536)
-"""After 16,384 connections a port is used again, with a new handshake."""
+"""The source ports of connections. After 16,384 connections, a port is reused with a new handshake."""
 
 UNKNOWN: Final = bytes([10, 0, 255, 254])
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -41,7 +41,7 @@ _ANNOTATION_PREFIX: Final = b"casty-trace "
 
 
 class Annotation(NamedTuple):
-    """A statement about what the suite did, as described in the module's docstring."""
+    """A packet in a case's capture that tells wire-dump which nodes or streams the suite controls."""
 
     event: str
     node: str
@@ -63,29 +63,32 @@ def read_annotation(packet: bytes) -> Annotation | None:
 
 
 class Capture(Protocol):
-    """A file format for packets."""
+    """A writer for a packet capture format."""
 
-    def packet(self, micros: int, data: bytes, comment: str) -> None: ...
-    def name(self, address: bytes, name: str) -> None: ...
+    def packet(self, micros: int, data: bytes, comment: str) -> None:
+        """Write an IPv4 packet, captured `micros` microseconds after the Unix epoch, with a comment."""
+
+    def name(self, address: bytes, name: str) -> None:
+        """Record that a 4-byte IPv4 address belongs to the node called `name`."""
 
 
 class Pcap:
-    """The format of libpcap, version 2.4, with times in microseconds."""
+    """A writer for the pcap format, version 2.4, with microsecond timestamps."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         file.write(struct.pack("<IHHiIII", 0xA1B2C3D4, 2, 4, 0, 0, PACKET_BYTES_MAX, LINKTYPE_RAW))
 
     def packet(self, micros: int, data: bytes, comment: str) -> None:
-        """Writes a packet; the comment is lost."""
+        """Write an IPv4 packet. The comment is dropped, because pcap cannot store it."""
         self._file.write(struct.pack("<IIII", *divmod(micros, 1_000_000), len(data), len(data)) + data)
 
     def name(self, address: bytes, name: str) -> None:
-        """Does nothing: pcap has no names."""
+        """Do nothing, because pcap cannot store host names."""
 
 
 class Pcapng:
-    """The format of pcapng, version 1.0: one interface, times in microseconds."""
+    """A writer for the pcapng format, version 1.0, with one interface and microsecond timestamps."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -93,12 +96,12 @@ class Pcapng:
         self._block(1, struct.pack("<HHI", LINKTYPE_RAW, 0, PACKET_BYTES_MAX))
 
     def packet(self, micros: int, data: bytes, comment: str) -> None:
-        """Writes an enhanced packet block."""
+        """Write an IPv4 packet and its comment as an Enhanced Packet Block."""
         head = struct.pack("<IIIII", 0, micros >> 32, micros & 0xFFFFFFFF, len(data), len(data))
         self._block(6, head + _padded(data) + (_comment(comment) if comment else b""))
 
     def name(self, address: bytes, name: str) -> None:
-        """Writes a name resolution block with one name."""
+        """Write a Name Resolution Block that maps an IPv4 address to a node id."""
         self._block(
             4, _option(1, address + name.encode(errors="backslashreplace")[:4096] + b"\0") + _option(0, b"")
         )
@@ -109,7 +112,13 @@ class Pcapng:
 
 
 class PcapWriter:
-    """Writes records as packets."""
+    """A converter from trace records to the packets of a capture file.
+
+    Args:
+        capture: The file format to write.
+        header: The trace's header, which gives the wall-clock time of its start.
+        annotate: Whether to add packets that say which nodes and streams the suite controls.
+    """
 
     def __init__(self, capture: Capture, header: Header, *, annotate: bool = False) -> None:
         self._capture = capture
@@ -122,8 +131,10 @@ class PcapWriter:
         self._remarks: list[str] = []
 
     def write(self, record: Record) -> None:
-        """Adds a record. Records of one connection must come in order. A mark becomes a comment on the next
-        packet."""
+        """Write the packets for one record. A `Marked` record becomes a comment on the next packet.
+
+        The records of each connection must be written in order.
+        """
         match record:
             case Opened(time, connection, dialler, listener):
                 self._add(time, self._begin(connection, dialler, listener), "")
@@ -210,9 +221,10 @@ class PcapWriter:
 def write_capture(
     records: Iterable[Record], header: Header, path: str | Path, *, annotate: bool = False
 ) -> None:
-    """Writes a trace as a capture: pcapng if the path ends in `.pcapng`, else pcap.
+    """Write a trace to a capture file: pcapng if `path` ends in `.pcapng`, and pcap otherwise.
 
-    With `annotate`, the records must be the whole trace of a case, and the capture includes annotations.
+    With `annotate`, the capture tells wire-dump which traffic came from the suite. The records must then be the
+    whole trace of a case.
     """
     path = Path(path)
     with path.open("wb") as file:

@@ -1,8 +1,7 @@
-"""Draws a trace as a space-time diagram: a line for each node, an arrow for each message, and time from top to
-bottom.
+"""Draws a trace as a space-time diagram, with a line per node and an arrow per message.
 
-`svg` returns an image for another page, `page` an HTML page of its own. Both contain all they need and work in
-light and dark mode.
+Time runs from top to bottom. `svg` returns an image to embed, and `page` a complete HTML page. Both are
+self-contained, and support light and dark mode.
 """
 
 from __future__ import annotations
@@ -21,21 +20,21 @@ _HEAD: Final = 34
 _ROW: Final = 25
 _SLOPE: Final = 10
 _GAP_MAX: Final = 30
-_CHARACTER: Final = 6.3
-"""About how wide a letter of a label is."""
-_LANES: Final = {1: 320, 2: 320, 3: 270, 4: 240, 5: 215, 6: 195, 7: 180}
-"""The distance between the nodes' lines, by the number of nodes."""
+_CHARACTER_WIDTH: Final = 6.3
+"""The approximate width of one character of a label, in pixels."""
+_LANE_WIDTHS: Final = {1: 320, 2: 320, 3: 270, 4: 240, 5: 215, 6: 195, 7: 180}
+"""The distance in pixels between the nodes' lines, by number of nodes."""
 _OVERHANG: Final = 40
-"""How far a band extends beyond the lines of its nodes."""
+"""The number of pixels by which a summary row extends beyond the lines of its nodes."""
 
 
 def svg(timeline: Timeline, title: str = "") -> str:
-    """The picture as an SVG document."""
+    """Render a timeline as a space-time diagram in a self-contained SVG document."""
     return _Drawing(timeline, title, with_head=True).document()
 
 
 def page(timeline: Timeline, title: str = "") -> str:
-    """The picture as an HTML page."""
+    """Render a timeline as a space-time diagram on a self-contained HTML page."""
     drawing = _Drawing(timeline, "", with_head=False)
     name = _escaped(title or "Messages between nodes")
     return (
@@ -52,23 +51,23 @@ def page(timeline: Timeline, title: str = "") -> str:
 
 
 class _Drawing:
-    """Places the rows of a timeline and draws them, background first."""
+    """The layout of one timeline, and the methods that render it as SVG elements."""
 
     def __init__(self, timeline: Timeline, title: str, *, with_head: bool) -> None:
         self._timeline = timeline
         self._title = title
-        self._lane = _LANES.get(len(timeline.nodes), 165)
+        self._lane = _LANE_WIDTHS.get(len(timeline.nodes), 165)
         self._x = {node: _GUTTER + _LEFT + at * self._lane for at, node in enumerate(timeline.nodes)}
         self._width = _GUTTER + 2 * _LEFT + self._lane * max(0, len(timeline.nodes) - 1) + 24
         self._width = max(self._width, 560)
         self._top = (40 if title else 8) + (_HEAD + 14 if with_head else 6)
         self._with_head = with_head
         self._zero = timeline.rows[0].time if timeline.rows else 0.0
-        self._at = list(self._places())
+        self._at = list(self._positions())
         self._bottom = (self._at[-1] if self._at else self._top) + 40
 
     def document(self) -> str:
-        """The whole picture."""
+        """Return the complete diagram as an SVG document."""
         legend = _Legend(self._width, self._kinds())
         height = self._bottom + 26 + legend.height
         nodes = ", ".join(self._timeline.nodes)
@@ -94,19 +93,20 @@ class _Drawing:
         return "\n".join(parts) + "\n</svg>\n"
 
     def _kinds(self) -> set[str]:
-        """The roles and tones in the picture, for the legend."""
+        """Return the roles and message categories that appear in the diagram, for its legend."""
         kinds: set[str] = set(self._timeline.roles.values())
         for row in self._timeline.rows:
             kinds |= set(row.roles.values()) | ({row.tone} if isinstance(row, Arrow) else set())
         return kinds
 
     def names(self) -> str:
-        """Only the names of the nodes, as wide as the picture."""
+        """Return an SVG header with the node names, aligned with the diagram's lines."""
         return _opening(self._width, _HEAD + 8) + "".join(self._names_at(6)) + "</svg>"
 
-    def _places(self) -> Iterator[int]:
-        """The vertical position of each row. More time gives more distance, but not in proportion."""
-        y, before = float(self._top + 14), self._zero
+    def _positions(self) -> Iterator[int]:
+        """Yield the y coordinate of each row. Gaps grow with the logarithm of the elapsed time."""
+        y = float(self._top + 14)
+        before = self._zero
         for row in self._timeline.rows:
             passed = max(0.0, row.time - before)
             y += min(_GAP_MAX, 3.2 * log2(1 + passed / 0.004))
@@ -121,14 +121,15 @@ class _Drawing:
             yield _text("name", x, y + 19, node)
 
     def _lines(self) -> Iterator[str]:
-        """The nodes' lines, with one piece for each role."""
+        """Yield the SVG elements of each node's vertical line, with one segment per role."""
         for node, x in self._x.items():
             role: Role = self._timeline.roles.get(node, "absent")
             start = self._top - 10
             for row, y in zip(self._timeline.rows, self._at, strict=True):
                 if node in row.roles and row.roles[node] != role:
                     yield self._piece(x, start, y, role)
-                    role, start = row.roles[node], y
+                    role = row.roles[node]
+                    start = y
             yield self._piece(x, start, self._bottom, role)
 
     def _piece(self, x: int, start: int, end: int, role: Role) -> str:
@@ -145,7 +146,7 @@ class _Drawing:
             case Band():
                 yield from self._band(row, y)
             case NodeEvent():
-                yield from self._chip(self._x[row.node], y, row.text, f"event {row.tone}")
+                yield from self._badge(self._x[row.node], y, row.text, f"event {row.tone}")
             case Note():
                 right = self._width - 16
                 yield _path(f"rule {row.tone}", f"M{_GUTTER} {y}H{right}")
@@ -153,20 +154,24 @@ class _Drawing:
                 yield _text(f"label middle {row.tone}", middle, y + 4, self._fit(row.text, 3))
             case _:
                 pass
-        for node, text in row.chips.items():
-            yield from self._chip(self._x[node], y, text, "chip")
+        for node, text in row.badges.items():
+            yield from self._badge(self._x[node], y, text, "chip")
 
     def _arrow(self, row: Arrow, y: int) -> Iterator[str]:
-        start, end = self._x[row.source], self._x[row.target]
+        start = self._x[row.source]
+        end = self._x[row.target]
         lost = row.fate == "dropped"
         tone = row.tone
-        way = 1 if end > start else -1
+        direction = 1 if end > start else -1
         if start == end:
-            way, end = 1, start + 60
-        x1, x2 = start + 5 * way, end - 6 * way
+            direction = 1
+            end = start + 60
+        x1 = start + 5 * direction
+        x2 = end - 6 * direction
         y2 = float(y + _SLOPE)
         if lost:
-            x2, y2 = round((x1 + x2) / 2), y + _SLOPE / 2
+            x2 = round((x1 + x2) / 2)
+            y2 = y + _SLOPE / 2
         broken = "" if row.fate == "passed" else " broken"
         suffix = "" if row.fate == "passed" else f" · {row.fate}"
         yield f'<g class="msg"><title>{_escaped(row.about)}</title>'
@@ -174,40 +179,41 @@ class _Drawing:
         if lost:
             yield _path("cross", f"M{x2 - 5} {y2 - 5}l10 10m0 -10l-10 10")
         else:
-            yield _path(f"head {tone}", f"M{x2 + way} {y2}l{-9 * way} -5v10z")
-        clear = self._chip_room(row)
-        middle = start + way * (self._lane + clear) / 2
+            yield _path(f"head {tone}", f"M{x2 + direction} {y2}l{-9 * direction} -5v10z")
+        clear = self._badge_width(row)
+        middle = start + direction * (self._lane + clear) / 2
         text = self._fit(row.text + suffix, 1, clear)
         slope = _SLOPE * abs(middle - start) / max(1, abs(end - start))
-        angle = degrees(atan2(y2 - y, x2 - x1)) if way > 0 else degrees(atan2(y - y2, x1 - x2))
+        angle = degrees(atan2(y2 - y, x2 - x1)) if direction > 0 else degrees(atan2(y - y2, x1 - x2))
         turned = f' transform="rotate({angle:.1f} {middle:.0f} {y + slope:.1f})"'
         yield _text(f"label middle {tone}", middle, y + slope - 4.5, text, turned) + "</g>"
 
-    def _chip_room(self, row: Arrow) -> float:
-        """The room that the chip at the start of the arrow needs."""
-        text = row.chips.get(row.source, "")
+    def _badge_width(self, row: Arrow) -> float:
+        """Return the width in pixels that the sender's badge takes from the arrow's label."""
+        text = row.badges.get(row.source, "")
         return len(text) * 3.4 + 4 if text else 0
 
     def _band(self, row: Band, y: int) -> Iterator[str]:
-        places = [self._x[node] for group in row.groups for node in group]
-        left, right = min(places), max(places)
-        lasted = row.end - row.time
-        text = f"{row.text}, {lasted:.1f} s" if lasted >= 0.05 else row.text
+        positions = [self._x[node] for group in row.groups for node in group]
+        left = min(positions)
+        right = max(positions)
+        duration = row.end - row.time
+        text = f"{row.text}, {duration:.1f} s" if duration >= 0.05 else row.text
         fitted = self._fit(text, max(1.0, (right - left) / self._lane), -2 * _OVERHANG)
-        half = max((right - left) / 2 + _OVERHANG, len(fitted) * _CHARACTER / 2 + 16)
+        half = max((right - left) / 2 + _OVERHANG, len(fitted) * _CHARACTER_WIDTH / 2 + 16)
         middle = max((left + right) / 2, _GUTTER + half)
         yield _rect("band", middle - half, y - 11, 2 * half, 22, 11)
         yield _text("label middle quiet inband", middle, y + 4, fitted)
 
-    def _chip(self, x: int, y: int, text: str, kind: str) -> Iterator[str]:
+    def _badge(self, x: int, y: int, text: str, kind: str) -> Iterator[str]:
         width = round(len(text) * 6.6 + 16)
         left = min(max(_GUTTER, x - width // 2), self._width - width - 4)
         yield _rect(kind, left, y - 10, width, 20, 10)
         yield _text(f"{kind} chiptext", left + width / 2, y + 4, text)
 
     def _fit(self, text: str, lanes: float, less: float = 0) -> str:
-        """The text, cut to the width of `lanes` lanes less `less` pixels."""
-        most = max(8, int((self._lane * lanes - 26 - less) / _CHARACTER))
+        """Truncate `text` to the width of `lanes` gaps between node lines, minus `less` pixels."""
+        most = max(8, int((self._lane * lanes - 26 - less) / _CHARACTER_WIDTH))
         return text if len(text) <= most else text[: most - 1] + "…"
 
 
@@ -233,27 +239,29 @@ def _path(kind: str, path: str) -> str:
 
 
 def _escaped(text: str) -> str:
-    """The text for XML, with a dot in place of each character that cannot be printed."""
+    """Escape text for XML, replacing unprintable characters with a dot."""
     return escape("".join(c if c.isprintable() or c == "\n" else "·" for c in text))
 
 
 class _Legend:
-    """The legend of the colours that the picture uses, in as many lines as it needs."""
+    """A diagram's legend, limited to the colors in use and wrapped to the diagram's width."""
 
     def __init__(self, width: int, kinds: set[str]) -> None:
         self._items = [item for item in LEGEND if item[1] in kinds]
-        self._places: list[tuple[int, int]] = []
-        x, y = _GUTTER - 40, 0
+        self._positions: list[tuple[int, int]] = []
+        x = _GUTTER - 40
+        y = 0
         for _, _, text in self._items:
-            size = 34 + round(len(text) * _CHARACTER) + 18
+            size = 34 + round(len(text) * _CHARACTER_WIDTH) + 18
             if x + size > width - 10:
-                x, y = _GUTTER - 40, y + 20
-            self._places.append((x, y))
+                x = _GUTTER - 40
+                y = y + 20
+            self._positions.append((x, y))
             x += size
         self.height = y + 26
 
     def parts(self, top: int) -> Iterator[str]:
-        for (shape, kind, text), (x, y) in zip(self._items, self._places, strict=True):
+        for (shape, kind, text), (x, y) in zip(self._items, self._positions, strict=True):
             at = top + y
             if shape == "line":
                 yield _rect(kind, x, at - 3, 24, 7)

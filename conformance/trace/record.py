@@ -1,4 +1,8 @@
-"""Trace records: connections, frames, and markers for the suite's actions on nodes."""
+"""The record types of a trace: connections, frames, and markers for the suite's actions on nodes.
+
+Every record has a `time` in seconds since the trace began. Records about a connection share its `connection`
+number.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +12,19 @@ from typing import Literal
 from conformance.wire.frame import Frame
 
 type Fate = Literal["passed", "dropped", "held", "delayed", "duplicated", "throttled"]
-"""What the network did with a frame. If it did several things, this is the first; `Sent.detail` names all."""
+"""What the simulated network did with a frame. If several faults applied, `Sent.detail` lists all of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A new connection. It is recorded when the dialler is known, or with None if it stays unknown.
+    """A record of a new TCP connection.
 
-    `time`, here and below, is in seconds since the trace began. `connection` is a number that later records
-    refer to. `lane` is the lane in the dialler's hello.
+    Attributes:
+        time: Seconds since the trace began.
+        connection: The number by which later records refer to this connection.
+        dialler: The id of the node that connected, or None if it never identified itself.
+        listener: The id of the node that accepted the connection.
+        lane: The lane (traffic class) named in the connecting node's hello, if there was one.
     """
 
     time: float
@@ -28,10 +36,18 @@ class Opened:
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """One frame as its sender wrote it, recorded when it had arrived whole and before it was delivered.
+    """A record of one frame, made after the whole frame was received and before it was forwarded.
 
-    `source` and `target` are node ids, or None if unknown. `detail` is text for people, except for `malformed`:
-    that marks a frame that breaks its schema on purpose.
+    Attributes:
+        time: Seconds since the trace began.
+        connection: The number of the connection that carried the frame.
+        source: The sender's node id, or None if it is unknown.
+        target: The receiver's node id, or None if it is unknown.
+        frame: The frame as its sender wrote it.
+        fate: What the simulated network did with the frame.
+        detail: Free text. The invariants recognize three words in it: `malformed` (the suite broke the schema
+        on
+            purpose), `scripted` (the suite sent the frame) and `dropped`.
     """
 
     time: float
@@ -45,7 +61,7 @@ class Sent:
 
 @dataclass(frozen=True, slots=True)
 class Raw:
-    """Bytes that are no frame; `problem` says why."""
+    """A record of bytes that were not sent or parsed as one whole frame. `problem` gives the reason."""
 
     time: float
     connection: int
@@ -57,9 +73,10 @@ class Raw:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """One side ended a connection: `source`, or the network if None.
+    """A record of one side closing a connection.
 
-    `how` is ``fin``, ``reset`` or a description. After a FIN the other side may still send.
+    `source` is the node that closed it, or None if the simulated network did. `how` is "fin", "reset" or a
+    description. After a FIN, the other side may still send.
     """
 
     time: float
@@ -70,10 +87,10 @@ class Closed:
 
 @dataclass(frozen=True, slots=True)
 class Marked:
-    """An event that no frame shows: a node's start, ready, kill, exit, pause or resume, or a fault of the
-    suite.
+    """A record of an event outside the network, such as a node being started, killed or paused.
 
-    `node` is None if the event concerns no single node, such as a partition.
+    `event` names the event, and `text` gives details. `node` is None for an event that affects several nodes,
+    such as a partition.
     """
 
     time: float

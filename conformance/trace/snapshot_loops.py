@@ -11,7 +11,7 @@ from conformance.trace.record import Record, Sent
 from conformance.wire.message import Message, PayloadError, decode
 
 LOOP_MIN: Final = 4
-"""How many responses to the same chunk indicate a loop. Reconnecting can repeat a chunk once or twice."""
+"""The number of responses to one chunk that indicates a loop. Reconnecting can repeat a chunk once or twice."""
 
 
 class _Transfer(NamedTuple):

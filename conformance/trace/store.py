@@ -1,4 +1,4 @@
-"""The trace: records in memory and in a file, which stays readable if its writer is killed."""
+"""Stores a trace in memory and in a JSON Lines file that stays readable if the writer is killed."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ from conformance.trace.record import Marked, Raw, Record, Sent
 
 VERSION: Final = 1
 LINE_CHARS_MAX: Final = 1 << 28
-"""The longest line that is read, so that a wrong file cannot fill the memory. A frame of 16 MiB takes 2^25."""
+"""The maximum line length in bytes, which bounds the memory used for a corrupt file. A 16 MiB frame
+needs 2^25.
+"""
 
 
 class TraceError(Exception):
-    """A file is no trace, or is damaged: `line` says where, `reason` says what is wrong."""
+    """A file is not a trace, or is corrupt. `line` is the line number, and `reason` describes the problem."""
 
     def __init__(self, path: str | Path, line: int, reason: str) -> None:
         super().__init__(f"{path}, line {line}: {reason}")
@@ -30,16 +32,21 @@ class TraceError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """The first line of a trace: when it began, with a time zone."""
+    """The first line of a trace file. `began` is the timezone-aware time at which recording started."""
 
     began: datetime
 
     def to_line(self) -> str:
+        """Return the header as a line of JSON, without a newline."""
         return json.dumps({"casty-trace": VERSION, "began": self.began.isoformat()})
 
     @classmethod
     def from_line(cls, line: str) -> Self:
-        """Raises ValueError with the reason if the line is no header."""
+        """Parse the first line of a trace file.
+
+        Raises:
+            ValueError: The line is not a header of a supported version.
+        """
         try:
             fields: Any = json.loads(line)
             version = fields["casty-trace"]
@@ -56,23 +63,24 @@ class Header:
 
 
 class Trace:
-    """Records in the order of their arrival, indexed from 0.
+    """An append-only sequence of records in order of arrival, optionally mirrored to a file.
 
-    With a `path`, each record is in that file before `append` returns. With `keep=False` the trace writes
-    records and passes them to watchers, but does not keep them, so its memory does not grow. When the file has
-    more than `file_bytes_max` bytes, it ends with a note, and later records are only in memory.
+    Args:
+        path: The file to write. Each record is flushed to it before `append` returns.
+        keep: Whether to keep the records in memory. If False, they only go to the file and to watchers.
+        file_bytes_max: The size at which the file is ended with a note. Later records are not written.
     """
 
     def __init__(
         self, path: str | Path | None = None, *, keep: bool = True, file_bytes_max: int | None = None
     ) -> None:
         self.frame_bytes = 0
-        """The size of all frames and other bytes so far."""
+        """The total size in bytes of all frames and raw data appended so far."""
         self.written = 0
-        """How many records are in the file."""
+        """The number of records written to the file."""
         self._file_bytes_max = file_bytes_max
         self.header = Header(datetime.now(UTC))
-        self._zero = monotonic()
+        self._start_time = monotonic()
         self._keep = keep
         self._records: list[Record] = []
         self._watchers: list[Callable[[Record], None]] = []
@@ -83,17 +91,16 @@ class Trace:
             self._write([self.header.to_line()])
 
     def now(self) -> float:
-        """Seconds since the trace began, on a monotonic clock."""
-        return monotonic() - self._zero
+        """Return the seconds since the trace began, measured on a monotonic clock."""
+        return monotonic() - self._start_time
 
     def next_connection(self) -> int:
-        """A new number for a connection: 1, 2, 3 …"""
+        """Allocate a number for a new connection, counting from 1."""
         self._connections += 1
         return self._connections
 
     def append(self, record: Record) -> None:
-        """Adds a record and passes it to the watchers. Records must come in the order in which they were
-        seen."""
+        """Add a record and pass it to the watchers. Records must be added in the order observed."""
         if self._keep:
             self._records.append(record)
         if isinstance(record, Sent | Raw):
@@ -117,38 +124,41 @@ class Trace:
             watcher(record)
 
     def watch(self, watcher: Callable[[Record], None]) -> Callable[[], None]:
-        """Calls `watcher` with every record from now on, until the returned function is called."""
+        """Call `watcher` with every future record, and return a function that unsubscribes it."""
         self._watchers.append(watcher)
         return lambda: self._watchers.remove(watcher)
 
     async def wait(self, wanted: Callable[[Record], bool], *, seconds: float, start: int = 0) -> Record:
-        """Returns the first record that is `wanted`, from index `start` on or in the future.
+        """Return the first record at index `start` or later for which `wanted` is true, waiting if necessary.
 
-        Raises TimeoutError if there is none within `seconds`.
+        Raises:
+            TimeoutError: No such record was appended within `seconds`.
         """
-        import asyncio  # here, because programs that only read traces start faster without it
+        import asyncio  # Deferred, so that programs that only read traces start faster.
 
         for record in islice(self._records, start, None):
             if wanted(record):
                 return record
         found: asyncio.Future[Record] = asyncio.get_running_loop().create_future()
 
-        def look(record: Record) -> None:
+        def on_record(record: Record) -> None:
             if not found.done() and wanted(record):
                 found.set_result(record)
 
-        forget = self.watch(look)
+        unsubscribe = self.watch(on_record)
         try:
             async with asyncio.timeout(seconds):
                 return await found
         except TimeoutError:
             last = self._records[-1] if self._records else None
-            raise TimeoutError(f"no such record within {seconds} s; the last was {last!r:.200}") from None
+            raise TimeoutError(
+                f"no matching trace record appeared within {seconds} s; the last record was {last!r:.200}"
+            ) from None
         finally:
-            forget()
+            unsubscribe()
 
     def close(self) -> None:
-        """Closes the file. Records stay readable, and new ones are kept in memory only."""
+        """Close the trace file. Existing records stay readable, and new ones are kept only in memory."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -175,9 +185,10 @@ class Trace:
 
 
 def read_trace(path: str | Path) -> Iterator[Record]:
-    """The records of a file; only one is in memory at a time.
+    """Yield the records of a trace file, holding only one in memory at a time.
 
-    Raises TraceError at the first line that is no record, after all records before it.
+    Raises:
+        TraceError: A line is not a valid record. All earlier records have been yielded by then.
     """
     with Path(path).open("rb") as file:
         lines = _lines(path, file)

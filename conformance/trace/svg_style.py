@@ -1,4 +1,4 @@
-"""The colours and strokes of pictures, for light and dark mode, and the items of the legend."""
+"""The style sheet and legend of message diagrams, for light and dark mode."""
 
 from __future__ import annotations
 
@@ -82,4 +82,4 @@ LEGEND: Final = (
     ("arrow", "control", "hello, ping"),
     ("arrow", "error", "refused, wrong"),
 )
-"""Shape, class and meaning."""
+"""The entries of a diagram's legend, each as (shape, CSS class, label)."""

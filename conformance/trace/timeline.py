@@ -1,7 +1,8 @@
-"""Builds the timeline of a trace, which a picture shows: messages as arrows, and the changes that they imply.
+"""Converts a trace into the rows of a message diagram.
 
-Messages imply roles and terms: a node that asks for votes is a candidate, a node that sends AppendEntries leads
-its term, and a node that answers follows. A commit appears when the leader announces it.
+Roles and terms are inferred from messages. A node that requests votes is a candidate, a node that sends
+AppendEntries is the leader of its term, and a node that responds is a follower. A commit is shown when the
+leader announces it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from conformance.wire.message import Message, decode
 from conformance.wire.problem import PayloadError
 
 QUIET_MIN: Final = 3
-"""The least number of heartbeats and similar messages in a row that become one band."""
+"""The minimum number of consecutive routine messages, such as heartbeats, that are merged into one row."""
 
 
 def build_timeline(
@@ -31,11 +32,18 @@ def build_timeline(
     is_asked: Callable[[Sent], bool] | None = None,
     rows_max: int = 2000,
 ) -> Timeline:
-    """The timeline of the records from `since` to `until`.
+    """Convert trace records into the rows of a message diagram.
 
-    Earlier records, and messages for which `is_asked` returns False, still count for the roles of nodes. Unless
-    `everything` is True, runs of heartbeats and gossip become one row, and pings none. Rows beyond `rows_max`
-    are left out.
+    Records that are filtered out still count when the roles of nodes are inferred.
+
+    Args:
+        records: The trace, in order.
+        since: The start of the period to show, in seconds since the trace began.
+        until: The end of that period.
+        everything: Whether to give every message its own row. By default, consecutive heartbeats and peer lists
+            share a row, and pings are omitted.
+        is_asked: A predicate that selects the frames to show. By default, all are shown.
+        rows_max: The maximum number of rows. Later rows are only counted.
     """
     builder = _TimelineBuilder(is_asked)
     rows: list[Row] = []
@@ -55,7 +63,7 @@ def build_timeline(
 def _rows_between(
     items: Iterable[_Item], since: float | None, until: float | None, roles: dict[str, Role]
 ) -> Iterator[_Item]:
-    """The rows from `since` to `until`. The roles that earlier rows set go into `roles`."""
+    """Yield the rows from `since` to `until`, and add the role changes of earlier rows to `roles`."""
     for item in items:
         if until is not None and item.row.time > until:
             return
@@ -67,12 +75,15 @@ def _rows_between(
 
 @dataclass(slots=True)
 class _Item:
-    """A row, and the kind of quiet message under which a band may count it; empty if it needs its own row."""
+    """A diagram row before routine messages are merged.
+
+    `routine` is the name under which a merged row counts this message, or empty if it needs its own row.
+    """
 
     row: Row
-    quiet: str = ""
+    routine: str = ""
     hidden: bool = False
-    """The row was not asked for; only its changes of roles count."""
+    """Whether the row was filtered out. Its role changes still apply."""
 
 
 @dataclass(slots=True)
@@ -83,7 +94,7 @@ class _Node:
 
 
 class _TimelineBuilder:
-    """Turns records into rows and keeps the state of each node."""
+    """A converter from records to diagram rows, which tracks each node's role and term."""
 
     def __init__(self, is_asked: Callable[[Sent], bool] | None = None) -> None:
         self._is_asked = is_asked
@@ -117,13 +128,16 @@ class _TimelineBuilder:
                     yield from self._closed(record)
 
     def _sent(self, record: Sent) -> Iterator[_Item]:
-        source, target = self._known(record.source), self._known(record.target)
+        source = self._known(record.source)
+        target = self._known(record.target)
         arrow = Arrow(record.time, source=source, target=target, fate=record.fate)
         hidden = self._is_asked is not None and not self._is_asked(record)
         try:
             message = decode(record.frame)
         except PayloadError as error:
-            arrow.text, arrow.tone, arrow.about = f"{record.frame.kind} ✗ {error.code}", "error", str(error)
+            arrow.text = f"{record.frame.kind} ✗ {error.code}"
+            arrow.tone = "error"
+            arrow.about = str(error)
             yield _Item(arrow, hidden=hidden)
             return
         arrow.text, arrow.tone = caption(message)
@@ -131,14 +145,14 @@ class _TimelineBuilder:
         arrow.about = "\n".join(
             [*about, *([f"{record.fate} {record.detail}"] if record.fate != "passed" else [])]
         )
-        quiet = self._quiet(message, source, target)
+        routine = self._routine_category(message, source, target)
         if target != "?" and message.kind in ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ"):
             self._follow(arrow, target, message["term"])
-        row = self._learn(arrow, message, source)
+        row = self._update_sender(arrow, message, source)
         if row is not None:
             yield _Item(row)
-        loud = arrow.chips or arrow.roles or record.fate != "passed"
-        yield _Item(arrow, "" if loud else quiet, hidden)
+        is_notable = arrow.badges or arrow.roles or record.fate != "passed"
+        yield _Item(arrow, "" if is_notable else routine, hidden)
 
     def _known(self, node: str | None) -> str:
         name = node or "?"
@@ -146,8 +160,8 @@ class _TimelineBuilder:
             self.nodes[name] = _Node()
         return name
 
-    def _quiet(self, message: Message, source: str, target: str) -> str:
-        """The kind under which a band counts this message; empty if it needs its own row."""
+    def _routine_category(self, message: Message, source: str, target: str) -> str:
+        """Return the category of a routine message, such as "heartbeat", or "" for other messages."""
         match message.kind:
             case "PEER_LIST.hello" | "PEER_LIST.peers":
                 return "hello" if message.kind.endswith("hello") else "peer list"
@@ -159,7 +173,8 @@ class _TimelineBuilder:
                 return "heartbeat"
             case "APPEND_ENTRIES_RES" if message["success"]:
                 key = (source, target, message["term"])
-                before, self._matches[key] = self._matches.get(key, -1), message["match_index"]
+                before = self._matches.get(key, -1)
+                self._matches[key] = message["match_index"]
                 return "answer" if before >= message["match_index"] else ""
             case "INSTALL_SNAPSHOT_REQ" if message["offset"] and not message["done"]:
                 return "chunk"
@@ -168,12 +183,16 @@ class _TimelineBuilder:
             case _:
                 return ""
 
-    def _learn(self, arrow: Arrow, message: Message, source: str) -> NodeEvent | None:
-        """Updates the sender's state and adds the changes to the arrow; returns the row of a new leader, if
-        any."""
-        kind, term = message.kind, message.get("term")
+    def _update_sender(self, arrow: Arrow, message: Message, source: str) -> NodeEvent | None:
+        """Update the sender's role, term and commit index from a message, and show the changes on its arrow.
+
+        Returns:
+            An extra row if the message reveals a new leader, and None otherwise.
+        """
+        kind = message.kind
+        term = message.get("term")
         if not self._is_marked and self.nodes[source].role == "down":
-            self._set_role(arrow, source, "absent")  # it is back, but has not shown its role yet
+            self._set_role(arrow, source, "absent")  # It has restarted, but its role is not known yet.
         if kind == "PEER_LIST.hello" and message.get("member") is not False:
             self.members.add(source)
         if term is None or source == "?":
@@ -183,24 +202,24 @@ class _TimelineBuilder:
         row = None
         if term > node.term:
             node.term = term
-            arrow.chips[source] = f"term {term}"
+            arrow.badges[source] = f"term {term}"
         if kind in ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ"):
             if (source, term) not in self._leads:
                 self._leads.add((source, term))
                 row = NodeEvent(
                     arrow.time, {source: "leader"}, node=source, text=f"leader of term {term}", tone="lead"
                 )
-                arrow.chips.pop(source, None)
+                arrow.badges.pop(source, None)
                 node.role = "leader"
             commit = message.get("leader_commit", 0)
             if commit > self._commits.get((source, term), 0):
                 self._commits[source, term] = commit
-                arrow.chips[source] = f"commit {commit}"
+                arrow.badges[source] = f"commit {commit}"
         self._set_role(arrow, source, _ROLES.get(kind, "follower"))
         return row
 
     def _follow(self, arrow: Arrow, node: str, term: int) -> None:
-        """A candidate becomes a follower when it hears from a leader (VOTE-7)."""
+        """Show a candidate as a follower once it hears from a leader of its own or a later term (VOTE-7)."""
         if self.nodes[node].role in ("prevote", "candidate") and term >= self.nodes[node].term:
             self._set_role(arrow, node, "follower")
 
@@ -210,7 +229,8 @@ class _TimelineBuilder:
             self.nodes[node].role = role
 
     def _marked(self, record: Marked) -> Iterator[_Item]:
-        node, event = record.node, record.event
+        node = record.node
+        event = record.event
         self._is_marked |= event in _MARKS
         if event == "scripted" and node is not None:
             self._known(node)
@@ -228,11 +248,11 @@ class _TimelineBuilder:
             self.nodes[node].role = role
         if event not in _MARKS and record.text:
             row.text = f"{event}: {record.text}"
-        if event != "ready":  # its next message shows that it is ready
+        if event != "ready":  # The node's next message makes that obvious.
             yield _Item(row, "refused connection" if event == "refused" else "")
 
     def _closed(self, record: Closed) -> Iterator[_Item]:
-        """Without marks of the suite, a node that closed all its connections counts as down."""
+        """Show a node as down when it closes its last connection, unless the trace records starts and exits."""
         ends = self._ends.pop(record.connection, (None, ""))
         for end in ends:
             if end in self.nodes:
@@ -253,7 +273,7 @@ _ROLES: Final[dict[str, Role]] = {
     "INSTALL_SNAPSHOT_REQ": "leader",
     "TIMEOUT_NOW": "leader",
 }
-"""The role of a node that sends this kind of message. Other Raft messages show a follower."""
+"""The role that a message implies for its sender, by message kind. Other Raft messages imply a follower."""
 
 _MARKS: Final[dict[str, tuple[str, Role | None, Tone]]] = {
     "start": ("started", "follower", "note"),
@@ -265,20 +285,20 @@ _MARKS: Final[dict[str, tuple[str, Role | None, Tone]]] = {
 }
 
 
-_GOSSIP: Final = frozenset(("hello", "peer list", "refused connection"))
-"""Kinds that always go into a band, also if there are few."""
+_ALWAYS_MERGED: Final = frozenset(("hello", "peer list", "refused connection"))
+"""The categories of messages that are merged into a summary row even if there are fewer than `QUIET_MIN`."""
 
 
 def _with_bands(items: Iterable[_Item], *, everything: bool) -> Iterator[Row]:
-    """The rows, with runs of quiet messages as bands, and without pings."""
+    """Yield the diagram's rows. Unless `everything` is set, merge routine messages and omit pings."""
     run: list[_Item] = []
     unseen: dict[str, Role] = {}
     for item in items:
         if item.hidden:
             unseen |= item.row.roles
             continue
-        if item.quiet and not everything:
-            if item.quiet != "ping":
+        if item.routine and not everything:
+            if item.routine != "ping":
                 run.append(item)
             continue
         yield from _band(run)
@@ -290,15 +310,16 @@ def _with_bands(items: Iterable[_Item], *, everything: bool) -> Iterator[Row]:
 
 
 def _band(run: list[_Item]) -> Iterator[Row]:
-    if len(run) < QUIET_MIN and not any(item.quiet in _GOSSIP for item in run):
+    if len(run) < QUIET_MIN and not any(item.routine in _ALWAYS_MERGED for item in run):
         yield from (item.row for item in run)
         return
-    kinds = Counter(item.quiet for item in run)
+    kinds = Counter(item.routine for item in run)
     answers = kinds.pop("answer", 0)
     text = ", ".join(_count(count, kind) for kind, count in kinds.most_common())
     if answers:
         text = f"{text} and {_count(answers, 'answer')}" if text else _count(answers, "answer")
-    first, last = run[0].row.time, run[-1].row.time
+    first = run[0].row.time
+    last = run[-1].row.time
     groups = tuple(dict.fromkeys(tuple(nodes_of(item.row)) for item in run))
     yield Band(first, end=last, text=text, groups=groups)
 

@@ -1,4 +1,4 @@
-"""The rows of a timeline, from which pictures are drawn."""
+"""The data model of a message diagram: a timeline and its row types."""
 
 from __future__ import annotations
 
@@ -8,21 +8,29 @@ from dataclasses import dataclass, field
 from conformance.trace.labels import Tone
 
 type Role = str
-"""``follower``, ``prevote``, ``candidate``, ``leader``, ``paused``, ``down``, or ``absent`` while unknown."""
+"""A node's state in a diagram: follower, prevote, candidate, leader, paused, down, or absent (not
+yet known).
+"""
 
 
 @dataclass(slots=True)
 class Row:
-    """One row of a timeline. `roles` and `chips` are the changes that it shows, by node."""
+    """One row of a message diagram.
+
+    Attributes:
+        time: Seconds since the trace began.
+        roles: The new role of each node whose role changes in this row.
+        badges: A short label to draw on a node's line, such as "term 3", by node id.
+    """
 
     time: float
     roles: dict[str, Role] = field(default_factory=dict[str, Role])
-    chips: dict[str, str] = field(default_factory=dict[str, str])
+    badges: dict[str, str] = field(default_factory=dict[str, str])
 
 
 @dataclass(slots=True)
 class Arrow(Row):
-    """A message."""
+    """A diagram row that shows one message from `source` to `target`."""
 
     source: str = ""
     target: str = ""
@@ -30,12 +38,18 @@ class Arrow(Row):
     tone: Tone = "actor"
     fate: str = "passed"
     about: str = ""
-    """The full text, shown when the mouse is over the arrow."""
+    """The tooltip with the full message."""
 
 
 @dataclass(slots=True)
 class Band(Row):
-    """Several quiet messages in one row: how many of each kind, until when, and between which nodes."""
+    """A diagram row that summarizes consecutive routine messages, such as heartbeats.
+
+    Attributes:
+        end: The time of the last message, in seconds since the trace began.
+        text: The number of messages of each kind.
+        groups: The (sender, receiver) pairs of the messages.
+    """
 
     end: float = 0.0
     text: str = ""
@@ -44,7 +58,7 @@ class Band(Row):
 
 @dataclass(slots=True)
 class NodeEvent(Row):
-    """A change of one node, such as its start, its end, or its election as leader."""
+    """A diagram row for an event on one node, such as its start, exit or election."""
 
     node: str = ""
     text: str = ""
@@ -53,7 +67,7 @@ class NodeEvent(Row):
 
 @dataclass(slots=True)
 class Note(Row):
-    """An event that concerns no single node."""
+    """A diagram row for an event that affects several nodes, such as a partition."""
 
     text: str = ""
     tone: Tone = "note"
@@ -61,7 +75,13 @@ class Note(Row):
 
 @dataclass(slots=True)
 class Timeline:
-    """The rows in the order of time, the nodes in the order of their lines, and the number of rows left out."""
+    """The content of a message diagram.
+
+    Attributes:
+        rows: The rows in chronological order.
+        nodes: The node ids from left to right.
+        left_out: The number of further rows that were omitted because of the size limit.
+    """
 
     rows: list[Row]
     nodes: list[str]
@@ -71,7 +91,7 @@ class Timeline:
 
 
 def nodes_of(row: Row) -> Iterable[str]:
-    """The nodes that the row concerns."""
+    """Return the ids of the nodes that a diagram row involves."""
     match row:
         case Arrow():
             return (row.source, row.target)

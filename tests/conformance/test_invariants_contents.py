@@ -223,7 +223,7 @@ def test_checker_memory_is_bounded_when_disks_are_wiped_repeatedly(
     assert checker.violations == []
     gc.collect()
     kept = Counter(type(thing).__qualname__ for thing in gc.get_objects())
-    assert [kept[name] for name in ("Known", "_TermHistory", "_Promise")] == [6, 6, 6]
+    assert [kept[name] for name in ("CommitBound", "_TermHistory", "_Promise")] == [6, 6, 6]
 
 
 @pytest.mark.extended

@@ -228,7 +228,7 @@ async def test_waiting_finds_past_and_future_records() -> None:
     for record in RECORDS[1:]:
         trace.append(record)
     assert (await waiting, await later) == (RECORDS[2], RECORDS[-1])
-    with pytest.raises(TimeoutError, match=r"within 0.01 s; the last was Marked\(time=2.0"):
+    with pytest.raises(TimeoutError, match=r"within 0.01 s; the last record was Marked\(time=2.0"):
         await trace.wait(lambda _: False, seconds=0.01)
 
 

@@ -1,4 +1,4 @@
-"""`check` and `Checker` test a trace against the invariants W1 to W12.
+"""Checks a trace against the invariants W1 to W12.
 
 | | what never happens | rules |
 |---|---|---|
@@ -15,9 +15,9 @@
 | W11 | two different states, or two terms, at one index | COMMIT-3, SNAP-9 |
 | W12 | a frame that breaks its schema | the schema's |
 
-**No false positives.** A violation is a proof. It uses only what senders wrote, in an order that is certain for
-every cluster (see `attribution`). If the trace lacks something, the checker assumes nothing about it. An
-invariant therefore reports nothing if its proof could be wrong:
+The checker has no false positives. It relies only on what senders wrote and on orderings that are certain (see
+`attribution`), and assumes nothing about frames that are missing. An invariant is therefore switched off where
+its evidence would be unreliable:
 
 | invariant | reports nothing if |
 |---|---|
@@ -28,7 +28,9 @@ invariant therefore reports nothing if its proof could be wrong:
 The checker reads these marks of the suite: `scripted` (the suite plays this node; comes before its first
 frame), `tampered` (the suite changed this node's data directory, so its earlier promises are void) and `digest`
 (see W11). In the detail of a frame, `malformed` means that the frame breaks its schema on purpose. In the
-detail of a hello, `scripted` means that the suite plays its sender.
+detail of any frame, `scripted` means that the suite sent it.
+
+Some violations break only Casty's protocol, and not Raft. `Violation.deviation` identifies them.
 
 The mark `rewinding` announces that the suite will kill a node and restore its disk to a state that it had at or
 after the mark. The Raft messages that this process sends after the mark therefore count as never sent. Its
@@ -58,18 +60,28 @@ INVARIANTS: Final = {
     id: (text, rules.split(", "))
     for id, text, rules in re.findall(r"^\| (W\d+) \| (.+) \| (.+) \|$", __doc__ or "", re.MULTILINE)
 }
-"""The first table above: what never happens, and the rules."""
+"""A description of the forbidden behavior and its rule ids, by invariant id. Parsed from the module's
+docstring.
+"""
 EACH_MAX = 5
-"""Violations kept for one invariant, node and rule. Later ones usually follow from the first."""
+"""The maximum number of violations kept per invariant, node and rule. Later ones usually follow
+from the first.
+"""
 
 
 class Checker:
-    """Checks records one after the other, in bounded memory. `violations` holds those found so far."""
+    """An incremental checker of the invariants W1 to W12 that uses bounded memory.
+
+    Pass each record to `feed`, and read the results from `violations`.
+
+    Args:
+        complete: Whether the trace has every frame since the nodes' data directories were created.
+    """
 
     def __init__(self, *, complete: bool = True) -> None:
         self.violations: list[Violation] = []
         self.left_out = 0
-        """Number of violations that were not kept because there were `EACH_MAX` like them."""
+        """The number of violations that were discarded because `EACH_MAX` similar ones had been kept."""
         self._index = -1
         self._attribution = Attribution(complete=complete)
         self._view = ClusterView(self._attribution)
@@ -90,7 +102,11 @@ class Checker:
         )
 
     def feed(self, record: Record) -> None:
-        """Checks the next record. Raises ValueError if the suite wrote a wrong `digest` mark."""
+        """Check the next record of the trace, and add any violations to `violations`.
+
+        Raises:
+            ValueError: The record is a malformed `digest` mark.
+        """
         self._index += 1
         for violation in self._check(record):
             kind = (violation.invariant, violation.node, violation.rules, violation.deviation)
@@ -120,11 +136,13 @@ class Checker:
 
 
 def check(records: Iterable[Record], *, complete: bool = True) -> list[Violation]:
-    """All violations that these records prove, in their order.
+    """Check a whole trace against the invariants W1 to W12, and return the violations in order of detection.
 
-    `complete` means that the records hold every frame since the stores of these nodes were made. For a capture
-    that began later, pass False: then a missing frame proves nothing. The records must be in the order in which
-    one observer saw them, and every frame must have passed that observer."""
+    Args:
+        records: The records in the order in which a single observer saw them.
+        complete: Whether the trace has every frame since the nodes' data directories were created. Pass False
+            for a capture that began later, so that a missing frame is not taken as evidence.
+    """
     checker = Checker(complete=complete)
     for record in records:
         checker.feed(record)

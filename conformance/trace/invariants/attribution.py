@@ -31,70 +31,77 @@ ANSWERS = {
     "INSTALL_SNAPSHOT_RES": "INSTALL_SNAPSHOT_REQ",
 }
 REQUESTS_OPEN_MAX = 4096
-"""Requests remembered for one connection, far more than a leader has open. A response to an older request
-proves nothing."""
+"""The maximum number of requests to remember per connection. Responses to older requests are not judged."""
 CONNECTIONS_MAX = 10_000
-"""Connections remembered, far more than a cluster has open. The one that was silent longest is forgotten first.
-A capture may lack the end of any number of connections."""
+"""The maximum number of connections to track. Beyond it, the least recently used is forgotten.
 
-UNDER_TEST, SUITE, CLIENT = "node", "suite", "client"
+The limit is needed because a capture may never show that a connection was closed.
+"""
+
+UNDER_TEST = "node"
+SUITE = "suite"
+CLIENT = "client"
 
 
 @dataclass(frozen=True, slots=True)
 class Party:
-    """One end of a connection, as its hello describes it."""
+    """The identity of one end of a connection, as announced in its hello."""
 
     node: str
     server: Server | None = None
-    """None if no hello was seen: then store and boot are unknown"""
+    """The node id and storage id, or None if the hello was not recorded."""
     boot: bytes = b""
     role: str = UNDER_TEST
     cluster_id: bytes | None = None
-    life: int = 0
-    """How often the suite changed its disk before; that voids what it promised earlier"""
+    tamper_count: int = 0
+    """The number of times the suite has tampered with this node's disk. Each time voids the node's earlier
+    promises.
+    """
 
     @property
     def key(self) -> tuple[Server, int]:
-        """The store that remembers its promises. Only for parties with a hello."""
+        """The identity under which this server's votes and acknowledgments are tracked. It requires a hello."""
         assert self.server is not None, f"{self.node} has sent no hello"
-        return self.server, self.life
+        return self.server, self.tamper_count
 
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """A Raft message, with the record that shows it."""
+    """A decoded Raft message with its sender, its receiver and its position in the trace."""
 
     index: int
-    """The index of its record"""
+    """The index of the message's record in the trace."""
     time: float
     connection: int
     sender: Party
     receiver: Party
     message: Message
     is_lost: bool = False
-    """It certainly never arrives"""
+    """Whether the simulated network dropped the message."""
     asked: Observed | None = None
-    """For a response: the first request with its kind and seq. Of the entries only their number is kept"""
+    """The request that this response answers, if known. Its entries and data are reduced to their lengths."""
     is_unrequested: bool = False
-    """It is a response, but its connection had no such request"""
+    """Whether this is a response to a request that was never sent on its connection."""
 
     @property
     def kind(self) -> str:
+        """The message type, such as "VOTE_REQUEST"."""
         return self.message.kind
 
     @property
     def term(self) -> int:
+        """The value of the message's `term` field."""
         term: int = self.message["term"]
         return term
 
     @property
     def is_under_test(self) -> bool:
-        """Whether the rules apply to its sender: a node under test whose hello was seen."""
+        """Whether the sender is a node under test whose hello was recorded. Only such senders are judged."""
         return self.sender.role == UNDER_TEST and self.sender.server is not None
 
 
 class _Request(NamedTuple):
-    """A request, with entries and snapshot bytes reduced to their number."""
+    """A remembered request, without its entries or snapshot data, and the digest of its payload."""
 
     seen: Observed
     digest: bytes
@@ -113,9 +120,11 @@ class _Connection:
     requests: dict[tuple[str, int], _Request | None] = field(
         default_factory=dict[tuple[str, int], "_Request | None"]
     )
-    """By kind and seq; None if two different requests had the same"""
+    """The requests sent so far, by (kind, seq). The value is None if two different requests used
+    the same key.
+    """
     has_forgotten: bool = False
-    """Some request was forgotten"""
+    """Whether any request was evicted or ambiguous, so that an unmatched response may still be legitimate."""
     closed: int = 0
 
 
@@ -125,13 +134,13 @@ def _is_scripted(record: Sent) -> bool:
 
 
 class Attribution:
-    """Finds the Raft messages in records, and knows how far the trace can be trusted."""
+    """A reader that extracts Raft messages from trace records, and tracks which nodes the suite controls."""
 
     def __init__(self, *, complete: bool) -> None:
         self.complete = complete
-        """Whether the trace holds every frame since the first of these stores was made"""
+        """Whether the checker knows every frame since the nodes' data directories were created."""
         self.problems: list[PayloadError] = []
-        """What is wrong with the latest frame"""
+        """The schema errors of the most recent frame."""
         self.scripted: set[str] = set()
         self.tampered: dict[str, int] = {}
         self._connections: OrderedDict[int, _Connection] = OrderedDict()
@@ -139,11 +148,11 @@ class Attribution:
         """For each node with a `rewinding` mark, the boot ids whose further messages count as never sent."""
 
     def is_honest(self, nodes: set[str]) -> bool:
-        """Whether all are nodes under test with intact disks."""
+        """Return whether none of the given nodes is played by the suite or has had its disk tampered with."""
         return not (nodes & self.scripted or nodes & self.tampered.keys())
 
     def read(self, index: int, record: Record) -> Observed | None:
-        """Takes the next record; returns its Raft message, if it has one."""
+        """Process the record at `index`, and return its Raft message, or None if it has none."""
         self.problems = []
         match record:
             case Sent():
@@ -162,7 +171,7 @@ class Attribution:
         return None
 
     def party(self, record: Sent | Raw) -> Party | None:
-        """The sender of the record; None if the record does not name it."""
+        """Return the identity of a record's sender, or None if the record does not name one."""
         if record.source is None:
             return None
         connection = self._connections.get(record.connection)
@@ -172,7 +181,8 @@ class Attribution:
 
     def _sent(self, index: int, record: Sent) -> Observed | None:
         found = examine(record.frame, None)
-        kind, self.problems = found.kind, found.problems
+        kind = found.kind
+        self.problems = found.problems
         if found.problems or not (kind in REQUESTS or kind in ANSWERS or kind == "PEER_LIST.hello"):
             return None
         seen = Message(kind, found.name, found.fields)
@@ -197,7 +207,7 @@ class Attribution:
     def _pair(
         self, connection: _Connection, index: int, record: Sent, seen: Message, sender: Party, receiver: Party
     ) -> Observed:
-        """Remembers a request, or finds the request of a response."""
+        """Build the `Observed` for a message. Remember a request, or link a response to its request."""
         lost = record.fate == "dropped" or "dropped" in record.detail  # alone, or after other faults
         seq = seen["seq"]
         request = connection.requests.get((ANSWERS[seen.kind], seq)) if seen.kind in ANSWERS else None

@@ -1,104 +1,123 @@
-"""The state that all invariants share: leaders by term, the members of each cluster, and known commits."""
+"""Reconstructs the cluster state that all invariants share: leaders, configurations and commit indexes."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from conformance.trace.invariants.attribution import SUITE, Attribution, Observed, Party
-from conformance.trace.invariants.configurations import ALL, Configurations, is_quorum, reached
+from conformance.trace.invariants.configurations import ALL, Configurations, is_quorum, quorum_index
 from conformance.trace.invariants.leader_term import Key, LeaderTerm, LeaderTerms, Position, Run, runs_of
 from conformance.trace.invariants.violation import SERVERS_MAX, trim
 from conformance.wire.message import Configuration, Entry, PayloadError, Server, decode_configuration
 
 type Cluster = tuple[Server, ...] | bytes
-"""A cluster: its origin, which never changes (FORM-6), or its id if the origin was not seen."""
+"""The identity of a cluster: its founding members (FORM-6), or its cluster id if those were not recorded."""
 ANY_INDEX = 2**63
-"""What a leader may know as committed if it is a quorum alone."""
+"""The commit index bound for a leader that is the only voter, and can therefore commit any entry."""
 
 
 @dataclass(slots=True)
-class Known:
-    """The highest index that a server may know as committed, with its record, and the next best from another
-    record."""
+class CommitBound:
+    """An upper bound on the commit index that one server can know.
+
+    Attributes:
+        best: The highest commit index that the server may have learned.
+        record: The index of the trace record from which it may have learned `best`.
+        second: The highest commit index that it may have learned from any other record.
+    """
 
     best: int = 0
     record: int = -1
     second: int = 0
 
     def learn(self, index: int, record: int) -> None:
+        """Record that the server may have learned the commit index `index` from the trace record `record`."""
         if index > self.best:
             if record != self.record:
                 self.second = self.best
-            self.best, self.record = index, record
+            self.best = index
+            self.record = record
         elif record != self.record:
             self.second = max(self.second, index)
 
     def without(self, record: int) -> int:
-        """The highest index that it may know from records other than this one."""
+        """Return the highest commit index that the server may have learned from records other than `record`."""
         return self.best if record != self.record else self.second
 
 
 class ClusterView:
-    """Learns from every message before the invariants check it. `leader` and `contradiction` are about the
-    latest message."""
+    """The state of the cluster as far as the messages so far reveal it.
+
+    `learn` must be called with each message before the invariants check it. The attributes `leader`,
+    `contradiction` and `is_new` describe that latest message.
+    """
 
     def __init__(self, attribution: Attribution) -> None:
         self.attribution = attribution
         self.leader_terms = LeaderTerms()
         self.leader: LeaderTerm | None = None
-        """The term of the sender if it is a candidate or leader; for a response, the term of the receiver"""
+        """The candidate or leader that sent the latest request, or that receives the latest response."""
         self.contradiction: tuple[int, Run, Run] | None = None
-        """The leader contradicts an earlier message about its log: the index, the new run, the old run"""
+        """The index, new run and old run at which the latest message contradicts its leader's
+        earlier messages.
+        """
         self.is_new = False
-        """Whether the message shows more of a leader's log, or a higher commit index, than before"""
-        self.known: dict[Key, Known] = {}
-        """What each server may know as committed: from leaders, snapshots, and acknowledgements of its own
-        entries"""
-        self._lists: dict[Key, tuple[Server, ...]] = {}
+        """Whether the latest message reveals a new leader, more of a leader's log, or a higher commit index."""
+        self.known: dict[Key, CommitBound] = {}
+        """The commit index that each server may have learned from leaders, snapshots or acknowledgments."""
+        self._founders: dict[Key, tuple[Server, ...]] = {}
         self._by_id: dict[bytes, tuple[Server, ...]] = {}
         self._configurations: dict[Key, Configurations] = {}
-        self._named: set[str] = set()
-        """The nodes in all configurations"""
+        self._member_ids: set[str] = set()
+        """The ids of all nodes that appear in any configuration."""
 
     def cluster_of(self, party: Party) -> Cluster | None:
-        """The cluster of a known party's log; None if it is unknown."""
-        found = self._lists.get(party.key) if party.server is not None else None
+        """Return the cluster that one end of a connection belongs to, or None if it is unknown."""
+        found = self._founders.get(party.key) if party.server is not None else None
         if found is None and party.cluster_id is not None:
             return self._by_id.get(party.cluster_id, party.cluster_id)
         return found
 
     def cluster_of_leader(self, leader: LeaderTerm) -> tuple[Server, ...] | None:
-        return self._lists.get(leader.key)
+        """Return the founding members of a leader's cluster, or None if they are unknown."""
+        return self._founders.get(leader.key)
 
     def is_honest(self, cluster: Cluster | None) -> bool:
-        """Whether the messages of all its servers, also of later ones, can be compared."""
+        """Return whether all servers of a cluster are nodes under test with untampered disks.
+
+        Only then must the messages of different servers be consistent with each other.
+        """
         if cluster is None:
             return False
         if isinstance(cluster, bytes):
             return self.attribution.is_honest({*self.attribution.scripted, *self.attribution.tampered})
-        return self.attribution.is_honest({*self._named, *(server.node_id for server in cluster)})
+        return self.attribution.is_honest({*self._member_ids, *(server.node_id for server in cluster)})
 
     def electorates(self, leader: LeaderTerm) -> list[Configuration]:
-        """The configurations that may be in force at this candidate or leader."""
+        """Return every configuration that a candidate or leader may currently be using."""
         committed = self.known_by(leader.key).best
         return self._configurations_of(leader.key).possible(committed)
 
     def is_elected(self, leader: LeaderTerm, votes: set[Server]) -> bool:
-        """Whether these votes may have been enough (FORM-3, MEMBERS-3). A sole voter asks for none."""
+        """Return whether `votes` elect the candidate in any configuration that it may be using.
+
+        The first election of a cluster needs all votes (FORM-3), and later ones need a quorum (MEMBERS-3).
+        """
         if leader.formation:
             return votes.issuperset(leader.members or ())
         electorates = self.electorates(leader)
         return not electorates or any(is_quorum(configuration, votes) for configuration in electorates)
 
-    def known_by(self, key: Key) -> Known:
-        return self.known.setdefault(key, Known())
+    def known_by(self, key: Key) -> CommitBound:
+        """Return the upper bound on the commit index that the given server can know."""
+        return self.known.setdefault(key, CommitBound())
 
     def learn(self, seen: Observed) -> None:
-        """Takes the next message."""
+        """Update the cluster state from the next Raft message."""
         self._learn(seen)
         has_forgotten = trim(self.known, SERVERS_MAX) | trim(self._configurations, SERVERS_MAX)
-        if has_forgotten | trim(self._lists, SERVERS_MAX) | trim(self._by_id, SERVERS_MAX):
-            self.attribution.complete = False  # some server may know of a commit that was forgotten here
+        if has_forgotten | trim(self._founders, SERVERS_MAX) | trim(self._by_id, SERVERS_MAX):
+            self.attribution.complete = False  # An evicted server may know of a commit.
 
     def _learn(self, seen: Observed) -> None:
         self.leader = self.contradiction = None
@@ -127,25 +146,27 @@ class ClusterView:
             leader.formation = ask["formation"]
             leader.last = Position(ask["last_log_term"], ask["last_log_index"])
             leader.asked_record = seen.index
-            self._lists.setdefault(leader.key, leader.members)
+            self._founders.setdefault(leader.key, leader.members)
             if leader.key not in self._configurations:
                 self._place(leader.key, 0, 0, Configuration(b"", leader.members))
 
     def _append(self, seen: Observed) -> None:
         request = seen.message
         leader = self.leader = self._leads(seen)
-        prev, entries = request["prev_log_index"], request["entries"]
+        prev = request["prev_log_index"]
+        entries = request["entries"]
         end = prev + len(entries)
         leader.sent[seen.receiver.node] = max(end, leader.sent.get(seen.receiver.node, 0))
         if entries and prev == 0 and entries[0].kind == "members":
-            self._learn_list(leader.key, entries[0].data)
+            self._learn_founders(leader.key, entries[0].data)
         for run in runs_of((prev, request["prev_log_term"]), entries, seen.index):
             self._add_run(leader, run)
         for index, entry in enumerate(entries, prev + 1):
             if entry.kind == "members":
                 self._configure(seen, index, entry)
         if request["leader_commit"] > leader.commit:
-            leader.commit, leader.commit_record = request["leader_commit"], seen.index
+            leader.commit = request["leader_commit"]
+            leader.commit_record = seen.index
             self.is_new = True
             self._configurations_of(leader.key).settle(leader.commit, leader.terms)
         self.known_by(seen.receiver.key).learn(min(request["leader_commit"], end), seen.index)
@@ -153,9 +174,10 @@ class ClusterView:
     def _snapshot(self, seen: Observed) -> None:
         request = seen.message
         leader = self.leader = self._leads(seen)
-        index, term = request["last_included_index"], request["last_included_term"]
+        index = request["last_included_index"]
+        term = request["last_included_term"]
         leader.sent[seen.receiver.node] = max(index, leader.sent.get(seen.receiver.node, 0))
-        self._lists.setdefault(leader.key, tuple(request["members"]))
+        self._founders.setdefault(leader.key, tuple(request["members"]))
         configuration = decode_configuration(request["configuration"])
         self._by_id.setdefault(configuration.cluster_id, tuple(request["members"]))
         if index:
@@ -179,16 +201,16 @@ class ClusterView:
             leader.is_unreliable = True
             self.contradiction = self.contradiction or (conflict[0], run, conflict[1])
 
-    def _learn_list(self, key: Key, data: bytes) -> None:
+    def _learn_founders(self, key: Key, data: bytes) -> None:
         try:
             found = decode_configuration(data)
         except PayloadError:
             return
-        self._lists.setdefault(key, found.voters)
+        self._founders.setdefault(key, found.voters)
         self._by_id.setdefault(found.cluster_id, found.voters)
 
     def _configure(self, seen: Observed, index: int, entry: Entry) -> None:
-        """The leader has this configuration in force, and the receiver may have it soon (MEMBERS-2)."""
+        """Record a configuration entry as possibly in force at both the leader and the receiver (MEMBERS-2)."""
         try:
             configuration = decode_configuration(entry.data)
         except PayloadError:
@@ -200,27 +222,29 @@ class ClusterView:
     def _place(self, key: Key, index: int, term: int, configuration: Configuration) -> None:
         self._configurations_of(key).add(index, term, configuration)
         _, *lists = configuration
-        self._named.update(server.node_id for servers in lists for server in servers)
+        self._member_ids.update(server.node_id for servers in lists for server in servers)
 
     def _configurations_of(self, key: Key) -> Configurations:
         return self._configurations.setdefault(key, Configurations())
 
     def _commit(self, leader: LeaderTerm, record: int) -> None:
-        """Notes what the leader may know as committed by now (COMMIT-1).
+        """Raise the leader's commit index bound to what its acknowledgments justify (COMMIT-1).
 
-        If that ends a change, the new voters alone may have committed more.
+        Committing a joint configuration lets the new voters commit more on their own, so this repeats until the
+        bound is stable.
         """
-        known, before = self.known_by(leader.key), -1
+        known = self.known_by(leader.key)
+        before = -1
         matches = {server: index for server, (index, _) in leader.matches.items()} | {leader.server: ALL}
         while known.best > before:
             before = known.best
             for configuration in self.electorates(leader):
-                index = reached(configuration, matches)
+                index = quorum_index(configuration, matches)
                 if index >= leader.first_own:
                     known.learn(ANY_INDEX if index == ALL else int(index), record)
 
     def _vote(self, seen: Observed) -> None:
-        """Counts a granted vote for the receiver, in the term that the response names (VOTE-6)."""
+        """Count a granted vote for the candidate that receives it, in the term of its request (VOTE-6)."""
         term = seen.message["request_term"]
         leader = self.leader = self.leader_terms.get(seen.receiver.key, term)
         counts = seen.message["vote_granted"] and not seen.is_unrequested and not seen.is_lost
@@ -230,8 +254,7 @@ class ClusterView:
             leader.grants.setdefault(seen.sender.server, seen.index)
 
     def _acknowledgement(self, seen: Observed) -> None:
-        """Counts an acknowledgement if the leader may count it: it is of its term, and for entries that it sent
-        (LEADER-6)."""
+        """Update a follower's match index from its response, unless the leader must ignore it (LEADER-6)."""
         leader = self.leader = self.leader_terms.get(seen.receiver.key, seen.message["request_term"])
         if leader is not None and (claimed := _claimed_index(seen)):
             is_impossible = claimed > leader.sent.get(seen.sender.node, 0) and self._is_scripted(seen)
@@ -239,9 +262,9 @@ class ClusterView:
         index = acknowledged(seen)
         if leader is None or index is None or seen.sender.server is None:
             return
-        self._lists.setdefault(seen.sender.key, self._lists.get(leader.key, ()))
-        if not self._lists[seen.sender.key]:
-            del self._lists[seen.sender.key]
+        self._founders.setdefault(seen.sender.key, self._founders.get(leader.key, ()))
+        if not self._founders[seen.sender.key]:
+            del self._founders[seen.sender.key]
         before, _ = leader.matches.get(seen.sender.server, (0, -1))
         if before < index <= leader.sent.get(seen.sender.node, 0) and not seen.is_lost:
             leader.matches[seen.sender.server] = index, seen.index
@@ -276,7 +299,10 @@ def _claimed_index(seen: Observed) -> int:
 
 
 def acknowledged(seen: Observed) -> int | None:
-    """The index up to which a response promises that entries are durable; None if it promises nothing."""
+    """Return the index up to which a response confirms that the follower's log is durable.
+
+    The result is None for a rejection, and for a response that does not match a request.
+    """
     response = seen.message
     if seen.is_unrequested or (seen.asked is not None and seen.asked.term != response["request_term"]):
         return None

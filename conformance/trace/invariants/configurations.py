@@ -1,4 +1,4 @@
-"""The configurations that may be in force at a server, and their quorums (MEMBERS-2, MEMBERS-3)."""
+"""Tracks the configurations that a server may be using, and computes quorums (MEMBERS-2, MEMBERS-3)."""
 
 from __future__ import annotations
 
@@ -11,30 +11,37 @@ from conformance.wire.message import Configuration, Server
 
 
 class _Placed(NamedTuple):
-    """A configuration with its position."""
+    """A configuration with the index and term of the log entry or snapshot that contains it."""
 
     end: int
-    """The index of the entry, or the last one of the snapshot"""
+    """The index of the configuration entry, or the last index of the snapshot."""
     term: int
     configuration: Configuration
 
 
 class Configurations:
-    """What one server sent or was sent. It has one of them in force, because requests may be lost or refused,
-    and entries may be removed."""
+    """The configurations that one server has sent or been sent, any of which it may be using.
+
+    The trace cannot tell which one is in force, because requests may be lost and entries may be truncated.
+    """
 
     def __init__(self) -> None:
         self._placed: list[_Placed] = []
 
     def add(self, index: int, term: int, configuration: Configuration) -> None:
+        """Record a configuration that appears at the given log index and term."""
         new = _Placed(index, term, configuration)
         if new not in self._placed:
             self._placed.append(new)
             self._placed.sort(key=lambda placed: placed[:2])
 
     def settle(self, index: int, terms: Terms) -> None:
-        """The server knows that its log is committed up to `index`, and has the terms of this leader's log. So
-        nothing brings back a configuration that was replaced before."""
+        """Discard the configurations that a committed one has replaced.
+
+        Args:
+            index: An index up to which the server knows that its log is committed.
+            terms: The terms of the log that the server holds up to that index.
+        """
         for at, placed in reversed([*enumerate(self._placed)]):
             run = terms.run_at(placed.end) if placed.end <= index else None
             if run is not None and run.term == placed.term:
@@ -42,10 +49,11 @@ class Configurations:
                 return
 
     def possible(self, committed: int) -> list[Configuration]:
-        """Those that may be in force if the server may know that its log is committed up to `committed`.
+        """Return the configurations that the server may be using if its commit index is at most `committed`.
 
-        A leader ends a joint configuration as soon as that is committed (MEMBERS-8), perhaps before it sends
-        the entry.
+        A leader leaves a joint configuration as soon as that is committed (MEMBERS-8), so the successor is
+        included
+        even if it has not been sent yet.
         """
         found = [placed.configuration for placed in self._placed]
         ended = [each.configuration for each in self._placed if each.end <= committed]
@@ -53,12 +61,12 @@ class Configurations:
 
 
 def is_quorum(configuration: Configuration, servers: Collection[Server]) -> bool:
-    """Whether these servers are a majority of the voters, and of the outgoing servers if there are any."""
-    return reached(configuration, dict.fromkeys(servers, 1)) > 0
+    """Return whether `servers` are a majority of the voters, and of the outgoing voters if any."""
+    return quorum_index(configuration, dict.fromkeys(servers, 1)) > 0
 
 
-def reached(configuration: Configuration, matches: Mapping[Server, float]) -> float:
-    """The highest index up to which a quorum has the log."""
+def quorum_index(configuration: Configuration, matches: Mapping[Server, float]) -> float:
+    """Return the highest index that a quorum has acknowledged, given each server's match index."""
     return min(
         sorted((matches.get(server, 0) for server in servers), reverse=True)[len(servers) // 2]
         for servers in (configuration.voters, configuration.outgoing)
@@ -66,8 +74,8 @@ def reached(configuration: Configuration, matches: Mapping[Server, float]) -> fl
     )
 
 
-def shown(configuration: Configuration) -> str:
-    """How many servers are a quorum, as text."""
+def describe_quorum(configuration: Configuration) -> str:
+    """Describe a configuration's quorum, as in "2 of n1, n2, n3"."""
     lists = [servers for servers in (configuration.voters, configuration.outgoing) if servers]
     return " and ".join(
         f"{len(servers) // 2 + 1} of {', '.join(server.node_id for server in servers)}" for servers in lists
@@ -75,4 +83,4 @@ def shown(configuration: Configuration) -> str:
 
 
 ALL = math.inf
-"""The match of a leader with itself: no message shows how much of its log is durable."""
+"""The match index assumed for the leader itself, because no message shows how much of its log is durable."""

@@ -1,4 +1,4 @@
-"""Invariants W11 and W12: states at the same index are equal, and frames match their schema."""
+"""Checks W11 and W12: states at the same index are equal, and frames match their schema."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ DIGEST = re.compile(r"applied=(\d+) sha256=([0-9a-f]{64})")
 
 
 class SameStates:
-    """W11. Two snapshots that end at one index have the same last term, and all nodes have the same state
-    there.
+    """Invariant W11: at each log index, all nodes have the same state and all snapshots have the same term.
 
-    Snapshot bytes are not compared, because state machines may write the same state in different ways. Instead
-    the digests of the sorted state are compared, which `$raft` returns (KV-3). The suite adds them to the trace
-    as marks: `Marked(event="digest", text="applied=12 sha256=…")`."""
+    Snapshot bytes are not compared, because the same state can be serialized in different ways. Instead, the
+    suite
+    asks each node for a digest of its state (KV-3), and adds it to the trace as
+    `Marked(event="digest", text="applied=12 sha256=…")`.
+    """
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
@@ -29,6 +30,7 @@ class SameStates:
         self._latest: dict[str, Party] = {}
 
     def check(self, seen: Observed) -> Iterator[Violation]:
+        """Yield a violation if two snapshots that end at the same index have different last terms."""
         if seen.sender.server is None:
             return
         self._latest[seen.sender.node] = seen.sender
@@ -36,7 +38,8 @@ class SameStates:
         cluster = self._view.cluster_of(seen.sender)
         if seen.kind != "INSTALL_SNAPSHOT_REQ" or cluster is None or not self._view.is_honest(cluster):
             return
-        index, term = seen.message["last_included_index"], seen.message["last_included_term"]
+        index = seen.message["last_included_index"]
+        term = seen.message["last_included_term"]
         first = self._ends.setdefault((cluster, index), (term, seen.index, seen.sender.node))
         trim(self._ends, STATES_MAX)
         if first[0] == term:
@@ -50,7 +53,11 @@ class SameStates:
         yield Violation("W11", ("SNAP-9",), seen.sender.node, seen.time, records, text)
 
     def compare_digest(self, index: int, mark: Marked) -> Iterator[Violation]:
-        """Checks one node's answer to `$raft digest`. Raises ValueError if the mark has another form."""
+        """Yield a violation if a `digest` mark differs from an earlier digest at the same applied index.
+
+        Raises:
+            ValueError: The mark has no node, or its text is not of the form `applied=… sha256=…`.
+        """
         found = DIGEST.fullmatch(mark.text)
         if found is None or mark.node is None:
             msg = f"record {index}: expected node and applied=… sha256=…, got {mark.node!r} and {mark.text!r}"
@@ -59,7 +66,8 @@ class SameStates:
         cluster = self._view.cluster_of(party) if party is not None else None
         if cluster is None or not self._view.is_honest(cluster):
             return
-        applied, digest = int(found[1]), found[2]
+        applied = int(found[1])
+        digest = found[2]
         first = self._states.setdefault((cluster, applied), (digest, index, mark.node))
         trim(self._states, STATES_MAX)
         if first[0] == digest:
@@ -73,20 +81,23 @@ class SameStates:
 
 
 class Frames:
-    """W12. Nodes under test send only frames that keep their schema. The suite does, too, except on purpose."""
+    """Invariant W12: every frame matches its schema, unless the suite malformed it on purpose."""
 
     def __init__(self, attribution: Attribution) -> None:
         self._attribution = attribution
 
     def check_frame(self, index: int, record: Sent, party: Party | None) -> Iterator[Violation]:
+        """Yield a violation if the frame that `Attribution` has just read does not match its schema."""
         if party is None or "malformed" in record.detail.split():
             return
         for problem in self._attribution.problems[:1]:
             yield _schema_violation(index, record.time, party, problem.rule, f"{record.frame.kind}: {problem}")
 
     def check_bytes(self, index: int, record: Raw, party: Party | None) -> Iterator[Violation]:
-        """Checks bytes that are no frame. A frame that was cut off is allowed: the sender was killed or lost
-        the connection."""
+        """Yield a violation if a node under test sent bytes that cannot be parsed as frames.
+
+        A truncated frame is allowed, because its sender may have been killed or disconnected.
+        """
         if party is None or party.role != UNDER_TEST or not self._attribution.complete:
             return
         frames = FrameReader()

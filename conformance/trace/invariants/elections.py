@@ -1,5 +1,4 @@
-"""The invariants W1, W2 and W3: one elected leader and one vote per server in a term, and terms that never
-fall."""
+"""Checks W1, W2 and W3: each term has one elected leader and one vote per server, and terms never fall."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from dataclasses import dataclass, field
 from conformance.trace.invariants import violation as invariant
 from conformance.trace.invariants.attribution import ANSWERS, Observed
 from conformance.trace.invariants.cluster_view import ClusterView
-from conformance.trace.invariants.configurations import is_quorum, shown
+from conformance.trace.invariants.configurations import describe_quorum, is_quorum
 from conformance.trace.invariants.leader_term import LEADER_TERMS_MAX, Key, LeaderTerm
 from conformance.trace.invariants.violation import IRREGULAR_RESPONSE, Violation
 from conformance.wire.message import Configuration, Server
@@ -19,22 +18,26 @@ LEADING = ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
 
 
 class OneLeader:
-    """W1. Only one server sends AppendEntries or InstallSnapshot in a term, and it was elected."""
+    """Invariant W1: at most one server acts as the leader of a term, and only after it was elected."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._leaders: dict[tuple[object, int], LeaderTerm] = {}
 
     def check(self, seen: Observed) -> Iterator[Violation]:
+        """Yield violations if the message comes from an unelected leader or a term's second leader."""
         leader = self._view.leader
         if seen.kind not in LEADING or leader is None or not seen.is_under_test:
             return
         if leader.led_record == seen.index:
-            yield from self._was_elected(seen, leader)
-        yield from self._is_alone(seen, leader)
+            yield from self._check_elected(seen, leader)
+        yield from self._check_unique(seen, leader)
 
-    def _was_elected(self, seen: Observed, leader: LeaderTerm) -> Iterator[Violation]:
-        """VOTE-6, FORM-3. Votes are recorded before the candidate gets them, and so before it leads."""
+    def _check_elected(self, seen: Observed, leader: LeaderTerm) -> Iterator[Violation]:
+        """Yield a violation if a new leader has not received enough votes (VOTE-6, FORM-3).
+
+        Votes are recorded before they are delivered, so all of them precede the leader's first request.
+        """
         if not self._view.attribution.complete or self._view.leader_terms.forgot:
             return
         if self._view.is_elected(leader, {leader.server, *leader.grants}):
@@ -45,7 +48,7 @@ class OneLeader:
             )
             yield Violation("W1", ("VOTE-6",), leader.name, seen.time, (seen.index,), text)
             return
-        of = "all" if leader.formation else " or ".join(map(shown, self._view.electorates(leader)))
+        of = "all" if leader.formation else " or ".join(map(describe_quorum, self._view.electorates(leader)))
         grants = leader.grants
         voters = (
             ", ".join(f"{server.node_id} (record {record})" for server, record in grants.items()) or "no server"
@@ -62,7 +65,7 @@ class OneLeader:
             deviation = IRREGULAR_RESPONSE
         yield Violation("W1", ("VOTE-6", "FORM-3"), leader.name, seen.time, records, text, deviation=deviation)
 
-    def _is_alone(self, seen: Observed, leader: LeaderTerm) -> Iterator[Violation]:
+    def _check_unique(self, seen: Observed, leader: LeaderTerm) -> Iterator[Violation]:
         cluster = self._view.cluster_of(seen.sender)
         if cluster is None or not self._view.is_honest(cluster):
             return
@@ -86,13 +89,17 @@ class _Vote:
 
 
 class OneVote:
-    """W2. A server votes for one candidate in a term, also after a restart. A formation must name it."""
+    """Invariant W2: a server votes for at most one candidate per term, even across restarts.
+
+    In the election that forms a cluster, it also votes only for a member list that includes itself.
+    """
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._votes: dict[tuple[Key, int], _Vote] = {}
 
     def check(self, seen: Observed) -> Iterator[Violation]:
+        """Yield violations if the message casts a second vote in a term, or an invalid formation vote."""
         if not seen.is_under_test or seen.receiver.server is None or seen.sender.server is None:
             return
         if seen.kind == "VOTE_REQUEST":
@@ -102,7 +109,7 @@ class OneVote:
             term: int = seen.message["request_term"]
             how = f"granted {seen.receiver.node} its vote in term {term}"
             yield from self._cast(seen, term, _Vote(seen.receiver.server, seen.index, how))
-            yield from self._is_listed(seen)
+            yield from self._check_listed(seen)
 
     def _cast(self, seen: Observed, term: int, vote: _Vote) -> Iterator[Violation]:
         first = self._votes.setdefault((seen.sender.key, term), vote)
@@ -119,8 +126,8 @@ class OneVote:
         deviation = "Raft assumes that a candidate never loses its disk." if again else ""
         yield Violation("W2", ("VOTE-2",), seen.sender.node, seen.time, records, text, deviation=deviation)
 
-    def _is_listed(self, seen: Observed) -> Iterator[Violation]:
-        """FORM-4, FORM-5: a server votes in a formation only for a list that names it with this store."""
+    def _check_listed(self, seen: Observed) -> Iterator[Violation]:
+        """Yield a violation if a server votes to form a cluster that does not include it (FORM-4, FORM-5)."""
         if seen.asked is None or not seen.asked.message["formation"]:
             return
         members = seen.asked.message["members"]
@@ -144,44 +151,48 @@ def _short(server: Server | None) -> str:
 
 @dataclass(slots=True)
 class _TermHistory:
-    """The terms that a server sent, each with the first record that shows it. Both lists rise."""
+    """The increasing terms that one server has sent, and the index of the first record that shows each."""
 
     records: list[int] = field(default_factory=list[int])
     terms: list[int] = field(default_factory=list[int])
     boots: dict[bytes, tuple[int, int]] = field(default_factory=dict[bytes, tuple[int, int]])
-    """For each boot: the highest term before it was first seen, and the record of that term"""
+    """The highest term sent before each process start, and the index of its record, by boot id."""
 
     def before(self, record: int) -> tuple[int, int]:
-        """The highest term in records before this one, and its record."""
+        """Return (term, record index) for the highest term sent before `record`, or (-1, -1)."""
         at = bisect_left(self.records, record)
         return (self.terms[at - 1], self.records[at - 1]) if at else (-1, -1)
 
 
 @dataclass(slots=True)
 class _Sequence:
-    """The vote requests of one node on one connection. `rises` is False once their seqs show that they left
-    out of order."""
+    """The latest RequestVote state of one sender on one connection.
+
+    `is_ordered` becomes False once the sequence numbers show that requests were written out of order.
+    """
 
     seq: int
     term: int
     record: int
-    rises: bool = True
+    is_ordered: bool = True
 
 
 class RisingTerm:
-    """W3. A server's term is durable before it is sent (TERM-4). So it never sends a lower one later, also
-    after a restart.
+    """Invariant W3: a server never sends a lower term than it sent before, even after a restart (TERM-4).
 
-    "Later" needs a proof, because frames of two connections may be recorded in another order than they were
-    written. There are three: a response is later than all records before its request; a frame of a new boot is
-    later than all frames of earlier boots; a vote request is later than the one before it on its connection, by
-    its seq."""
+    Frames on different connections may be recorded out of order, so only three kinds of ordering are trusted:
+
+    - A response was written after every record that precedes its request.
+    - A frame of a restarted process was written after all frames of its predecessors.
+    - Vote requests on one connection were written in the order of their sequence numbers.
+    """
 
     def __init__(self) -> None:
         self._histories: dict[Key, _TermHistory] = {}
         self._sequences: dict[tuple[int, str], _Sequence] = {}
 
     def check(self, seen: Observed) -> Iterator[Violation]:
+        """Yield a violation if the message has a lower term than one that its sender certainly sent earlier."""
         if seen.sender.server is None:
             return
         history = self._histories.setdefault(seen.sender.key, _TermHistory())
@@ -199,7 +210,7 @@ class RisingTerm:
             history.records.append(seen.index)
 
     def _floor(self, history: _TermHistory, seen: Observed) -> tuple[int, int]:
-        """The highest term that was certainly sent before this message was written, and its record."""
+        """Return (term, record index) for the highest term certainly sent before this message."""
         floor = history.boots.setdefault(seen.sender.boot, history.before(seen.index))
         if seen.kind in ANSWERS and seen.asked is not None:
             floor = max(floor, history.before(seen.asked.index))
@@ -214,9 +225,10 @@ class RisingTerm:
             self._sequences[seen.connection, seen.sender.node] = _Sequence(seq, seen.term, seen.index)
             invariant.trim(self._sequences, invariant.SEQUENCES_MAX)
             return -1, -1
-        sequence.rises = sequence.rises and seq > sequence.seq
-        floor = (sequence.term, sequence.record) if sequence.rises else (-1, -1)
+        sequence.is_ordered = sequence.is_ordered and seq > sequence.seq
+        floor = (sequence.term, sequence.record) if sequence.is_ordered else (-1, -1)
         if seen.term > sequence.term:
-            sequence.term, sequence.record = seen.term, seen.index
+            sequence.term = seen.term
+            sequence.record = seen.index
         sequence.seq = seq
         return floor

@@ -14,10 +14,14 @@ from conformance.trace.invariants.violation import trim
 from conformance.wire.message import Entry, Server
 
 type Key = tuple[Server, int]
+"""A server's identity, paired with the number of times the suite has tampered with its disk."""
 
 
 class Run(NamedTuple):
-    """Neighbouring entries of one term, with the records that show the first and the last."""
+    """Consecutive log entries of one term, from index `low` to `high` inclusive.
+
+    `low_record` and `high_record` are the indexes of the trace records that revealed the two ends.
+    """
 
     low: int
     high: int
@@ -26,13 +30,13 @@ class Run(NamedTuple):
     high_record: int
 
     def record_of(self, index: int) -> int:
-        """The record to show for an index within the run."""
+        """Return the index of the trace record to cite as evidence for a log index within this run."""
         return self.low_record if index == self.low else self.high_record
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """A place in a log as elections compare them: the term counts first (VOTE-3)."""
+    """The term and index of a log entry, ordered by term first, as voters compare logs (VOTE-3)."""
 
     term: int
     index: int
@@ -42,10 +46,10 @@ class Position:
 
 
 class Terms:
-    """The terms of a log's entries, as far as they are known.
+    """The terms of a log's entries, as far as the trace reveals them.
 
-    Terms never fall along a log. Two entries of one term therefore have only that term between them, and it is
-    enough to remember the first and last index of each term."""
+    Terms never decrease along a log, so it is enough to store the first and last known index of each term.
+    """
 
     def __init__(self) -> None:
         self._runs: list[Run] = []
@@ -54,7 +58,11 @@ class Terms:
         return iter(self._runs)
 
     def add(self, new: Run) -> tuple[int, Run] | None:
-        """Adds a run. If it contradicts a known one, adds nothing and returns the index and the known run."""
+        """Record a run of entries, unless it contradicts what is already known.
+
+        Returns:
+            None on success, or else the log index of the conflict and the known run that it contradicts.
+        """
         runs = self._runs
         at = bisect_right(runs, new.term, key=lambda run: run.term)
         same = runs[at - 1] if at and runs[at - 1].term == new.term else None
@@ -74,18 +82,24 @@ class Terms:
         return None
 
     def run_at(self, index: int) -> Run | None:
-        """The run that holds this index; None if it is unknown."""
+        """Return the run that contains a log index, or None if that entry's term is unknown."""
         run = self.run_before(index)
         return run if run is not None and run.high >= index else None
 
     def run_before(self, index: int) -> Run | None:
-        """The last run that begins at or before an index."""
+        """Return the last run that starts at or before a log index, or None if there is none."""
         at = bisect_right(self._runs, index, key=lambda run: run.low)
         return self._runs[at - 1] if at else None
 
 
 def runs_of(prev: tuple[int, int], entries: Iterable[Entry], record: int) -> list[Run]:
-    """The terms that an AppendEntries shows, including the entry before the new ones."""
+    """Group the entries of an AppendEntries request into runs of equal terms.
+
+    Args:
+        prev: The request's (prev_log_index, prev_log_term). That entry is included unless its index is 0.
+        entries: The request's entries.
+        record: The index of the request's record in the trace.
+    """
     index, term = prev
     runs = [Run(index, index, term, record, record)] if index else []
     for entry in entries:
@@ -99,73 +113,75 @@ def runs_of(prev: tuple[int, int], entries: Iterable[Entry], record: int) -> lis
 
 @dataclass(slots=True, eq=False)
 class LeaderTerm:
-    """One server in one term: as a candidate, and as the leader if it won."""
+    """What the trace reveals about one server's candidacy in one term, and about its leadership if it won."""
 
     key: Key
     term: int
     members: tuple[Server, ...] | None = None
-    """The list that it named when it asked for votes; None if its VOTE_REQUEST was not seen"""
+    """The member list in its RequestVote, or None if no such request was recorded."""
     formation: bool = False
     last: Position | None = None
-    """The end of its log when it asked for votes"""
+    """The position of its last log entry when it requested votes."""
     asked_record: int = -1
     grants: dict[Server, int] = field(default_factory=dict["Server", int])
-    """The servers that voted for it, each with the record"""
+    """The index of the trace record of each vote that it received, by voter."""
     led_record: int | None = None
-    """The record of its first message as a leader"""
+    """The index of the trace record of its first request as leader, or None if it has sent none."""
     terms: Terms = field(default_factory=Terms)
     is_unreliable: bool = False
-    """It contradicted itself, so its log proves nothing"""
+    """Whether it has contradicted itself about its log, which makes that log useless as evidence."""
     commit: int = 0
-    """The highest commit index it announced"""
+    """The highest commit index that it has announced."""
     commit_record: int = -1
     sent: dict[str, int] = field(default_factory=dict[str, int])
-    """The last index it sent to each node"""
+    """The highest log index that it has sent to each follower, by node id."""
     matches: dict[Server, tuple[int, int]] = field(default_factory=dict["Server", tuple[int, int]])
-    """The last index that each server acknowledged, with the record"""
+    """Each follower's highest acknowledged log index, and the index of the trace record that shows it."""
     got_irregular_vote: bool = False
-    """Whether it was sent a vote for this term that no correct peer sends. See `ClusterView`."""
+    """Whether a scripted voter sent it an unsolicited vote, or voted with a different storage id."""
     got_irregular_ack: bool = False
-    """Whether it was sent an acknowledgment for this term that no correct peer sends. See `ClusterView`."""
+    """Whether a scripted voter sent it an acknowledgment that no correct Raft server sends."""
 
     @property
     def server(self) -> Server:
+        """The node id and storage id of the candidate or leader."""
         return self.key[0]
 
     @property
     def name(self) -> str:
+        """The node id of the candidate or leader."""
         return self.server.node_id
 
     @property
     def first_own(self) -> int:
-        """The lowest index that its first entry of its own term can have; 1 if the end of its log is
-        unknown."""
+        """A lower bound on the index of the first entry that this leader created in its own term."""
         earlier = [run.high for run in self.terms if run.term < self.term]
         return max([*earlier, self.last.index if self.last is not None else 0]) + 1
 
     def position(self, index: int) -> Position:
-        """The position that a log has at least if it holds this leader's entries up to `index`."""
+        """Return a lower bound on the last position of any log that has this leader's entries up to `index`."""
         run = self.terms.run_before(index)
         return Position(run.term if run is not None else 0, index)
 
 
 LEADER_TERMS_MAX = 256
-"""Leaders remembered. A healthy cluster has one; even under faults, frames of older terms stop early."""
+"""The maximum number of candidacies and leaderships to remember. Beyond it, the oldest is forgotten."""
 
 
 class LeaderTerms:
-    """All candidates and leaders, by server and term, the latest last."""
+    """The candidates and leaders seen in a trace, by server and term, oldest first."""
 
     def __init__(self) -> None:
         self._all: dict[tuple[Key, int], LeaderTerm] = {}
         self.forgot = False
-        """Whether some were forgotten"""
+        """Whether any candidacy was evicted because of `LEADER_TERMS_MAX`."""
 
     def get(self, key: Key, term: int) -> LeaderTerm | None:
+        """Return a server's candidacy in a term, or None if none was seen."""
         return self._all.get((key, term))
 
     def of(self, key: Key, term: int) -> LeaderTerm:
-        """The entry for this server and term, made if it is new."""
+        """Return a server's candidacy in a term, creating it if none was seen before."""
         found = self._all.get((key, term))
         if found is None:
             found = self._all[key, term] = LeaderTerm(key, term)

@@ -1,5 +1,4 @@
-"""The invariants W4, W5 and W7: one log in a cluster, and leaders that only append and have all committed
-entries."""
+"""Checks W4, W5 and W7: logs match, leaders only append, and leaders have all committed entries."""
 
 from __future__ import annotations
 
@@ -17,35 +16,39 @@ from conformance.trace.record import Sent
 from conformance.wire.message import Entry, PayloadError, decode, decode_configuration
 
 ENTRIES_MAX = 200_000
-"""Entries remembered, about 60 MB. For older entries only the terms are kept."""
+"""The maximum number of entry digests to remember, about 60 MB. Only the terms of older entries are kept."""
 
 
 class _SentEntry(NamedTuple):
     digest: bytes
     previous: int | None
-    """The term of the entry before"""
+    """The term of the preceding log entry."""
     record: int
     leader: LeaderTerm
 
 
 class SameEntries:
-    """W4 and W5. In one cluster, an index and a term name one entry with one entry before it. In one leader's
-    term, the index alone does.
+    """Invariants W4 and W5: entries with the same index and term have the same content and preceding term.
 
-    If a member is scripted or was tampered with, only messages of one leader in one term are compared."""
+    A mismatch between two leaders breaks W4, and one within a leader's own messages breaks W5. If the suite
+    plays
+    a member or has tampered with a disk, only W5 is checked.
+    """
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._sent: dict[tuple[object, int, int], _SentEntry] = {}
 
     def check(self, seen: Observed) -> Iterator[Violation]:
+        """Yield a violation for each entry that differs from an earlier one with its index and term."""
         leader = self._view.leader
         if leader is None or seen.kind != "APPEND_ENTRIES_REQ" or not seen.is_under_test:
             return
         cluster = self._view.cluster_of(seen.sender)
         scope: object = cluster if self._view.is_honest(cluster) else leader
         request = seen.message
-        index, before = request["prev_log_index"], request["prev_log_term"]
+        index = request["prev_log_index"]
+        before = request["prev_log_term"]
         for entry in request["entries"]:
             index += 1
             new = _SentEntry(_digest(entry), before, seen.index, leader)
@@ -78,7 +81,7 @@ class SameEntries:
 
 
 def _digest(entry: Entry) -> bytes:
-    """A digest of the entry's meaning: its bytes, or the decoded member list of entry 1."""
+    """Hash an entry's kind and data. A configuration is decoded first, so that its encoding does not matter."""
     data = entry.data
     if entry.kind == "members":
         try:
@@ -89,13 +92,15 @@ def _digest(entry: Entry) -> bytes:
 
 
 class AppendOnly:
-    """W5. A leader never changes the terms in its log while its term lasts."""
+    """Invariant W5: a leader never changes the term of an entry in its own log."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
 
     def check(self, seen: Observed) -> Iterator[Violation]:
-        found, leader = self._view.contradiction, self._view.leader
+        """Yield a violation if the message contradicts what its leader revealed about its log earlier."""
+        found = self._view.contradiction
+        leader = self._view.leader
         if found is None or leader is None or not seen.is_under_test:
             return
         index, new, old = found
@@ -113,12 +118,13 @@ class AppendOnly:
 
 
 class Completeness:
-    """W7. Every leader of a later term has all entries that an earlier leader announced as committed."""
+    """Invariant W7: a leader has every entry that the leader of an earlier term announced as committed."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
 
     def check(self, seen: Observed) -> Iterator[Violation]:
+        """Yield a violation if the message shows that a leader lacks an earlier committed entry."""
         leader = self._view.leader
         if leader is None or not self._view.is_new or not seen.is_under_test:
             return
@@ -134,7 +140,7 @@ class Completeness:
 
 
 def _compare(seen: Observed, earlier: LeaderTerm, later: LeaderTerm) -> Iterator[Violation]:
-    """Reports the first entry that the earlier leader announced and the later one lacks."""
+    """Yield a violation if the leader `later` lacks an entry that `earlier` announced as committed."""
     assert later.led_record is not None
     announced = (
         f"{earlier.name}, leader of term {earlier.term}, announced commit index {earlier.commit} "
@@ -165,7 +171,11 @@ def _compare(seen: Observed, earlier: LeaderTerm, later: LeaderTerm) -> Iterator
 
 
 def _differing(low: int, high: int, term: int, later: LeaderTerm) -> tuple[int, int, int] | None:
-    """An index in this range at which the leader has another term: index, term, record."""
+    """Find an entry from index `low` to `high` in the log of `later` whose term is not `term`.
+
+    Returns:
+        The entry's index, its term and the index of the trace record that shows it, or None if there is none.
+    """
     for run in later.terms:
         index = max(low, run.low)
         if run.term != term and index <= min(high, run.high):
@@ -174,9 +184,10 @@ def _differing(low: int, high: int, term: int, later: LeaderTerm) -> tuple[int, 
 
 
 def reported_conflict(view: ClusterView, index: int, record: Sent, party: Party | None) -> Iterator[Violation]:
-    """W7. A follower reports that its leader contradicts a committed entry. One of the two has broken a rule.
+    """Yield a W7 violation if the frame is a follower's COMMITTED_CONFLICT error.
 
-    TWO_LEADERS is no such proof, because a server without a log may hear two clusters (MEMBERS-14).
+    That error means that the leader contradicted a committed entry, so one of the two nodes has broken a rule.
+    TWO_LEADERS proves nothing, because a server without a log may hear from two clusters (MEMBERS-14).
     """
     if record.frame.type != ERROR or party is None or party.server is None:
         return
@@ -184,8 +195,7 @@ def reported_conflict(view: ClusterView, index: int, record: Sent, party: Party 
     if cluster is None or not view.is_honest(cluster) or record.target in view.attribution.scripted:
         return
     with suppress(PayloadError):  # W12 reports it
-        if (said := decode(record.frame))["code"] == "COMMITTED_CONFLICT":
-            text = (
-                f"{party.node} sent COMMITTED_CONFLICT to {record.target} (record {index}): {said['text']:.200}"
-            )
+        if (error := decode(record.frame))["code"] == "COMMITTED_CONFLICT":
+            reason = error["text"]
+            text = f"{party.node} sent COMMITTED_CONFLICT to {record.target} (record {index}): {reason:.200}"
             yield Violation("W7", ("VOTE-3", "COMMIT-1"), record.target, record.time, (index,), text)

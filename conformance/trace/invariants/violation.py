@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 VOTES_MAX = 20_000
-"""Votes and leaders, by term: more elections than any cluster survives."""
+"""The maximum number of votes to remember, over all servers and terms."""
 SEQUENCES_MAX = 10_000
-"""Connections whose requests are checked for their order."""
+"""The maximum number of connections on which the order of requests is tracked."""
 SERVERS_MAX = 1024
-"""Servers whose knowledge and promises are remembered. A server with a new disk counts as another server."""
+"""The maximum number of servers to track. A node with a new disk counts as another server."""
 STATES_MAX = 10_000
-"""States, and ends of snapshots, that later ones are compared with."""
+"""The maximum number of state digests, and of snapshot positions, to remember for comparison."""
 
 IRREGULAR_RESPONSE = "The node may have counted a response that no correct Raft server sends."
-"""The `Violation.deviation` of a node that was given an unsolicited or impossible response."""
+"""The reason why Raft allows an early commit or election after an unsolicited or impossible response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,16 +22,18 @@ class Violation:
     """A broken invariant, with the records that prove it."""
 
     invariant: str
-    """W1 … W12"""
+    """The invariant's id, from W1 to W12."""
     rules: tuple[str, ...]
-    """Ids of the broken rules of the specification"""
+    """The ids of the specification's rules that were broken, or of which at least one was."""
     node: str | None
     time: float
     records: tuple[int, ...]
-    """Indexes, from 0, of the records that prove it, in the order in which `text` names them"""
+    """The zero-based indexes of the trace records that prove the violation, in the order that `text` cites
+    them.
+    """
     text: str
     harness: bool = False
-    """Whether the suite itself broke the rule by mistake; then the nodes did nothing wrong"""
+    """Whether the suite itself broke the rule, which means that the nodes are not at fault."""
     deviation: str = ""
     """If the behavior breaks only Casty's protocol, the reason why Raft allows it. Otherwise empty."""
 
@@ -40,9 +42,9 @@ class Violation:
 
 
 def trim[K, V](memory: dict[K, V], most: int) -> bool:
-    """Removes the oldest items until `most` are left; returns whether it removed any.
+    """Evict the oldest items of a dict until at most `most` remain, and return whether any were evicted.
 
-    Dropping state may miss a violation; it never reports a false one.
+    Forgetting state can make the checker miss a violation, but never report a false one.
     """
     if len(memory) <= most:
         return False

@@ -36,7 +36,7 @@ def test_the_timeline_of_a_failover_names_leaders_deaths_and_commits() -> None:
     changes = [text for _, text in result if text.startswith(("leader", "killed"))]
     assert changes == ["leader of term 1", "killed", "leader of term 2"]
     assert (first, "killed") in result and first != second
-    chips = [chip for row in build_timeline(records).rows for chip in row.chips.values()]
+    chips = [chip for row in build_timeline(records).rows for chip in row.badges.values()]
     assert [chip for chip in chips if chip.startswith("commit")] == [f"commit {n}" for n in (1, 2, 2, 3, 4)]
     assert build_timeline(records).nodes == ["n1", "n2", "n3", "client"]
 
