@@ -125,6 +125,17 @@ def test_early_commit_is_a_deviation_only_after_an_impossible_acknowledgment(
     assert deviating_rules(outcome) == (["COMMIT-1"] if is_deviation else [])
 
 
+def test_counting_a_non_members_acknowledgment_is_unsafe(tmp_path: Path) -> None:
+    script = Script(4, scripted=("n2", "n3", "n4"))
+    stranger = script.nodes.pop("n4")
+    script.members = script.members[:3]
+    script.form("n1")
+    script.nodes["n4"] = stranger
+    script.ack(script.append("n1", "n4", 1, (1, 1), [], commit=1), match=2)
+    script.append("n1", "n2", 1, (1, 1), [1], commit=2)
+    assert verdicts(judge(script, tmp_path)) == {"state machine safety": "FAIL"}
+
+
 @pytest.mark.parametrize(
     ("kind", "fields", "rule", "expected"),
     [

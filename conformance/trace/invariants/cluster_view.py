@@ -257,8 +257,8 @@ class ClusterView:
         """Update a follower's match index from its response, unless the leader must ignore it (LEADER-6)."""
         leader = self.leader = self.leader_terms.get(seen.receiver.key, seen.message["request_term"])
         if leader is not None and (claimed := _claimed_index(seen)):
-            is_impossible = claimed > leader.sent.get(seen.sender.node, 0) and self._is_scripted(seen)
-            leader.got_irregular_ack |= is_impossible or self._is_irregular(seen, leader)
+            is_impossible = claimed > leader.sent.get(seen.sender.node, 0)
+            leader.got_irregular_ack |= self._is_irregular(seen, leader, is_impossible=is_impossible)
         index = acknowledged(seen)
         if leader is None or index is None or seen.sender.server is None:
             return
@@ -273,21 +273,17 @@ class ClusterView:
             index = min(index, seen.asked.message["leader_commit"])
         self._configurations_of(seen.sender.key).settle(index, leader.terms)
 
-    def _is_irregular(self, seen: Observed, leader: LeaderTerm) -> bool:
-        """Return whether a scripted peer's response is unsolicited, or comes from a member with a new disk.
+    def _is_irregular(self, seen: Observed, leader: LeaderTerm, *, is_impossible: bool = False) -> bool:
+        """Return whether a scripted voter's response is impossible, unsolicited or from a new disk.
 
-        Raft assumes that neither happens, so a server that counts such a response can still be correct.
+        Raft assumes that none of these happens, so a server that counts such a response can still be correct.
         """
-        if not self._is_scripted(seen):
+        if seen.sender.role != SUITE:
             return False
         voters = {server for each in self.electorates(leader) for server in (*each.voters, *each.outgoing)}
         if all(voter.node_id != seen.sender.node for voter in voters):
             return False  # Raft itself forbids counting a server that is not a voter.
-        return seen.is_unrequested or seen.sender.server not in voters
-
-    @staticmethod
-    def _is_scripted(seen: Observed) -> bool:
-        return seen.sender.role == SUITE
+        return is_impossible or seen.is_unrequested or seen.sender.server not in voters
 
 
 def _claimed_index(seen: Observed) -> int:
