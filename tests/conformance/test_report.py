@@ -69,7 +69,7 @@ def test_results_file_matches_its_schema(found: dict[str, Any]) -> None:
     ("changed", "said"),
     [
         ({"status": 7}, "$.status is 7"),
-        ({"seed": 5}, "$.seed is 5, no string"),
+        ({"seed": 5}, "$.seed is 5, not of type string"),
         ({"scale": 0}, "$.scale is 0, not more than 0"),
         ({"mood": 1}, "$ has mood"),
         ({"outcomes": [{}]}, "$.outcomes[0] lacks case"),
