@@ -46,9 +46,10 @@ async def expect_count(client: Client, wanted: int, address: str = COUNTER) -> N
 
 
 async def enable_store(scripted: ScriptedCluster) -> Client:
-    """Let the leader under test commit store batches, and return a client connected to it.
+    """Enable the leader under test to commit writes of replicated actors, and return a client connected to it.
 
-    The scripted peers advertise a replicated store, and acknowledge every entry from now on.
+    A leader appends such writes only if every member can apply them (REQUEST-6). The scripted peers therefore
+    advertise that they can, and acknowledge every log entry from now on.
     """
     acknowledge_all(scripted)
     await advertise_machines(scripted, ["", STORE])
