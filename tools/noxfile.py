@@ -66,9 +66,19 @@ STEPS: Final = {
         "minimal_node",
         "casty_store",
         "mixed_clusters",
+        "etcd_library",
+        "hashicorp_library",
+        "pysyncobj_library",
     ],
 }
 """The sessions of each script in `.ci`, in order. On the command line, steps have no suffix `_quick`."""
+
+DEBIAN_GOPATH: Final = Path("/usr/share/gocode")
+GO_LIBRARIES: Final = {
+    "etcd_library": ("go.etcd.io/etcd/raft", "golang-etcd-server-dev"),
+    "hashicorp_library": ("github.com/hashicorp/raft", "golang-github-hashicorp-raft-dev"),
+}
+"""The import path and the Debian package of the library that each step needs."""
 
 MAX_PARALLEL_STEPS: Final = {"run": 7, "full": 3}
 """The parallel steps of `.ci/full` run live clusters, which miss their deadlines on an overloaded machine."""
@@ -362,6 +372,43 @@ def etcd_store(session: Session) -> None:
     run_suite(session, "--profile store calm pause power-cut mixed -- conformance/adapters/etcd.py")
 
 
+def run_suite_on_go_library(session: Session, name: str, options: str, tags: str = "") -> None:
+    """Build an adapter against Debian's copy of its library, and run the library profile on it."""
+    with tempfile.TemporaryDirectory() as directory:
+        adapter = str(Path(directory, name))
+        run(
+            session,
+            "go build",
+            f"-tags={tags}",
+            f"-o={adapter}",
+            f"./conformance/adapters/libraries/{name}",
+            GO111MODULE="off",
+            GOPATH=str(DEBIAN_GOPATH),
+            CGO_ENABLED="0",
+        )
+        run_suite(session, f"--profile library {options} -- {shlex.quote(adapter)}")
+
+
+@nox.session(allow_parallel=True)
+def etcd_library(session: Session) -> None:
+    """Run the library profile against etcd's raft."""
+    run_suite_on_go_library(session, "etcd", "--workers 1 --trials 100")
+
+
+@nox.session(allow_parallel=True)
+def hashicorp_library(session: Session) -> None:
+    """Run the library profile against hashicorp/raft."""
+    run_suite_on_go_library(session, "hashicorp", "--workers 1 --trials 100", tags="faketime")
+
+
+@nox.session(allow_parallel=True)
+def pysyncobj_library(session: Session) -> None:
+    """Run the library profile against PySyncObj, and expect it to find the known bug."""
+    folder = "conformance/adapters/libraries"
+    options = f"--workers 1 --trials 50 --expect {folder}/pysyncobj_baseline.toml"
+    run_suite(session, f"--profile library {options} -- python {folder}/pysyncobj_journal.py")
+
+
 # The entry point of .ci/run and .ci/full
 
 
@@ -417,6 +464,7 @@ def install_system_packages(session: Session, steps: Collection[str]) -> None:
             packages += ["gcc", "libc6-dev"]  # for uWSGI
         if "etcd_store" in steps and not shutil.which("etcd"):
             packages.append("etcd-server")
+        packages += list_missing_go_packages(steps)
         if packages and shutil.which("apt-get"):
             apt = "env DEBIAN_FRONTEND=noninteractive apt-get -qq"
             if os.geteuid() != 0:
@@ -424,3 +472,12 @@ def install_system_packages(session: Session, steps: Collection[str]) -> None:
             run(session, f"{apt} update")
             read_output(session, *apt.split(), "install", "--yes", "--no-install-recommends", *packages)
     run(session, "python -m tests.support.needs")
+
+
+def list_missing_go_packages(steps: Collection[str]) -> list[str]:
+    """List the Debian packages that these steps still need to build their Go adapters."""
+    libraries = [GO_LIBRARIES[step] for step in steps if step in GO_LIBRARIES]
+    packages = [package for path, package in libraries if not (DEBIAN_GOPATH / "src" / path).is_dir()]
+    if libraries and not shutil.which("go"):
+        packages.append("golang-go")
+    return packages
