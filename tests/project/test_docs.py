@@ -86,6 +86,7 @@ def test_every_link_leads_somewhere() -> None:
         *DOCS.rglob("*.md"),
         ROOT / "CONTRIBUTING.md",
         ROOT / "conformance" / "TUTORIAL.md",
+        ROOT / "conformance" / "LIBRARIES.md",
     ]:
         prose = re.sub(r"```python\n.*?```", "", page.read_text(), flags=re.DOTALL)
         for target in re.findall(r"\]\((?!https?:)([^)]+)\)", prose):
