@@ -163,6 +163,8 @@ def _verdict_sentence(results: Json) -> str:
             return "Inconclusive: no failure was found, but some cases have no result."
         case 130:
             return "Interrupted: the result says nothing about the node."
+        case _ if any(outcome["reason"].startswith("the adapter") for outcome in results["outcomes"]):
+            return "The adapter is faulty, so there is no verdict."
         case _:
             return "The suite or this machine failed: the result says nothing about the node."
 
