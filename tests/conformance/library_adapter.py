@@ -1,0 +1,207 @@
+"""A small Raft server behind the library profile's adapter protocol, for tests of the suite itself.
+
+Each command-line argument enables a variation. Some are correct but unusual, some are bugs in the server, and
+some are mistakes in the adapter. The script imports nothing from the project, so that it starts quickly.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from typing import Any
+
+VARIATIONS = set(sys.argv[1:])
+
+type Json = dict[str, Any]
+
+
+class Server:
+    """Raft as in Figure 2 of the paper. Each record holds the whole persistent state."""
+
+    def __init__(self, number: int, size: int, records: list[Any]) -> None:
+        self.number = number
+        self.peers = [peer for peer in range(1, size + 1) if peer != number]
+        self.majority = size // 2 + 1
+        self.term: int = records[-1]["term"] if records else 0
+        self.vote: int = records[-1]["vote"] if records else 0
+        self.log: list[list[Any]] = records[-1]["log"] if records else []
+        if "forgets-vote" in VARIATIONS:
+            self.vote = 0
+        if "abstains-after-restart" in VARIATIONS and records:
+            self.vote = number
+        self.role = "follower"
+        self.votes: set[int] = set()
+        self.match: dict[int, int] = {}
+        self.next: dict[int, int] = {}
+        self.applied = 0
+        self.leader = 0
+        self.effects: list[Json] = []
+
+    def save(self) -> None:
+        self.effects.append({"write": {"term": self.term, "vote": self.vote, "log": [*self.log]}})
+        self.effects.append({"sync": True})
+
+    def delay_sync(self) -> None:
+        """Move the syncs of this request behind its other effects."""
+        self.effects.sort(key=lambda effect: "sync" in effect)
+
+    def send(self, to: int, kind: str, **fields: object) -> None:
+        self.effects.append({"send": {"kind": kind, "term": self.term, **fields}, "to": to})
+
+    def term_at(self, index: int) -> int:
+        return self.log[index - 1][0] if index else 0
+
+    def timeout(self) -> None:
+        if self.role == "leader":
+            self.replicate(self.peers)
+            return
+        self.term += 1
+        self.vote = self.number
+        self.leader = 0
+        self.role = "candidate"
+        self.votes = {self.number}
+        self.save()
+        for peer in self.peers:
+            self.send(peer, "vote?", last=[self.term_at(len(self.log)), len(self.log)])
+
+    def propose(self, command: str) -> None:
+        if "drops-commands" not in VARIATIONS:
+            self.log.append([self.term, command])
+            self.save()
+            self.replicate(self.peers)
+            if "replicates-before-sync" in VARIATIONS:
+                self.delay_sync()
+
+    def replicate(self, peers: list[int]) -> None:
+        for peer in peers:
+            previous = self.next[peer] - 1
+            fields = {"previous": previous, "previous_term": self.term_at(previous), "commit": self.applied}
+            self.send(peer, "append", entries=self.log[previous:], **fields)
+
+    def receive(self, sender: int, message: Json) -> None:
+        if message["term"] > self.term:
+            self.term = message["term"]
+            self.vote = 0
+            self.leader = 0
+            self.role = "follower"
+            self.save()
+        is_current = message["term"] == self.term
+        counts_old = "counts-old-acknowledgments" in VARIATIONS
+        if message["kind"] == "vote?":
+            self.on_vote_request(sender, message)
+        elif message["kind"] == "append":
+            self.on_append(sender, message)
+        elif message["kind"] == "vote" and is_current and message["granted"] and self.role == "candidate":
+            self.on_vote(sender)
+        elif message["kind"] == "ack" and self.role == "leader" and (is_current or counts_old):
+            self.on_acknowledgment(sender, message["match"])
+
+    def on_vote_request(self, sender: int, message: Json) -> None:
+        is_up_to_date = message["last"] >= [self.term_at(len(self.log)), len(self.log)]
+        granted = (
+            message["term"] == self.term
+            and (self.vote in (0, sender) or "votes-twice" in VARIATIONS)
+            and (is_up_to_date or "ignores-logs" in VARIATIONS)
+        )
+        if granted:
+            self.vote = sender
+            self.save()
+        self.send(sender, "vote", granted=granted)
+
+    def on_vote(self, sender: int) -> None:
+        self.votes.add(sender)
+        if len(self.votes) >= self.majority:
+            self.role = "leader"
+            self.match = dict.fromkeys(self.peers, 0)
+            self.next = dict.fromkeys(self.peers, len(self.log) + 1)
+            self.replicate(self.peers)
+
+    def on_append(self, sender: int, message: Json) -> None:
+        previous = message["previous"]
+        if message["term"] < self.term:
+            self.send(sender, "stale")
+            return
+        self.role = "follower"
+        self.leader = sender
+        if previous > len(self.log) or self.term_at(previous) != message["previous_term"]:
+            self.send(sender, "ack", match=None)
+            return
+        for index, entry in enumerate(message["entries"], previous + 1):
+            if index > len(self.log) or self.term_at(index) != entry[0]:
+                self.log[index - 1 :] = [entry]
+        self.save()
+        match = previous + len(message["entries"])
+        self.send(sender, "ack", match=match)
+        if "acknowledges-before-sync" in VARIATIONS:
+            self.delay_sync()
+        self.apply(min(match, message["commit"]))
+
+    def on_acknowledgment(self, sender: int, match: int | None) -> None:
+        if match is None:
+            self.next[sender] = self.match[sender] + 1
+            self.replicate([sender])
+            return
+        self.match[sender] = max(self.match[sender], min(match, len(self.log)))
+        self.next[sender] = self.match[sender] + 1
+        replicated = sorted([len(self.log), *self.match.values()])[-self.majority]
+        if self.term_at(replicated) == self.term:
+            self.apply(replicated)
+
+    def apply(self, commit: int) -> None:
+        for index in range(self.applied + 1, commit + 1):
+            if not ("skips-entries" in VARIATIONS and self.number == 1 and index == 1):
+                self.effects.append({"apply": self.log[index - 1][1], "index": index})
+            self.applied = index
+
+    def reply(self) -> Json:
+        effects = self.effects
+        self.effects = []
+        vote = (self.leader or self.vote) if "shows-leader-as-vote" in VARIATIONS else self.vote
+        leads = self.role == "leader"
+        return {
+            "effects": effects,
+            "term": self.term,
+            "vote": vote,
+            "leads": leads,
+            "first": 1,
+            "log": self.log,
+        }
+
+
+def misbehave(reply: Json) -> None:
+    """Make the adapter's mistake, if the variations include one."""
+    print("about to answer a proposal", file=sys.stderr, flush=True)
+    if "exits" in VARIATIONS:
+        sys.exit(7)
+    if "hangs" in VARIATIONS:
+        time.sleep(60)
+    if "prints-text" in VARIATIONS:
+        print("debug: proposing", flush=True)
+        time.sleep(60)
+    if "replies-twice" in VARIATIONS:
+        sys.stdout.write(json.dumps(reply) + "\n")
+    if "omits-term" in VARIATIONS:
+        del reply["term"]
+
+
+def main() -> None:
+    print(json.dumps({"name": "toy", "ordered": "ordered" in VARIATIONS}), flush=True)
+    server = Server(1, 1, [])
+    for request in map(json.loads, sys.stdin):
+        if request["op"] == "start":
+            server = Server(request["node"], request["size"], request["records"])
+        elif request["op"] == "timeout":
+            server.timeout()
+        elif request["op"] == "receive":
+            server.receive(request["from"], request["message"])
+        else:
+            server.propose(request["command"])
+        reply = server.reply()
+        if request["op"] == "propose":
+            misbehave(reply)
+        print(json.dumps(reply), flush=True)
+
+
+if __name__ == "__main__":
+    main()

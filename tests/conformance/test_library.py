@@ -1,0 +1,253 @@
+"""The `library` profile passes correct libraries, finds bugs, and tells them from faults of the adapter."""
+
+from __future__ import annotations
+
+import io
+import json
+import subprocess
+import sys
+import threading
+import xml.etree.ElementTree as ET
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from conformance.cases import load
+from conformance.library import adapter, properties, search
+from conformance.library.adapter import AdapterError
+from conformance.library.plan import Action, Plan, Step
+from conformance.library.progress import ProgressFile, watch_progress
+from conformance.library.properties import Checker, Node, Property, Violation
+from conformance.library.replies import Apply, Entry, InvalidLine, Restore, Status, parse_greeting, parse_reply
+from conformance.library.schedules import Schedule, random_faults, stale_acknowledgment
+from conformance.library.search import Failure, Search
+from conformance.outcome import State
+from conformance.report import console
+from conformance.suite.runner import run_case
+from tests.conformance.nodes import conformance_run, settings_for, suite
+
+pytestmark = pytest.mark.processes
+
+
+def toy(*variations: str) -> list[str]:
+    """Return the command of the toy adapter with these variations."""
+    return [sys.executable, "-IS", str(Path(__file__).with_name("library_adapter.py")), *variations]
+
+
+def explore(
+    folder: Path, command: Sequence[str], trials: int, schedule: Schedule = random_faults, size: int = 3
+) -> Failure | None:
+    with closing(Search(command, folder)) as trial_runner:
+        return trial_runner.run(schedule, size, trials, Random(1))
+
+
+def broken_property(failure: Failure | None) -> Property:
+    assert failure is not None
+    assert isinstance(failure.error, Violation), failure.error
+    return failure.error.broken
+
+
+@pytest.mark.parametrize(
+    "variation", ["ordered", "replicates-before-sync", "abstains-after-restart", "shows-leader-as-vote"]
+)
+def test_correct_library_passes(variation: str, tmp_path: Path) -> None:
+    assert explore(tmp_path, toy(variation), trials=15) is None
+
+
+@pytest.mark.parametrize(
+    ("bug", "broken"),
+    [
+        ("votes-twice", properties.ELECTION_SAFETY),
+        ("ignores-logs", properties.LEADER_COMPLETENESS),
+        ("skips-entries", properties.STATE_MACHINE_SAFETY),
+        ("forgets-vote", properties.PERSISTENCE),
+        ("acknowledges-before-sync", properties.PERSISTENCE),
+    ],
+)
+def test_bug_is_reported_under_the_property_that_it_breaks(bug: str, broken: Property, tmp_path: Path) -> None:
+    assert broken_property(explore(tmp_path, toy(bug), trials=100)) == broken
+
+
+def test_library_that_commits_nothing_is_stuck_but_not_unsafe(tmp_path: Path) -> None:
+    """[LIBRARY-7]."""
+    failure = explore(tmp_path, toy("drops-commands"), trials=1)
+    assert broken_property(failure) == properties.LIVENESS
+    assert failure is not None
+    assert not failure.is_unsafe
+
+
+def test_directed_schedule_finds_a_leader_that_counts_old_acknowledgments(tmp_path: Path) -> None:
+    """[LIBRARY-4] The same schedule reaches its target with a correct library, which passes."""
+    failure = explore(tmp_path, toy("counts-old-acknowledgments"), 5, stale_acknowledgment, size=5)
+    assert broken_property(failure) == properties.LEADER_COMPLETENESS
+    with closing(Search(toy(), tmp_path)) as correct:
+        assert correct.run(stale_acknowledgment, 5, 3, Random(1)) is None
+        assert correct.statistics.on_target == 3
+
+
+def test_shrinking_stops_after_a_fixed_number_of_attempts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(search, "SHRINK_ATTEMPTS", 3)
+    phrases: list[str] = []
+    with closing(Search(toy("ignores-logs"), tmp_path, report_progress=phrases.append)) as trial_runner:
+        failure = trial_runner.run(random_faults, 3, 100, Random(1))
+        assert failure is not None
+        assert broken_property(trial_runner.shrink(failure)) == broken_property(failure)
+    assert sum(phrase.startswith("shrinking") for phrase in phrases) == 3
+
+
+def test_removing_a_delivery_can_leave_the_other_deliveries_their_messages() -> None:
+    """Of three messages in flight, the plan delivers the second, the first and the third."""
+    second, first, third = (Step(Action.DELIVER, 1, 2, position) for position in (1, 0, 0))
+    plain, skipping = Plan(3, 0, (second, first, third)).without(0, 1)
+    assert [step.message for step in plain.steps] == [0, 0]
+    assert [step.message for step in skipping.steps] == [0, 1]
+
+
+@pytest.mark.slow
+def test_failure_is_shrunk_drawn_and_replayed(tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    ended = conformance_run(out, ["B-01"], toy("forgets-vote"), "--profile", "library", "--seed", "1")
+    assert ended.status == 1
+    assert "restarted without its vote" in ended.out
+    assert "crashes and restarts" in ended.out
+    verdicts = {
+        each["name"]: each["verdict"] for each in json.loads((out / "results.json").read_text())["safety"]
+    }
+    assert [name for name, verdict in verdicts.items() if verdict == "FAIL"] == ["persistence"]
+
+    saved = out / "cases" / "B-01"
+    assert len(Plan.from_json((saved / "plan.json").read_text()).steps) <= 4
+    diagram = (saved / "schedule.svg").read_text()
+    assert "crashes and restarts" in "".join(ET.fromstring(diagram).itertext())
+    assert diagram in (out / "report.html").read_text()
+
+    replay = suite("replay", str(saved), "--out", str(tmp_path / "again"))
+    assert subprocess.run(replay, capture_output=True, check=False).returncode == 1
+    replayed = tmp_path / "again" / "cases" / "B-01"
+    assert (replayed / "schedule.txt").read_text() == (saved / "schedule.txt").read_text()
+    assert subprocess.run([*replay, "--", *toy()], capture_output=True, check=False).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("mistake", "reason"),
+    [
+        ("exits", "exited with status 7"),
+        ("hangs", "printed no reply within"),
+        ("prints-text", "it is not JSON"),
+        ("replies-twice", "more than one line"),
+        ("omits-term", "`term` is missing"),
+    ],
+)
+def test_broken_adapter_is_a_harness_error_with_the_request_and_stderr(
+    mistake: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[LIBRARY-1]."""
+    if mistake == "hangs":
+        monkeypatch.setattr(adapter, "REPLY_SECONDS", 2.0)
+    settings = replace(settings_for(toy(mistake), tmp_path), trials=2, scale=1.0)
+    outcome = run_case(load()["B-01"], settings)
+    assert outcome.state is State.HARNESS_ERROR
+    assert outcome.reason.startswith("the adapter")
+    assert reason in outcome.reason
+    assert 'request: {"op": "propose", "command": "c1"}' in outcome.notes
+    assert "stderr: about to answer a proposal" in outcome.notes
+    assert not outcome.rules
+    assert Path(outcome.artifacts, "plan.json").exists()
+
+
+def test_adapter_that_fails_before_its_greeting_shows_its_stderr(tmp_path: Path) -> None:
+    """[LIBRARY-1]."""
+    with pytest.raises(AdapterError, match="exited with status 1 before its greeting") as caught:
+        explore(tmp_path, [sys.executable, "-ISc", "raise SystemExit('no such library')"], trials=1)
+    assert caught.value.details == ["stderr: no such library"]
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"term": "3"}, "`term` must be an integer"),
+        ({"term": True}, "`term` must be an integer"),
+        ({"vote": 4}, "`vote` must be from 0 to 3"),
+        ({"effects": None}, "`effects` must be an array"),
+        ({"log": [[1]]}, r"must be \[term, command\]"),
+        ({"log": [[1, "YzE="]]}, "was not proposed"),
+        ({"effects": [{"send": 1, "to": 0}]}, "`to` must be from 1 to 3"),
+        ({"effects": [{"write": 1, "sync": True}]}, "exactly one of"),
+        ({"effects": [{"sync": False}]}, "exactly one of"),
+        ({"effects": [{"apply": "c1", "index": 1}]}, "where `log` has ''"),
+        ({"effects": [{"apply": "c1", "index": 3}]}, "where `log` has no entry"),
+        ({"effects": [{"restore": '["c1"]', "index": 2}]}, "was not proposed"),
+    ],
+)
+def test_invalid_reply_is_rejected_before_it_can_look_like_a_violation(
+    change: dict[str, object], problem: str
+) -> None:
+    """[LIBRARY-1]."""
+    valid: dict[str, object] = {
+        "effects": [],
+        "term": 1,
+        "vote": 0,
+        "leads": False,
+        "first": 1,
+        "log": [[1, ""], [1, "c1"]],
+    }
+    parse_reply(json.dumps(valid).encode(), 3, {"c1"})
+    with pytest.raises(InvalidLine, match=problem):
+        parse_reply(json.dumps(valid | change).encode(), 3, {"c1"})
+
+
+@pytest.mark.parametrize("line", [b"[]", b"{}", b'{"name": "x", "compact": 1}', b"\xff"])
+def test_invalid_greeting_is_rejected(line: bytes) -> None:
+    """[LIBRARY-1]."""
+    with pytest.raises(InvalidLine):
+        parse_greeting(line)
+
+
+@pytest.mark.parametrize("log", [(Entry(1, ""), Entry(3, "c2")), (Entry(2, ""), Entry(3, "c1"))])
+def test_logs_that_share_an_entry_must_agree_on_its_command_and_predecessor(log: tuple[Entry, ...]) -> None:
+    """[LIBRARY-3]."""
+    nodes = [Node(1, Status(log=(Entry(1, ""), Entry(3, "c1")))), Node(2, Status(log=log))]
+    checker = Checker(nodes)
+    checker.check_status(nodes[0])
+    with pytest.raises(Violation) as caught:
+        checker.check_status(nodes[1])
+    assert caught.value.broken == properties.LOG_MATCHING
+
+
+def test_command_is_applied_again_only_after_an_older_snapshot_is_restored() -> None:
+    """[LIBRARY-5]."""
+    node = Node(1)
+    checker = Checker([node])
+    checker.check_apply(node, Apply(1, "c1"))
+    checker.check_apply(node, Apply(2, "c2"))
+    checker.check_restore(node, Restore(1, "c1"))
+    checker.check_apply(node, Apply(2, "c2"))
+    with pytest.raises(Violation, match="applied entry 2 after entry 2"):
+        checker.check_apply(node, Apply(2, "c2"))
+    with pytest.raises(Violation, match=r"has applied \[c2\]"):
+        checker.check_restore(node, Restore(2, "c2"))
+
+
+def test_console_shows_the_progress_of_running_cases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(console, "_QUIET_PROGRESS_SECONDS", 0.0)
+    output = io.StringIO()
+    printer = console.Console(load(), 1, verbose=False, stream=output)
+    printer.started("B-01")
+    for case in ("B-01", "B-02"):  # The file of B-02 is left over from an earlier run.
+        (tmp_path / case).mkdir()
+        ProgressFile(tmp_path / case).update("trial 7 of 9")
+    shown = threading.Event()
+
+    def show(progress: dict[str, str]) -> None:
+        printer.show_progress(progress)
+        shown.set()
+
+    with watch_progress(tmp_path, show):
+        assert shown.wait(60)
+    assert output.getvalue().splitlines()[0] == "B-01: trial 7 of 9"
