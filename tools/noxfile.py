@@ -47,6 +47,7 @@ STEPS: Final = {
         "wheel",
         "simulate_core",
         "simulate_apps_quick",
+        "casty_library",
         "our_node_quick",
     ],
     "full": [
@@ -56,6 +57,7 @@ STEPS: Final = {
         "python3.14",
         "python3.15",
         "mutants",
+        "library_mutants",
         "simulate_apps",
         "refactorings",
         "upgrade",
@@ -325,6 +327,19 @@ def run_suite_on_our_node(session: Session, options: str) -> None:
 def mutants(session: Session) -> None:
     """Check that the suite kills a sample of mutants."""
     run(session, "python -m tests.mutants --sample 24 --jobs 2")
+
+
+@nox.session
+def library_mutants(session: Session) -> None:
+    """Check that the library profile finds five classic bugs in Casty's Raft core."""
+    run(session, "python -m tests.mutants.library --classic")
+
+
+@nox.session(allow_parallel=True)
+def casty_library(session: Session) -> None:
+    """Run a few trials of the library profile against Casty's Raft core."""
+    adapter = "python conformance/adapters/libraries/casty_core.py"
+    run_suite(session, f"--profile library --trials 20 --workers 1 -- {adapter}")
 
 
 @nox.session
