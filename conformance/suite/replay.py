@@ -58,7 +58,10 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
         raise ArtifactError(f"{folder}: this suite no longer has the case {kept.case}")
     out = out.absolute()
     if folder.resolve().is_relative_to(out.resolve()):
-        raise ArtifactError(f"{folder} would be overwritten, because --out {out} contains it")
+        raise ArtifactError(
+            f"{folder} would be overwritten, because --out {out} contains it; "
+            "replay the directory of the original run, or choose another --out"
+        )
     stored = (folder if folder.is_dir() else folder.parent) / PLAN_FILE
     plan = stored.read_text(encoding="utf-8") if stored.exists() else ""
     if not command:
