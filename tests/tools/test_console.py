@@ -25,6 +25,8 @@ EXEMPT_PROGRAMS = {
     "conformance/harness/node/fork_loop.py": "runs in the Python of the node, which may lack this project",
     "conformance/suite/sandbox_init.py": "only the suite reads its output",
     "conformance/store/seccomp.py": "writes nothing, and imports nothing of this project",
+    "conformance/adapters/libraries/casty_core.py": "only the suite reads its output",
+    "conformance/adapters/libraries/pysyncobj_journal.py": "only the suite reads its output",
     "conformance/fake_nodes.py": "its nodes break the rules on purpose",
     "casty/__main__.py": "calls casty.cli.main",
     "casty/cli/supervisor.py": "only its parent reads its output",
