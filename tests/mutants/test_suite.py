@@ -17,11 +17,12 @@ BENIGN: Final = [mutant for mutant in MUTANTS if not mutant.killed_by]
 
 
 def test_every_testable_must_rule_is_violated_by_some_mutant() -> None:
+    """Every MUST of the protocol has a mutant. Faulty stores and libraries test the other two profiles."""
     cases = load()
     musts = {
         rule.id
         for rule in RULES.values()
-        if rule.level == "MUST" and not rule.place.startswith("spec/store.md")
+        if rule.level == "MUST" and not rule.place.startswith(("spec/store.md", "spec/library.md"))
     }
     musts -= traceability.untestable_reasons().keys()
     assert musts and musts <= {rule for mutant in HARMFUL for rule in broken_rules(mutant, cases)}
