@@ -3,6 +3,10 @@
 A fingerprint is a hash of everything in a class that affects decoding. Declarations, such as fields and enum
 members, are described structurally. Code that runs during decoding, such as `migrate`, is represented by its
 whole source file. When in doubt, a class counts as changed, because that only costs time.
+
+An actor type has two fingerprints. One covers its state. The other covers the messages that it accepts, which
+matter only for stored messages and jobs. A message class that also occurs in a state is a value type like any
+other, and has its own fingerprint.
 """
 
 from __future__ import annotations
@@ -26,6 +30,7 @@ from casty.base.annotations import annotations_of, hints_of, value_of
 from casty.base.version import __version__
 from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
+from casty.replicated.store.keys import ACTORS, ROWS
 from casty.values.packing import pack, unpack
 from casty.values.records import is_record, is_validated, record_fields
 from casty.values.registry import TypeRegistry, qualname_in, wire_name
@@ -35,6 +40,11 @@ _DIGEST_BYTES: Final = 8
 _UNVERIFIED: Final = b"unverified"
 _RETIRED: Final = b"retired"
 _QUEUES: Final = QUEUES.encode()
+_END_OF_ACTOR_TYPE: Final = rb"(?:[/\0]|\Z)"
+
+# The layout of saved fingerprints. It is saved as part of the version, which is all that 0.4 compares before it
+# interprets the rest.
+_LAYOUT: Final = 2
 
 _HOOKS: Final = ("migrate", "__post_init__", "model_post_init", "_missing_")
 # These also run during decoding, but `dataclass` and `NamedTuple` usually generate them from the fields.
@@ -49,11 +59,18 @@ class ChangedClasses:
     """The actor types and value types that differ between two application versions.
 
     An instance is falsy if nothing differs.
+
+    Args:
+        actors: The actor types whose state may load differently. All of their records are affected.
+        receivers: The actor types whose accepted messages differ. Their states and rows are not affected.
+        types: The wire names of the value types that differ.
     """
 
-    def __init__(self, actors: Collection[str], types: Iterable[str]) -> None:
-        self._actor_names = _any_of(actors)
-        self._actor_keys = _any_of(actors, suffix=rb"(?:[/\0]|\Z)")
+    def __init__(self, actors: Collection[str], receivers: Iterable[str], types: Iterable[str]) -> None:
+        all_actors = sorted({*actors, *receivers})
+        self._actor_names = _any_of(all_actors)
+        self._state_keys = _any_of(actors, suffix=_END_OF_ACTOR_TYPE)
+        self._message_keys = _any_of(all_actors, suffix=_END_OF_ACTOR_TYPE)
         # A relocated class may be stored under any earlier module, so only its qualified name is searched for.
         self._type_names = _any_of(f":{qualname_in(name)}" if qualname_in(name) else name for name in types)
 
@@ -64,19 +81,24 @@ class ChangedClasses:
         """Return whether a store item may decode differently now, judging only by its raw bytes."""
         if self._type_names is not None and self._type_names.search(value):
             return True
-        if self._actor_names is None or self._actor_keys is None:
+        if self._actor_names is None:
             return False
         if key.startswith(_QUEUES, 1):
             # A job names the actor that must accept its result.
             return self._actor_names.search(value) is not None
-        return self._actor_keys.match(key, 1) is not None
+        keys = self._state_keys if key.startswith((ACTORS, ROWS)) else self._message_keys
+        return keys is not None and keys.match(key, 1) is not None
 
 
 class Fingerprints(NamedTuple):
-    """The fingerprints of one application version: actor types by name, and value types by wire name."""
+    """The fingerprints of one application version."""
 
     actors: dict[str, bytes]
+    """The attributes and decoding hooks of each actor class, by actor type."""
+    messages: dict[str, bytes]
+    """The messages and job outcomes that each actor class accepts, by actor type."""
     types: dict[str, bytes]
+    """The value types, by wire name."""
 
     @classmethod
     def of(
@@ -84,8 +106,10 @@ class Fingerprints(NamedTuple):
     ) -> Fingerprints:
         """Fingerprint the running application. This calls the constructors of its actors."""
         actors = dict.fromkeys(retired, _RETIRED)
+        messages: dict[str, bytes] = {}
         for name, actor_class in classes.items():
             actors[name] = _digest(_describe_actor, actor_class)
+            messages[name] = _digest(_describe_messages, actor_class)
         types: dict[str, bytes] = {}
         for name, kind in registry.accepted_types().items():
             functions = registry.conversion_of(kind)
@@ -95,25 +119,30 @@ class Fingerprints(NamedTuple):
             if kind not in _type_digests:
                 _type_digests[kind] = _digest(_describe_type, kind)
             types[name] = _type_digests[kind]
-        return cls(actors, types)
+        return cls(actors, messages, types)
 
     def encode(self) -> bytes:
-        return pack([__version__, self.actors, self.types])
+        return pack([_saved_version(), self.actors, self.messages, self.types])
 
     @classmethod
     def decode(cls, data: bytes) -> Fingerprints | None:
         """Decode saved fingerprints.
 
-        Return None if they were saved by another version of Casty, which may decode values differently.
+        Return None if they were saved by another version of Casty, which may decode values differently, or in
+        another layout.
         """
         version, *parts = cast("list[Any]", unpack(data))
-        if version != __version__:
+        if version != _saved_version():
             return None
         return cls(*parts)
 
     def changes_since(self, old: Fingerprints) -> ChangedClasses:
         """Return the classes that were added, changed or removed since `old`."""
-        return ChangedClasses(_differing(self.actors, old.actors), _differing(self.types, old.types))
+        return ChangedClasses(
+            actors=_differing(self.actors, old.actors),
+            receivers=_differing(self.messages, old.messages),
+            types=_differing(self.types, old.types),
+        )
 
     def unverified_since(self, old: Fingerprints) -> Fingerprints:
         """Return a copy with an invalid fingerprint for each class that differs from `old`.
@@ -122,8 +151,13 @@ class Fingerprints(NamedTuple):
         """
         return Fingerprints(
             self.actors | dict.fromkeys(_differing(self.actors, old.actors), _UNVERIFIED),
+            self.messages | dict.fromkeys(_differing(self.messages, old.messages), _UNVERIFIED),
             self.types | dict.fromkeys(_differing(self.types, old.types), _UNVERIFIED),
         )
+
+
+def _saved_version() -> str:
+    return f"{__version__}/{_LAYOUT}"
 
 
 def _differing(new: Mapping[str, bytes], old: Mapping[str, bytes]) -> list[str]:
@@ -156,8 +190,11 @@ def _describe_actor(actor_class: ActorClass) -> object:
             initial = "varies"  # such as `uuid4()`, which must not look like a change at every start
         declared = getattr(value, "__orig_class__", value.__class__)
         attributes.append((name, _describe(declared), actor_class.types[name].declared, initial))
-    messages = [_describe(None if each is None else set(each)) for each in actor_class.accepted_types()]
-    return attributes, messages, _describe_hooks(actor_class.kind)
+    return attributes, _describe_hooks(actor_class.kind)
+
+
+def _describe_messages(actor_class: ActorClass) -> object:
+    return [_describe(None if each is None else set(each)) for each in actor_class.accepted_types()]
 
 
 def _describe_converted(cls: type, functions: object) -> object:

@@ -6,9 +6,9 @@ import asyncio
 import enum
 import os
 import sys
-from dataclasses import make_dataclass, replace
+from dataclasses import dataclass, make_dataclass, replace
 from pathlib import Path
-from types import new_class
+from types import ModuleType, new_class
 from typing import Any
 
 import pytest
@@ -16,6 +16,7 @@ import pytest
 from casty import (
     ApplicationError,
     DistributedActorSystem,
+    Done,
     Job,
     JobContext,
     ReplicatedActor,
@@ -297,6 +298,99 @@ async def test_deploy_check_reads_only_the_row_that_contains_a_changed_class(
     report = await wait_for_restart(deploy.system, "n1", "")
     assert report.stops_deploy("n1")
     assert "cart/7" in format_report(report, "")
+
+
+@dataclass
+class Invoice(Job[None]):
+    pass
+
+
+@dataclass
+class Refund(Job[None]):
+    pass
+
+
+def accepting(messages: Any) -> Setup:
+    """Return the setup function of an actor that accepts `messages` and stores an int in every possible way."""
+
+    async def receive(self: Any, msg: object, ctx: ReplicatedContext[Any]) -> None:
+        if ctx.key == "dead":
+            raise ValueError(msg)
+        self.rows[0] = 0
+        ctx.send_when_idle(86_400, msg)
+        ctx.enqueue(Invoice())
+        await ctx.ref("cart/dead").send(msg)
+
+    def init(self: Any) -> None:
+        self.rows = Table[int, int]()
+
+    namespace = {"__init__": init, "receive": receive}
+    cart = new_class("Cart", (ReplicatedActor[messages],), exec_body=lambda body: body.update(namespace))
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.register_type(Invoice)
+        system.replicate("cart", cart)
+
+    return setup
+
+
+@pytest.mark.usefixtures("failing_actors")
+@pytest.mark.parametrize(
+    ("messages", "unreadable"),
+    [
+        (int | str | Done[Invoice], {}),
+        (str | Done[Invoice], {"timers": 2, "idempotency keys": 2, "waiting messages": 1, "dead letters": 1}),
+        (int | Done[Refund], {"jobs": 2}),
+    ],
+    ids=["added", "removed", "other-outcome"],
+)
+async def test_change_of_accepted_messages_waits_only_for_stored_messages(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, messages: object, unreadable: dict[str, int]
+) -> None:
+    """[ACTOR-96], CHECK-2"""
+    deploy = await Deploy(cluster, accepting(int | Done[Invoice])).start()
+    await deploy.ask("cart/0", idempotency_key="once")
+    await asyncio.sleep(1)
+    await casty(deploy.system, "casty actors pause")  # keeps the next message in the outbox
+    await deploy.ask("cart/1", idempotency_key="once")
+    await asyncio.sleep(3)
+    node, _ = await followers(cluster)
+    stall_complete_passes(monkeypatch)
+    reads = calls_of(monkeypatch, StoreScanner, "read")
+    await deploy.roll(accepting(messages), node)
+    kinds = {subject.kind for _, _, subject, _ in reads}
+    assert kinds == {"timers", "idempotency keys", "waiting messages", "dead letters", "jobs"}
+    findings = engine_of(cluster.systems[node]).check.status()["findings"]
+    assert {each["kind"]: each["count"] for each in findings} == unreadable
+    assert deploy.is_ready(node) == (not unreadable)
+
+
+async def test_deploy_stops_if_a_state_holds_a_message_whose_class_is_gone(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96] The class was known only because the actor's message type named it."""
+    coupon = make_dataclass("Coupon", [], module="coupons")
+    module = ModuleType("coupons")
+    vars(module)["Coupon"] = coupon
+    monkeypatch.setitem(sys.modules, "coupons", module)
+
+    def version(messages: Any) -> Setup:
+        def init(self: Any) -> None:
+            self.last = None
+
+        async def receive(self: Any, msg: object, ctx: ReplicatedContext[Any]) -> None:
+            self.last = coupon()
+
+        namespace = {"__init__": init, "receive": receive}
+        cart = new_class("Cart", (ReplicatedActor[messages],), exec_body=lambda body: body.update(namespace))
+        return lambda system: system.replicate("cart", cart)
+
+    deploy = await Deploy(cluster, version(int | coupon)).start(carts=1)
+    await asyncio.sleep(3)
+    node, _ = await followers(cluster)
+    stall_complete_passes(monkeypatch)
+    await deploy.roll(version(int), node)
+    assert "cannot read all of the store" in cluster.systems[node].health().reason
 
 
 async def test_background_pass_of_a_peer_does_not_fail_the_deploy(

@@ -5,11 +5,14 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 import pytest
 
 from casty import DistributedActorSystem
+from casty.base.version import __version__
 from casty.replicated.upgrades.fingerprints import Fingerprints
+from casty.values.packing import pack, unpack
 from tests.replicated.inside import engine_of
 
 SOURCE = """
@@ -75,7 +78,8 @@ def fingerprints_of(source: str, folder: Path) -> dict[str, bytes]:
         registry = engine_of(system).registry
         found = Fingerprints.of(registry.classes, (), registry.types)
     types = {name: digest for name, digest in found.types.items() if name.startswith("edited:")}
-    return found.actors | {name.removeprefix("edited:"): digest for name, digest in types.items()}
+    messages = {f"messages of {name}": digest for name, digest in found.messages.items()}
+    return found.actors | messages | {name.removeprefix("edited:"): digest for name, digest in types.items()}
 
 
 @pytest.mark.parametrize(
@@ -87,7 +91,8 @@ def fingerprints_of(source: str, folder: Path) -> dict[str, bytes]:
         ("= 5", "= 6", {"Line", *WITH_CODE}),
         ("RED = 1", "RED = 2", {"Colour", *WITH_CODE}),
         ("gt=17", "gt=20", {"Model", *WITH_CODE}),
-        ("Line | str", "Line", {"cart", *WITH_CODE}),
+        ("Line | str", "Line", {"messages of cart", *WITH_CODE}),
+        ("Line | str", "Line | str | Colour", {"messages of cart", *WITH_CODE}),
         ("maxlen=9", "maxlen=3", {"cart", *WITH_CODE}),
         ("str, bytes", "str, int", {"cart", *WITH_CODE}),
     ],
@@ -103,8 +108,26 @@ async def test_edit_changes_only_the_affected_fingerprints(
 
 def test_fingerprints_of_another_casty_version_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-96]"""
-    saved = Fingerprints({"cart": b"1"}, {"shop:Line": b"2"})
+    saved = Fingerprints({"cart": b"1"}, {"cart": b"2"}, {"shop:Line": b"3"})
     data = saved.encode()
     assert Fingerprints.decode(data) == saved
     monkeypatch.setattr("casty.replicated.upgrades.fingerprints.__version__", "99.0")
     assert Fingerprints.decode(data) is None
+
+
+def test_fingerprints_are_not_shared_with_the_layout_of_0_4() -> None:
+    """[ACTOR-96] Version 0.4 saves its version and two maps, and reads whatever starts with its version."""
+    assert Fingerprints.decode(pack([__version__, {"cart": b"1"}, {"shop:Line": b"2"}])) is None
+    saved: Any = unpack(Fingerprints({}, {}, {}).encode())
+    assert saved[0] not in ("0.4.0", __version__)
+
+
+def test_unverified_messages_count_as_changed_after_a_restart_or_rollback() -> None:
+    """[ACTOR-96]"""
+    old = Fingerprints({"cart": b"1"}, {"cart": b"2"}, {})
+    new = old._replace(messages={"cart": b"3"})
+    saved = new.unverified_since(old)
+    for version in (old, new):
+        changes = version.changes_since(saved)
+        assert changes.affects(b"tcart/0\0", b"")
+        assert not changes.affects(b"acart/0", b"")
