@@ -186,6 +186,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("max_store_size", "u63", optional=True),
             Field("unready", "bool", optional=True),
             Field("code", "u63", optional=True),
+            Field("replaying", "bool", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

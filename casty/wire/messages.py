@@ -138,6 +138,8 @@ class Peers(NamedTuple):
     """True if the member has not confirmed that its application version can read the store (CHECK-2)."""
     code: int | None = None
     """The fingerprint of the member's application version (CHECK-1)."""
+    replaying: bool | None = None
+    """True if the member's store has not caught up since it started or received a snapshot (REQUEST-11)."""
 
 
 class LookupRequest(NamedTuple):

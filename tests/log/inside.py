@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
 from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
 from casty.log.host import RaftHost
 from casty.raft.node import Raft
+from casty.raft.types import Snapshot
 
 
 def raft_host_of(system: DistributedActorSystem) -> RaftHost:
@@ -17,3 +22,23 @@ def core_of(system: DistributedActorSystem) -> Raft:
     raft = raft_host_of(system).raft
     assert raft is not None
     return raft
+
+
+def stall_entries(system: DistributedActorSystem, is_stalled: Callable[[], bool]) -> None:
+    """Keep a member's store from applying log entries whenever `is_stalled` returns True."""
+    applier: Any = raft_host_of(system).applier
+    must_wait = applier._must_wait
+    applier._must_wait = lambda item: is_stalled() or must_wait(item)
+
+
+def stall_snapshots(system: DistributedActorSystem, is_stalled: Callable[[], bool]) -> None:
+    """Keep a member's store from restoring a snapshot whenever `is_stalled` returns True."""
+    applier: Any = raft_host_of(system).applier
+    restore = applier._restore
+
+    async def restore_later(snapshot: Snapshot) -> None:
+        while is_stalled():
+            await asyncio.sleep(0.01)
+        await restore(snapshot)
+
+    applier._restore = restore_later

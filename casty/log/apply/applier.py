@@ -92,6 +92,10 @@ class Applier:
         self.snapshotter = Snapshotter(self.calls, schedule, save, self._snapshot_refusal, self._wake)
         self.needs_flush: Callable[[], bool] = lambda: False
         """Returns whether the store is out of memory, and a snapshot can be expected to free some."""
+        self.on_restore: list[Callable[[], None]] = []
+        """Callbacks to run when a snapshot is queued to be restored."""
+        self.on_idle: list[Callable[[], None]] = []
+        """Callbacks to run when the store has worked off its backlog."""
         self._store = store
         self._sources = sources
         self._schedule = schedule
@@ -108,6 +112,11 @@ class Applier:
     def last_applied(self) -> Index:
         """The index of the last entry processed by both the store and the apply callback."""
         return self._callback.applied.value
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the store has processed every entry and snapshot submitted so far."""
+        return not self._backlog.items
 
     @property
     def missing(self) -> str | None:
@@ -157,6 +166,9 @@ class Applier:
                 self._backlog.add(rest)
         else:
             self._backlog.add(item)
+            if isinstance(item, Restored):
+                for callback in self.on_restore:
+                    callback()
 
     def limit_memory(self, needs_flush: Callable[[], bool]) -> None:
         """Make entries wait for a snapshot whenever `needs_flush` returns True."""
@@ -215,6 +227,8 @@ class Applier:
                 await self._restore(item.snapshot)
                 self._backlog.remove_first()
             elif self._is_running:
+                for callback in self.on_idle:
+                    callback()
                 await self._backlog.wait()
 
     # ------------------------------------------------------------------------------------------- applying

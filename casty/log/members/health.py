@@ -15,6 +15,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.log.apply.applier import Applier
 from casty.log.loop import RaftLoop
+from casty.log.members.replay import Replay
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
@@ -47,6 +48,7 @@ class Condition(NamedTuple):
 
     is_full: bool = False
     is_blocked: bool = False
+    is_replaying: bool = False
     is_unready: bool = False
 
 
@@ -68,6 +70,7 @@ class Health(MeshObserver):
         """Number of ticks since Raft started."""
         self.is_ready = True
         """False until the compatibility check confirms that this version can read the stored data."""
+        self.replay = Replay(loop, applier, self._report_again)
         self._store_limit: Callable[[], int | None] = lambda: None
         self._fingerprint: int | None = None
         self._space: tuple[int | None, int | None] | None = None
@@ -107,7 +110,12 @@ class Health(MeshObserver):
         is_changed = is_ready != self.is_ready
         self.is_ready = is_ready
         self._fingerprint = fingerprint
-        if is_changed and self._space is not None:
+        if is_changed:
+            self._report_again()
+
+    def _report_again(self) -> None:
+        """Send a report without waiting for the next tick, using the latest disk measurements."""
+        if self._space is not None:
             self.report(*self._space)
 
     def _tick(self) -> None:
@@ -148,6 +156,7 @@ class Health(MeshObserver):
             max_store_size=self._store_limit(),
             unready=not self.is_ready or None,
             code=self._fingerprint,
+            replaying=self.replay.is_active or None,
         )
         for connection in self._mesh.routes.to_all("raft"):
             if connection.hello is not None and connection.hello.clock is not None:
@@ -160,13 +169,18 @@ class Health(MeshObserver):
                 self._reports[server] = None
             else:
                 self._reports[server] = Report(self._offset(hello.clock))
-        if hello is not None and hello.member and not self.is_ready and self._space is not None:
-            self.report(*self._space)
+        if hello is not None and hello.member and (self.replay.is_active or not self.is_ready):
+            self._report_again()
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         server = connection.server
         if message.clock is not None and server is not None and server in self._reports:
-            condition = Condition(message.room == 0, bool(message.impaired), bool(message.unready))
+            condition = Condition(
+                is_full=message.room == 0,
+                is_blocked=bool(message.impaired),
+                is_replaying=bool(message.replaying),
+                is_unready=bool(message.unready),
+            )
             self._reports[server] = Report(self._offset(message.clock), condition)
 
     def connection_ended(self, connection: Connection) -> None:
@@ -229,7 +243,12 @@ class Health(MeshObserver):
     @property
     def condition(self) -> Condition:
         """The health problems, if any, that would make this member a poor leader."""
-        return Condition(self._is_full, bool(self.blocked_reason), not self.is_ready)
+        return Condition(
+            is_full=self._is_full,
+            is_blocked=bool(self.blocked_reason),
+            is_replaying=self.replay.is_active,
+            is_unready=not self.is_ready,
+        )
 
     @property
     def connected(self) -> Collection[ServerId]:

@@ -1,8 +1,9 @@
 """Decides when the leader should transfer leadership, and to whom (spec REQUEST-11).
 
 Raft can elect any member with an up-to-date log, even one that has a full disk, lacks the apply callback,
-or runs an application version that cannot handle the incoming messages. All members use the same ranking,
-and leadership moves only to a better member, so it cannot flap between two of them.
+is still replaying its log, or runs an application version that cannot handle the incoming messages. All
+members use the same ranking, and leadership moves only to a better member, so it cannot flap between two of
+them.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ MEMORY_TICKS: Final = 60
 """Length of the sliding window for message statistics and for rate-limiting leadership transfers."""
 
 UNREADY_TICKS: Final = 2
-"""Number of ticks that a leader may stay unready after its first commit before it transfers leadership.
+"""Number of ticks that a leader may stay replaying or unready after its first commit.
 
-That commit starts a new member's compatibility check, which finishes almost at once on a small store.
+It then transfers leadership. That commit may start the replay of its log and its compatibility check, which
+finish almost at once on a small store.
 """
 
 
@@ -65,7 +67,7 @@ class LeaderPolicy:
         mine = health.condition
         raft = self._loop.raft
         has_committed = raft is not None and raft.log.term_at(raft.commit_index) == raft.term
-        if mine.is_unready and has_committed:
+        if (mine.is_replaying or mine.is_unready) and has_committed:
             self._unready_ticks += 1
         else:
             self._unready_ticks = 0
@@ -76,7 +78,8 @@ class LeaderPolicy:
 
         is_unfit = mine.is_blocked or self._unready_ticks >= UNREADY_TICKS
         if is_unfit and (successor := self.successor(is_better)) is not None:
-            self.transfer(successor, health.blocked_reason or "it is not ready")
+            reason = "it is replaying its log" if mine.is_replaying else "it is not ready"
+            self.transfer(successor, health.blocked_reason or reason)
 
     def count(self, checksum: int, messages: int) -> None:
         """Record messages that another application version can handle but this node's version cannot.

@@ -152,6 +152,13 @@ HELLO = Group(
             unready=True,
             code=1 << 62 | 7,
         ),
+        peer_list(
+            "PEERS-REPLAYING",
+            "A report of a member that is replaying its log",
+            "PEER-21",
+            clock=1_800_000_000_000,
+            replaying=True,
+        ),
         peer_list("PEERS-NONE", "No other node is known", "PEER-1"),
         peer_list(
             "PEERS-TWO",
