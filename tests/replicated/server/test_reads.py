@@ -1,0 +1,57 @@
+"""When a member answers a query without waiting for a read barrier."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
+from casty.log.calls.read_barriers import ReadBarriers
+from casty.testing import Cluster
+from tests.replicated.inside import calls_of
+
+
+@dataclass(frozen=True)
+class Total(Query[int]):
+    pass
+
+
+class Counter(ReplicatedActor[int | Total]):
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def receive(self, msg: int | Total, ctx: ReplicatedContext[int | Total]) -> None:
+        if isinstance(msg, int):
+            self.total += msg
+        ctx.reply(self.total)
+
+
+def declare(system: DistributedActorSystem) -> None:
+    system.replicate("counter", Counter)
+
+
+@pytest.mark.parametrize(("size", "needs_barrier"), [(1, False), (2, True)])
+async def test_only_a_sole_voter_skips_the_read_barrier(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int, needs_barrier: bool
+) -> None:
+    """[READ-2] With or without a barrier, a query sees every write that was acknowledged before it."""
+    system = await cluster.start(size, declare)
+    counter = system.ref("counter/1", Counter)
+    await counter.ask(0)
+    barriers = calls_of(monkeypatch, ReadBarriers, "wait_for_store")
+    for total in range(1, 4):
+        await counter.ask(1)
+        assert await counter.ask(Total()) == total
+    assert bool(barriers) is needs_barrier
+
+
+async def test_a_restarted_sole_voter_replays_its_log_before_it_answers(cluster: Cluster) -> None:
+    """[READ-1] A query that arrives during a restart sees the writes from before the crash."""
+    system = await cluster.start(1, declare)
+    counter = system.ref("counter/1", Counter)
+    for _ in range(5):
+        await counter.ask(1)
+    await cluster.kill("n1")
+    await cluster.restart("n1")
+    assert await counter.ask(Total()) == 5
