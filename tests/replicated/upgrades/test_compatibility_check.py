@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import itertools
 import os
 import sys
 from dataclasses import dataclass, make_dataclass, replace
@@ -28,6 +29,7 @@ from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.cli.node.run import LEADER_SECONDS, is_checking
 from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
+from casty.replicated.execution.actor_state import ActorState
 from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.replicated.upgrades.migrations import Migrations
 from casty.replicated.upgrades.scanner import STEP_ROWS, StoreScanner
@@ -461,6 +463,59 @@ async def test_members_with_the_same_version_do_not_reread_records(
     await deploy.ask("cart/large", 2)
     await asyncio.sleep(3)
     assert len(reads) == 20 + 3
+
+
+def with_notes(place: str, *, can_be_saved: bool) -> Setup:
+    """Return the setup function of a cart that stores notes in `place`, an "attribute" or a "row".
+
+    Unless `can_be_saved` is true, reading a note runs a `__post_init__` that makes it impossible to encode.
+    """
+    numbers = itertools.count()
+
+    def assign_number(self: Any) -> None:
+        self.number = next(numbers)  # not a field, so encoding would lose it
+
+    namespace = {} if can_be_saved else {"__post_init__": assign_number}
+    note: Any = make_dataclass("Note", [("text", str)], namespace=namespace)
+
+    class Notes(ReplicatedActor[str]):
+        def __init__(self) -> None:
+            self.notes: list[Any] = []
+            self.rows = Table[int, Any]()
+
+        async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+            if place == "attribute":
+                self.notes.append(note(msg))
+            else:
+                self.rows[0] = note(msg)
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.register_type(note, "Note")
+        system.replicate("cart", Notes)
+
+    return setup
+
+
+@pytest.mark.parametrize("place", ["attribute", "row"])
+async def test_check_finds_a_value_that_can_be_read_but_not_saved(cluster: Cluster, place: str) -> None:
+    """[ACTOR-96] A new `__post_init__` can make a stored value impossible to save, although it decodes."""
+    deploy = await Deploy(cluster, with_notes(place, can_be_saved=True)).start(size=1)
+    await deploy.ask("cart/1", "milk")
+    await deploy.roll(with_notes(place, can_be_saved=False), "n1")
+    assert deploy.findings("n1") == {"actors": 1}
+
+
+async def test_check_does_not_encode_a_record_that_needed_no_conversion(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Values that decode exactly as they were saved can be saved again, so the check does not try."""
+    deploy = await Deploy(cluster, Cart).start(carts=3, size=1)
+    loads = calls_of(monkeypatch, ActorState, "load")
+    encodings = calls_of(monkeypatch, ActorState, "encode")
+    await deploy.roll(Commented, "n1")
+    assert not deploy.findings("n1")
+    assert len(loads) >= 3
+    assert not encodings
 
 
 class WithDict(Cart):
