@@ -142,6 +142,30 @@ def test_a_zone_arrives_as_the_zone_and_not_as_an_offset() -> None:
     assert again.utcoffset() == dt.timedelta(hours=1)
 
 
+def test_a_datetime_is_accepted_only_in_its_canonical_form() -> None:
+    """[VALUE-1] Every variation of a naive or UTC datetime is either refused or encodes to the same bytes."""
+    codec = value_codec()
+    naive = "2024-02-29T20:00:00.000000"
+    texts = {
+        text[:at] + replacement + text[at + 1 :]
+        for text in (naive, f"{naive}+00:00")
+        for at in range(len(text) + 1)
+        for replacement in ("", *"0469 ,-+TZ\n\u0663")
+    }
+    bodies: list[list[object]] = [[text, 0, None] for text in sorted(texts)]
+    bodies += [[naive, fold, zone] for fold in (0, 1, 2, False, None) for zone in (None, "Europe/Berlin", "")]
+    accepted = 0
+    for body in bodies:
+        data = msgpack.packb(msgpack.ExtType(p.EXT_DATETIME, msgpack.packb(body)))
+        try:
+            value = codec.decode(data)
+        except SerializationError:
+            continue
+        accepted += 1
+        assert codec.encode(value) == data, body
+    assert 0 < accepted < len(bodies)
+
+
 def test_a_mutable_buffer_arrives_as_bytes() -> None:
     """[VALUE-1] `bytearray` and `memoryview` are encoded as msgpack bin, which decodes to `bytes`."""
     assert [round_trip(value) for value in (bytearray(b"ab"), memoryview(b"ab"))] == [b"ab", b"ab"]
