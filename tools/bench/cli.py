@@ -16,7 +16,17 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from bench import deploy_wait, failover, large_store, overload, overload_chart, replicated, sizes, targets
+from bench import (
+    deploy_wait,
+    embedded,
+    failover,
+    large_store,
+    overload,
+    overload_chart,
+    replicated,
+    sizes,
+    targets,
+)
 from bench.chart import Section
 from bench.compare import GROUPS, Comparison
 from bench.publish import publish, section_of
@@ -29,7 +39,7 @@ from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
-NAMES: Final = (*GROUPS, *replicated.GROUPS, "failover", "overload", "large", "sizes")
+NAMES: Final = (*GROUPS, *replicated.GROUPS, "embedded", "failover", "overload", "large", "sizes")
 DESCRIPTION: Final = """\
 Benchmark Casty, optionally against other projects (--peers) and another version (--baseline).
 
@@ -45,6 +55,8 @@ the cost of idle clients (measured for one second per round). To evaluate every 
 The remaining groups run only when named, take several minutes, and compare their results with targets.
 
   replicated   the memory, snapshots, failover, tables and timers of replicated actors
+  embedded     the CPU time of embedded mode against sqlite3 and SQLAlchemy's ORM, which it installs under
+               .bench; its targets need version 0.4 as the --baseline
   failover     the time to a client's next reply after the leader crashes or hangs; supports --baseline
   check        how much a large store's compatibility check delays messages and deploys; --only=deploy
                measures just the latter, which supports --baseline
@@ -201,6 +213,8 @@ class Run:
                 await Comparison(group, operations, rounds, complain).run(self.systems, options, self.show)
             elif group == "overload":
                 await self._measure_overload(options)
+            elif group == "embedded":
+                await self._measure_embedded(options)
             elif group == "failover":
                 await self._measure_failover()
             elif group == "large":
@@ -242,6 +256,14 @@ class Run:
             self.record("check", figure)
         self.targets += ratios
         print(*ratios, sep="\n", flush=True)
+
+    async def _measure_embedded(self, options: Options) -> None:
+        baseline = str(self.parsed.baseline.resolve()) if self.parsed.baseline else None
+        figures, details = await embedded.measure(baseline, options, self.parsed.rounds, complain)
+        for figure in figures:
+            self.record("embedded", figure)
+        self.targets += details
+        print(*details, sep="\n", flush=True)
 
     async def _measure_failover(self) -> None:
         figures, ratios = await failover.measure(self.systems, self.parsed.nodes, self.parsed.rounds)

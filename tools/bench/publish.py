@@ -59,7 +59,8 @@ def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
 def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
     kind, *groups = marker.split()
     yield ""
-    yield from {"rates": _rates, "figures": _figures}[kind]([sections[each] for each in groups])
+    table = {"rates": _rates, "figures": _figures, "grid": _grid}[kind]
+    yield from table([sections[each] for each in groups])
     yield ""
 
 
@@ -79,3 +80,17 @@ def _figures(sections: Sequence[Section]) -> Iterator[str]:
     yield "|---|---|"
     for section in sections:
         yield from (f"| {title} | {value} |" for title, value in section["figures"].items())
+
+
+def _grid(sections: Sequence[Section]) -> Iterator[str]:
+    """Yield the lines of a table for figures whose titles have the form "row: column"."""
+    rows: dict[str, dict[str, str]] = {}
+    for section in sections:
+        for title, value in section["figures"].items():
+            row, _, column = title.rpartition(": ")
+            rows.setdefault(row, {})[column] = value
+    columns = dict.fromkeys(column for cells in rows.values() for column in cells)
+    yield f"| workload | {' | '.join(columns)} |"
+    yield "|---" * (1 + len(columns)) + "|"
+    for row, cells in rows.items():
+        yield f"| {row} | {' | '.join(cells.get(column, 'not measured') for column in columns)} |"
