@@ -187,6 +187,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("unready", "bool", optional=True),
             Field("code", "u63", optional=True),
             Field("replaying", "bool", optional=True),
+            Field("verified", "u63", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

@@ -222,7 +222,7 @@ class Report:
             | {
                 State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
                 State.UNREADABLE: check.get("findings"),
-                State.CHECKING: check and not check["is_done"] and status["leader"],
+                State.CHECKING: check and not check["is_ready"] and not check["findings"] and status["leader"],
                 State.DAMAGED: status.get("damage"),
                 State.UNSAVED: status.get("snapshot_failure"),
                 State.LOW: space.get("is_low") and not space.get("is_full"),
@@ -336,11 +336,6 @@ class Report:
         if self.exit_status == 2 or self.is_changing or restarted not in self.members:
             return False
         problems = {problem for member in self.members.values() for problem in self.problems_of(member)}
-        checking = [
-            node_id for node_id, member in self.members.items() if State.CHECKING in self.problems_of(member)
-        ]
-        if all(self._check(node_id)["is_ready"] for node_id in checking):
-            problems.discard(State.CHECKING)  # a ready member finishes its check in the background
         is_sound = problems <= {State.MISSING_CODE, State.UNREADABLE} and not any(map(self.lag, self.members))
         return is_sound and self._check(restarted).get("is_ready", True)
 
@@ -537,6 +532,10 @@ def _notes(report: Report) -> Iterator[str]:
         status = report.nodes.get(node_id)
         if status:
             yield f"This command cannot reach {node_id} at {status['address']}, so {via} relayed its status."
+    for node_id in report.members:
+        check: dict[str, Any] = (report.nodes.get(node_id) or {}).get("check") or {}
+        if check and check["is_ready"] and not check["is_done"]:
+            yield f"{node_id} is checking the store in the background. {_check_progress(check)}"
     ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
     if ahead > SKEW_SECONDS:
         yield f"The cluster's time is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
@@ -703,10 +702,10 @@ _UNCHECKED = (
 
 def _check_progress(check: Mapping[str, Any]) -> str:
     progress = f"It is {check.get('percent', 0)}% done, and has decoded {check['read']:,} records."
-    if check.get("is_ready_unchecked"):
+    if check.get("is_ready_unchecked") and not check["findings"]:
         return f"{progress}\n  {_UNCHECKED}"
     if check["is_ready"]:
-        return f"{progress} It is ready: this pass runs in the background."
+        return progress
     return f"{progress} It is not ready until this pass has finished."
 
 

@@ -140,6 +140,8 @@ class Peers(NamedTuple):
     """The fingerprint of the member's application version (CHECK-1)."""
     replaying: bool | None = None
     """True if the member's store has not caught up since it started or received a snapshot (REQUEST-11)."""
+    verified: int | None = None
+    """The log index up to which the member knows that it can read every record of the store (CHECK-2)."""
 
 
 class LookupRequest(NamedTuple):

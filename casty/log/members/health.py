@@ -72,6 +72,7 @@ class Health(MeshObserver):
         """False until the compatibility check confirms that this version can read the stored data."""
         self.replay = Replay(loop, applier, self._report_again)
         self._store_limit: Callable[[], int | None] = lambda: None
+        self._verified_index: Callable[[], Index | None] = lambda: None
         self._fingerprint: int | None = None
         self._space: tuple[int | None, int | None] | None = None
         """The arguments of the last `report`."""
@@ -101,13 +102,17 @@ class Health(MeshObserver):
         """Include `limit()` in each report: the store size that this member can hold, or None for any size."""
         self._store_limit = limit
 
+    def report_verified_index(self, index: Callable[[], Index | None]) -> None:
+        """Include `index()` in each report: the log index up to which this member can read the whole store."""
+        self._verified_index = index
+
     def record_check(self, fingerprint: int | None, *, is_ready: bool) -> None:
         """Record the result of this member's compatibility check.
 
-        If `is_ready` has changed, peers are told immediately, because readiness affects the choice of
-        leader.
+        Peers are told of a change immediately. Readiness affects the choice of leader, and a leader's
+        fingerprint decides whether its followers check what it writes.
         """
-        is_changed = is_ready != self.is_ready
+        is_changed = is_ready != self.is_ready or fingerprint != self._fingerprint
         self.is_ready = is_ready
         self._fingerprint = fingerprint
         if is_changed:
@@ -157,6 +162,7 @@ class Health(MeshObserver):
             unready=not self.is_ready or None,
             code=self._fingerprint,
             replaying=self.replay.is_active or None,
+            verified=self._verified_index(),
         )
         for connection in self._mesh.routes.to_all("raft"):
             if connection.hello is not None and connection.hello.clock is not None:
@@ -169,7 +175,9 @@ class Health(MeshObserver):
                 self._reports[server] = None
             else:
                 self._reports[server] = Report(self._offset(hello.clock))
-        if hello is not None and hello.member and (self.replay.is_active or not self.is_ready):
+        # The peer's readiness may depend on this member's fingerprint, and its choice of leader on the rest.
+        has_news = self._fingerprint is not None or self.replay.is_active or not self.is_ready
+        if hello is not None and hello.member and has_news:
             self._report_again()
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:

@@ -101,6 +101,8 @@ class Scheduler:
     """Runs sources of work round-robin, in time slices, until all are idle."""
 
     def __init__(self, endpoint: Endpoint) -> None:
+        self.last_traffic_time = 0.0
+        """Approximately when work other than the compatibility check last ran, by the event loop's clock."""
         self._endpoint = endpoint
         self._shares: dict[Kind, OrderedDict[Identity, _Share]] = {kind: OrderedDict() for kind in Kind}
         self._turns: OrderedDict[Kind, None] = OrderedDict()
@@ -208,6 +210,8 @@ class Scheduler:
 
     def _run_turn(self, kind: Kind, end: float) -> int:
         """Give the next source of `kind` its turn, and return the number of steps that it ran."""
+        if kind is not Kind.CHECK:
+            self.last_traffic_time = end
         shares = self._shares[kind]
         identity, share = _next_share(shares)
         sources = share.sources

@@ -27,22 +27,22 @@ class Source(Protocol):
     def data(self) -> OrderedMap: ...
 
 
-def pages(source: Source, prefix: bytes) -> Iterator[Page]:
-    """Yield the items whose keys start with `prefix`, in order and a page at a time."""
+def pages(source: Source, prefix: bytes, start: bytes = b"") -> Iterator[Page]:
+    """Yield the items whose keys start with `prefix`, from the key `start` on, a page at a time."""
     # Fix the end now, or a writer that keeps appending could keep the scan from ever finishing.
     last = next(source.data.items(prefix, end_of(prefix), reverse=True), None)
     if last is None:
         return
-    start = prefix
+    start = max(prefix, start)
     stop = last[0] + b"\0"
     while start < stop and (page := _read_page(source.data.uncached(), start, stop)):
         start = page[-1][0] + b"\0"
         yield page
 
 
-def items(source: Source, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the items whose keys start with `prefix`. Each value is as old as the page it was read with."""
-    for page in pages(source, prefix):
+def items(source: Source, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+    """Yield the items of `pages` one by one. Each value is as old as the page it was read with."""
+    for page in pages(source, prefix, start):
         yield from page
 
 

@@ -27,24 +27,17 @@ from typing import Any, Final, NamedTuple, NewType, TypeAliasType, cast, get_arg
 from weakref import WeakKeyDictionary
 
 from casty.base.annotations import annotations_of, hints_of, value_of
-from casty.base.version import __version__
 from casty.replicated.execution.actor_class import ActorClass
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.store.keys import ACTORS, ROWS
-from casty.values.packing import pack, unpack
 from casty.values.records import is_record, is_validated, record_fields
 from casty.values.registry import TypeRegistry, qualname_in, wire_name
 from casty.values.type_hints import field_hints
 
 _DIGEST_BYTES: Final = 8
-_UNVERIFIED: Final = b"unverified"
 _RETIRED: Final = b"retired"
 _QUEUES: Final = QUEUES.encode()
 _END_OF_ACTOR_TYPE: Final = rb"(?:[/\0]|\Z)"
-
-# The layout of saved fingerprints. It is saved as part of the version, which is all that 0.4 compares before it
-# interprets the rest.
-_LAYOUT: Final = 2
 
 _HOOKS: Final = ("migrate", "__post_init__", "model_post_init", "_missing_")
 # These also run during decoding, but `dataclass` and `NamedTuple` usually generate them from the fields.
@@ -121,21 +114,6 @@ class Fingerprints(NamedTuple):
             types[name] = _type_digests[kind]
         return cls(actors, messages, types)
 
-    def encode(self) -> bytes:
-        return pack([_saved_version(), self.actors, self.messages, self.types])
-
-    @classmethod
-    def decode(cls, data: bytes) -> Fingerprints | None:
-        """Decode saved fingerprints.
-
-        Return None if they were saved by another version of Casty, which may decode values differently, or in
-        another layout.
-        """
-        version, *parts = cast("list[Any]", unpack(data))
-        if version != _saved_version():
-            return None
-        return cls(*parts)
-
     def changes_since(self, old: Fingerprints) -> ChangedClasses:
         """Return the classes that were added, changed or removed since `old`."""
         return ChangedClasses(
@@ -143,21 +121,6 @@ class Fingerprints(NamedTuple):
             receivers=_differing(self.messages, old.messages),
             types=_differing(self.types, old.types),
         )
-
-    def unverified_since(self, old: Fingerprints) -> Fingerprints:
-        """Return a copy with an invalid fingerprint for each class that differs from `old`.
-
-        Those classes then count as changed when compared with any application version.
-        """
-        return Fingerprints(
-            self.actors | dict.fromkeys(_differing(self.actors, old.actors), _UNVERIFIED),
-            self.messages | dict.fromkeys(_differing(self.messages, old.messages), _UNVERIFIED),
-            self.types | dict.fromkeys(_differing(self.types, old.types), _UNVERIFIED),
-        )
-
-
-def _saved_version() -> str:
-    return f"{__version__}/{_LAYOUT}"
 
 
 def _differing(new: Mapping[str, bytes], old: Mapping[str, bytes]) -> list[str]:

@@ -168,7 +168,7 @@ class Migrations(PipelineObserver):
         try:
             row, writes = self._scanner.read(pending, subject, (key == migration.key and migration.row) or key)
         except UnreadableError:
-            self._check.recheck(subject.key)
+            self._check.verifier.recheck(subject.key)
             return after._replace(skipped=after.skipped + 1), Writes()
         if row is None:
             return after._replace(done=after.done + 1), writes

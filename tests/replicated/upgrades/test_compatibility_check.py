@@ -30,9 +30,9 @@ from casty.cli.node.run import LEADER_SECONDS, is_checking
 from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
 from casty.replicated.execution.actor_state import ActorState
-from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
 from casty.replicated.upgrades.migrations import Migrations
 from casty.replicated.upgrades.scanner import STEP_ROWS, StoreScanner
+from casty.replicated.upgrades.verifier import StoreVerifier
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from tests.cli.commands import PAUSE_SECONDS
@@ -189,12 +189,16 @@ async def test_option_accepts_unreadable_records(cluster: Cluster) -> None:
 
 
 def stall_complete_passes(patch: pytest.MonkeyPatch) -> None:
-    step = vars(CompatibilityCheck)["_step"]
+    step = vars(StoreVerifier)["_step"]
 
-    def stalled(check: Any, *arguments: object) -> Any:
-        return 0.1 if check._reads_all else step(check, *arguments)
+    def stalled(verifier: Any, *arguments: object) -> Any:
+        return 0.1 if verifier._round is None else step(verifier, *arguments)
 
-    patch.setattr(CompatibilityCheck, "_step", stalled)
+    patch.setattr(StoreVerifier, "_step", stalled)
+
+
+def stall_all_scans(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StoreVerifier, "_step", lambda self, view, steps: 0.1)
 
 
 @pytest.mark.parametrize(("seconds", "is_complete"), [(6, True), (600, False)])
@@ -209,16 +213,16 @@ async def test_forced_rollback_continues_and_lists_the_unreadable_records(
     node, _ = await followers(cluster)
     clock = asyncio.get_running_loop().time
     began = clock()
-    step = vars(CompatibilityCheck)["_step"]
+    step = vars(StoreVerifier)["_step"]
 
     def slow_step(check: Any, view: Any, steps: Any) -> Any:
         if clock() >= began + seconds:
             return step(check, view, steps)
-        if not check._current_scan.failed:
+        if not check.current_scan.failed:
             next(steps)
         return 0.01
 
-    monkeypatch.setattr(CompatibilityCheck, "_step", slow_step)
+    monkeypatch.setattr(StoreVerifier, "_step", slow_step)
     await deploy.roll(Cart, node)
     report = await wait_for_restart(deploy.system, node, "")
     assert report.can_continue_deploy(node)
@@ -239,9 +243,7 @@ async def test_changed_class_waits_for_its_check(cluster: Cluster, monkeypatch: 
     deploy = await Deploy(cluster, Cart).start(carts=1)
     node, _ = await followers(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr(
-            "casty.replicated.upgrades.compatibility_check.CompatibilityCheck._step", lambda self, steps: 0.1
-        )
+        stall_all_scans(patch)
         await deploy.roll(Extended, node)
         assert not deploy.is_ready(node)
         report = await fetch_report(deploy.system)
@@ -267,7 +269,9 @@ async def test_deploy_does_not_wait_for_the_complete_pass(
     assert len(reads) == decoded
     report = await wait_for_restart(deploy.system, node, "")
     assert report.can_continue_deploy(node)
-    assert report.problems == {node: "is checking the store"}
+    assert report.exit_status == 0
+    is_checking_in_background = f"{node} is checking the store in the background" in format_report(report, "")
+    assert is_checking_in_background == (version is not Cart)
 
 
 async def test_deploy_check_reads_only_the_row_that_contains_a_changed_class(
@@ -403,27 +407,155 @@ async def test_background_pass_of_a_peer_does_not_fail_the_deploy(
     await deploy.roll(Cart)
     with monkeypatch.context() as patch:
         stall_complete_passes(patch)
-        await deploy.roll(Cart, "n2")
+        await deploy.roll(Commented, "n2")
         await deploy.roll(Extended, "n1")
         assert not deploy.is_ready("n1")
         assert not (await fetch_report(deploy.system)).stops_deploy("n1")
     assert (await wait_for_restart(deploy.system, "n1", "")).can_continue_deploy("n1")
 
 
-@pytest.mark.parametrize(
-    ("accepted", "then", "rechecks"),
-    [(Renamed, Renamed, True), (Renamed, Cart, True), (Extended, Extended, False)],
-)
-async def test_accepted_class_counts_as_changed_until_it_passes(
-    cluster: Cluster, accepted: type[Cart], then: type[Cart], rechecks: bool
+async def test_only_the_first_member_of_a_deploy_waits(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96]"""
-    deploy = await Deploy(cluster, Cart).start(carts=1, size=1, accept_unreadable=True)
-    await deploy.roll(accepted, "n1")
-    await deploy.roll(then, "n1")
-    changes = engine_of(cluster.systems["n1"]).check.changes
-    assert changes is not None
-    assert changes.affects(b"acart/0", b"") == rechecks
+    """[ACTOR-96], CHECK-2"""
+    deploy = await Deploy(cluster, Cart).start(carts=2)
+    await deploy.roll(Extended, "n1")
+    stall_all_scans(monkeypatch)
+    await deploy.roll(Extended, "n2")
+    assert deploy.is_ready("n2")
+    assert await deploy.exit_status() == 0
+
+
+async def test_member_that_did_not_wait_cannot_exempt_another(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96], CHECK-2: Neither can it exempt itself after a restart."""
+    deploy = await Deploy(cluster, Cart).start(carts=2)
+    await deploy.roll(Extended, "n1")
+    stall_all_scans(monkeypatch)
+    await deploy.roll(Extended, "n2")
+    await deploy.roll(Extended, "n1")
+    assert deploy.is_ready("n1")  # it has verified the store itself
+    await deploy.roll(Cart, "n1")
+    await deploy.roll(Extended, "n2")
+    assert not deploy.is_ready("n2")
+
+
+async def test_rollback_checks_what_an_unverified_version_wrote(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96], CHECK-2: The saved fingerprints are still those of the version that comes back."""
+    deploy = await Deploy(cluster, Cart).start(carts=1, kept_entries=0)
+    await asyncio.sleep(3)
+    with monkeypatch.context() as patch:
+        stall_all_scans(patch)
+        for node in NODES:
+            await cluster.kill(node)
+            deploy.versions[node] = Renamed
+        await asyncio.gather(*map(cluster.restart, NODES))
+        await deploy.ask("cart/new")
+        await asyncio.sleep(3)
+        assert all(map(deploy.is_ready, NODES))
+        await cluster.run_on("n1", lambda member: member.create_snapshot())
+        await cluster.kill("n1")
+    await deploy.roll(Cart, "n1")
+    assert "cart/new" in cluster.systems["n1"].health().reason
+
+
+async def test_member_that_loses_its_peers_stays_unready(cluster: Cluster) -> None:
+    """[ACTOR-96], CHECK-2"""
+    deploy = await Deploy(cluster, Cart).start(carts=1)
+    await deploy.roll(Renamed, "n1")
+    await cluster.kill("n2")
+    await cluster.kill("n3")
+    await asyncio.sleep(5)
+    await deploy.roll(Cart, "n2", "n3")
+    assert not deploy.is_ready("n1")
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_restart_with_unchanged_code_decodes_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    """[ACTOR-96], CHECK-1: Each restart ends the leader's term, and the next leader writes more."""
+    deploy = await Deploy(cluster, Cart).start(carts=3, size=size)
+    reads = calls_of(monkeypatch, StoreScanner, "read")
+    for number in range(3):
+        leader = await cluster.leader()
+        if number == 1:
+            await cluster.run_on(leader, lambda member: member.create_snapshot())
+        await deploy.roll(Cart, leader)
+        await deploy.ask(f"cart/{number}", 2, idempotency_key="once")
+        await asyncio.sleep(3)
+    assert all(map(deploy.is_ready, NODES[:size]))
+    assert not reads
+
+
+async def test_complete_pass_and_its_findings_survive_a_restart(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96], CHECK-1"""
+    deploy = await Deploy(cluster, Renamed).start(size=1)
+    await deploy.ask("cart/!unreadable")
+    await deploy.roll(Cart, "n1")
+    await asyncio.gather(*(deploy.ask(f"cart/{number}") for number in range(100)))
+
+    def slow_step(verifier: Any, view: Any, steps: Any) -> float:
+        view.refresh(verifier._store.data, verifier._store.time)
+        return 0.1 if next(steps, "end") is None else -1
+
+    monkeypatch.setattr(StoreVerifier, "_step", slow_step)
+    reads = calls_of(monkeypatch, StoreScanner, "read")
+    await deploy.roll(Commented, "n1")
+    await asyncio.sleep(5)
+    await cluster.kill("n1")
+    before = {subject.actor for _, _, subject, _ in reads}
+    assert 20 < len(before) < 90
+    reads.clear()
+    await deploy.roll(Commented, "n1")
+    assert await deploy.exit_status() == 1
+    await asyncio.sleep(30)
+    after = {subject.actor for _, _, subject, _ in reads}
+    assert len(before | after) == 101
+    assert len(before & after) <= 12  # the unreadable record, and the last second's work
+    assert deploy.findings("n1") == {"actors": 1}
+
+
+@pytest.mark.parametrize(
+    ("version", "has_traffic", "is_throttled"),
+    [(Commented, True, True), (Commented, False, False), (Extended, True, False)],
+    ids=["background", "idle", "readiness-waits"],
+)
+async def test_background_pass_takes_a_tenth_of_the_time_under_traffic(
+    cluster: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
+    version: type[Cart],
+    has_traffic: bool,
+    is_throttled: bool,
+) -> None:
+    """[ACTOR-96] Each step claims to have taken 10 ms, which virtual time does not count."""
+    deploy = await Deploy(cluster, Cart).start(carts=1)
+    node, _ = await followers(cluster)
+    real_step = vars(StoreVerifier)["_step"]
+    steps: list[object] = []
+
+    def endless_step(verifier: Any, *arguments: object) -> Any:
+        if verifier._round is not None and verifier.current_scan is None:
+            return real_step(verifier, *arguments)
+        steps.append(verifier)
+        return 0.01
+
+    monkeypatch.setattr(StoreVerifier, "_step", endless_step)
+    await deploy.roll(version, node)
+    await deploy.ask("cart/0")
+    await asyncio.sleep(0.5 if has_traffic else 3)
+    steps.clear()
+    for number in range(10):
+        if has_traffic:
+            await deploy.ask("cart/0", number + 2)
+        await asyncio.sleep(0.3)
+    assert steps
+    assert (len(steps) <= 30) == is_throttled
 
 
 @pytest.mark.parametrize("way", ["log", "snapshot"])

@@ -11,6 +11,7 @@ import pytest
 
 from casty import DistributedActorSystem
 from casty.base.version import __version__
+from casty.replicated.upgrades.checkpoint import Checkpoint
 from casty.replicated.upgrades.fingerprints import Fingerprints
 from casty.values.packing import pack, unpack
 from tests.replicated.inside import engine_of
@@ -106,28 +107,27 @@ async def test_edit_changes_only_the_affected_fingerprints(
     assert {name for name in before if before[name] != after[name]} == changed
 
 
-def test_fingerprints_of_another_casty_version_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
+CHECKPOINT = Checkpoint(
+    b"storage",
+    7,
+    Fingerprints({"cart": b"1"}, {"cart": b"2"}, {}),
+    b"revision",
+    True,
+    {7: b"acart/1"},
+    [[], []],
+)
+
+
+def test_checkpoint_of_another_minor_version_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-96]"""
-    saved = Fingerprints({"cart": b"1"}, {"cart": b"2"}, {"shop:Line": b"3"})
-    data = saved.encode()
-    assert Fingerprints.decode(data) == saved
-    monkeypatch.setattr("casty.replicated.upgrades.fingerprints.__version__", "99.0")
-    assert Fingerprints.decode(data) is None
+    data = CHECKPOINT.encode()
+    assert Checkpoint.decode(data) == CHECKPOINT
+    monkeypatch.setattr("casty.replicated.upgrades.checkpoint.MINOR_VERSION", "99.0")
+    assert Checkpoint.decode(data) is None
 
 
-def test_fingerprints_are_not_shared_with_the_layout_of_0_4() -> None:
+def test_checkpoint_is_not_shared_with_the_layout_of_0_4() -> None:
     """[ACTOR-96] Version 0.4 saves its version and two maps, and reads whatever starts with its version."""
-    assert Fingerprints.decode(pack([__version__, {"cart": b"1"}, {"shop:Line": b"2"}])) is None
-    saved: Any = unpack(Fingerprints({}, {}, {}).encode())
+    assert Checkpoint.decode(pack(["0.4.0", {"cart": b"1"}, {"shop:Line": b"2"}])) is None
+    saved: Any = unpack(CHECKPOINT.encode())
     assert saved[0] not in ("0.4.0", __version__)
-
-
-def test_unverified_messages_count_as_changed_after_a_restart_or_rollback() -> None:
-    """[ACTOR-96]"""
-    old = Fingerprints({"cart": b"1"}, {"cart": b"2"}, {})
-    new = old._replace(messages={"cart": b"3"})
-    saved = new.unverified_since(old)
-    for version in (old, new):
-        changes = version.changes_since(saved)
-        assert changes.affects(b"tcart/0\0", b"")
-        assert not changes.affects(b"acart/0", b"")

@@ -404,8 +404,8 @@ async def _unreadable_keys(member: DistributedActorSystem) -> tuple[set[bytes], 
     engine = engine_of(member)
     view = View(engine.store.data.copy(), engine.store.time)
     filtered = ScanResult(engine.scanner)
-    if engine.check.changes:
-        list(filtered.read_changed(view, engine.check.changes))
+    if engine.check.verifier.changes:
+        list(filtered.read_changed(view, engine.check.verifier.changes))
     complete = ScanResult(engine.scanner)
     list(complete.read_all(view))
     return set(dict(filtered.keys.items(b"", b"\xff"))), set(dict(complete.keys.items(b"", b"\xff")))
