@@ -107,7 +107,10 @@ class AdminService(Service):
         return await self._read(lambda: inspection.lease_report(self._data, request["prefix"]))
 
     async def check_readable(self, request: Message) -> Message:
-        return {"reads": self._engine.check.reads(request["keys"])}
+        index = request.get("index")
+        if not isinstance(index, int):
+            index = 0  # version 0.4 sends none
+        return {"reads": self._engine.check.reads(request["keys"], index)}
 
     async def count(self, request: Message) -> Message:
         return await self._read(partial(self._count, request))

@@ -53,6 +53,12 @@ ASK_SECONDS: Final = 2.0
 The request must fit within the smallest frame size limit that a node can have.
 """
 
+CONNECT_SECONDS: Final = 3.0
+"""How long a member that has caught up waits for the others to connect, before deciding without them.
+
+Connections are established one by one, and the last one may lead to the only member that can read a record.
+"""
+
 LISTED_MAX: Final = 20
 """The maximum number of groups of unreadable records in a status report."""
 
@@ -242,7 +248,7 @@ class CompatibilityCheck(MeshObserver):
         if caught_up_index is None or self._has_new_version or not self._sees_quorum():
             return False
         same = [server for server in self._connected if self._runs_same_version(server)]
-        if len(same) == len(self._connected):
+        if len(same) == len(self._connected) and not self._expects_connections():
             return True
         if self.verifier.findings.failed:
             return False
@@ -260,6 +266,11 @@ class CompatibilityCheck(MeshObserver):
             return False
         present = {raft.me, *self._connected}
         return raft.leader in present and quorum_of(raft.configuration).reached(present)
+
+    def _expects_connections(self) -> bool:
+        """Return whether a member that is not connected may be running, and merely not have connected yet."""
+        is_early = self._node.loop.time() < self.verifier.caught_up_time + CONNECT_SECONDS
+        return is_early and self._connected != self._others
 
     async def _decide_with_peers(self) -> None:
         if not self._sees_quorum():
@@ -286,13 +297,14 @@ class CompatibilityCheck(MeshObserver):
         keys = findings.keys.copy()
         truncated = set(findings.truncated)
         listed = self._listed(findings)
-        provisional = ""
+        index = self.verifier.caught_up_index
+        provisional = _CHECKING if self._expects_connections() else ""
         for server in sorted(each for each in self._connected if not self._runs_same_version(each)):
             ref = self._remote.ref(server.node_id, ACTOR)
             unjudged = set(truncated)
             for items in batched(keys.items(b"", b"\xff"), ASKED_KEYS):
                 try:
-                    question = {"op": "reads", "keys": [key for key, _ in items]}
+                    question = {"op": "reads", "keys": [key for key, _ in items], "index": index}
                     answer = checked(await ref.ask(question, timeout=ASK_SECONDS))
                 except (ActorNotFoundError, SerializationError):
                     break  # the peer is another implementation, without this operation
@@ -330,8 +342,14 @@ class CompatibilityCheck(MeshObserver):
             return True
         return self.verifier.is_done and not self._has_new_version
 
-    def reads(self, keys: Iterable[bytes]) -> bool | None:
-        """Return whether this member can decode any of `keys`, or None if its check is still running."""
+    def reads(self, keys: Iterable[bytes], index: int = 0) -> bool | None:
+        """Return whether this member can decode any of `keys`, or None if it does not know yet.
+
+        Args:
+            keys: The keys of the records that another member cannot read.
+            index: The log index at which that member caught up. Until this member has applied it, a key may
+                be missing only because it has not arrived.
+        """
         if not self.is_done:
             return None
         if self._schema is None:
@@ -341,7 +359,9 @@ class CompatibilityCheck(MeshObserver):
         known = [key for key in candidates if not self.verifier.is_unchecked(key)]
         if self._labels_of(known) - findings.truncated:
             return True
-        return None if len(known) < len(candidates) else False
+        if len(known) < len(candidates) or self._host.applier.in_store.value < index:
+            return None
+        return False
 
     # ---------------------------------------------------------------------------------------------- status
 

@@ -84,6 +84,8 @@ class StoreVerifier:
         """What has changed since the last checkpoint; None if there is no checkpoint."""
         self.caught_up_index: Index | None = None
         """The log index at which this version caught up with a leader."""
+        self.caught_up_time = 0.0
+        """The event loop's time at that moment."""
         self.has_checked_changes = False
         """Whether this version has finished its first round."""
         self._node = node
@@ -286,6 +288,7 @@ class StoreVerifier:
         except CastyError:
             return False
         self.caught_up_index = applied.value
+        self.caught_up_time = self._node.loop.time()
         if self._checkpoint is None:
             self._unchecked.skip_to(self._store.revision)
         elif not self.is_same_version:

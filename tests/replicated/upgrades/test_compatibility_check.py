@@ -473,6 +473,41 @@ async def test_member_that_loses_its_peers_stays_unready(cluster: Cluster) -> No
     assert not deploy.is_ready("n1")
 
 
+async def test_restart_waits_for_the_only_reader_to_connect(cluster: Cluster) -> None:
+    """[ACTOR-96], CHECK-2: The leader, which runs the same code, connects first."""
+    deploy = await Deploy(cluster, Cart).start()
+    await deploy.roll(Renamed, "n3")
+    await deploy.system.transfer_leadership("n3")
+    await deploy.ask("cart/new")
+    await deploy.system.transfer_leadership("n2")
+    cluster.partition(["n1"], ["n3"])
+    await cluster.restart("n1")
+    await asyncio.sleep(0.5)
+    cluster.heal()
+    await asyncio.sleep(10)
+    assert "and n3 can" in cluster.systems["n1"].health().reason
+
+
+async def test_rollback_waits_for_a_reader_that_lacks_the_record_so_far(cluster: Cluster) -> None:
+    """[ACTOR-96], CHECK-1"""
+    deploy = await Deploy(cluster, Cart).start()
+    await deploy.roll(Renamed, "n1", "n3")
+    await deploy.system.transfer_leadership("n1")
+    await asyncio.sleep(3)
+    cluster.partition(["n3"], ["n1", "n2"])
+    await deploy.ask("cart/new")
+    await deploy.system.transfer_leadership("n2")
+    await cluster.kill("n1")
+    cluster.heal()
+    cluster.partition(["n3"], ["n2"])
+    await deploy.roll(Cart, "n1")
+    await asyncio.sleep(5)
+    assert not deploy.is_ready("n1")
+    cluster.heal()
+    await asyncio.sleep(10)
+    assert "and n3 can" in cluster.systems["n1"].health().reason
+
+
 @pytest.mark.parametrize("size", [1, 3])
 async def test_restart_with_unchanged_code_decodes_nothing(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int
