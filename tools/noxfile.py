@@ -60,6 +60,7 @@ STEPS: Final = {
         "library_mutants",
         "simulate_apps",
         "refactorings",
+        "deploys",
         "upgrade",
         "hosts",
         "our_node",
@@ -293,6 +294,12 @@ def simulate_apps(session: Session) -> None:
 def refactorings(session: Session) -> None:
     """Check that stored values survive random refactorings."""
     run(session, "python tools/simulate.py refactorings 1060..1360 --jobs 2")
+
+
+@nox.session
+def deploys(session: Session) -> None:
+    """Check that random deploys and rollbacks stop at a member that cannot read the store."""
+    run(session, "python tools/simulate.py deploys 24..100 --jobs 2")
 
 
 @nox.session

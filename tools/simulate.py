@@ -4,6 +4,7 @@
 `core` simulates only the Raft core. `apps` runs an application on complete nodes, with connections, threads and
 disks, while an operator restores backups and deploys code. It checks the guarantees against what the clients
 observed, and is much slower. `refactorings` deploys random changes to a random program, and rolls them back.
+`deploys` restarts members with versions that cannot read each other's records, and checks which become ready.
 
     tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
     tools/simulate.py apps 230                    replay one seed and print all events
@@ -78,7 +79,7 @@ def _parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     add = parser.add_argument
-    add("simulator", choices=("core", "apps", "refactorings"))
+    add("simulator", choices=("core", "apps", "refactorings", "deploys"))
     add(
         "seeds",
         type=_seeds,
@@ -151,6 +152,10 @@ def _run(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
         from tests.simulation.refactorings import run as refactorings
 
         return refactorings.run_seed(seed, traced=traced)
+    if simulator.name == "deploys":
+        from tests.simulation.deploys import run as deploys
+
+        return deploys.run_seed(seed, traced=traced)
     from tests.simulation.apps import run as apps
 
     found = apps.run_seed(seed, simulator.without)

@@ -13,9 +13,9 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from tests.mutants.edits import LIBRARY
-from tests.mutants.table import APPS, REFACTORINGS, SIMULATOR, Mutant, load, record_seeds
+from tests.mutants.table import APPS, DEPLOYS, REFACTORINGS, SIMULATOR, Mutant, load, record_seeds
 
-TOOLS = {SIMULATOR: "core", APPS: "apps", REFACTORINGS: "refactorings"}
+TOOLS = {SIMULATOR: "core", APPS: "apps", REFACTORINGS: "refactorings", DEPLOYS: "deploys"}
 """The name of the simulator that must kill the mutants in each table."""
 
 SEEDS_MAX = 800

@@ -1,7 +1,7 @@
 """The loader for the tables of mutants.
 
-`suite.toml` tests the conformance suite. `simulator.toml`, `apps.toml` and `refactorings.toml` test the `core`,
-`apps` and `refactorings` simulators.
+`suite.toml` tests the conformance suite. `simulator.toml` tests the `core` simulator, and each other table
+tests the simulator that it is named after.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ SUITE: Final = Path(__file__).with_name("suite.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
 APPS: Final = Path(__file__).with_name("apps.toml")
 REFACTORINGS: Final = Path(__file__).with_name("refactorings.toml")
+DEPLOYS: Final = Path(__file__).with_name("deploys.toml")
 STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "TypeError", "ImportError")
 
 

@@ -1,0 +1,118 @@
+"""The versions of an application, which differ in the members of a stored enum."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, ClassVar, Final
+
+from casty import DistributedActorSystem, Job, ReplicatedActor, ReplicatedContext, Table
+
+PLACES: Final = {
+    "state": "actors",
+    "row": "actors",
+    "timer": "timers",
+    "reply": "idempotency keys",
+    "job": "jobs",
+}
+"""The places in which an actor can store a color, and the kind of record that `casty status` calls each."""
+
+YEAR_SECONDS: Final = 365 * 86_400
+
+
+class Original(Enum):
+    WHITE = "white"
+
+
+class WithRed(Enum):
+    WHITE = "white"
+    RED = "red"
+
+
+class WithBlue(Enum):
+    WHITE = "white"
+    BLUE = "blue"
+
+
+class WithAll(Enum):
+    WHITE = "white"
+    RED = "red"
+    BLUE = "blue"
+
+
+@dataclass
+class Paint(Job[None]):
+    """A job without a worker, which therefore stays in the store."""
+
+    color: Any
+
+
+class Shelf(ReplicatedActor[Any]):
+    """An actor that stores its version's last color in the place that the message names."""
+
+    colors: ClassVar[type[Enum]] = Original
+
+    def __init__(self) -> None:
+        self.color: Any = None
+        self.rows = Table[int, Any]()
+
+    async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+        color = list(self.colors)[-1]
+        match msg:
+            case "fill":
+                self.color = self.colors["WHITE"]
+            case "state":
+                self.color = color
+            case "row":
+                self.rows.update({0: None, 1: color, 2: None})
+            case "timer":
+                self.color = "waiting"
+                ctx.send_after(YEAR_SECONDS, color)
+            case "job":
+                ctx.enqueue(Paint(color))
+            case "delete":
+                ctx.stop()
+            case "read":
+                color = self.rows.get(1, self.color)
+            case _:
+                pass
+        ctx.reply(color)
+
+
+class EditedShelf(Shelf):
+    """A version with other code and the same stored types as `Shelf`."""
+
+
+class RedShelf(Shelf):
+    colors = WithRed
+
+
+class BlueShelf(Shelf):
+    colors = WithBlue
+
+
+class UniversalShelf(Shelf):
+    colors = WithAll
+
+
+@dataclass(frozen=True)
+class Version:
+    """A version of the application. A dynamic one has no application fingerprint."""
+
+    actor: type[Shelf]
+    is_dynamic: bool = False
+
+    def __str__(self) -> str:
+        return f"dynamic {self.actor.__name__}" if self.is_dynamic else self.actor.__name__
+
+    def reads(self, color: str) -> bool:
+        return color in self.actor.colors.__members__
+
+    def install(self, system: DistributedActorSystem) -> None:
+        """Declare this version's classes on a member that has not started yet."""
+        actor: Any = self.actor
+        if self.is_dynamic:
+            actor = type("DynamicShelf", (actor,), {"__module__": __name__})
+        system.register_type(self.actor.colors, "Color")
+        system.register_type(Paint)
+        system.replicate("shelf", actor)

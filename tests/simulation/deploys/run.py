@@ -1,0 +1,248 @@
+"""Draw a random history of deploys, rollbacks, writes and faults, and run it against the model."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import Final
+
+from casty.errors import ChangeRefusedError, CommitUncertainError
+from casty.testing import expect_failure, run
+from casty.testing.sim.computers import TraceHandler
+from tests.simulation.core.run import Outcome
+from tests.simulation.deploys.application import (
+    PLACES,
+    BlueShelf,
+    EditedShelf,
+    RedShelf,
+    Shelf,
+    UniversalShelf,
+    Version,
+)
+from tests.simulation.deploys.world import ViolationError, World
+
+EVENTS: Final = 8
+STOPS: Final = ("shutdown", "shutdown", "kill", "kill", "power cut")
+PAUSES_SECONDS: Final = (0.01, 0.1, 0.3, 1.0, 2.5)
+BLOCKED_SECONDS: Final = 5.0
+"""How long the operator watches a blocked member before giving up on the deploy."""
+KEPT_ENTRIES: Final = 2
+SNAPSHOT_ENTRIES: Final = 8
+
+
+def run_seed(seed: int, *, traced: bool = False) -> Outcome:
+    """Simulate one seed. A violation is returned in the outcome rather than raised."""
+    history = History(seed)
+    world = history.world
+    verdict = "no failure"
+    failure = None
+    # Deleting an actor fails if the leader cannot load it.
+    with world.slow_decoding(), expect_failure(Exception, required=False):
+        try:
+            run(history.simulate, seed=seed)
+        except ViolationError as error:
+            verdict = error.args[0]
+            failure = ": ".join(error.args)
+    trace = world.cluster.computers.trace if traced else []
+    return Outcome(seed, verdict, failure, round(1000 * world.now), world.counts, False, frozenset(), trace)
+
+
+class History:
+    """The random choices of one seed. Each public method other than `simulate` is a kind of event."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = random = Random(seed)
+        self.world = World(decode_seconds=random.choice((0.002, 0.02, 0.04)))
+        writer, other_writer = random.sample((RedShelf, BlueShelf), 2)
+        actors = [writer, random.choice((Shelf, Shelf, other_writer))]
+        if random.random() < 0.4:
+            actors.append(random.choice((EditedShelf, UniversalShelf)))
+        random.shuffle(actors)
+        dynamic_share = random.choice((0.0, 0.0, 0.0, 0.5, 1.0))
+        self.versions = [Version(actor, random.random() < dynamic_share) for actor in actors]
+        self._first_actors = set[str]()
+
+    async def simulate(self) -> None:
+        world = self.world
+        random = self.random
+        await world.form(
+            random.choice((3, 3, 3, 3, 5)),
+            self.versions[0],
+            snapshot_every=random.choice((SNAPSHOT_ENTRIES, SNAPSHOT_ENTRIES, None)),
+            kept_entries=KEPT_ENTRIES,
+        )
+        weights = {
+            self.deploy: 5,
+            self.write: 2,
+            self.miss_writes: 3,
+            self.lag: 2,
+            self.restart: 2,
+            self.restart_majority: 2,
+            self.replace_disk: 1,
+            self.delete: 1,
+            self.restart_settled: 2,
+        }
+        with TraceHandler(world.cluster.computers):
+            self._first_actors = await world.fill(12)
+            await self._pause()
+            for event in random.choices(list(weights), list(weights.values()), k=EVENTS):
+                world.note(f"--- {event.__name__}")
+                await event()
+                await self._pause()
+            await world.settle()
+            await self._check_data()
+
+    async def _pause(self) -> None:
+        await self.world.wait(self.random.choice(PAUSES_SECONDS))
+
+    def _shuffled_names(self) -> list[str]:
+        names = list(self.world.versions)
+        self.random.shuffle(names)
+        return names
+
+    async def _stop(self, name: str) -> None:
+        await self.world.stop(name, self.random.choice(STOPS))
+
+    async def _transfer(self, name: str) -> None:
+        with suppress(ChangeRefusedError, CommitUncertainError, TimeoutError):
+            await self.world.client.transfer_leadership(name)
+
+    async def deploy(self) -> None:
+        """Roll out a version in random order, until a member is blocked or the operator stops halfway."""
+        world = self.world
+        random = self.random
+        outdated = [each for each in self.versions if set(world.versions.values()) != {each}]
+        version = random.choice(outdated)
+        is_forced = random.random() < 0.15
+        names = [name for name in self._shuffled_names() if world.versions[name] != version]
+        for name in names[: random.choice((1, 2, 5, 5))]:
+            await self._stop(name)
+            member = world.start(name, version, accept_unreadable=is_forced)
+            if world.blockers(member):
+                await world.wait(BLOCKED_SECONDS, until=partial(world.is_ready, name))
+                if not world.is_ready(name):
+                    world.counts["a deploy stopped"] += 1
+                    await self._restart(random.choice((name, *world.versions)))
+                    return
+            await world.require_ready(name)
+            if random.random() < 0.4:
+                await self._write_on(name)
+            if random.random() < 0.5:
+                await self._pause()
+
+    async def write(self) -> None:
+        """Write a rare record, on a random leader."""
+        await self._write_on(self.random.choice(list(self.world.running)))
+
+    async def _write_on(self, name: str) -> None:
+        await self._transfer(name)
+        await self.world.write(self.random.choice(list(PLACES)))
+
+    async def miss_writes(self) -> None:
+        """Keep a member down while a rare record is written, often until the log has been compacted."""
+        world = self.world
+        name, other, *_ = self._shuffled_names()
+        await self._stop(name)
+        if self.random.random() < 0.5:
+            await self._stop(other)
+            world.start(other, self.random.choice(self.versions))
+            await world.wait(BLOCKED_SECONDS, until=lambda: world.is_ready(other))
+        await self._write_on(other)
+        await world.fill(self.random.choice((0, SNAPSHOT_ENTRIES + KEPT_ENTRIES)))
+        await self._pause()
+        world.start(name, self.random.choice((None, None, *self.versions)))
+
+    async def lag(self) -> None:
+        """Cut off a member during a write. Then restart the writer, and let only the writer reach it."""
+        world = self.world
+        lagging, writer, *others = self._shuffled_names()
+        await world.settle()
+        world.isolate(lagging, [writer, *others])
+        await self._write_on(writer)
+        await self._stop(writer)
+        world.cluster.heal()
+        world.isolate(lagging, others)
+        world.start(writer, self.random.choice(self.versions))
+        await world.wait(BLOCKED_SECONDS, until=lambda: world.is_ready(writer))
+        world.cluster.heal()
+        await world.settle()
+
+    async def restart(self) -> None:
+        """Restart a random member with the same version, possibly several times."""
+        await self._restart(self._shuffled_names()[0])
+
+    async def _restart(self, name: str) -> None:
+        for _ in range(self.random.choice((1, 1, 2, 3))):
+            await self._stop(name)
+            self.world.start(name)
+            await self._pause()
+
+    async def restart_majority(self) -> None:
+        """Stop a majority or all of the members, and start them one by one, some with another version."""
+        world = self.world
+        names = self._shuffled_names()
+        del names[self.random.randint(len(names) // 2 + 1, len(names)) :]
+        for name in names:
+            await self._stop(name)
+        self.random.shuffle(names)
+        for name in names:
+            world.start(name, self.random.choice((None, None, *self.versions)))
+            await self._pause()
+
+    async def replace_disk(self) -> None:
+        """Replace a member by a new one with an empty disk and a random version."""
+        world = self.world
+        name = self._shuffled_names()[0]
+        await self._stop(name)
+        world.host(name).disk.replace()
+        world.start(name, self.random.choice(self.versions))
+        world.counts["replaced a disk"] += 1
+        await world.settle()
+
+    async def delete(self) -> None:
+        """Delete a rare record, which may unblock a member."""
+        # Jobs and idempotency keys outlive their actor.
+        records = [record for record in self.world.records if record.place in ("state", "row", "timer")]
+        if records:
+            await self.world.delete(self.random.choice(records))
+
+    async def restart_settled(self) -> None:
+        """Restart a member of a settled cluster, and require that it does not repeat its check."""
+        world = self.world
+        await world.settle()
+        await world.wait(2.0)
+        name = self._shuffled_names()[0]
+        was_ready = world.is_ready(name)
+        # A power cut may lose the check's file, which is never synced.
+        await world.stop(name, self.random.choice(("shutdown", "kill")))
+        member = world.start(name)
+        await world.settle()
+        # A blocked member keeps the checkpoint of its previous version, for the rollback.
+        if member.version.is_dynamic or not was_ready:
+            return
+        needless = member.decoded
+        if world.unreadable(member):
+            # Such a member retries its unreadable records, and updates its checkpoint only after a backoff.
+            needless = needless & self._first_actors
+        if needless:
+            raise ViolationError("a restart with unchanged code decoded records", f"{name}: {sorted(needless)}")
+        world.counts["a restart decoded nothing"] += 1
+
+    async def _check_data(self) -> None:
+        """Deploy the version that reads everything, and require that the stored colors are unchanged."""
+        world = self.world
+        for name in world.versions:
+            await world.stop(name, "shutdown")
+            world.start(name, Version(UniversalShelf))
+            await world.require_ready(name)
+        await world.settle()
+        for record in world.records:
+            if record.place == "reply":
+                color = await world.ask(record.address, "reply", "once")
+            elif record.place in ("state", "row"):
+                color = await world.ask(record.address, "read")
+            else:
+                continue
+            if color.name != record.color:
+                raise ViolationError("stored data changed", f"{record} is now {color}")

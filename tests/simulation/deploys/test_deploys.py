@@ -1,0 +1,18 @@
+"""Run a sample of deploy simulations. A failing seed prints the command that replays it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.deploys.run import run_seed
+from tests.support import seeds
+
+
+@pytest.mark.extended
+@seeds(4)
+def test_deploy_stops_at_a_member_that_cannot_read_a_rare_record(seed: int) -> None:
+    """[ACTOR-96], CHECK-1, CHECK-2"""
+    outcome = run_seed(seed)
+    if outcome.failure is not None:
+        replay = f"replay it with: tools/simulate.py deploys {seed}"
+        pytest.fail(f"seed {seed}: {outcome.failure}\n{replay}", pytrace=False)
