@@ -107,6 +107,9 @@ class CompatibilityCheck(MeshObserver):
         self._schema: Schema | None = None
         self._app_fingerprint: int | None = None
         self._peer_reports: dict[ServerId, _PeerReport] = {}
+        self._boot_ids: dict[ServerId, bytes] = {}
+        self._ended_term: int | None = None
+        """The last term whose leader has restarted. Its reports no longer describe the code that led."""
         host.mesh.subscribe(self)
         host.cluster.on_leader(self.tick)
         host.health.report_verified_index(self.verifier.verified_index)
@@ -164,12 +167,21 @@ class CompatibilityCheck(MeshObserver):
         if connection.server is None:
             return
         self._peer_reports.pop(connection.server, None)  # it may have restarted
+        if connection.hello is not None and connection.hello.member:
+            self._record_boot(connection.server, connection.hello.boot_id)
         if (
             connection.server in self._others
             and connection.hello is not None
             and connection.hello.clock is None
         ):
             self._peer_reports[connection.server] = _PeerReport(None, None)  # it sends no reports
+
+    def _record_boot(self, server: ServerId, boot_id: bytes) -> None:
+        has_restarted = self._boot_ids.get(server, boot_id) != boot_id
+        self._boot_ids[server] = boot_id
+        raft = self._host.raft
+        if has_restarted and raft is not None and raft.leader == server:
+            self._ended_term = raft.term
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         server = connection.server
@@ -202,7 +214,10 @@ class CompatibilityCheck(MeshObserver):
 
     def _leader_runs_our_version(self) -> bool | None:
         """Return whether the leader runs this member's version, or None if that is not known yet."""
-        leader = None if self._host.raft is None else self._host.raft.leader
+        raft = self._host.raft
+        if raft is None or raft.term == self._ended_term:
+            return None
+        leader = raft.leader
         if leader == self._node.server:
             return True
         if leader is None or leader not in self._peer_reports:

@@ -508,6 +508,22 @@ async def test_rollback_waits_for_a_reader_that_lacks_the_record_so_far(cluster:
     assert "and n3 can" in cluster.systems["n1"].health().reason
 
 
+async def test_writes_of_a_leader_are_checked_although_it_restarts_with_our_version(cluster: Cluster) -> None:
+    """CHECK-1: The follower still takes the restarted member for its leader when the new report arrives."""
+    deploy = await Deploy(cluster, Cart).start()
+    await deploy.roll(Renamed, "n1")
+    await deploy.system.transfer_leadership("n1")
+    await deploy.ask("cart/received")
+    await asyncio.sleep(3)
+    cluster.partition(["n2"], ["n1", "n3"])
+    await deploy.ask("cart/missed")
+    await cluster.kill("n1")
+    cluster.heal()
+    await deploy.roll(Cart, "n1")
+    await asyncio.sleep(5)
+    assert deploy.findings("n2") == {"actors": 2}
+
+
 @pytest.mark.parametrize("size", [1, 3])
 async def test_restart_with_unchanged_code_decodes_nothing(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, size: int
