@@ -360,15 +360,17 @@ class CompatibilityCheck(MeshObserver):
     def reads(self, keys: Iterable[bytes], index: int = 0) -> bool | None:
         """Return whether this member can decode any of `keys`, or None if it does not know yet.
 
+        The answer does not wait for a background pass, which can take hours under traffic.
+
         Args:
             keys: The keys of the records that another member cannot read.
             index: The log index at which that member caught up. Until this member has applied it, a key may
                 be missing only because it has not arrived.
         """
-        if not self.is_done:
-            return None
-        if self._schema is None:
+        if not self._registry.classes:
             return False
+        if self._has_new_version or not self.verifier.is_up_to_date:
+            return None
         findings = self.verifier.findings
         candidates = [key for key in keys if key[:1] in KINDS and findings.keys.get(key) is None]
         known = [key for key in candidates if not self.verifier.is_unchecked(key)]

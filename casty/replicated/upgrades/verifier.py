@@ -124,10 +124,15 @@ class StoreVerifier:
         return self.has_checked_changes and self._is_covered
 
     @property
-    def is_done(self) -> bool:
-        """Whether this version has made its complete pass, and no search of the store is pending."""
+    def is_up_to_date(self) -> bool:
+        """Whether the store is verified and needs no search, so `is_unchecked` knows every unchecked key."""
         is_searching = self.current_scan is not None or self._unchecked.needs_search
-        return self.is_verified and self.findings.position == FINISHED and not is_searching
+        return self.is_verified and not is_searching
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the check is up to date, and this version has made its complete pass."""
+        return self.is_up_to_date and self.findings.position == FINISHED
 
     def verified_index(self) -> Index | None:
         """Return the log index up to which every record is known to be readable, if there is one (CHECK-2)."""

@@ -399,19 +399,38 @@ async def test_deploy_stops_if_a_state_holds_a_message_whose_class_is_gone(
     assert "cannot read all of the store" in cluster.systems[node].health().reason
 
 
-async def test_background_pass_of_a_peer_does_not_fail_the_deploy(
+async def test_unfinished_check_of_a_peer_does_not_fail_the_deploy(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-96] Until the peer has finished, it is unknown whether any member can read the record."""
+    """[ACTOR-96] Until the peer has verified its store, it is unknown whether it can read the record."""
     deploy = await Deploy(cluster, Renamed).start(carts=1)
     await deploy.roll(Cart)
     with monkeypatch.context() as patch:
-        stall_complete_passes(patch)
+        stall_all_scans(patch)
         await deploy.roll(Commented, "n2")
+        stalled = engine_of(cluster.systems["n2"]).check.verifier
+        patch.undo()
+        step = vars(StoreVerifier)["_step"]
+        patch.setattr(StoreVerifier, "_step", lambda self, *rest: 0.1 if self is stalled else step(self, *rest))
         await deploy.roll(Extended, "n1")
         assert not deploy.is_ready("n1")
         assert not (await fetch_report(deploy.system)).stops_deploy("n1")
     assert (await wait_for_restart(deploy.system, "n1", "")).can_continue_deploy("n1")
+
+
+@pytest.mark.parametrize("writer", [Cart, Renamed], ids=["peers-can-read", "nobody-can-read"])
+async def test_deploy_is_judged_without_waiting_for_the_background_pass_of_a_peer(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, writer: type[Cart]
+) -> None:
+    """CHECK-1: Under traffic, the pass that follows the previous deploy can take hours."""
+    deploy = await Deploy(cluster, writer).start(carts=1)
+    await deploy.roll(Cart)
+    stall_complete_passes(monkeypatch)
+    await deploy.roll(Commented)
+    await deploy.roll(Renamed if writer is Cart else Extended, "n1")
+    report = await fetch_report(deploy.system)
+    assert report.stops_deploy("n1") == (writer is Cart)
+    assert report.can_continue_deploy("n1") == (writer is Renamed)
 
 
 async def test_only_the_first_member_of_a_deploy_waits(
