@@ -265,7 +265,7 @@ class CompatibilityCheck(MeshObserver):
         same = [server for server in self._connected if self._runs_same_version(server)]
         if len(same) == len(self._connected) and not self._expects_connections():
             return True
-        if self.verifier.findings.failed:
+        if self.verifier.has_own_findings and self.verifier.findings.failed:
             return False
         # A report of an earlier index may predate a write that this version cannot read.
         indexes = (self._peer_reports[server].verified_index for server in same)
@@ -405,7 +405,7 @@ class CompatibilityCheck(MeshObserver):
         if not self._has_passed and not self._has_judged:
             # An unready member with findings counts as having failed, which is not decided yet.
             return ScanResult(self._scanner)
-        if verifier.has_checked_changes or verifier.is_same_version:
+        if verifier.has_own_findings:
             return verifier.findings
         return verifier.current_scan or ScanResult(self._scanner)
 

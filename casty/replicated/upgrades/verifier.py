@@ -77,7 +77,7 @@ class StoreVerifier:
         on_progress: Callable[[], None],
     ) -> None:
         self.findings = ScanResult(scanner)
-        """The unreadable records. Until `has_checked_changes`, they may be those of the previous version."""
+        """The unreadable records. Unless `has_own_findings`, they are those of the previous version."""
         self.current_scan: ScanResult | None = None
         """The round in progress, if it searches the whole store."""
         self.changes: ChangedClasses | None = None
@@ -98,7 +98,7 @@ class StoreVerifier:
         self._app_fingerprint: int | None = None
         self._fingerprints: Fingerprints | None = None
         self._checkpoint: Checkpoint | None = None
-        self.is_same_version = False
+        self._is_same_version = False
         """Whether the checkpoint that this version started from is its own."""
         self._is_covered = False
         self._passes: dict[int, bytes] = {}
@@ -117,6 +117,11 @@ class StoreVerifier:
         store.subscribe(self._on_writes)
 
     # ----------------------------------------------------------------------------------------------- results
+
+    @property
+    def has_own_findings(self) -> bool:
+        """Whether `findings` describes this version of the application."""
+        return self.has_checked_changes or self._is_same_version
 
     @property
     def is_verified(self) -> bool:
@@ -171,7 +176,7 @@ class StoreVerifier:
         if previous is not None:
             self.changes = fingerprints.changes_since(previous.fingerprints)
             is_known = app_fingerprint is not None and app_fingerprint == previous.app_fingerprint
-            self.is_same_version = is_known and not self.changes
+            self._is_same_version = is_known and not self.changes
 
     def _load(self) -> None:
         saved = self._scanner.saved
@@ -296,7 +301,7 @@ class StoreVerifier:
         self.caught_up_time = self._node.loop.time()
         if self._checkpoint is None:
             self._unchecked.skip_to(self._store.revision)
-        elif not self.is_same_version:
+        elif not self._is_same_version:
             self._unchecked.distrust(self._store.revision)
         self._follow_leader()
         self._on_progress()

@@ -32,7 +32,7 @@ from casty.monitoring import metrics
 from casty.replicated.execution.actor_state import ActorState
 from casty.replicated.upgrades.migrations import Migrations
 from casty.replicated.upgrades.scanner import STEP_ROWS, StoreScanner
-from casty.replicated.upgrades.verifier import StoreVerifier
+from casty.replicated.upgrades.verifier import PAUSE_SECONDS_MAX, StoreVerifier
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from tests.cli.commands import PAUSE_SECONDS
@@ -443,6 +443,20 @@ async def test_only_the_first_member_of_a_deploy_waits(
     await deploy.roll(Extended, "n2")
     assert deploy.is_ready("n2")
     assert await deploy.exit_status() == 0
+
+
+async def test_findings_of_the_previous_version_do_not_make_the_second_member_wait(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96], CHECK-2: The deploy brings a version that can read the unreadable record."""
+    deploy = await Deploy(cluster, Renamed).start(carts=1)
+    await deploy.roll(Cart)
+    await asyncio.sleep(2 * PAUSE_SECONDS_MAX)  # the next round saves the findings
+    assert deploy.findings("n2") == {"actors": 1}
+    await deploy.roll(Renamed, "n1")
+    stall_all_scans(monkeypatch)
+    await deploy.roll(Renamed, "n2")
+    assert deploy.is_ready("n2")
 
 
 async def test_member_that_did_not_wait_cannot_exempt_another(
