@@ -380,7 +380,8 @@ class StoreVerifier:
             seconds = await self._scheduler.run(Kind.CHECK, partial(self._step, view, steps))
             if seconds < 0:
                 break
-            if is_background and self._host.health.is_ready and self._has_traffic():
+            delays_readiness = not self._host.health.is_ready and not self.is_verified
+            if is_background and not delays_readiness and self._has_traffic():
                 seconds *= THROTTLE_FACTOR
             await asyncio.sleep(seconds)  # a loop that never sleeps starves the disk thread of the GIL
         return True

@@ -607,8 +607,8 @@ async def test_complete_pass_and_its_findings_survive_a_restart(
 
 @pytest.mark.parametrize(
     ("version", "has_traffic", "is_throttled"),
-    [(Commented, True, True), (Commented, False, False), (Extended, True, False)],
-    ids=["background", "idle", "readiness-waits"],
+    [(Commented, True, True), (Commented, False, False), (Extended, True, False), (Renamed, True, True)],
+    ids=["background", "idle", "readiness-waits", "check-has-failed"],
 )
 async def test_background_pass_takes_a_tenth_of_the_time_under_traffic(
     cluster: Cluster,
@@ -624,7 +624,7 @@ async def test_background_pass_takes_a_tenth_of_the_time_under_traffic(
     steps: list[object] = []
 
     def endless_step(verifier: Any, *arguments: object) -> Any:
-        if verifier._round is not None and verifier.current_scan is None:
+        if verifier._round is not None and (verifier.current_scan is None or version is Renamed):
             return real_step(verifier, *arguments)
         steps.append(verifier)
         return 0.01
