@@ -44,7 +44,9 @@ FLUSH_SHARE = 0.5
 REPLAY_BYTES_MAX = 512 << 20
 """Changes of this size trigger a snapshot of a paged store however high its limit is.
 
-A restart looks up every changed key in the file again, which takes about four minutes per GiB.
+A restart looks up every changed key in the file again, which takes about four minutes per GiB. This limits
+those lookups but not the length of the log, because overwriting a key takes no more memory. `SnapshotSchedule`
+limits the log.
 """
 
 STEP_SECONDS = 0.004
