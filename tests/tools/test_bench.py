@@ -287,12 +287,14 @@ def test_a_short_run_measures_everything(
 @pytest.mark.processes
 def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path: Path) -> None:
     file = tmp_path / "a.json"
-    command = [*COMMAND, "large", "sizes", "--keys=50000", "--rounds=1", "--json", str(file)]
+    command = [*COMMAND, "large", "sizes", "--keys=20000", "--rounds=1", "--json", str(file)]
     process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     assert process.returncode == 0, process.stderr
     figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
-    assert [each["target"] for each in figures if each["target"]] == [0.1, 1.1, 0.5, 600]
-    assert all(each["value"] > 0 for each in figures)
+    assert [each["target"] for each in figures if each["target"]] == [2, 0.1, 1.1, 0.5, 3, 204]
+    # Unlike the timings, the number of records that each restart decodes does not depend on the machine.
+    assert [each["value"] for each in figures if each["target"] == 0] == [0, 0, 0]
+    assert all(each["value"] > 0 for each in figures if each["target"] != 0)
 
 
 @pytest.mark.slow

@@ -62,7 +62,8 @@ The remaining groups run only when named, take several minutes, and compare thei
                measures just the latter, which supports --baseline
   jobs         the time of many jobs, the cost of a backlog, and fairness between keys
   overload     goodput and latency under open-loop load of up to three times capacity (one second per round)
-  large        one member whose store exceeds its memory limit; needs 7 GB of memory and 25 GB of disk
+  large        a restore, restarts, replays and a new member with a store that exceeds its memory limit;
+               needs 2 GB of memory and 5 GB of disk
   sizes        the memory and disk space of an order, an idempotency key and a tombstone
 
 The systems run in alternating rounds, so that background load affects them equally. Results are medians over
