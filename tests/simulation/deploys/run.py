@@ -20,9 +20,9 @@ from tests.simulation.deploys.application import (
     UniversalShelf,
     Version,
 )
-from tests.simulation.deploys.world import ViolationError, World
+from tests.simulation.deploys.world import CONNECT_SECONDS, ViolationError, World
 
-EVENTS: Final = 8
+EVENTS: Final = 5
 STOPS: Final = ("shutdown", "shutdown", "kill", "kill", "power cut")
 PAUSES_SECONDS: Final = (0.01, 0.1, 0.3, 1.0, 2.5)
 BLOCKED_SECONDS: Final = 5.0
@@ -58,9 +58,10 @@ class History:
         actors = [writer, random.choice((Shelf, Shelf, other_writer))]
         if random.random() < 0.4:
             actors.append(random.choice((EditedShelf, UniversalShelf)))
-        random.shuffle(actors)
         dynamic_share = random.choice((0.0, 0.0, 0.0, 0.5, 1.0))
         self.versions = [Version(actor, random.random() < dynamic_share) for actor in actors]
+        self.new, self.old, *_ = self.versions
+        """A version that writes a rare color, and one that cannot read it."""
         self._first_actors = set[str]()
 
     async def simulate(self) -> None:
@@ -68,7 +69,7 @@ class History:
         random = self.random
         await world.form(
             random.choice((3, 3, 3, 3, 5)),
-            self.versions[0],
+            self.old,
             snapshot_every=random.choice((SNAPSHOT_ENTRIES, SNAPSHOT_ENTRIES, None)),
             kept_entries=KEPT_ENTRIES,
         )
@@ -83,10 +84,14 @@ class History:
             self.delete: 1,
             self.restart_settled: 2,
         }
+        # The first rare record is the best test, because no other one can block a member in its place.
+        opening = random.choice(
+            (self.miss_canary, self.miss_canary, self.lose_quorum, self.lag_behind_canary, self.revert_canary)
+        )
         with TraceHandler(world.cluster.computers):
             self._first_actors = await world.fill(12)
             await self._pause()
-            for event in random.choices(list(weights), list(weights.values()), k=EVENTS):
+            for event in [opening, *random.choices(list(weights), list(weights.values()), k=EVENTS)]:
                 world.note(f"--- {event.__name__}")
                 await event()
                 await self._pause()
@@ -107,6 +112,65 @@ class History:
     async def _transfer(self, name: str) -> None:
         with suppress(ChangeRefusedError, CommitUncertainError, TimeoutError):
             await self.world.client.transfer_leadership(name)
+
+    async def _deploy_canaries(self, *names: str) -> None:
+        for name in names:
+            await self._stop(name)
+            self.world.start(name, self.new)
+            await self.world.require_ready(name)
+        await self.world.settle()
+        await self.world.wait(CONNECT_SECONDS)
+
+    async def miss_canary(self) -> None:
+        """Restart an old member that was down while the only new one wrote, and let it reach that one last."""
+        world = self.world
+        canary, name, leader, *_ = self._shuffled_names()
+        await self._deploy_canaries(canary)
+        await self._stop(name)
+        await self._write_on(canary)
+        await world.fill(self.random.choice((0, SNAPSHOT_ENTRIES + KEPT_ENTRIES)))
+        await self._transfer(leader)
+        world.cluster.partition([name], [canary])
+        world.start(name)
+        await world.wait(self.random.choice((0.0, 0.5)))
+        world.cluster.heal()
+        await world.settle()
+
+    async def lose_quorum(self) -> None:
+        """Stop all peers of a blocked member, which must not conclude that none of them can read the record."""
+        world = self.world
+        canary, name, *others = self._shuffled_names()
+        await self._deploy_canaries(canary)
+        await self._write_on(canary)
+        await self._restart(name)
+        await world.wait(BLOCKED_SECONDS)
+        for other in others:
+            await world.stop(other, "kill")
+        blocked = world.running[name]
+        blockers = blocked.blockers
+        await world.stop(canary, "kill")
+        blocked.blockers = blockers
+        await world.wait(BLOCKED_SECONDS)
+        blocked.blockers = []
+        await world.settle()
+
+    async def lag_behind_canary(self) -> None:
+        """Roll back one of two new members, while the other has not received its record."""
+        lagging, writer, *_ = self._shuffled_names()
+        await self._deploy_canaries(lagging, writer)
+        await self._lag(lagging, writer, self.old)
+
+    async def revert_canary(self) -> None:
+        """Roll back the only new member after it has written, and restart it as soon as it is ready."""
+        world = self.world
+        canary = self._shuffled_names()[0]
+        await self._deploy_canaries(canary)
+        await self._write_on(canary)
+        await world.stop(canary, "shutdown")
+        world.start(canary, self.old)
+        await world.require_ready(canary)
+        await world.stop(canary, "kill")
+        await world.settle()
 
     async def deploy(self) -> None:
         """Roll out a version in random order, until a member is blocked or the operator stops halfway."""
@@ -154,16 +218,24 @@ class History:
         world.start(name, self.random.choice((None, None, *self.versions)))
 
     async def lag(self) -> None:
+        """Restart a random member after it has written, while another lags."""
+        lagging, writer, *_ = self._shuffled_names()
+        await self.world.settle()
+        await self._lag(lagging, writer, self.random.choice(self.versions))
+
+    async def _lag(self, lagging: str, writer: str, version: Version) -> None:
         """Cut off a member during a write. Then restart the writer, and let only the writer reach it."""
         world = self.world
-        lagging, writer, *others = self._shuffled_names()
-        await world.settle()
+        others = [name for name in world.versions if name not in (lagging, writer)]
+        await self._transfer(writer)
         world.isolate(lagging, [writer, *others])
         await self._write_on(writer)
+        if self.random.random() < 0.7:
+            await self._transfer(others[0])
         await self._stop(writer)
         world.cluster.heal()
         world.isolate(lagging, others)
-        world.start(writer, self.random.choice(self.versions))
+        world.start(writer, version)
         await world.wait(BLOCKED_SECONDS, until=lambda: world.is_ready(writer))
         world.cluster.heal()
         await world.settle()
