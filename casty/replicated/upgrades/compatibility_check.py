@@ -255,6 +255,7 @@ class CompatibilityCheck(MeshObserver):
     def _pass(self) -> None:
         self._has_passed = True
         self._awaits_peer = False
+        self.verifier.save_checkpoint()
         self._set_not_ready_reason("")
 
     def _is_exempt(self) -> bool:

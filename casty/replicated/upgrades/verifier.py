@@ -206,6 +206,11 @@ class StoreVerifier:
         )
         # A version that stops a deploy is usually rolled back, and the old one then wants its own checkpoint.
         if self._host.health.is_ready or not self.findings.failed:
+            self.save_checkpoint()
+
+    def save_checkpoint(self) -> None:
+        """Save the latest checkpoint, which a member withholds while unreadable records keep it unready."""
+        if self._checkpoint is not None:
             self._scanner.save(self._checkpoint)
 
     def _on_writes(self, writes: Writes | None) -> None:

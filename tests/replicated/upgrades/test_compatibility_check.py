@@ -31,7 +31,7 @@ from casty.errors import ChangeRefusedError
 from casty.monitoring import metrics
 from casty.replicated.execution.actor_state import ActorState
 from casty.replicated.upgrades.migrations import Migrations
-from casty.replicated.upgrades.scanner import STEP_ROWS, StoreScanner
+from casty.replicated.upgrades.scanner import STEP_ROWS, ScanResult, StoreScanner
 from casty.replicated.upgrades.verifier import PAUSE_SECONDS_MAX, StoreVerifier
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
@@ -555,6 +555,18 @@ async def test_writes_of_a_leader_are_checked_although_it_restarts_with_our_vers
     await deploy.roll(Cart, "n1")
     await asyncio.sleep(5)
     assert deploy.findings("n2") == {"actors": 2}
+
+
+async def test_member_that_was_blocked_saves_its_check_when_it_becomes_ready(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96] Its next start does not repeat the complete pass."""
+    deploy = await Deploy(cluster, Cart).start(carts=5)
+    await deploy.roll(Renamed)
+    assert deploy.is_ready("n1")
+    passes = calls_of(monkeypatch, ScanResult, "read_all")
+    await deploy.roll(Renamed, "n1")
+    assert passes == []
 
 
 @pytest.mark.parametrize("size", [1, 3])
