@@ -505,6 +505,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
             )
             yield f"\n{node_id} {state}. {advice}"
     yield from (f"\n{note}" for note in _notes(report))
+    yield from (f"\n{note}" for note in _unmet_format_notes(report))
     yield from (f"\n{note}" for note in _format_notes(report, options))
     yield from (f"\n{text}" for text in pause_warnings(report.paused, options))
     outbox = report.outbox
@@ -539,6 +540,15 @@ def _notes(report: Report) -> Iterator[str]:
     ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
     if ahead > SKEW_SECONDS:
         yield f"The cluster's time is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
+
+
+def _unmet_format_notes(report: Report) -> Iterator[str]:
+    """Describe each feature that a node uses and that the active store format does not allow."""
+    unmet: dict[str, int] = {}
+    for status in report.nodes.values():
+        unmet |= (status or {}).get("needs_format", {})
+    for feature, number in sorted(unmet.items()):
+        yield f"{store_formats.advice(feature, number)}."
 
 
 def _format_notes(report: Report, options: str) -> Iterator[str]:

@@ -10,11 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from casty.base.sorted_map import OrderedMap
 from casty.errors import UnusableStorageError
 from casty.values.packing import pack
 
 INITIAL: Final = 4
 """The format of a store that has no record, which includes the data of Casty 0.3."""
+
+DISTRIBUTED_ACTORS: Final = 5
+"""The format that Casty 0.5 introduced, which distributed actors need."""
 
 KEY: Final = b"$format"
 """Sorts before every other key, so the record has a fixed position in a snapshot."""
@@ -29,7 +33,7 @@ HEAD_BYTES: Final = _RECORD_START + len(_RECORD_PREFIX) + _VALUE_BYTES
 
 def supported() -> tuple[int, ...]:
     """Return the formats that this release can read and write, in ascending order."""
-    return (INITIAL,)
+    return (INITIAL, DISTRIBUTED_ACTORS)
 
 
 def machine_name(number: int) -> str:
@@ -47,6 +51,11 @@ def decode(value: bytes | None) -> int:
     return INITIAL if value is None else int.from_bytes(value)
 
 
+def active_in(data: OrderedMap) -> int:
+    """Return the active format of a store, given its map or the leader's pending copy of it."""
+    return decode(data.get(KEY))
+
+
 def in_snapshot(head: bytes) -> int:
     """Return the format of a store's state, given its first `HEAD_BYTES` bytes."""
     record = head[_RECORD_START:HEAD_BYTES]
@@ -58,6 +67,15 @@ def in_snapshot(head: bytes) -> int:
 def describe(numbers: Iterable[int]) -> str:
     """List formats for a message, such as "4 and 5"."""
     return " and ".join(map(str, numbers))
+
+
+def advice(feature: str, number: int) -> str:
+    """Return the message that says that `feature` needs an inactive format, and how to activate it."""
+    return (
+        f"{feature} needs store format {number}, which is not active. Once every member supports it and you no "
+        f"longer need to roll back, run `casty activate-format {number}`, or in embedded mode pass "
+        f"store_format={number}"
+    )
 
 
 def require_supported(number: int) -> None:

@@ -14,7 +14,7 @@ from casty.wire import store_formats
 
 def activate(host: RaftHost, pipeline: Pipeline, number: int, pending: PendingState) -> str | None:
     """Record `number` as the active format, or return the reason not to. Runs through `Pipeline.change`."""
-    active = store_formats.decode(pending.data.get(store_formats.KEY))
+    active = store_formats.active_in(pending.data)
     if number == active:
         return None
     if number < active:

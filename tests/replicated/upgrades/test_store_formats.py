@@ -1,4 +1,4 @@
-"""Store formats: this release in a cluster with a pretend next release, which supports formats 4 and 5."""
+"""Store formats: this release in a cluster with a stand-in for Casty 0.4, which supports only format 4."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 @pytest.fixture
 def upgraded(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """Return the set of nodes that run the next release. Restart a node after adding or removing it."""
+    """Return the set of nodes that run this release. Restart a node after adding or removing it."""
     names = set[str]()
 
     def supported() -> tuple[int, ...]:
@@ -80,7 +80,7 @@ async def casty(system: DistributedActorSystem, command: str) -> str:
 
 
 def format_of(system: DistributedActorSystem) -> int:
-    return store_formats.decode(store_of(system).data.get(store_formats.KEY))
+    return store_formats.active_in(store_of(system).data)
 
 
 @pytest.mark.extended
@@ -166,12 +166,19 @@ async def test_a_late_rollback_stops_the_member_and_loses_nothing(
     assert store_of(cluster.systems[name]).data.count(b"anotes/") == 13
 
 
+@pytest.fixture
+def previous_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every node and command support only format 4, as Casty 0.4 does."""
+    monkeypatch.setattr(store_formats, "supported", lambda: (4,))
+
+
 def activation() -> bytes:
     writes = Writes()
     writes.keys = {b"z": b"other", store_formats.KEY: store_formats.encode(5)}
     return Batch(b"", bytes(16), Millis(1), writes).encode()
 
 
+@pytest.mark.usefixtures("previous_release")
 def test_no_part_of_an_unsupported_activation_is_applied() -> None:
     """FORMAT-3."""
     store = Store()
@@ -187,6 +194,7 @@ def test_an_activation_cannot_be_skipped() -> None:
         Skips([name_of(Index(7), entry)]).check(Index(7), entry)
 
 
+@pytest.mark.usefixtures("previous_release")
 def test_a_newer_backup_is_refused_rather_than_called_corrupt(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
