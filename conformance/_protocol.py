@@ -201,6 +201,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("error_type", "str", optional=True),
             Field("text", "str", optional=True),
             Field("error", "bin", optional=True),
+            Field("effect", "str", optional=True),
         ),
         "VOTE_REQUEST": (
             Field("term", "u63"),

@@ -254,7 +254,8 @@ class Singletons:
     async def ask(self, name: str, message: Any, timeout: float | None) -> Any:
         """Send a message to the singleton actor once it is running, and wait for the reply.
 
-        Raise ActorNotFoundError if no instance starts before the timeout.
+        If an instance stops before it handles the message, send the message to the next one. Raise
+        ActorNotFoundError if no instance starts before the timeout.
         """
         if not self._node.is_started:
             await self._node.require_running("ask() of a singleton")
@@ -274,6 +275,9 @@ class Singletons:
                     return await target.ask(message, timeout=left)
                 except ActorNotFoundError:
                     pass  # The actor is still starting, or has just stopped.
+                except ActorStoppedError as error:
+                    if error.effect != "no":
+                        raise
             if left == 0.0:
                 raise ActorNotFoundError(
                     f"no node is running singleton {name} after {timeout:g} s; "

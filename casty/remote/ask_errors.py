@@ -12,6 +12,7 @@ from casty.errors import (
     ApplicationError,
     CastyError,
     DiskFullError,
+    Effect,
     MailboxFullError,
     NotExecutedError,
     NotPermittedError,
@@ -56,14 +57,22 @@ def encode_error(error: CastyError) -> tuple[str, str, str]:
             return "ACTOR_FAILED", type(error).__name__, str(error)
 
 
+def encode_effect(error: CastyError) -> str | None:
+    """Return the `effect` field of the ASK_RES frame for `error`, or None to omit it (spec MSG-14)."""
+    if isinstance(error, ActorStoppedError | ActorFailedError) and error.effect == "no":
+        return "no"
+    return None
+
+
 def decode_error(response: AskResponse, node_id: NodeId) -> CastyError:
     """Convert an error response into the exception that `ask` raises."""
     text = response.text or str(response.code)
+    effect: Effect = "no" if response.effect == "no" else "maybe"
     match response.code:
         case "ACTOR_NOT_FOUND":
             return ActorNotFoundError(text)
         case "ACTOR_STOPPED":
-            return ActorStoppedError(text)
+            return ActorStoppedError(text).with_effect(effect)
         case "MAILBOX_FULL":
             return _NOT_EXECUTED.get(response.error_type or "", MailboxFullError)(text)
         case "NOT_PERMITTED":
@@ -75,7 +84,8 @@ def decode_error(response: AskResponse, node_id: NodeId) -> CastyError:
         case "BAD_REPLY" | "REPLY_TOO_LARGE":
             return ResultLostError(f"the message was handled, but {text}")
         case code:
-            return ActorFailedError(response.error_type or str(code), response.text or "", node_id)
+            failure = ActorFailedError(response.error_type or str(code), response.text or "", node_id)
+            return failure.with_effect(effect if code == "ACTOR_FAILED" else "maybe")
 
 
 def application_error(codec: ValueCodec, text: str, data: bytes) -> ApplicationError:

@@ -38,7 +38,7 @@ from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER, OF_MEMBERS
 from casty.node.node import Node
 from casty.raft.types import NodeId
-from casty.remote.ask_errors import add_context, application_error, decode_error, encode_error
+from casty.remote.ask_errors import add_context, application_error, decode_error, encode_effect, encode_error
 from casty.remote.lookup import Lookups
 from casty.remote.tracing import RemoteContext
 from casty.remote.watches import ACTOR, RemoteWatches
@@ -198,7 +198,8 @@ class RemoteAsker:
         self.connection.quota.end_ask(self)
         wire = self._node.wire
         if isinstance(error, CastyError):
-            self.connection.send(wire.encode(_failure(self.number, *encode_error(error))))
+            response = _failure(self.number, *encode_error(error))
+            self.connection.send(wire.encode(response._replace(effect=encode_effect(error))))
             return
         kind = type(error).__name__
         try:
@@ -478,7 +479,7 @@ class RemoteMessaging(MeshObserver):
             resolve(waiter, None)
 
     def _on_ask_response(self, connection: Connection, message: AskResponse) -> None:
-        number, value, code, _, text, error = message
+        number, value, code, _, text, error, _ = message
         ask = self.asks.close(connection, number)
         if ask is None or ask.done():
             return

@@ -207,6 +207,8 @@ class AskResponse(NamedTuple):
     text: str | None = None
     error: bytes | None = None
     """An encoded ApplicationError."""
+    effect: str | None = None
+    """The value "no" if the message had no effect, although `code` alone leaves that open (MSG-14)."""
 
 
 class Ping(NamedTuple):
@@ -264,9 +266,11 @@ class MessageCodec:
                 return self.encode_ask(actor, id, timeout_ms, value)
             case AskResponse(id, value, None):
                 return self.encode_reply(id, value)
-            case AskResponse(id, _, code, error_type, text, error):
+            case AskResponse(id, _, code, error_type, text, error, effect):
                 text = text and packable(text)
-                fields = _present(id=id, code=code, error_type=error_type, text=text, error=error)
+                fields = _present(
+                    id=id, code=code, error_type=error_type, text=text, error=error, effect=effect
+                )
                 return self._frame(p.ASK_RES, "", pack(fields))
             case ActorMessage(actor, value):
                 return self._frame(p.ACTOR_MSG, actor, self.values.encode(value))
@@ -450,7 +454,8 @@ class MessageCodec:
         if fields.__class__ is dict and len(fields) == 2 and "value" in fields:
             number = fields.get("id")
             if type(number) is int and 0 <= number <= U64_MAX:
-                response: AskResponse = _new(AskResponse, (number, fields["value"], None, None, None, None))
+                values = (number, fields["value"], None, None, None, None, None)
+                response: AskResponse = _new(AskResponse, values)
                 return response
         response = AskResponse(*_ASK_RES.values_of(fields, data))
         if (is_map(fields) and "value" in fields) == (response.code is not None):

@@ -325,3 +325,37 @@ async def test_a_singleton_can_be_declared_before_the_start(virtual_time: None) 
         tokens.append(token)
         await nodes.restart(where)
     assert tokens == sorted(set(tokens))
+
+
+async def test_asks_that_a_stopping_instance_never_handled_go_to_the_next_one() -> None:
+    """[ACTOR-54] During a graceful handover, no ask fails and each is handled exactly once."""
+    handled: list[int] = []
+    refs: dict[str | None, Any] = {}
+
+    class Saver(Actor[int]):
+        def __init__(self, lease: Lease) -> None:
+            pass
+
+        async def receive(self, msg: int, ctx: Context[int]) -> None:
+            handled.append(msg)
+            ctx.reply(ctx.system.node_id)
+
+        async def on_stop(self) -> None:
+            await asyncio.sleep(0.2)
+
+    async def setup(system: DistributedActorSystem) -> None:
+        refs[system.node_id] = await system.singleton("saver", Saver)
+
+    async def call(system: DistributedActorSystem) -> None:
+        for number in range(1, 100):
+            await refs[system.node_id].ask(number)
+            await asyncio.sleep(0.02)
+
+    nodes = Cluster()
+    await nodes.start(3, setup)
+    holder = await nodes.run_on("n1", lambda system: refs["n1"].ask(0))
+    calls = asyncio.create_task(nodes.run_on("n2" if holder == "n1" else "n1", call))
+    await asyncio.sleep(0.1)
+    await nodes.restart(holder)
+    await calls
+    assert handled == list(range(100))

@@ -50,6 +50,7 @@ MESSAGES: list[NodeMessage] = [
     AskResponse(1, None),
     AskResponse(1, code="ACTOR_FAILED", error_type="ValueError", text="no"),
     AskResponse(1, code="ACTOR_STOPPED"),
+    AskResponse(1, code="ACTOR_STOPPED", effect="no"),
     Ping(1, pong=False),
     Ping(1, pong=True),
     ErrorFrame("BAD_PAYLOAD", "PAYLOAD-2", "PING.id is missing"),

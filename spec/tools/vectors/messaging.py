@@ -137,6 +137,14 @@ ASKS = Group(
         ),
         answer("ANSWER-BARE-CODE", "Only a code", "MSG-3", id=1, code="ACTOR_STOPPED"),
         answer(
+            "ANSWER-NO-EFFECT",
+            "The actor stopped while the message was still in its mailbox",
+            "MSG-14",
+            id=1,
+            code="ACTOR_STOPPED",
+            effect="no",
+        ),
+        answer(
             "ANSWER-APPLICATION-ERROR",
             "An application error with one argument and one attribute. An asker may ignore the last field",
             "VALUE-9",
