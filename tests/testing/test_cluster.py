@@ -21,6 +21,7 @@ from casty import (
     SystemStoppedError,
 )
 from casty.testing import Cluster, Probe, run
+from tests.replicated.inside import pause
 from tests.support import ROOT
 
 request = ContextVar("request", default=0)
@@ -262,3 +263,16 @@ async def test_killing_a_node_immediately_unwinds_its_async_generators(cluster: 
     assert ended == ["inner", "generator"]
     with pytest.raises(SystemStoppedError):
         await waiting
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_run_on_fails_when_its_node_is_killed(cluster: Cluster, has_begun: bool) -> None:
+    """The call fails even if the node was too busy to begin running the function."""
+    await cluster.start(1)
+    if not has_begun:
+        pause(cluster, "n1", 100)
+    call = asyncio.create_task(cluster.run_on("n1", lambda system: asyncio.sleep(1000)))
+    await asyncio.sleep(1)
+    await cluster.kill("n1")
+    with pytest.raises(SystemStoppedError, match="node n1 has stopped"):
+        await asyncio.wait_for(call, 1)
