@@ -16,10 +16,12 @@ from casty import (
     Context,
     DistributedActorSystem,
     HandshakeError,
+    NotExecutedError,
     ReplicatedActor,
     ReplicatedContext,
     SystemStoppedError,
 )
+from casty.base import platform
 from casty.testing import Cluster, Probe, run
 from tests.replicated.inside import pause
 from tests.support import ROOT
@@ -276,3 +278,97 @@ async def test_run_on_fails_when_its_node_is_killed(cluster: Cluster, has_begun:
     await cluster.kill("n1")
     with pytest.raises(SystemStoppedError, match="node n1 has stopped"):
         await asyncio.wait_for(call, 1)
+
+
+async def test_added_node_runs_its_own_setup_and_suffers_faults_like_a_member(cluster: Cluster) -> None:
+    """A non-member node can be killed, stopped, restarted and partitioned, and never counts as a voter."""
+    starts: list[str | None] = []
+
+    async def setup(system: DistributedActorSystem) -> None:
+        starts.append(system.node_id)
+        await system.spawn(Greeter, str(system.node_id), name="greeter")
+
+    async def add_one(system: DistributedActorSystem) -> int:
+        total: int = await system.ref("total", Total).ask(1)
+        return total
+
+    await cluster.start(1, lambda system: system.replicate("total", Total), cluster="shop")
+    name = await cluster.add_node(setup)
+    assert name == "n2"
+    greeting = await cluster.run_on("n1", lambda system: system.ref("greeter", Greeter, node=name).ask("hi"))
+    assert greeting == "hi from n2"
+    for total, end in enumerate((cluster.kill, cluster.stop), 1):
+        await end(name)
+        assert list(cluster.systems) == ["n1"]
+        assert await cluster.leader() == "n1"
+        await cluster.restart(name)
+        assert await cluster.run_on(name, add_one) == total
+    assert starts == [name] * 3
+
+    cluster.partition({name}, {"n1"})
+    await cluster.restart(name)
+    with pytest.raises(NotExecutedError):
+        await cluster.run_on(name, add_one)
+    cluster.heal()
+    await cluster.wait_ready()
+    assert await cluster.run_on(name, add_one) == 3
+
+
+async def test_added_member_votes_and_has_the_clock_of_the_others(cluster: Cluster) -> None:
+    """A cluster that has grown from one member to three survives the loss of the first."""
+
+    async def read_clock(system: DistributedActorSystem) -> float:
+        return platform.current().time()
+
+    system = await cluster.start(1, lambda system: system.replicate("total", Total))
+    total = system.ref("total", Total)
+    await total.ask(1)
+    await cluster.advance(days=1)
+    assert [await cluster.add_member(), await cluster.add_member()] == ["n2", "n3"]
+    assert await cluster.run_on("n3", read_clock) == pytest.approx(cluster.now.timestamp(), abs=1)
+    await cluster.restart("n2")
+    await cluster.kill("n1")
+    assert await cluster.leader() in ("n2", "n3")
+    assert await total.ask(1) == 2
+
+
+async def test_paused_node_stands_still_until_it_resumes(cluster: Cluster) -> None:
+    """Neither the event loop nor the threads of a paused leader run, and the others replace it."""
+    woken: list[str] = []
+
+    def sleep_in_thread() -> None:
+        platform.current().event().wait(1)
+        woken.append("thread")
+
+    async def set_alarms(system: DistributedActorSystem) -> None:
+        asyncio.get_running_loop().call_later(1, woken.append, "loop")
+        platform.current().thread(sleep_in_thread, "sleeper").start()
+
+    await cluster.start(3)
+    old = await cluster.leader()
+    await cluster.run_on(old, set_alarms)
+    cluster.pause(old)
+    new = await cluster.leader()
+    assert new != old
+    await asyncio.sleep(5)
+    assert woken == []
+    assert cluster.systems[old].is_leader
+    cluster.resume(old)
+    await asyncio.sleep(1)
+    assert sorted(woken) == ["loop", "thread"]
+    assert cluster.systems[old].leader_id == new
+
+
+async def test_paused_node_can_be_killed_or_restarted(cluster: Cluster) -> None:
+    """A pause ends with the process that was paused."""
+    await cluster.start(1)
+    cluster.pause("n1")
+    await cluster.restart("n1")
+    cluster.pause("n1")
+    with pytest.raises(TimeoutError, match="node n1 to start or resume"):
+        await cluster.wait_ready()
+    await cluster.kill("n1")
+    with pytest.raises(ValueError, match="not running"):
+        cluster.pause("n1")
+    await cluster.restart("n1")
+    assert await cluster.leader() == "n1"

@@ -62,6 +62,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.clock = clock
         self.free_at = 0.0
         """The loop is blocked until this time."""
+        self._is_suspended = False
         self._context = context
         self._interface = interface
         self._ready: deque[asyncio.Handle] = deque()
@@ -81,7 +82,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def _arm(self) -> None:
         """Schedule the next iteration, if there is something to do."""
-        if self._closed or self._is_iterating:
+        if self._closed or self._is_iterating or self._is_suspended:
             return
         if self._ready:
             when = self.free_at
@@ -98,7 +99,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         if self._closed or self._iteration_at != when:
             return  # superseded by an earlier iteration
         self._iteration_at = None
-        if self.clock.now >= self.free_at:
+        if self.clock.now >= self.free_at and not self._is_suspended:
             self._is_iterating = True
             asyncio._set_running_loop(self)
             hooks = sys.get_asyncgen_hooks()
@@ -107,7 +108,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 self._run_what_is_ready()
                 # Return to the clock now and then, or a callback that reschedules itself would hang the run.
                 for _ in range(JUMPS_MAX):
-                    if not (self._ready and self.clock.jump(self.free_at)):
+                    if self._is_suspended or not (self._ready and self.clock.jump(self.free_at)):
                         break
                     self._run_what_is_ready()
             finally:
@@ -128,6 +129,14 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             if not handle.cancelled():
                 handle._run()
         self._worked = 0.0
+
+    def suspend(self) -> None:
+        """Run no further iteration until `resume` is called."""
+        self._is_suspended = True
+
+    def resume(self) -> None:
+        self._is_suspended = False
+        self._arm()
 
     def block(self, seconds: float) -> None:
         """Account for a callback that blocked the loop for `seconds`."""

@@ -103,6 +103,7 @@ class Process(Platform):
         """Cleanup callbacks that run when the simulated process ends."""
         self.is_over = False
         self._pauses: list[tuple[float, float]] = []
+        self._suspended_at: float | None = None
 
     def time(self) -> float:
         return self.host.clock.now + self.host.wall_clock_offset
@@ -121,9 +122,31 @@ class Process(Platform):
         self.threads.free_at = max(self.threads.free_at, until)
         self._pauses.append((self.host.clock.now, seconds))
 
+    @property
+    def is_suspended(self) -> bool:
+        return self._suspended_at is not None
+
+    def suspend(self) -> None:
+        """Pause the process like `pause`, but until `resume` is called."""
+        if self._suspended_at is None:
+            self._suspended_at = self.host.clock.now
+            self.loop.suspend()
+            self.threads.suspend()
+
+    def resume(self) -> None:
+        """Undo `suspend`, as SIGCONT would."""
+        if self._suspended_at is not None:
+            self._pauses.append((self._suspended_at, self.host.clock.now - self._suspended_at))
+            self._suspended_at = None
+            self.loop.resume()
+            self.threads.resume()
+
     def paused_since(self, when: float) -> float:
         """Return an upper bound on how many seconds the process has been paused since the given time."""
-        return sum(seconds for began, seconds in self._pauses if began + seconds >= when)
+        total = sum(seconds for began, seconds in self._pauses if began + seconds >= when)
+        if self._suspended_at is not None:
+            total += self.host.clock.now - self._suspended_at
+        return total
 
     def end(self) -> None:
         """Kill all tasks and threads, so that none has any further effect."""

@@ -36,10 +36,24 @@ class Threads:
         self.is_over = False
         self.free_at = 0.0
         """No thread runs before this time, because the process is paused."""
+        self.is_suspended = False
+        """Whether the process is paused until further notice."""
+        self.postponed: list[Callable[[], object]] = []
+        """The wakeups that became due while the threads were suspended."""
         self.all: list[SimulatedThread] = []
         """The threads that are alive."""
         self.loop_blocked: Callable[[float], object] = lambda seconds: None
         """Called with the virtual seconds that the event loop spent blocked on a thread."""
+
+    def suspend(self) -> None:
+        """Wake no thread until `resume` is called."""
+        self.is_suspended = True
+
+    def resume(self) -> None:
+        self.is_suspended = False
+        for wake in self.postponed:
+            self.clock.after(0, wake)
+        self.postponed.clear()
 
     def kill(self) -> None:
         """Raise `Killed` in every thread at the point where it is waiting."""
@@ -76,7 +90,8 @@ class Threads:
         left = timeout
         while not condition():
             thread = min(self.all, key=lambda each: each.resumes_at, default=None)
-            if thread is None or thread.resumes_at > self.clock.now + left or self.clock.now < self.free_at:
+            is_paused = self.is_suspended or self.clock.now < self.free_at
+            if thread is None or thread.resumes_at > self.clock.now + left or is_paused:
                 self.loop_blocked(timeout)
                 return False
             left -= max(0.0, thread.resumes_at - self.clock.now)
@@ -139,6 +154,9 @@ class SimulatedThread(Thread):
         ended.
         """
         if self._has_ended or number != self.waits:
+            return
+        if self._threads.is_suspended and not self._threads.is_over:
+            self._threads.postponed.append(lambda: self.resume(number))
             return
         if self._threads.clock.now < self._threads.free_at and not self._threads.is_over:
             self._threads.clock.at(self._threads.free_at, lambda: self.resume(number))
