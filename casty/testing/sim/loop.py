@@ -108,7 +108,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 self._run_what_is_ready()
                 # Return to the clock now and then, or a callback that reschedules itself would hang the run.
                 for _ in range(JUMPS_MAX):
-                    if self._is_suspended or not (self._ready and self.clock.jump(self.free_at)):
+                    if not self._jump_to_next_iteration():
                         break
                     self._run_what_is_ready()
             finally:
@@ -116,6 +116,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 asyncio._set_running_loop(None)
                 self._is_iterating = False
         self._arm()
+
+    def _jump_to_next_iteration(self) -> bool:
+        """Try to move the clock straight to the next iteration, and return whether it moved."""
+        return not self._is_suspended and bool(self._ready) and self.clock.jump(self.free_at)
 
     def _run_what_is_ready(self) -> None:
         while self._timers and self._timers[0][0] <= self.clock.now:
