@@ -18,6 +18,9 @@ from casty.base.arguments import (
 )
 from casty.errors import ActorFailedError, ActorUnavailableError, ApplicationError, AskTimeoutError, CastyError
 
+if TYPE_CHECKING:
+    from casty.replicated.api.actor import ReplicatedActor, ReplicatedRef
+
 type WhenFull = Literal["wait", "refuse", "drop_oldest"]
 
 
@@ -607,7 +610,52 @@ class Spawner(Protocol):
     ) -> Coroutine[Any, Any, ActorRef[Any]]: ...
 
 
-class System(Spawner, Protocol):
+class RefFactory(Protocol):
+    """Provides the `ref` method of `DistributedActorSystem` and `Context.system`."""
+
+    __slots__ = ()
+
+    @overload
+    def ref(self, name: str, actor: None = None) -> ReplicatedRef[Any]: ...
+    @overload
+    def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
+    @overload
+    def ref(self, name: str, actor: None = None, *, node: str) -> ActorRef[Any]: ...
+    @overload
+    def ref[T](self, name: str, actor: Callable[..., Actor[T]], *, node: str) -> ActorRef[T]: ...
+    def ref(
+        self, name: str, actor: Callable[..., Receiver[Any]] | None = None, *, node: str | None = None
+    ) -> ActorRef[Any]:
+        """Return a reference to an actor, without checking that it exists.
+
+        This makes no network request, and can be called before the node starts.
+
+        Args:
+            name: The address of a replicated actor, such as `"account/42"`, or with `node`, the name of an
+                ordinary actor.
+            actor: The actor's class, or `ReplicatedActor[M]` if you only have the message types. Type
+                checkers use this argument to check messages. Passing a replicated actor class also allows
+                replies to contain types from the package that defines the class.
+            node: The id of the node that hosts an ordinary actor.
+
+        Returns:
+            A `ReplicatedRef`, or an `ActorRef` if `node` is given.
+
+        Raises:
+            TypeError: `actor` is an ordinary actor class but `node` is missing, or it differs from the class
+                passed to `replicate`.
+            ValueError: The name or node id is invalid.
+            RuntimeError: The system is a local `ActorSystem`, not a node of a cluster.
+        """
+        return self._ref(name, actor, node)
+
+    @abstractmethod
+    def _ref(
+        self, name: str, actor: Callable[..., Receiver[Any]] | None, node: str | None, /
+    ) -> ActorRef[Any]: ...
+
+
+class System(Spawner, RefFactory, Protocol):
     """The `ActorSystem` interface that is available to actors through `Context.system`."""
 
     @property

@@ -15,6 +15,7 @@ from casty.actor import (
     Interceptor,
     Mailbox,
     Receiver,
+    RefFactory,
     Spawner,
     Supervision,
     checked_strategy,
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 logger = logger_of(__name__)
 
 
-class ActorSystem(Spawner):
+class ActorSystem(Spawner, RefFactory):
     """Runs actors in one event loop, and stops them when its `async with` block exits.
 
     A system is bound to the event loop in which it is first used. Calling its methods from another loop or
@@ -153,6 +154,12 @@ class ActorSystem(Spawner):
         kwargs: dict[str, Any],
     ) -> Coroutine[Any, Any, ActorRef[Any]]:
         return self._registry.spawn(actor, args, name, supervision, kwargs, None)
+
+    def _ref(self, name: str, actor: Callable[..., Receiver[Any]] | None, node: str | None) -> ActorRef[Any]:
+        raise RuntimeError(
+            f"ref({name!r}) needs a cluster node, but this is a local ActorSystem; use lookup() to find a "
+            "local actor, or run a DistributedActorSystem"
+        )
 
     @overload
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...

@@ -21,6 +21,7 @@ from tests.support import ROOT, syntax_tree
 
 CYCLES = {
     frozenset({"casty.system", "casty.cluster.mixins", "casty.cluster.system"}): "ActorSystem.distributed",
+    frozenset({"casty.actor", "casty.replicated.api.actor"}): "the overloads of ctx.system.ref",
 }
 
 PURE_PACKAGES = ("casty.raft", "casty.values", "casty.wire")

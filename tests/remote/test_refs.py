@@ -174,3 +174,19 @@ def test_refs_to_one_name_on_very_many_nodes_can_be_in_one_set() -> None:
     refs = {here.ref("counter", node=f"n{number}") for number in range(200)}
     assert len(set(map(hash, refs))) == 200
     assert node_of(here).wire.values.decode(node_of(here).wire.values.encode(refs)) == refs
+
+
+class Forwarder(Actor[int]):
+    async def receive(self, msg: int, ctx: Context[int]) -> None:
+        ctx.reply(await ctx.system.ref("echo", Echo, node="b").ask(msg))
+
+
+async def test_actor_creates_refs_through_its_context() -> None:
+    """`ctx.system.ref` works on a cluster node. A local system explains why it cannot create the ref."""
+    async with pair() as (a, b):
+        await b.spawn(Echo, name="echo")
+        forwarder = await a.spawn(Forwarder)
+        assert await forwarder.ask(7) == 7
+    async with ActorSystem() as local:
+        with pytest.raises(RuntimeError, match="needs a cluster node"):
+            local.ref("echo", Echo, node="b")

@@ -322,6 +322,8 @@ async def following(system: DistributedActorSystem, client: Client, blocking: Bl
 class Payments(Actor[Increment]):
     async def receive(self, msg: Increment, ctx: Context[Increment]) -> None:
         assert_type(await ctx.system.lookup("tally/1", Tally), ActorRef[Increment | ReadCount])
+        assert_type(ctx.system.ref("tally/1", Tally), ReplicatedRef[Increment | ReadCount])
+        assert_type(ctx.system.ref("counter", Counter, node="n1"), ActorRef[Increment | GetCount])
 
 
 class Replying(Actor[GetCount | GetNames | Increment]):
