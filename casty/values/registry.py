@@ -14,7 +14,8 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import EnumType
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, cast, get_origin
+from weakref import WeakKeyDictionary
 
 from casty.base.text import shown
 from casty.errors import ApplicationError, SerializationError, UnknownTypeError
@@ -22,6 +23,7 @@ from casty.values.application_errors import error_classes, error_codec
 from casty.values.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
 from casty.values.declarations import Declarations, UndeclaredTypeError
 from casty.values.extensions import COLLECTIONS, ENCODERS
+from casty.values.module_snapshot import ModuleSnapshot
 from casty.values.record_codecs import Converted, ConvertedCodec, NamedTupleCodec, PydanticCodec
 from casty.values.records import is_named_tuple, is_validated
 from casty.values.round_trip import PLAIN
@@ -82,6 +84,8 @@ class TypeRegistry:
         """The cache key and cached result of `names()`."""
         self._watched: dict[str, tuple[Mapping[str, object], str, object]] = {}
         """Classes watched for a module reload: wire name -> (module namespace, attribute, last seen value)."""
+        self._admitted_actors: WeakKeyDictionary[Any, ModuleSnapshot] = WeakKeyDictionary()
+        """The actor classes whose message types need not be admitted again while their snapshot is current."""
         self._observers: list[Callable[[], None]] = []
         self._own: set[object] = set()
         self._declarations = Declarations()
@@ -201,7 +205,31 @@ class TypeRegistry:
         types are replaced when their module is reloaded. Otherwise they stay fixed, because a running actor
         still expects the original classes.
         """
-        for cls in all_classes_in(hints):
+        self._admit_classes(all_classes_in(hints), for_replies=for_replies)
+
+    def admit_actor(self, kind: Any, hint_of: Callable[[Any], object]) -> None:
+        """Accept the message types of an actor that is being spawned, and trust its package.
+
+        Reading annotations costs far more than a spawn, so it is repeated only if the result may differ.
+
+        Args:
+            kind: The actor's class, or an alias such as `Box[int]`.
+            hint_of: Returns the message type of `kind`.
+        """
+        snapshot = self._admitted_actors.get(kind)
+        if snapshot is not None and snapshot.is_current():
+            return
+        actor_class = get_origin(kind) or kind
+        self.trust(actor_class)
+        classes = all_classes_in([hint_of(kind)])
+        self._admit_classes(classes, for_replies=False)
+        bases = {base for cls in (actor_class, *classes) for base in cls.__mro__}
+        self._admitted_actors[kind] = ModuleSnapshot(
+            (base, _namespace(sys.modules.get(base.__module__))) for base in bases
+        )
+
+    def _admit_classes(self, classes: Iterable[type], *, for_replies: bool) -> None:
+        for cls in classes:
             self._declarations.add(cls)
             if is_sendable_class(cls) and not is_local(cls) and cls not in self._own:
                 before = self._codecs_by_name.get(wire_name(cls))
@@ -348,6 +376,8 @@ class TypeRegistry:
         key = cls.__qualname__.partition(".")[0]
         if _loaded(wire_name(cls)) is cls and key in namespace and cls not in self._common:
             self._watched[wire_name(cls)] = namespace, key, namespace[key]
+            if wire_name(cls) in self._admitted:
+                self._admitted_actors.clear()  # the next spawn must pin the class again
 
     def _reload(self, name: str) -> None:
         del self._watched[name]
@@ -366,6 +396,8 @@ class TypeRegistry:
         return next(codecs, None) or self.codec_named(name)
 
     def _admit(self, cls: type, name: str) -> None:
+        if self._admitted.get(name, cls) is not cls:
+            self._admitted_actors.clear()  # an actor that expects the replaced class must admit it again
         self._admitted[name] = cls
         self._codecs_by_name.pop(name, None)
         self._watched.pop(name, None)
