@@ -372,3 +372,12 @@ async def test_paused_node_can_be_killed_or_restarted(cluster: Cluster) -> None:
         cluster.pause("n1")
     await cluster.restart("n1")
     assert await cluster.leader() == "n1"
+
+
+async def test_leader_is_found_after_a_member_was_replaced(cluster: Cluster) -> None:
+    """A member that was removed and stopped does not count toward the majority."""
+    system = await cluster.start(1)
+    await cluster.add_member()
+    await system.change_members(remove=["n1"])
+    await cluster.stop("n1")
+    assert await cluster.leader() == "n2"
