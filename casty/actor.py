@@ -493,7 +493,8 @@ class Group[M](ABC):
     def by_key(self, key: str | bytes | int) -> ActorRef[M]:
         """Pick a group member by rendezvous hashing (GROUP-2).
 
-        When a member joins or leaves, only the keys that it gains or loses are reassigned.
+        When a member joins or leaves, only the keys that it gains or loses are reassigned. Nodes learn of
+        the change at different times, so two members can receive messages for the same key at once.
 
         Args:
             key: The routing key, such as a user id.
