@@ -623,7 +623,7 @@ class RefFactory(Protocol):
     @overload
     def ref(self, name: str, actor: None = None, *, node: str) -> ActorRef[Any]: ...
     @overload
-    def ref[T](self, name: str, actor: Callable[..., Actor[T]], *, node: str) -> ActorRef[T]: ...
+    def ref[T](self, name: str, actor: Callable[..., Actor[T]], *, node: str | None = None) -> ActorRef[T]: ...
     def ref(
         self, name: str, actor: Callable[..., Receiver[Any]] | None = None, *, node: str | None = None
     ) -> ActorRef[Any]:
@@ -632,19 +632,20 @@ class RefFactory(Protocol):
         This makes no network request, and can be called before the node starts.
 
         Args:
-            name: The address of a replicated actor, such as `"account/42"`, or with `node`, the name of an
-                ordinary actor.
+            name: The address of a replicated or distributed actor, such as `"account/42"`, or with `node`,
+                the name of an ordinary actor.
             actor: The actor's class, or `ReplicatedActor[M]` if you only have the message types. Type
                 checkers use this argument to check messages. Passing a replicated actor class also allows
-                replies to contain types from the package that defines the class.
+                replies to contain types from the package that defines the class. An ordinary actor class
+                without `node` selects a distributed actor.
             node: The id of the node that hosts an ordinary actor.
 
         Returns:
-            A `ReplicatedRef`, or an `ActorRef` if `node` is given.
+            A `ReplicatedRef`, or an `ActorRef` for an ordinary or distributed actor.
 
         Raises:
-            TypeError: `actor` is an ordinary actor class but `node` is missing, or it differs from the class
-                passed to `replicate`.
+            TypeError: `actor` is an ordinary actor class but there is neither a key nor `node`, or it differs
+                from the class passed to `replicate`.
             ValueError: The name or node id is invalid.
             RuntimeError: The system is a local `ActorSystem`, not a node of a cluster.
         """

@@ -45,7 +45,10 @@ def checked_replicated(name: str, actor: object) -> str:
     """Validate the arguments of `ref` for a replicated actor, and return the name."""
     kind: Any = get_origin(actor) or actor
     if actor is not None and not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
-        hint = "to reach an ordinary actor from a node, pass node= or use lookup()"
+        hint = (
+            "to reach an ordinary actor from a node, pass node= or use lookup(). A distributed actor needs an "
+            "address such as 'room/42', and a node rather than a client: use one with member=False"
+        )
         raise TypeError(f"actor must be a subclass of ReplicatedActor, not {shown_value(actor)}; {hint}")
     if checked_name("replicated actor", name).startswith("/"):
         raise ValueError(f"the address {name!r} has no actor type before its key; write it like 'account/42'")

@@ -94,6 +94,8 @@ class NodeOptions:
     def __post_init__(self) -> None:
         if self.node_id is not None:
             checked_node_id(checked_text("node_id", self.node_id))
+        if self.node_id == ANY_HOST:  # a peer may still have this id, which Casty 0.4 allowed
+            raise ValueError(f"the node id {ANY_HOST!r} is reserved for distributed actors; choose another")
         checked_cluster_name(checked_text("cluster", self.cluster))
         for name in ("member", "join_only", "replace_lost_disks", "accept_unreadable"):
             checked_flag(name, getattr(self, name))
@@ -171,6 +173,9 @@ def listen_address(host: str, port: int) -> Address:
     checked_count("port", port, least=0, most=65535)
     return Address(checked_text("host", host).removeprefix("[").removesuffix("]") or "0.0.0.0", port)
 
+
+ANY_HOST: Final = "::"
+"""A reserved node id, used in references to distributed actors (spec SHARD-5)."""
 
 EVERY_MEMBER: Final = ":"
 """A reserved node id, used in references to replicated actors (spec REPLICA-13)."""

@@ -309,14 +309,20 @@ class RemoteMessaging(MeshObserver):
     def _dead_letter(self, message: Any, address: str, node_id: NodeId, why: str) -> None:
         self.node.registry.dead_letters.add(DeadLetter(message, address, node_id, why))
 
-    async def ask_remote(self, node_id: NodeId, address: str, message: Any, timeout: float | None) -> Any:
-        """Send a message to a remote actor and wait for the reply. This implements `ActorRef.ask`."""
+    async def ask_remote(
+        self, node_id: NodeId, address: str, message: Any, timeout: float | None, named: type | None = None
+    ) -> Any:
+        """Send a message to a remote actor and wait for the reply. This implements `ActorRef.ask`.
+
+        If `message` only wraps the application's message, `named` is the class that errors should name.
+        """
+        kind = (named or type(message)).__qualname__
         if not self.node.is_started or asyncio.get_running_loop() is not self.node.loop:
             self.node.registry.check_loop()
         if node_id == self.node.known_as:
             return await self._ask_here(address, message, timeout)
         if not self.node.is_started:
-            raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
+            raise self._not_asked(node_id, address, kind, f"node {node_id} is not connected")
         deadline = None if timeout is None else self.node.loop.time() + timeout
         connection = self.chosen.get(node_id)
         if connection is None or not connection.is_open:
@@ -326,26 +332,25 @@ class RemoteMessaging(MeshObserver):
             connection = await self._wait_for_connection(node_id, seconds)
         if connection is None:
             await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
-            raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
+            raise self._not_asked(node_id, address, kind, f"node {node_id} is not connected")
         if connection.role < MEMBER and address in OF_MEMBERS:
             await asyncio.sleep(0)
             raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, a non-member node")
         context = self.context.frame(node_id) if self.context is not None else b""
         ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
         if connection.out.is_busy:
-            await self._wait_to_ask(node_id, ask, timeout)
+            await self._wait_to_ask(node_id, ask, kind, timeout)
         else:
             self._send_ask(ask, timeout)
         try:
             return await ask.answer
         except AskTimeoutError:
-            kind = type(message).__qualname__
             progress = self._progress(connection, ask.sent)
             text = f"actor {address} on node {node_id} did not reply to {kind} in {timeout:g} s: {progress}"
             raise AskTimeoutError(text) from None
         except CastyError as error:
             self.asks.close(connection, ask.number)
-            raise add_context(error, node_id, address, type(message).__qualname__) from error.__cause__
+            raise add_context(error, node_id, address, kind) from error.__cause__
         except BaseException:
             self.asks.close(connection, ask.number)
             raise
@@ -371,7 +376,7 @@ class RemoteMessaging(MeshObserver):
         if deadline is not None and deadline < self._ask_timer.when:
             self._ask_timer.set(self.node.loop, deadline)
 
-    async def _wait_to_ask(self, node_id: NodeId, ask: OutgoingAsk, timeout: float | None) -> None:
+    async def _wait_to_ask(self, node_id: NodeId, ask: OutgoingAsk, kind: str, timeout: float | None) -> None:
         """Queue an ask behind earlier senders on a congested connection. The wait counts toward its timeout."""
         try:
             async with asyncio.timeout_at(ask.deadline):
@@ -379,10 +384,9 @@ class RemoteMessaging(MeshObserver):
         except TimeoutError:
             if not ask.number:
                 what = f"actor {ask.address} was not asked within {timeout:g} s"
-                kind = type(ask.message).__qualname__
                 raise NotSentError(f"node {node_id} reads too slowly; {what} (message {kind})") from None
         except NodeUnreachableError as error:
-            raise self._not_asked(node_id, ask.address, ask.message, str(error)) from None
+            raise self._not_asked(node_id, ask.address, kind, str(error)) from None
         except asyncio.CancelledError:
             self.asks.close(ask.connection, ask.number)
             raise
@@ -392,8 +396,8 @@ class RemoteMessaging(MeshObserver):
             return None
         return max(0.0, ask.deadline - self.node.loop.time())
 
-    def _not_asked(self, node_id: NodeId, address: str, message: Any, why: str) -> CastyError:
-        what = f"actor {address} was not asked (message {type(message).__qualname__})"
+    def _not_asked(self, node_id: NodeId, address: str, kind: str, why: str) -> CastyError:
+        what = f"actor {address} was not asked (message {kind})"
         if self.node.is_ending:
             return SystemStoppedError(f"this node has shut down; node {node_id}: {what}")
         return NotSentError(f"{why}; {what}")

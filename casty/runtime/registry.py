@@ -18,6 +18,7 @@ from casty.actor import (
     checked_mailbox,
     checked_strategy,
 )
+from casty.base.addresses import actor_type_of, has_key
 from casty.base.arguments import checked_text
 from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetters
@@ -68,6 +69,8 @@ class Registry(Host["Cell"]):
         self._supervision = supervision
         """The default supervision strategy, for actors that define none."""
         self._cells: dict[str, Cell] = {}
+        self._reserved_types: set[str] = set()
+        """The distributed actor types that this node hosts. An actor named `type/key` would intercept calls."""
         self.groups = Groups(self)
         self._fallback: Callable[[str, Envelope], bool] = lambda address, envelope: False
         """Handler for remote messages to unknown addresses. It returns whether it accepted the message."""
@@ -98,10 +101,13 @@ class Registry(Host["Cell"]):
         supervision: Supervision | None,
         kwargs: dict[str, Any],
         parent: Cell | None,
+        *,
+        address: str | None = None,
     ) -> Cell:
         """Validate, construct and register an actor, which the caller must then start immediately.
 
-        This is synchronous so that concurrent spawns cannot claim the same name.
+        This is synchronous so that concurrent spawns cannot claim the same name. An actor without a name
+        gets `address`, which must be unique and start with `@`, or else a generated one.
         """
         if self.is_closed and (parent is None or not parent.may_spawn):
             raise SystemStoppedError("the actor system has been shut down and cannot spawn actors")
@@ -116,7 +122,7 @@ class Registry(Host["Cell"]):
         else:
             make = partial(construct, actor, args, kwargs)
             cell = SupervisedCell(self, instance, parent, checked_strategy(strategy), make)
-        address = name if name is not None else f"@{next(self.uids)}"
+        address = name or address or f"@{next(self.uids)}"
         mailbox = instance.mailbox
         if mailbox is not None:
             cell.new_mailbox = mailbox_factory(checked_mailbox(mailbox))
@@ -144,6 +150,20 @@ class Registry(Host["Cell"]):
             raise NameTakenError(
                 f"an actor named {name!r} already exists on this node; stop it first or choose another name"
             )
+        if self._reserved_types and has_key(name) and actor_type_of(name) in self._reserved_types:
+            raise NameTakenError(
+                f"the name {name!r} is the address of a distributed actor; choose another name"
+            )
+
+    def reserve_type(self, name: str) -> None:
+        """Reserve every name of the form `name/key`. Raise NameTakenError if an actor already has one."""
+        for address in self._cells:
+            if has_key(address) and actor_type_of(address) == name:
+                raise NameTakenError(
+                    f"cannot distribute {name!r}, because an actor named {address!r} exists on this node; "
+                    "rename one of them"
+                )
+        self._reserved_types.add(name)
 
     def forget(self, cell: Cell) -> None:
         del self._cells[cell.ref.address]
@@ -215,10 +235,7 @@ class Registry(Host["Cell"]):
             message, asker = envelope
             accepted = cell.accepted
             if accepted is not None and not isinstance(message, accepted):
-                kind = type(message).__qualname__
-                text = f"actor {address} accepts {_list(accepted)}, not {kind}"
-                text += collision_advice(message.__class__, accepted)
-                raise ActorFailedError("UnhandledMessage", text, self.system.node_id, address, kind)
+                raise unhandled_error(self.system.node_id, address, accepted, message)
             if isinstance(cell.inbox, BoundedMailbox):
                 apply_overflow_policy(cell, can_wait=False)
             if asker is None or not eager:
@@ -238,6 +255,16 @@ def check_name(name: str, of: str = "actor") -> None:
         raise ValueError(f"the {of} name {name!r} starts with '@', which is reserved for anonymous actors")
     if not name.isprintable() and any(unicodedata.category(char) in ("Cc", "Cs") for char in name):
         raise ValueError(f"the {of} name {name!r} contains a control character or an unpaired surrogate")
+
+
+def unhandled_error(
+    node_id: str | None, address: str, accepted: tuple[type, ...], message: object
+) -> ActorFailedError:
+    """Return the error for a message from another node whose class the actor does not accept."""
+    kind = type(message).__qualname__
+    text = f"actor {address} accepts {_list(accepted)}, not {kind}"
+    text += collision_advice(message.__class__, accepted)
+    return ActorFailedError("UnhandledMessage", text, node_id, address, kind).with_effect("no")
 
 
 def _list(kinds: tuple[type, ...]) -> str:

@@ -20,13 +20,15 @@ from casty.errors import NotExecutedError, SerializationError
 from casty.log.host import RaftHost
 from casty.node.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
+from casty.replicated.execution.executor import Executor
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.delivery import Delivery
 from casty.replicated.leader.mixed_versions import can_run
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
-from casty.replicated.protocol import job_messages
+from casty.replicated.protocol import job_messages, shard_table
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES
+from casty.replicated.protocol.lease_messages import expiry
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import (
     ACTORS,
@@ -79,12 +81,14 @@ class Repairs(PipelineObserver):
         host: RaftHost,
         pipeline: Pipeline,
         registry: ActorRegistry,
+        executor: Executor,
         stored: Sequence[Delivery],
     ) -> None:
         self._node = node
         self._host = host
         self._pipeline = pipeline
         self._registry = registry
+        self._executor = executor
         self._stored = stored
         self._written = 0
         """The number of bytes written by the current step."""
@@ -289,9 +293,17 @@ class Repairs(PipelineObserver):
         """Revoke a lease if it is held with `token`. The next holder still gets a higher token."""
         key = store_keys.actor_key(LEASES + name)
         record = pending.data.get(key)
-        if record is None or unpack(cast("bytes", store_keys.attributes_of(record)["token"])) != token:
+        if record is None:
             return False
-        return self.delete(key, pending)
+        attributes = store_keys.attributes_of(record)
+        if unpack(cast("bytes", attributes["token"])) != token:
+            return False
+        if not name.startswith(shard_table.HOST_PREFIX):
+            return self.delete(key, pending)
+        # The lease actor must run, so that the host's shards become free in the same transaction.
+        renewals = cast("int", unpack(cast("bytes", attributes["renewals"])))
+        self._write(self._executor.run(pending, LEASES + name, expiry(token, renewals), None).writes)
+        return True
 
 
 def _has_actors(name: str, pending: PendingState) -> bool:

@@ -68,7 +68,7 @@ class ActorRegistry:
         self.built_in[name] = ActorClass(name, kind, {}, self.states)
 
     def is_built_in(self, address: str) -> bool:
-        """Return whether `address` belongs to a lease or a job queue."""
+        """Return whether `address` belongs to a lease, a shard table or a job queue."""
         return actor_type_of(address) in self.built_in
 
     def describe(self, types: Mapping[str, type]) -> dict[str, ClassSchema]:

@@ -69,7 +69,7 @@ NAME_COLLISIONS: Final = b"n"
 UNKNOWN_SUFFIX: Final = "?"
 """Marks a stored attribute that was unknown to the class that last saved the actor."""
 
-BUILT_IN: Final = ("$jobs", "$lease")
+BUILT_IN: Final = ("$jobs", "$lease", "$shards")
 """The built-in actor types, in sorted order."""
 
 TIMER_TYPE: Final = "casty:Timer"

@@ -1,0 +1,56 @@
+"""The addresses of distributed actors, and the calls that nodes send to their hosts (spec SHARD-4). Pure."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple, cast
+
+from casty.base.addresses import split_address
+from casty.base.text import CONTROL
+from casty.replicated.protocol.shard_table import is_type_name
+
+ADDRESS_BYTES_MAX: Final = 230
+"""The maximum length of `type/key` in UTF-8, which leaves room for the number in an instance's address."""
+
+type Operation = Literal["open", "send", "ask", "locate"]
+
+_OPERATIONS: Final[dict[str, Operation]] = {name: name for name in ("open", "send", "ask", "locate")}
+
+
+class Call(NamedTuple):
+    """A request to a distributed actor's host. It is sent as an array, in an ask to the actor's address."""
+
+    operation: Operation
+    """`"open"` checks that the shard accepts calls, and `"locate"` returns a ref to the running instance."""
+    token: int
+    """The shard's token in the caller's copy of the table."""
+    message: object
+    """The application's message for `"send"` and `"ask"`, and otherwise None."""
+
+
+def parse_call(value: object) -> Call | None:
+    """Return the call in a decoded message, or None if the message is not a valid call."""
+    if type(value) is not list or len(cast("list[object]", value)) != len(Call._fields):
+        return None
+    operation, token, message = cast("list[object]", value)
+    if type(operation) is not str or type(token) is not int:
+        return None
+    if operation not in _OPERATIONS or (operation in ("open", "locate") and message is not None):
+        return None
+    return Call(_OPERATIONS[operation], token, message)
+
+
+def is_address(address: str) -> bool:
+    """Return whether `address` is a valid `type/key` for a distributed actor."""
+    actor_type, key = split_address(address)
+    if len(address.encode(errors="replace")) > ADDRESS_BYTES_MAX:
+        return False
+    return is_type_name(actor_type) and key != "" and not CONTROL.search(key)
+
+
+def instance_address(address: str, number: int) -> str:
+    """Return the local address of one instance of a distributed actor, such as `@room/42#7`.
+
+    The number makes `ctx.self_ref` and watches refer to this instance only. No name starts with `@`, so the
+    address cannot collide with another actor's, and `lookup` does not find it.
+    """
+    return f"@{address}#{number}"

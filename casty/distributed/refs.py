@@ -1,0 +1,90 @@
+"""The reference to a distributed actor (ACTOR-116)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from dataclasses import replace
+from typing import Any
+
+from casty.actor import ActorRef, Terminated
+from casty.distributed.router import Router
+from casty.errors import ActorNotFoundError, CastyError
+from casty.node.options import ANY_HOST
+
+
+class DistributedRef[M](ActorRef[M]):
+    """A ref that reaches a distributed actor wherever it runs, and starts it if necessary."""
+
+    __slots__ = ("_router",)
+
+    def __init__(self, router: Router, address: str) -> None:
+        self._router = router
+        self.address = address
+
+    @property
+    def node_id(self) -> str:
+        return ANY_HOST
+
+    @property
+    def _incarnation(self) -> object:
+        return object()  # only the host knows which instance is running
+
+    def __str__(self) -> str:
+        return self.address
+
+    async def send(self, msg: M) -> None:
+        await self._router.send(self.address, msg)
+
+    def _ask(self, msg: M, timeout: float | None) -> Coroutine[Any, Any, Any]:
+        return self._router.call(self.address, "ask", msg, timeout)
+
+    async def terminated(self) -> Terminated:
+        """Start the actor unless it is running, and wait until that instance has stopped."""
+        event = await self._watch(object())
+        assert event is not None, "only a newer watch of the same watcher ends a watch early"
+        return event
+
+    async def _watch(self, watcher: object) -> Terminated | None:
+        try:
+            instance: ActorRef[Any] = await self._router.call(self.address, "locate", None, None)
+        except CastyError as error:
+            await asyncio.sleep(0)  # so that a loop of watches cannot starve the event loop
+            if isinstance(error, ActorNotFoundError):  # the instance did not start
+                return Terminated(self, "failed", str(error))
+            return Terminated(self, "unreachable", str(error))
+        watches = self._router.watches
+        key = (watcher, instance)
+        this_watch = watches[key] = object()
+        try:
+            event = await instance._watch(watcher)
+        finally:
+            is_newest = watches.get(key) is this_watch
+            if is_newest:
+                del watches[key]
+        if event is None or not is_newest:
+            return None
+        if event.reason == "unknown":  # the instance stopped before the watch reached it
+            return Terminated(self, "stopped")
+        return replace(event, ref=self)
+
+
+class TracedDistributedRef[M](DistributedRef[M]):
+    """A `DistributedRef` that wraps each `send` and `ask` in the system's interceptor."""
+
+    __slots__ = ()
+
+    async def send(self, msg: M) -> None:
+        with self._router.node.registry.around("send", self, msg):
+            await super().send(msg)
+
+    async def _ask(self, msg: M, timeout: float | None) -> Any:
+        with self._router.node.registry.around("ask", self, msg):
+            return await super()._ask(msg, timeout)
+
+
+def distributed_ref(router: Router, address: str) -> ActorRef[Any]:
+    """Return a ref to the distributed actor at a valid address."""
+    if router.node.registry.tracing is None:
+        return DistributedRef(router, address)
+    return TracedDistributedRef(router, address)

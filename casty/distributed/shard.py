@@ -1,0 +1,291 @@
+"""Runs the actors of one shard on its host: starts them on demand, and drains or cancels them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import Context
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+from casty.actor import Actor, Asker, Envelope
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.distributed.calls import Call, instance_address
+from casty.errors import ActorNotFoundError, CastyError, NotSentError
+from casty.node.node import Node
+from casty.replicated.leases.client import Lease
+from casty.runtime.cell import Cell
+
+logger = logger_of(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class HostedType:
+    """A distributed actor type, as declared by `distribute`."""
+
+    name: str
+    factory: Callable[[str, Lease], Actor[Any]]
+    accepted: tuple[type, ...] | None
+    """The classes of the messages that the actors accept, or None for any."""
+    duration: float
+    """The duration of the host's lease, in seconds."""
+    drain_seconds: float | None
+    """How long the actors of a closed shard may work on their mailboxes, or None for no limit."""
+    context: Context
+    """The context variables with which instances start, so that they inherit none from their first caller."""
+
+
+def moved_error(address: str) -> NotSentError:
+    """Return the refusal that tells a caller to send its call again, to the shard's next owner."""
+    return NotSentError(f"the shard of actor {address} is not open on this node")
+
+
+class Shard:
+    """A shard under one token. It is first open, and then closed for good."""
+
+    def __init__(
+        self, node: Node, hosted: HostedType, token: int, lease: Lease, check_lease: Callable[[], bool]
+    ) -> None:
+        """Open the shard. `check_lease` returns whether the lease is held, and closes every shard if not."""
+        self.node = node
+        self.check_lease = check_lease
+        self.hosted = hosted
+        self.token = token
+        self.lease = lease
+        self.is_open = True
+        self.is_cancelled = False
+        self.emptied = asyncio.Event()
+        """Set once the shard is closed and its last actor has stopped."""
+        self._slots: dict[str, _Slot] = {}
+
+    @property
+    def actor_count(self) -> int:
+        """The number of actors that are starting, running or stopping."""
+        return len(self._slots)
+
+    def accept(self, key: str, call: Call, asker: Asker) -> None:
+        """Pass a call to the actor with this key, and start the actor if necessary."""
+        slot = self._slots.get(key)
+        if slot is None:
+            slot = self._slots[key] = _Slot(self, key)
+            slot.start_soon()
+        slot.accept(call, asker)
+
+    def close(self) -> None:
+        """Refuse further calls, and stop each actor once it has handled its mailbox."""
+        self.is_open = False
+        for slot in list(self._slots.values()):
+            slot.drain()
+        self._check_emptied()
+
+    def refuse_calls(self) -> None:
+        """Refuse further calls and start no more instances. `cancel` must follow."""
+        self.is_open = False
+        self.is_cancelled = True
+
+    def cancel(self) -> None:
+        """Stop the actors now, cancelling their running handlers. Their `on_stop` hooks still run."""
+        self.refuse_calls()
+        for cell in list(self._cells()):
+            cell.kill()
+        self._check_emptied()
+
+    def cancel_hooks(self) -> None:
+        """Cancel whatever the actors and their children are still running, including `on_stop`."""
+        for cell in list(self._cells()):
+            for relative in cell.subtree():
+                if relative.task is not None:
+                    relative.task.cancel()
+
+    def forget(self, key: str) -> None:
+        """Remove an actor that has stopped and has no messages left."""
+        del self._slots[key]
+        self._check_emptied()
+
+    def _cells(self) -> Iterator[Cell]:
+        return (slot.cell for slot in self._slots.values() if slot.cell is not None)
+
+    def _check_emptied(self) -> None:
+        if not self.is_open and not self._slots:
+            self.emptied.set()
+
+
+class _ShardLease(Lease):
+    """An actor's view of its host's lease. It has the shard's token, and ends when the shard is given up."""
+
+    __slots__ = ("_shard",)
+
+    def __init__(self, name: str, shard: Shard) -> None:  # pyright: ignore[reportMissingSuperCall] (a view)
+        self.name = name
+        self.token = shard.token
+        self._shard = shard
+
+    @property
+    def seconds_left(self) -> float:
+        if self._shard.emptied.is_set():
+            return 0.0
+        return self._shard.lease.seconds_left
+
+
+class _Routed(tuple[Any, Asker | None]):
+    """A mailbox entry that was addressed to the distributed actor, rather than to one of its instances.
+
+    Only these entries pass to the next instance. Those from timers, watches and `ctx.self_ref` do not.
+    """
+
+    headers: Mapping[Any, object] | None = None
+    """The sender's propagated context variables, if the system propagates any."""
+
+
+class _Waiting(NamedTuple):
+    """A call that waits for an instance to start."""
+
+    entry: _Routed | None
+    """What to put in the mailbox, or None for a call that only locates the instance."""
+    receipt: Asker | None
+    """The caller to answer once the instance runs. Until then, the call counts against the caller's quota."""
+
+
+class _Slot:
+    """The successive instances of one actor, and the calls that wait for the next of them."""
+
+    __slots__ = ("_inherited", "_key", "_shard", "_waiting", "cell")
+
+    def __init__(self, shard: Shard, key: str) -> None:
+        self._shard = shard
+        self._key = key
+        self.cell: Cell | None = None
+        self._inherited: list[_Waiting] = []
+        """The messages that the previous instance left in its mailbox. They precede `_waiting`."""
+        self._waiting: list[_Waiting] = []
+
+    @property
+    def _address(self) -> str:
+        return f"{self._shard.hosted.name}/{self._key}"
+
+    def _running(self) -> Cell | None:
+        """Return the instance if it has started and is not stopping."""
+        cell = self.cell
+        if cell is not None and cell.heir is self and cell.is_open:
+            return cell
+        return None
+
+    def accept(self, call: Call, asker: Asker) -> None:
+        """Deliver a call to the running instance, or keep it for the next one."""
+        entry = None
+        receipt: Asker | None = asker
+        if call.operation == "ask":
+            entry = _Routed((call.message, asker))
+            receipt = None
+        elif call.operation == "send":
+            entry = _Routed((call.message, None))
+        tracing = self._shard.node.registry.tracing
+        if entry is not None and tracing is not None:
+            entry.headers = tracing.headers()
+        cell = self._running()
+        if cell is None:
+            self._waiting.append(_Waiting(entry, receipt))
+        else:
+            self._deliver(cell, entry, receipt, eager=True)
+
+    def _deliver(self, cell: Cell, entry: _Routed | None, receipt: Asker | None, *, eager: bool) -> None:
+        if entry is not None:
+            self._shard.node.registry.deliver(cell.ref.address, entry, eager=eager)
+        if receipt is not None and not receipt.done():
+            receipt.reply(cell.ref if entry is None else None)
+
+    def drain(self) -> None:
+        """Stop the running instance gracefully. One that is starting notices the closed shard by itself."""
+        cell = self._running()
+        if cell is not None:
+            cell.close(drain=True)
+
+    # The cell calls these two methods on its `Heir`.
+
+    def inherit(self, envelope: Envelope) -> bool:
+        """Keep an unhandled message for the next instance, unless it was meant for the one that stops."""
+        if not isinstance(envelope, _Routed):
+            return False
+        self._inherited.append(_Waiting(envelope, None))
+        return True
+
+    def on_actor_stopped(self) -> None:
+        self.cell = None
+        if self._inherited or self._waiting:
+            self.start_soon()
+        else:
+            self._shard.forget(self._key)
+
+    # Starting an instance.
+
+    def start_soon(self) -> None:
+        """Start an instance in the next iteration of the event loop."""
+        shard = self._shard
+        shard.hosted.context.run(shard.node.create_task, self._start())
+
+    async def _start(self) -> None:
+        shard = self._shard
+        if shard.is_cancelled or not shard.check_lease():
+            self._give_up(moved_error(self._address))
+            return
+        try:
+            cell = await self._spawn()
+        except Exception as error:
+            self._give_up(self._start_error(error))
+            return
+        cell.heir = self
+        tracing = shard.node.registry.tracing
+        for entry, receipt in self._take_waiting():
+            deliver = partial(self._deliver, cell, entry, receipt, eager=False)
+            if tracing is None or entry is None:
+                deliver()
+            else:
+                tracing.run_with(entry.headers or {}, deliver)
+        if not shard.is_open:
+            cell.close(drain=True)
+
+    def _start_error(self, cause: Exception) -> CastyError:
+        """Return the error for the calls that were waiting for an instance that did not start."""
+        if self._shard.is_cancelled:
+            return moved_error(self._address)
+        return ActorNotFoundError(f"actor {self._address} did not start: {cause}")
+
+    async def _spawn(self) -> Cell:
+        """Construct an instance and run its `on_start`. Raise an error unless it is then running."""
+        shard = self._shard
+        registry = shard.node.registry
+        arguments = (self._key, _ShardLease(self._address, shard))
+        address = instance_address(self._address, next(registry.uids))
+        try:
+            cell = registry.admit(shard.hosted.factory, arguments, None, None, {}, None, address=address)
+        except Exception as error:
+            LimitedLogger(logger, shard.node.log_limiter).error(
+                f"actor {self._address} did not start: {error}",
+                key=("construct", shard.hosted.name),
+                actor=self._address,
+            )
+            raise
+        self.cell = cell
+        await cell.start()
+        if not cell.is_open:
+            await cell.wait_stopped()
+            raise cell.stopped_error()
+        return cell
+
+    def _take_waiting(self) -> list[_Waiting]:
+        waiting = self._inherited + self._waiting
+        self._inherited.clear()
+        self._waiting.clear()
+        return waiting
+
+    def _give_up(self, error: CastyError) -> None:
+        """Fail the waiting calls and remove the actor. A send that was confirmed becomes a dead letter."""
+        waiting = self._take_waiting()
+        self._shard.forget(self._key)
+        for entry, receipt in waiting:
+            if receipt is not None and not receipt.done():
+                receipt.fail(error)
+            elif entry is not None:
+                self._shard.node.registry.refuse(self._address, entry, error)

@@ -1,0 +1,165 @@
+"""Reads and updates shard tables through the leader, and keeps a node's copy of each one current.
+
+A table is usable only once a committed read has shown that the store format allows distributed actors. A leader
+of Casty 0.4 would grant a host's lease without updating the table, so no host asks for its lease before that
+(spec SHARD-6).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from casty.base.logs import logger_of
+from casty.errors import (
+    ActorNotFoundError,
+    CastyError,
+    NotSentError,
+    StorageError,
+    SystemStoppedError,
+)
+from casty.node.node import Node
+from casty.raft.types import ClusterId
+from casty.replicated.client.refs import ActorClient
+from casty.replicated.protocol.shard_table import LOOK, PREFIX, ShardTable
+from casty.wire import store_formats
+
+logger = logger_of(__name__)
+
+FEATURE: Final = "distribute()"
+"""What needs the store format, as named in the advice to operators."""
+
+RETRY_SECONDS: Final = 0.1
+"""The delay before a failed request to a table is retried."""
+
+REQUEST_SECONDS: Final = 30.0
+"""How long one message to a table may take before it is sent again."""
+
+FORMAT_POLL_SECONDS: Final = 1.0
+"""How often a host checks whether an operator has activated the store format."""
+
+
+class TableClient:
+    """Sends one node's requests to the shard tables."""
+
+    def __init__(self, actors: ActorClient) -> None:
+        self._actors = actors
+        self._written_to: ClusterId | None = None
+        """The cluster in which this node has caused a write, so that its store is no longer new."""
+
+    @property
+    def cluster_id(self) -> ClusterId | None:
+        """The id of the cluster that answers the requests. A restore changes it."""
+        return self._actors.route.leader.bound_cluster_id
+
+    async def read(self, name: str, known: bytes | None) -> tuple[bytes | None, ShardTable | None]:
+        """Wait until the version of a table differs from `known`, and return the version and the table.
+
+        The table is None if the active store format does not allow distributed actors.
+        """
+        version, table = await self._look(name, known)
+        if table is None and self._written_to != self.cluster_id:
+            # A new cluster activates the newest format just before its first write. As a message rather than
+            # a query, "look" is such a write, and leaves only a session record, which every format has.
+            with contextlib.suppress(ActorNotFoundError):
+                await self._send(name, LOOK)
+            self._written_to = self.cluster_id
+            return await self._look(name, None)
+        return version, table
+
+    async def _look(self, name: str, known: bytes | None) -> tuple[bytes | None, ShardTable | None]:
+        try:
+            version, response = await self._actors.next_response(PREFIX + name, LOOK, None, known)
+            active_format, *fields = self._actors.reply_in(response, PREFIX + name, [])
+        except ActorNotFoundError:
+            return None, None  # the leader runs Casty 0.4, which has no tables
+        if active_format < store_formats.DISTRIBUTED_ACTORS:
+            return None, None
+        return version, ShardTable.from_fields(fields)
+
+    async def update(self, name: str, message: bytes) -> None:
+        """Send an idempotent message to a table, and retry until it has taken effect or the node stops."""
+        while True:
+            try:
+                await self._send(name, message)
+            except (StorageError, SystemStoppedError):
+                return
+            except CastyError as error:
+                logger.debug("could not update the shard table of %r: %s", name, error)
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                return
+
+    async def _send(self, name: str, message: bytes) -> None:
+        response = await self._actors.session.call(PREFIX + name, message, None, REQUEST_SECONDS)
+        self._actors.reply_in(response, PREFIX + name, [])
+
+
+class TableCopy:
+    """A node's copy of the shard table of one type. It may lag, but holds only committed assignments."""
+
+    def __init__(self, node: Node, client: TableClient, name: str) -> None:
+        self.name = name
+        self.table: ShardTable | None = None
+        """The latest table, or None if none was read yet or the store format does not allow it."""
+        self.error: CastyError | None = None
+        """Why the latest read showed that calls cannot succeed, if it did."""
+        self._node = node
+        self._client = client
+        self._listeners: list[Callable[[], None]] = []
+        self._should_reread = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def subscribe(self, listener: Callable[[], None]) -> None:
+        """Call `listener` after each read."""
+        self._listeners.append(listener)
+
+    def follow(self) -> None:
+        """Start following the table. If it was unusable at the last read, read it again now."""
+        self._should_reread.set()
+        if self._task is None or self._task.done():
+            self._task = self._node.create_task(self._follow())
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def reset(self) -> None:
+        """Discard the copy and read it again, because another cluster has replaced the one it came from."""
+        if self._task is not None:
+            self.stop()
+            self._publish(None, None)
+            self.follow()
+
+    async def _follow(self) -> None:
+        version: bytes | None = None
+        while True:
+            self._should_reread.clear()
+            try:
+                version, table = await self._client.read(self.name, version)
+            except (StorageError, SystemStoppedError) as error:
+                self._publish(
+                    None, SystemStoppedError(f"this node no longer takes part in the cluster: {error}")
+                )
+                return
+            except CastyError as error:
+                logger.debug("could not read the shard table of %r: %s", self.name, error)
+                version = None
+                await asyncio.sleep(RETRY_SECONDS)
+                continue
+            if table is not None:
+                self._publish(table, None)
+                continue
+            self._publish(None, NotSentError(store_formats.advice(FEATURE, store_formats.DISTRIBUTED_ACTORS)))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(FORMAT_POLL_SECONDS):
+                    await self._should_reread.wait()
+
+    def _publish(self, table: ShardTable | None, error: CastyError | None) -> None:
+        self.table = table
+        self.error = error
+        for listener in self._listeners:
+            listener()
