@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from casty.base.arguments import shown_value
 from casty.base.sorted_map import OrderedMap
 from casty.errors import UnusableStorageError
 from casty.values.packing import pack
@@ -34,6 +35,15 @@ HEAD_BYTES: Final = _RECORD_START + len(_RECORD_PREFIX) + _VALUE_BYTES
 def supported() -> tuple[int, ...]:
     """Return the formats that this release can read and write, in ascending order."""
     return (INITIAL, DISTRIBUTED_ACTORS)
+
+
+def checked(name: str, number: int) -> int:
+    """Return the argument `name`, or raise TypeError or ValueError unless it is a supported format."""
+    if type(number) is not int:
+        raise TypeError(f"{name} must be an integer, not {shown_value(number)}")
+    if number not in supported():
+        raise ValueError(f"{name} is {number}, but this release supports only formats {describe(supported())}")
+    return number
 
 
 def machine_name(number: int) -> str:

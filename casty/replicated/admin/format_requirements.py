@@ -5,7 +5,7 @@ from __future__ import annotations
 from casty.base.logs import logger_of
 from casty.log.host import RaftHost
 from casty.node.node import Node
-from casty.replicated.store.state_machine import Store
+from casty.replicated.leader.pipeline import Pipeline
 from casty.wire import store_formats
 
 logger = logger_of(__name__)
@@ -14,15 +14,15 @@ logger = logger_of(__name__)
 class FormatRequirements:
     """Tells the operator which of this node's features are waiting for a store format to be activated.
 
-    This class only reports. Each feature must itself refuse to write while `store_formats.active_in` is too
+    Each feature must itself refuse to write while `store_formats.active_in` is too
     low for the leader's pending state. A non-member node has no store, and so reports nothing.
     """
 
-    def __init__(self, node: Node, host: RaftHost, store: Store) -> None:
+    def __init__(self, node: Node, host: RaftHost, pipeline: Pipeline) -> None:
         self.required: dict[str, int] = {}
         """The lowest format that each declared feature needs."""
         self._host = host
-        self._store = store
+        self._pipeline = pipeline
         self._logged: set[str] = set()
         node.on_tick(self._log_unmet)
 
@@ -33,6 +33,7 @@ class FormatRequirements:
         node's status even while browsing is off, so it must not contain application data.
         """
         self.required[feature] = number
+        self._pipeline.first_format.is_required = True
 
     def unmet(self) -> dict[str, int]:
         """Return the features that the active format does not allow, with the format that each needs.
@@ -41,7 +42,7 @@ class FormatRequirements:
         """
         if not self.required or not self._knows_format():
             return {}
-        active = store_formats.active_in(self._store.data)
+        active = store_formats.active_in(self._pipeline.store.data)
         return {feature: number for feature, number in self.required.items() if number > active}
 
     def _knows_format(self) -> bool:

@@ -31,6 +31,7 @@ from casty.log.host import RaftHost
 from casty.node.node import Node
 from casty.raft.types import Index, NodeId
 from casty.replicated.leader.admission import AdmissionPolicy, Priority
+from casty.replicated.leader.format_choice import FirstFormat
 from casty.replicated.leader.memory_quota import MemoryQuota
 from casty.replicated.leader.sessions import Sessions
 from casty.replicated.protocol.requests import Answer, failure, refusal
@@ -40,6 +41,7 @@ from casty.replicated.store.clock import LogClock
 from casty.replicated.store.keys import Channel
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import BOOKKEEPING_BYTES, Store, Writes, revisions
+from casty.wire import store_formats
 
 BATCH_BYTES = 1 << 20
 """The target size of a batch, which a follower applies in a few milliseconds. A larger transaction gets a
@@ -125,6 +127,9 @@ class Pipeline(SliceObserver):
         self.bytes_max = host.proposals.bytes_max - BOOKKEEPING_BYTES
         """The maximum combined size of one transaction's writes and reply."""
         self.limit = MemoryQuota(node, host, store)
+        self.first_format = FirstFormat(host)
+        self._is_blank = False
+        """Whether the pending state is that of a new cluster, and nothing has been written to it."""
         self._node = node
         self._host = host
         self.store = store
@@ -184,6 +189,8 @@ class Pipeline(SliceObserver):
             self._begin_later()
         elif self._host.applier.in_store.value < first_index:
             self._begin_after(first_index)
+        elif self.first_format.must_wait():
+            self._begin_later()
         else:
             try:
                 self._copy_store()
@@ -209,8 +216,34 @@ class Pipeline(SliceObserver):
         self.is_ready = True
         self._scheduler.resume(WRITING)
         self._check_memory()
+        self._is_blank = self.first_format.is_open
+        self._activate_if_due()
         for observer in self._observers:
             observer.pending_state_begins()
+
+    def expect_write(self) -> None:
+        """Settle a new cluster's store format. Call this before queueing a write, which may depend on it."""
+        if not self.first_format.is_open:
+            return
+        self.first_format.on_write()
+        if self._is_blank and self.first_format.must_wait():
+            self._drop()
+            self._begin_later()
+        else:
+            self._activate_if_due()
+
+    def _activate_if_due(self) -> None:
+        if self._is_blank and self.first_format.is_due:
+            self._activate_first_format()
+
+    def _activate_first_format(self) -> None:
+        """Append a batch that only activates the newest format, if every member supports it (spec FORMAT-2)."""
+        raft = self._host.raft
+        if raft is not None and self.first_format.can_activate():
+            self._is_blank = False
+            self.pending.advance(self._clock.now(), raft.commit_index)
+            self.pending.set(store_formats.KEY, store_formats.encode(self.first_format.number))
+            self._append_batch()
 
     def _follow_move(self) -> None:
         if self.is_ready:
@@ -220,6 +253,7 @@ class Pipeline(SliceObserver):
         """Discard the pending state. Batches in flight still report their outcomes."""
         if self.is_ready:
             self.is_ready = False
+            self._is_blank = False
             self._awaits_memory = False
             self._memory_timer.cancel()
             self._scheduler.pause(WRITING)
@@ -239,6 +273,7 @@ class Pipeline(SliceObserver):
 
     def _tick(self) -> None:
         self._begin()
+        self._activate_if_due()
         if self.is_ready and self.sessions.first_idle(self._clock.now()) is not None:
             self._scheduler.add(Kind.BACKGROUND, self._end_idle_session)
 
@@ -294,6 +329,9 @@ class Pipeline(SliceObserver):
             WriteTooLargeError: The size limit is exceeded. Nothing changed.
             NotExecutedError: Memory or disks are too full for this priority. Nothing changed.
         """
+        if self._is_blank:  # the leader's own bookkeeping can be the first write
+            self._activate_first_format()
+            self._is_blank = False
         pending = self.pending
         size = pending.complete(writes)
         total = size + reply_bytes
@@ -381,6 +419,7 @@ class Pipeline(SliceObserver):
         if error is not None:
             fail(outcome, error)
         else:
+            self.expect_write()
             self._operations.append((operation, outcome))
             self._scheduler.add(Kind.BACKGROUND, self._run_operation)
         return outcome
@@ -414,6 +453,7 @@ class Pipeline(SliceObserver):
         if not (self.pending.size or waiters.answers or waiters.callbacks):
             return
         self._next = _Waiters()
+        self._is_blank = False
         self.sessions.write_changes()
         batch = self.pending.take_batch()
         self._open += 1

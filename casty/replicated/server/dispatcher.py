@@ -116,9 +116,11 @@ class Dispatcher(MeshObserver, PipelineObserver):
         elif requests.kind in READS:
             self._reads.receive(frame)
         elif requests.kind in (RENEW, HEARTBEAT):
+            self._pipeline.expect_write()
             self._writers.add(caller)
             caller.queue(Kind.RENEWALS, self._client_writes.renew).add(frame)
         else:
+            self._pipeline.expect_write()
             self._writers.add(caller)
             self._client_writes.on_arrival(frame)
             caller.queue(Kind.CLIENTS, self._client_writes.run).add(frame)
