@@ -18,6 +18,7 @@ async def test_lease_is_lost_when_a_diskless_cluster_restarts(cluster: Cluster) 
     The old holder must not renew or release the new lease.
     """
     await cluster.start(1, persistence_dir=None)
+    await cluster.restart("n1")  # discards the entry that `start` appends, so that both logs begin alike
     leases: list[Lease] = []
 
     async def hold(client: Client) -> None:

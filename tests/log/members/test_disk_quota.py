@@ -297,7 +297,8 @@ async def test_equal_disks_do_not_pass_the_leadership_around(cluster: Cluster) -
 async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await cluster.start(3, Machines(), snapshot_every=None)
+    system = await cluster.start(3, Machines(), snapshot_every=None)
+    await system.transfer_leadership("n3")  # a leader with such a slow disk would cause an election
     await commit(cluster, [0, bytes(400_000)])
     cluster.resize_disk("n2", SIZE)
     disk = cluster.computers.hosts[0].disk

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -62,8 +62,9 @@ def upgraded(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> set[str]:
     names = set[str]()
 
     def supported() -> tuple[int, ...]:
-        if any(host_of(cluster, name).process is platform.current() for name in names):
-            return (4, 5)
+        with suppress(RuntimeError):  # the cluster has no hosts until it starts
+            if any(host_of(cluster, name).process is platform.current() for name in names):
+                return (4, 5)
         return (4,)
 
     monkeypatch.setattr(store_formats, "supported", supported)
@@ -86,7 +87,7 @@ def format_of(system: DistributedActorSystem) -> int:
 @pytest.mark.extended
 async def test_a_cluster_can_be_upgraded_and_rolled_back(cluster: Cluster, upgraded: set[str]) -> None:
     """[ACTOR-106], FORMAT-1: Either release may lead, and upgrading every member activates nothing."""
-    system = await cluster.start(3, setup)
+    system = await cluster.start(3, setup, store_format=4)
     notes = system.ref("notes/1", Notes)
     for change in (upgraded.add, upgraded.remove):
         for name in MEMBERS:
@@ -105,7 +106,7 @@ async def test_a_cluster_can_be_upgraded_and_rolled_back(cluster: Cluster, upgra
 async def test_activation_needs_every_member(cluster: Cluster, upgraded: set[str]) -> None:
     """[ACTOR-106], FORMAT-2: The leader and learners count too, and activation cannot be undone."""
     upgraded.update(("n1", "n2"))
-    system = await cluster.start(3, setup)
+    system = await cluster.start(3, setup, store_format=4)
     await system.transfer_leadership("n3")
     with pytest.raises(ChangeRefusedError, match="5: n3 does not support it;"):
         await casty(system, "activate-format 5 --yes")
@@ -135,7 +136,7 @@ async def test_a_late_rollback_stops_the_member_and_loses_nothing(
     """[ACTOR-107], FORMAT-3."""
     upgraded.update(MEMBERS)
     is_paged = source == "paged snapshot"
-    system = await cluster.start(3, setup, max_store_size=1 << 20 if is_paged else 1 << 30)
+    system = await cluster.start(3, setup, store_format=4, max_store_size=1 << 20 if is_paged else 1 << 30)
     await casty(system, "activate-format 5 --yes")
     for number in range(12):
         await system.ref(f"notes/{number}", Notes).ask("x" * 50_000)
