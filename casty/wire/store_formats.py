@@ -8,10 +8,9 @@ written, so this release can always recognize data that it must leave alone.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Protocol
 
-from casty.base.arguments import shown_value
-from casty.base.sorted_map import OrderedMap
+from casty.base.text import shown
 from casty.errors import UnusableStorageError
 from casty.values.packing import pack
 
@@ -32,6 +31,10 @@ HEAD_BYTES: Final = _RECORD_START + len(_RECORD_PREFIX) + _VALUE_BYTES
 """How many bytes of a store's state are needed to find its format."""
 
 
+class _Map(Protocol):
+    def get(self, key: bytes, /) -> bytes | None: ...
+
+
 def supported() -> tuple[int, ...]:
     """Return the formats that this release can read and write, in ascending order."""
     return (INITIAL, DISTRIBUTED_ACTORS)
@@ -40,7 +43,7 @@ def supported() -> tuple[int, ...]:
 def checked(name: str, number: int) -> int:
     """Return the argument `name`, or raise TypeError or ValueError unless it is a supported format."""
     if type(number) is not int:
-        raise TypeError(f"{name} must be an integer, not {shown_value(number)}")
+        raise TypeError(f"{name} must be an integer, not {shown(number)}")
     if number not in supported():
         raise ValueError(f"{name} is {number}, but this release supports only formats {describe(supported())}")
     return number
@@ -61,7 +64,7 @@ def decode(value: bytes | None) -> int:
     return INITIAL if value is None else int.from_bytes(value)
 
 
-def active_in(data: OrderedMap) -> int:
+def active_in(data: _Map) -> int:
     """Return the active format of a store, given its map or the leader's pending copy of it."""
     return decode(data.get(KEY))
 
