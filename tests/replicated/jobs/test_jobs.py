@@ -34,7 +34,7 @@ from casty import (
 )
 from casty.base import platform
 from casty.replicated.jobs.queue import JobQueue
-from casty.testing import Cluster
+from casty.testing import Cluster, expect_failure
 from tests.replicated.inside import calls_of, cut, followers, hold_commits, now, stored, until
 
 pytestmark = pytest.mark.extended
@@ -454,9 +454,11 @@ async def test_job_results_leave_enough_disk_space_to_delete_actors(world: World
     await asyncio.sleep(40)
     with pytest.raises(DiskFullError):
         await world.begin(Mail("x" * 20_000))
-    for owner in owners:
-        await owner.ask("stop")
-    await asyncio.sleep(90)
+    # Attempts miss their deadline while the disk is full, and may be settled before their owner is deleted.
+    with expect_failure(ActorFailedError, match="did not report before the deadline", required=False):
+        for owner in owners:
+            await owner.ask("stop")
+        await asyncio.sleep(90)
     await world.begin(Mail("x" * 20_000))
     figures = (await world.operate("jobs", **{"class": None}))["classes"][f"{__name__}:Once"]
     assert (figures["waiting"], figures["running"], figures["paused"]) == (0, 0, 0)
