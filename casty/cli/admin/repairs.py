@@ -33,6 +33,8 @@ from casty.monitoring.values import value_text
 from casty.replicated.leases.timing import RENEW
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.protocol.shard_table import PREFIX as SHARD_TABLES
+from casty.replicated.protocol.shard_table import host_lease
 from casty.replicated.server.admin_service import Message
 from casty.replicated.store.keys import BUILT_IN
 from casty.values.registry import TypeRegistry
@@ -217,7 +219,9 @@ async def _confirm(warning: str, arguments: argparse.Namespace) -> None:
 async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
     name = arguments.actor
     prefix = arguments.prefix
-    if actor_type_of(name) in BUILT_IN:
+    if name.startswith(SHARD_TABLES) and prefix is None:
+        await _require_no_host(system, name.removeprefix(SHARD_TABLES), arguments.timeout)
+    elif actor_type_of(name) in BUILT_IN:
         raise ChangeRefusedError(
             f"{name!r} is a built-in actor; see `casty actors jobs` and `casty actors leases`"
         )
@@ -236,6 +240,16 @@ async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace)
         f"This deletes {counted(total, 'actor')} permanently, with all rows and timers: {what}", arguments
     )
     await _change_all(system, {"op": "delete", **selection}, total, "deleted", arguments)
+
+
+async def _require_no_host(system: DistributedActorSystem, actor_type: str, timeout: float) -> None:
+    """Raise ChangeRefusedError if a distributed actor type has a host, which still needs the shard table."""
+    found = await ask(system, {"op": "leases", "prefix": host_lease(actor_type, "")}, timeout)
+    if found["count"]:
+        raise ChangeRefusedError(
+            f"the distributed actor type {actor_type!r} still has {counted(found['count'], 'host')}; "
+            "its table is deleted when the last one shuts down gracefully"
+        )
 
 
 async def _change_letters(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:

@@ -26,6 +26,7 @@ from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.delivery import Delivery
 from casty.replicated.leader.mixed_versions import can_run
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
+from casty.replicated.leases.shards import table_of
 from casty.replicated.protocol import job_messages, shard_table
 from casty.replicated.protocol.lease_messages import PREFIX as LEASES
 from casty.replicated.protocol.lease_messages import expiry
@@ -147,6 +148,13 @@ class Repairs(PipelineObserver):
         store_keys.delete_actor(writes, key[len(ACTORS) :].decode(), pending.data)
         self._write(writes)
         return True
+
+    def delete_shard_table(self, key: bytes, pending: PendingState) -> bool:
+        """Delete the table of a distributed actor type, unless the type has a host (spec SHARD-3)."""
+        record = pending.data.get(key)
+        if record is None or table_of(record).hosts:
+            return False
+        return self.delete(key, pending)
 
     async def set(self, address: str, name: str, value: bytes, *, force: bool) -> dict[str, Any]:
         """Replace one attribute of an actor, and return the reply defined by spec REPAIR-4."""
@@ -293,15 +301,12 @@ class Repairs(PipelineObserver):
         """Revoke a lease if it is held with `token`. The next holder still gets a higher token."""
         key = store_keys.actor_key(LEASES + name)
         record = pending.data.get(key)
-        if record is None:
-            return False
-        attributes = store_keys.attributes_of(record)
-        if unpack(cast("bytes", attributes["token"])) != token:
+        if record is None or unpack(cast("bytes", store_keys.attributes_of(record)["token"])) != token:
             return False
         if not name.startswith(shard_table.HOST_PREFIX):
             return self.delete(key, pending)
         # The lease actor must run, so that the host's shards become free in the same transaction.
-        renewals = cast("int", unpack(cast("bytes", attributes["renewals"])))
+        renewals = cast("int", unpack(cast("bytes", store_keys.attributes_of(record)["renewals"])))
         self._write(self._executor.run(pending, LEASES + name, expiry(token, renewals), None).writes)
         return True
 

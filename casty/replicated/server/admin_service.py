@@ -30,6 +30,7 @@ from casty.replicated.admin.inspection import (
 from casty.replicated.admin.repairs import Ranges
 from casty.replicated.leader.pipeline import Operation
 from casty.replicated.protocol.requests import ACTOR
+from casty.replicated.protocol.shard_table import PREFIX as SHARD_TABLES
 from casty.replicated.scheduling.scheduler import Kind
 from casty.replicated.server.engine import Engine
 from casty.replicated.store import cursor
@@ -137,7 +138,12 @@ class AdminService(Service):
         op = request["op"]
         repairs = self._engine.repairs
         until = request.get("until")
-        if op == "delete":
+        address = request.get("actor")
+        if op == "delete" and isinstance(address, str) and address.startswith(SHARD_TABLES):
+            change = repairs.delete_shard_table
+            ranges = _selected(ACTORS, request)
+            until = None
+        elif op == "delete":
             _checked_user_address(request.get("actor") or request.get("name"))
             change = repairs.delete
             ranges = _selected(ACTORS, request)
