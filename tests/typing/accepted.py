@@ -416,3 +416,17 @@ def blocking_client(replicated: ReplicatedRef[Increment], ordinary: ActorRef[Inc
         assert_type(next(client.keys("tally")), str)
         with client.lease("job") as lease:
             assert_type(lease, Lease)
+
+
+class KeyedCounter(Counter):
+    def __init__(self, key: str, lease: Lease, start: int = 0) -> None:
+        super().__init__(start)
+
+
+async def distributed_actors(system: DistributedActorSystem, ctx: Context[str]) -> None:
+    system.distribute("counter", KeyedCounter)
+    system.distribute("hundreds", partial(KeyedCounter, start=100), duration=5)
+    counter = system.ref("counter/a", KeyedCounter)
+    assert_type(counter, ActorRef[Increment | GetCount])
+    assert_type(await counter.ask(GetCount()), int)
+    assert_type(ctx.system.ref("counter/b", KeyedCounter), ActorRef[Increment | GetCount])

@@ -86,7 +86,6 @@ async def looking_up(system: ActorSystem) -> None:
 
 async def referring(system: DistributedActorSystem) -> None:
     counter = system.ref("counter", Counter, node="n2")
-    system.ref("counter", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
     system.ref("tally/1", Tally, node="n2")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
     await system.ref("tally/1", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     await counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
@@ -274,6 +273,15 @@ def blocking_client(client: BlockingClient) -> str:
     tally.ask(ForeignRequest())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
     tally.observe(Increment())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     return tally.ask(ReadCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+
+
+async def distributed_actors(system: DistributedActorSystem, client: Client) -> str:
+    system.distribute("counter", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    system.distribute("tally", Tally)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    client.ref("counter/a", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    counter = system.ref("counter/a", Counter)
+    await counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    return await counter.ask(GetCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
 
 
 unfinished = Unfinished()  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]

@@ -1,0 +1,38 @@
+"""The internals that the tests of distributed actors need."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from casty import DistributedActorSystem
+from casty.cluster.system import parts_of
+from casty.distributed.host import HostStatus
+from casty.replicated.leases.shards import tables_in
+from casty.replicated.protocol.shard_table import ShardTable
+from casty.values.packing import pack
+
+
+def tables_of(member: DistributedActorSystem) -> dict[str, ShardTable]:
+    """Return the shard tables in a member's store, by actor type."""
+    return tables_in(parts_of(member).engine.store.data)
+
+
+def status_of(system: DistributedActorSystem) -> dict[str, HostStatus]:
+    return parts_of(system).router.status()
+
+
+def host_leases_of(member: DistributedActorSystem) -> dict[str, int]:
+    """Return the token of each host's lease in a member's store, by the lease's name."""
+    grants = parts_of(member).engine.leases.grants
+    return {name: grant.token for name, grant in grants.items() if name.startswith("$host/")}
+
+
+def remove_shard_tables(member: DistributedActorSystem) -> None:
+    """Make a member answer as Casty 0.4 does, which has no actor `$shards`."""
+    del parts_of(member).engine.registry.built_in["$shards"]
+
+
+async def tell_built_in(system: DistributedActorSystem, address: str, *message: object) -> Any:
+    """Send an array to a built-in replicated actor, and return its reply or raise its error."""
+    actors = parts_of(system).replica_client
+    return actors.reply_in(await actors.session.call(address, pack(message), None, 30), address, [])

@@ -1,0 +1,209 @@
+"""Invalid arguments, hostile calls, quotas and certificates."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import (
+    ActorFailedError,
+    ActorNotFoundError,
+    CastyError,
+    DistributedActorSystem,
+    NameTakenError,
+    NotPermittedError,
+    NotSentError,
+    SerializationError,
+)
+from casty.network import admission
+from casty.replicated.protocol.shard_table import shard_of
+from casty.testing import Cluster
+from casty.types import DeadLetter
+from tests.cluster.harness import client, node
+from tests.distributed.inside import status_of, tables_of, tell_built_in
+from tests.distributed.rooms import Journal, Note, Relay, Room, Where, host_of, room
+from tests.distributed.test_instances import Shelf, Watcher
+from tests.network.test_tls import authority
+
+ROOM = partial(Room, journal=Journal())
+
+
+@dataclass(frozen=True)
+class Undeclared:
+    """A class that no actor's message type mentions."""
+
+
+@pytest.mark.parametrize(
+    ("name", "actor", "duration", "error", "text"),
+    [
+        ("room", lambda key, lease: ROOM(key, lease), 1, TypeError, "subclass of Actor or a functools.partial"),
+        ("room", Shelf, 1, TypeError, "subclass of Actor"),
+        ("room", Room, 1, TypeError, r"Room\(key, lease\).*'journal'"),
+        ("room/1", ROOM, 1, ValueError, "has no slash"),
+        ("$room", ROOM, 1, ValueError, "does not start with"),
+        ("r" * 101, ROOM, 1, ValueError, "at most 100 bytes"),
+        ("", ROOM, 1, ValueError, "has 0 bytes"),
+        (1, ROOM, 1, TypeError, "name"),
+        ("room", ROOM, 0, ValueError, "duration"),
+        ("room", ROOM, "1", TypeError, "duration"),
+    ],
+)
+async def test_distribute_rejects_invalid_arguments(
+    name: Any, actor: Any, duration: Any, error: type[Exception], text: str
+) -> None:
+    system = node(size=1)
+    with pytest.raises(error, match=text):
+        system.distribute(name, actor, duration=duration)
+    assert not status_of(system)
+
+
+@pytest.mark.parametrize("address", ["room/", "/1", "$room/1", "@room/1", "room/\n", "room/" + "é" * 113])
+async def test_ref_rejects_invalid_addresses(address: str) -> None:
+    """SHARD-1"""
+    with pytest.raises(ValueError, match=r"address|name"):
+        node(size=1).ref(address, Room)
+
+
+async def test_a_name_belongs_to_one_kind_of_actor() -> None:
+    async with node(size=1) as system:
+        system.replicate("shelf", Shelf)
+        system.distribute("room", ROOM)
+        await system.spawn(Watcher, [], name="hall/1")
+        for name in ("shelf", "room", "hall"):
+            with pytest.raises(NameTakenError):
+                system.distribute(name, ROOM)
+        with pytest.raises(NameTakenError):
+            system.replicate("room", Shelf)
+        with pytest.raises(NameTakenError):
+            await system.spawn(Watcher, [], name="room/1")
+        with pytest.raises(TypeError, match="is a replicated actor"):
+            system.ref("shelf/1", Room)
+
+
+async def test_a_client_is_told_to_use_a_node(cluster: Cluster) -> None:
+    await cluster.start(1)
+    async with cluster.connect() as light:
+        untyped: Any = light
+        with pytest.raises(TypeError, match="member=False"):
+            untyped.ref("room/1", Room)
+
+
+async def test_without_a_host_an_ask_fails_and_a_send_becomes_a_dead_letter(cluster: Cluster) -> None:
+    """[ACTOR-111] This holds for a send that times out, and for one that waits when its node shuts down."""
+    letters: list[DeadLetter] = []
+    await cluster.start(1)
+    caller = await cluster.add_node(on_dead_letter=letters.append)
+
+    async def call(system: DistributedActorSystem) -> None:
+        await room(system, "a").send(Note(1))
+        with pytest.raises(ActorNotFoundError, match=r"message Where.*distribute\('room'") as caught:
+            await room(system, "a").ask(Where(), timeout=40)
+        assert caught.value.effect == "no"
+        await room(system, "a").send(Note(2))
+
+    await cluster.run_on(caller, call)
+    await cluster.stop(caller)
+    assert [(each.message, each.may_be_handled) for each in letters] == [(Note(1), False), (Note(2), False)]
+
+
+async def test_a_message_that_cannot_be_sent_fails_even_on_the_host() -> None:
+    async with node(size=1) as system:
+        system.distribute("room", ROOM)
+        unsendable: Any = object()
+        with pytest.raises(SerializationError):
+            await room(system, "a").send(Note(unsendable))
+        with pytest.raises(SerializationError):
+            await room(system, "a").ask(Note(unsendable))
+
+
+async def test_a_host_validates_calls_before_it_starts_an_actor(cluster: Cluster) -> None:
+    """[ACTOR-108] SHARD-4"""
+    journal = Journal()
+    system = await cluster.start(1, journal.host)
+    await host_of(room(system, "other"))
+    token = tables_of(cluster.systems["n1"])["room"].tokens[shard_of("a")]
+    raw = system.ref("room/a", node="n1")
+    malformed: list[object] = [
+        Where(),
+        [],
+        ["ask", token],
+        ["stop", token, None],
+        [["ask"], token, None],
+        ["ask", True, Where()],
+        ["open", token, 1],
+        ["ask", token, Undeclared()],
+    ]
+    for call in malformed:
+        with pytest.raises(SerializationError):
+            await raw.ask(call)
+    with pytest.raises(NotSentError):
+        await raw.ask(["ask", token + 1, Where()])
+    with pytest.raises(ActorFailedError, match="not str"):
+        await raw.ask(["send", token, "text"])
+    for address in ("room", "room/", "room/" + "a" * 240):
+        with pytest.raises(ActorNotFoundError):
+            await system.ref(address, node="n1").ask(["ask", token, Where()])
+    assert await raw.ask(["open", token, None]) is None
+    assert list(journal.leases) == ["other"]
+    assert await raw.ask(["send", token, Note(1)]) is None
+    assert await raw.ask(["ask", token, Note(2)]) == 2
+    assert journal.notes["a"] == [1, 2]
+
+
+async def test_a_ref_has_two_colons_as_its_node_id(cluster: Cluster) -> None:
+    """SHARD-5: A node that knows nothing of the marker passes on a ref that still works."""
+    system = await cluster.start(1, Journal().host)
+    marked = system.ref("room/b", node="::")
+    assert marked == room(system, "b")
+    node_id, _ = await room(system, "a").ask(Relay(marked))
+    assert node_id == "n1"
+    with pytest.raises(ValueError, match="reserved"):
+        node(node_id="::")
+
+
+async def test_unconfirmed_sends_count_against_the_callers_quota(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-111] SHARD-4: Those above the quota become dead letters, and the others stay in order."""
+    monkeypatch.setattr(admission, "POOL_BYTES", 20_000)
+    journal = Journal(start_seconds=1)
+    letters: list[DeadLetter] = []
+    await cluster.start(1, journal.host)
+    caller = await cluster.add_node(on_dead_letter=letters.append)
+
+    async def flood(system: DistributedActorSystem) -> None:
+        for number in range(100):
+            await room(system, "a").send(Note(number))
+        await asyncio.sleep(5)
+
+    await cluster.run_on(caller, flood)
+    assert 0 < len(journal.notes["a"]) < 50
+    assert [*map(Note, journal.notes["a"]), *(letter.message for letter in letters)] == [*map(Note, range(100))]
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+async def test_with_tls_any_role_calls_but_only_a_member_certificate_hosts(tmp_path: Path) -> None:
+    """SHARD-1, SHARD-2"""
+    issuer = authority(tmp_path)
+    journal = Journal()
+    async with (
+        node(size=1, node_id="n1", tls=issuer.issue("n1")) as member,
+        client(member, node_id="host", tls=issuer.issue("host")) as host,
+        client(member, node_id="web", tls=issuer.issue("web", role="client")) as web,
+    ):
+        with pytest.raises(NotPermittedError, match="needs a certificate with the role member"):
+            journal.host(web)
+        host.distribute("room", partial(Room, journal=journal), duration=60)
+        assert await host_of(room(web, "a")) == "host"
+        assert await host_of(room(member, "a")) == "host"
+        token = tables_of(member)["room"].tokens[0]
+        with pytest.raises(CastyError, match="member's certificate"):
+            await tell_built_in(web, "$shards/room", "give up", [[0, token]])
+        with pytest.raises(CastyError, match="only cluster members"):
+            await tell_built_in(web, "$lease/$host/room/web", "take", 0, "web", bytes(16), bytes(16), 1000)

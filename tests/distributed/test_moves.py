@@ -1,0 +1,179 @@
+"""Distributed actors while hosts join, leave, crash, pause and lose their quorum."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from casty import CastyError, DistributedActorSystem
+from casty.testing import Cluster
+from casty.types import DeadLetter
+from tests.distributed.rooms import DURATION, Journal, Note, Room, Where, host_of, room
+
+pytestmark = pytest.mark.extended
+
+
+async def start_with_one_host(cluster: Cluster, journal: Journal) -> tuple[DistributedActorSystem, str]:
+    """Start one member and one non-member host, and return the test's node and the host's name."""
+    system = await cluster.start(1)
+    return system, await cluster.add_node(journal.host)
+
+
+async def test_actors_spread_over_the_hosts_and_each_key_has_one(cluster: Cluster) -> None:
+    """[ACTOR-109] Calls from every node reach the same instance."""
+    journal = Journal()
+    system = await cluster.start(3, journal.host)
+    await asyncio.sleep(1)
+    hosts = [await host_of(room(system, key)) for key in range(60)]
+    assert min(Counter(hosts)[name] for name in cluster.systems) >= 10
+
+    async def hosts_seen_by(member: DistributedActorSystem) -> list[str]:
+        return [await host_of(room(member, key)) for key in range(60)]
+
+    for name in cluster.systems:
+        assert await cluster.run_on(name, hosts_seen_by) == hosts
+    assert len(journal.running) == 60
+
+
+async def test_a_scale_out_and_a_rolling_restart_lose_and_reorder_nothing(cluster: Cluster) -> None:
+    """[ACTOR-110] [ACTOR-111] [ACTOR-112] Sends and overlapping asks continue throughout."""
+    journal = Journal(start_seconds=0.02, stop_seconds=0.05)
+    system = await cluster.start(3, journal.host)
+    keys = [str(key) for key in range(8)]
+
+    async def deploy() -> None:
+        await asyncio.sleep(0.3)
+        await cluster.add_node(journal.host)
+        for name in ("n1", "n2", "n3"):
+            await cluster.stop(name)
+            await cluster.restart(name)
+
+    deploying = asyncio.create_task(deploy())
+    asks: list[asyncio.Task[int]] = []
+    count = 0
+    while not deploying.done():
+        for key in keys:
+            await room(system, key).send(Note(count, 0.01))
+            asks.append(asyncio.create_task(room(system, key).ask(Note(count + 1, 0.01))))
+        count += 2
+        await asyncio.sleep(0.03)
+    await asyncio.gather(deploying, *asks)
+    assert journal.notes == {key: list(range(count)) for key in keys}
+    tokens = [[lease.token for lease in leases] for leases in journal.leases.values()]
+    assert all(each == sorted(set(each)) for each in tokens)
+    assert sum(map(len, tokens)) > len(keys)
+
+
+async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-112] The asks behind it go to the new instance, and the sends become dead letters."""
+    monkeypatch.setattr(Room, "stop_timeout", 8.0)
+    journal = Journal()
+    letters: list[DeadLetter] = []
+    system = await cluster.start(1)
+    old = await cluster.add_node(journal.host, on_dead_letter=letters.append, shutdown_timeout=20)
+    ref = room(system, "a")
+    await host_of(ref)
+    calls = [ref.ask(Note(1, 7), timeout=30), ref.ask(Note(2, 60), timeout=30), ref.send(Note(3))]
+    outcomes = asyncio.gather(*calls, ref.ask(Note(4), timeout=30), return_exceptions=True)
+    await asyncio.sleep(0.1)
+    await asyncio.gather(cluster.stop(old), cluster.add_node(journal.host))
+    finished, cancelled, _, moved = await outcomes
+    assert (finished, moved) == (1, 4)
+    assert isinstance(cancelled, CastyError)
+    assert cancelled.effect == "maybe"
+    assert [letter.message for letter in letters] == [Note(3)]
+    assert journal.notes["a"] == [1, 4]
+
+
+async def test_the_shutdown_timeout_limits_a_handover(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-112] The remaining actors are cancelled, and their `on_stop` runs."""
+    monkeypatch.setattr(Room, "stop_timeout", None)
+    journal = Journal()
+    system = await cluster.start(1)
+    host = await cluster.add_node(journal.host, shutdown_timeout=1)
+    for key in range(5):
+        await room(system, key).send(Note(1, 3600))
+    await asyncio.sleep(1)
+    assert len(journal.running) == 5
+    began = asyncio.get_running_loop().time()
+    await cluster.stop(host)
+    assert asyncio.get_running_loop().time() - began < 2
+    assert not journal.running
+
+
+async def test_after_a_crash_calls_wait_for_the_lease_to_expire(cluster: Cluster) -> None:
+    """[ACTOR-110] [ACTOR-114] The ask in flight has an unknown outcome, and only a call restarts the actor."""
+    journal = Journal()
+    system, old = await start_with_one_host(cluster, journal)
+    ref = room(system, "a")
+    _, old_token = await ref.ask(Where())
+    await host_of(room(system, "idle"))
+    in_flight = asyncio.create_task(ref.ask(Note(1, 60)))
+    await asyncio.sleep(0.1)
+    await cluster.kill(old)
+    crashed_at = asyncio.get_running_loop().time()
+    new = await cluster.add_node(journal.host)
+    with pytest.raises(CastyError, match="Note") as caught:
+        await in_flight
+    assert caught.value.effect == "maybe"
+    node_id, token = await ref.ask(Where())
+    assert DURATION * 0.9 < asyncio.get_running_loop().time() - crashed_at < DURATION * 1.25 + 0.2
+    assert node_id == new
+    assert token > old_token
+    assert len(journal.leases["idle"]) == 1
+
+
+async def test_a_member_that_restarts_with_its_data_need_not_wait(cluster: Cluster) -> None:
+    """[ACTOR-110] [ACTOR-114]"""
+    journal = Journal()
+
+    def host(system: DistributedActorSystem) -> None:
+        system.distribute("room", partial(Room, journal=journal), duration=600)
+
+    system = await cluster.start(1, host)
+    _, old_token = await room(system, "a").ask(Where())
+    await cluster.kill("n1")
+    await cluster.restart("n1")
+    _, token = await room(system, "a").ask(Where())
+    assert token > old_token
+
+
+async def test_a_host_without_a_quorum_stops_its_actors_before_they_start_elsewhere(cluster: Cluster) -> None:
+    """[ACTOR-109] [ACTOR-115] Even a slow `on_stop` ends in time, and the host returns afterwards."""
+    journal = Journal(stop_seconds=4)
+    system, old = await start_with_one_host(cluster, journal)
+    ref = room(system, "a")
+    await host_of(ref)
+    cluster.partition([old], ["n1"])
+    await asyncio.sleep(DURATION)
+    assert not journal.running
+    new = await cluster.add_node(journal.host)
+    assert await host_of(ref) == new
+    cluster.heal()
+    journal.stop_seconds = 0
+    await asyncio.sleep(20)
+    assert {await host_of(room(system, key)) for key in range(20)} == {old, new}
+
+
+async def test_a_paused_host_refuses_the_calls_that_it_finds_when_it_resumes(cluster: Cluster) -> None:
+    """[ACTOR-109] [ACTOR-111] Its lease has ended, so the new instance handles them, in order."""
+    journal = Journal()
+    system, old = await start_with_one_host(cluster, journal)
+    ref = room(system, "a")
+    await host_of(ref)
+    cluster.pause(old)
+    await ref.send(Note(1))
+    await cluster.add_node(journal.host)
+    await asyncio.sleep(DURATION * 1.3)
+    await ref.send(Note(2))
+    cluster.resume(old)
+    await ref.ask(Note(3))
+    assert journal.notes["a"] == [1, 2, 3]
+    assert journal.leases["a"][0] not in journal.running

@@ -1,0 +1,107 @@
+"""Distributed actors in new, upgraded, embedded and restored stores."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from casty import ActorFailedError, DistributedActorSystem, NotSentError, embedded
+from casty.replicated.leases.actor import LeaseActor
+from casty.testing import Cluster
+from tests.cluster.harness import client, free_port, node
+from tests.cluster.test_restores import recover
+from tests.distributed.inside import host_leases_of, remove_shard_tables, tables_of, tell_built_in
+from tests.distributed.rooms import Journal, Where, host_of, room
+
+ADVICE = "casty activate-format 5"
+
+
+async def assert_calls_fail_at_once(system: DistributedActorSystem) -> None:
+    began = asyncio.get_running_loop().time()
+    with pytest.raises(NotSentError, match=ADVICE) as caught:
+        await room(system, "a").ask(Where(), timeout=None)
+    assert caught.value.effect == "no"
+    assert asyncio.get_running_loop().time() - began < 0.5
+
+
+async def test_nothing_is_written_before_the_format_is_active(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-106] SHARD-6: The activation takes effect without a restart."""
+    system = await cluster.start(1, store_format=4)
+    host = await cluster.add_node(Journal().host)
+    await asyncio.sleep(5)
+    assert ADVICE in caplog.text
+    await assert_calls_fail_at_once(system)
+    await cluster.run_on(host, assert_calls_fail_at_once)
+    with pytest.raises(ActorFailedError, match=ADVICE):
+        await tell_built_in(system, "$lease/$host/room/n9", "take", 0, "n9", bytes(16), bytes(16), 1000)
+    assert not host_leases_of(cluster.systems["n1"])
+    assert not tables_of(cluster.systems["n1"])
+    await cluster.activate_format(5)
+    assert await cluster.run_on(host, lambda node: host_of(room(node, "a"))) == host
+    assert await host_of(room(system, "a")) == host
+
+
+async def test_a_host_asks_an_older_leader_for_no_lease(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SHARD-6: The leader has no tables and would grant any lease, like one of Casty 0.4."""
+    monkeypatch.setattr(LeaseActor, "_check_host", lambda *arguments: None)
+    system = await cluster.start(1, remove_shard_tables, store_format=4)
+    await cluster.add_node(Journal().host)
+    await asyncio.sleep(5)
+    await assert_calls_fail_at_once(system)
+    assert not host_leases_of(cluster.systems["n1"])
+
+
+async def test_a_new_cluster_needs_no_operator_even_if_only_non_members_host() -> None:
+    """[ACTOR-106] The call comes before the host, and before the cluster has written anything."""
+    async with node(size=1) as member, client(member) as caller, client(member, node_id="host") as host:
+        call = asyncio.create_task(host_of(room(caller, "a")))
+        await asyncio.sleep(1)
+        Journal().host(host)
+        assert await call == "host"
+
+
+@pytest.mark.extended
+async def test_embedded_mode_hosts_actors_across_restarts(tmp_path: Path) -> None:
+    """[ACTOR-110] The shutdown runs `on_stop`."""
+    journal = Journal()
+    tokens: list[int] = []
+    for _ in range(2):
+        async with embedded(tmp_path, journal.host) as system:
+            _, token = await room(system, "a").ask(Where())
+            tokens.append(token)
+        assert not journal.running
+    assert tokens[0] < tokens[1]
+
+
+@pytest.mark.extended
+async def test_hosts_and_callers_follow_a_restored_cluster(tmp_path: Path) -> None:
+    """[ACTOR-109] [ACTOR-110] The backup lists a host that is gone, and an old lease of one that remains."""
+    port = free_port()
+    seed = f"127.0.0.1:{port}"
+    journal = Journal()
+    keys = [str(key) for key in range(10)]
+
+    def member(name: str) -> DistributedActorSystem:
+        return node(size=1, node_id="n1", port=port, persistence_dir=tmp_path / name)
+
+    async with client(seed, node_id="stays") as stays, client(seed) as caller:
+        journal.host(stays)
+        async with member("old"), client(seed, node_id="gone") as gone:
+            journal.host(gone)
+            await asyncio.sleep(3)
+            assert {await host_of(room(caller, key)) for key in keys} == {"stays", "gone"}
+            shutil.copytree(tmp_path / "old", tmp_path / "new")
+        await recover(tmp_path / "new")
+        async with member("new"):
+            await asyncio.sleep(5)
+            assert {await host_of(room(caller, key)) for key in keys} == {"stays"}
+            assert len(journal.running) == len(keys)
+    for leases in journal.leases.values():
+        assert leases[-1].token > leases[-2].token
