@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Coroutine
 from dataclasses import replace
 from typing import Any
@@ -53,20 +54,32 @@ class DistributedRef[M](ActorRef[M]):
             if isinstance(error, ActorNotFoundError):  # the instance did not start
                 return Terminated(self, "failed", str(error))
             return Terminated(self, "unreachable", str(error))
-        watches = self._router.watches
-        key = (watcher, instance)
-        this_watch = watches[key] = object()
-        try:
-            event = await instance._watch(watcher)
-        finally:
-            is_newest = watches.get(key) is this_watch
-            if is_newest:
-                del watches[key]
-        if event is None or not is_newest:
+        event = await self._watch_instance(instance, watcher)
+        if event is None:
             return None
         if event.reason == "unknown":  # the instance stopped before the watch reached it
             return Terminated(self, "stopped")
         return replace(event, ref=self)
+
+    async def _watch_instance(self, instance: ActorRef[Any], watcher: object) -> Terminated | None:
+        """Wait until an instance has stopped. Return None as soon as `watcher` watches it again."""
+        watches = self._router.watches
+        key = (watcher, instance)
+        earlier = watches.get(key)
+        if earlier is not None:
+            earlier.reschedule(self._router.node.loop.time())
+        event = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as scope:
+                watches[key] = scope
+                try:
+                    event = await instance._watch(watcher)
+                finally:
+                    if watches.get(key) is scope:
+                        del watches[key]
+                    else:
+                        event = None
+        return event
 
 
 class TracedDistributedRef[M](DistributedRef[M]):

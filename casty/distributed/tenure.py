@@ -74,7 +74,8 @@ class Tenure:
         self._is_leaving = True
         self._changed.set()
         announcement = shard_table.leave(self._node_id, self._lease.token)
-        self._start_task(self._client.update(self._hosted.name, announcement))
+        # Unlike the other reports, this one is never cancelled: it marks the shutdown as graceful (SHARD-3).
+        self._node.create_task(self._client.update(self._hosted.name, announcement), eager=True)
 
     def abort(self) -> None:
         """Refuse all further calls, and make `serve` return without waiting for the actors."""

@@ -65,6 +65,7 @@ class Journal:
     leases: defaultdict[str, list[Lease]] = field(default_factory=lambda: defaultdict(list))
     """The lease of every instance that has started, by key."""
     running: set[Lease] = field(default_factory=set[Lease])
+    has_stopped_one: asyncio.Event = field(default_factory=asyncio.Event)
 
     def host(self, system: DistributedActorSystem) -> None:
         """Make a node a host of rooms that write to this journal."""
@@ -90,6 +91,7 @@ class Room(Actor[Message]):
             await asyncio.sleep(self.journal.stop_seconds)
         finally:
             self.journal.running.discard(self.lease)
+            self.journal.has_stopped_one.set()
 
     async def receive(self, msg: Message, ctx: Context[Message]) -> None:
         match msg:

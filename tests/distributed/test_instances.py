@@ -137,7 +137,7 @@ class Watcher(casty.Actor[ActorRef[Any]]):
 
 
 async def test_a_watch_starts_the_actor_and_fires_once_when_that_instance_ends(cluster: Cluster) -> None:
-    """[ACTOR-116] Watching twice changes nothing, whether the instance is local or remote."""
+    """[ACTOR-116] Watching again changes nothing, whether the instance is local or remote."""
     journal = Journal()
     system = await cluster.start(1, journal.host)
 
@@ -145,9 +145,13 @@ async def test_a_watch_starts_the_actor_and_fires_once_when_that_instance_ends(c
         ref = room(node, node.node_id)
         events: list[Terminated] = []
         watcher = await node.spawn(Watcher, events)
-        for _ in range(2):
+        await watcher.send(ref)
+        await asyncio.sleep(1)
+        tasks = len(asyncio.all_tasks())
+        for _ in range(50):
             await watcher.send(ref)
-            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+        assert len(asyncio.all_tasks()) < tasks + 10
         assert len(journal.running) == 1
         assert not events
         await ref.send(Stop())

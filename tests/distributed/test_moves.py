@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import Counter
 from functools import partial
 
@@ -177,3 +178,23 @@ async def test_a_paused_host_refuses_the_calls_that_it_finds_when_it_resumes(clu
     await ref.ask(Note(3))
     assert journal.notes["a"] == [1, 2, 3]
     assert journal.leases["a"][0] not in journal.running
+
+
+async def test_a_host_that_loses_its_lease_yields_between_shards(cluster: Cluster) -> None:
+    """[ACTOR-115] Other tasks, such as Raft's, keep running while many actors are cancelled."""
+    journal = Journal()
+    system, host = await start_with_one_host(cluster, journal)
+    await asyncio.gather(*(host_of(room(system, key)) for key in range(300)))
+    cluster.partition([host], ["n1"])
+
+    async def count_running(node: DistributedActorSystem) -> list[int]:
+        await journal.has_stopped_one.wait()
+        counts = [len(journal.running)]
+        while journal.running:
+            await asyncio.sleep(0)
+            counts.append(len(journal.running))
+        return counts
+
+    counts = await cluster.run_on(host, count_running)
+    assert counts[0] > 250
+    assert max(before - after for before, after in itertools.pairwise(counts)) < 30
