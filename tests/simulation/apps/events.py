@@ -26,6 +26,7 @@ from tests.simulation.apps import (
     load,
     new_clusters,
     paging,
+    room_events,
 )
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.application import LEASE_SECONDS, POISON
@@ -500,6 +501,7 @@ EVENTS: dict[str, Callable[[World], None]] = {
             bank_events.lost_workers,
             hostile_clients.intruder,
         ),
+        *room_events.EVENTS,
         *(paging.outgrow, paging.torn_snapshots, paging.bad_index, paging.bad_block),
         *(delivery_events.backlog, delivery_events.interruptions),
         *(delivery_events.new_limits, delivery_events.held_slots),

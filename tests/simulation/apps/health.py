@@ -48,6 +48,7 @@ EXPECTED_ERRORS = (
     "replicated actor hostile failed in receive of list",
     "s, at " + hostile.__file__,
     "it was cancelled from outside",
+    "RoomError",
 )
 """Substrings of the error messages that the application and the events provoke on purpose."""
 

@@ -15,7 +15,7 @@ from casty.testing.sim.process import Process
 from casty.types import DeadLetter
 from tests.client.inside import client_parts
 from tests.cluster.inside import node_parts
-from tests.simulation.apps import bank_clients, workloads
+from tests.simulation.apps import bank_clients, room_clients, workloads
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
 from tests.simulation.apps.crowd import add_crowd
@@ -23,6 +23,7 @@ from tests.simulation.apps.deliveries import add_deliveries, add_delivery_worker
 from tests.simulation.apps.engine import EngineHooks, watch_requests
 from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.jobs import add_workers
+from tests.simulation.apps.rooms import Reminder, Visit
 
 if TYPE_CHECKING:
     from tests.simulation.apps.world import World
@@ -57,6 +58,9 @@ class Node(Program):
         self.singleton: ActorRef[str] | None = None
         self.workers: list[str] = []
         """The names of this node's actors in the group."""
+        self.hosts_rooms = False
+        self.room_refs: dict[str, ActorRef[Visit | Reminder]] = {}
+        """The refs to rooms that this node has received in replies, by key."""
         self.users: list[asyncio.Task[None]] = []
         self.observers: list[asyncio.Task[None]] = []
         """The tasks in `users` that run until the node stops."""
@@ -118,6 +122,7 @@ class Node(Program):
             skip_entries=world.skips,
             max_store_size=world.store_limits.get(self.host),
             trusted_modules=[],  # so that it knows only the types of its version
+            on_dead_letter=world.rooms.record_dead_letter,
         )
         parts = node_parts(system)
         options = parts.node.options
@@ -131,6 +136,8 @@ class Node(Program):
         add_accounts(system, self)
         add_crowd(system, self.world, self.process if self.is_member else None)
         add_hostile(system, self if self.is_member else None)
+        if self.host in world.rooms.hosts:
+            room_clients.distribute(self, system)
         self.engine = EngineHooks(self, parts)
         watch_requests(self, parts.engine.route)
         return system

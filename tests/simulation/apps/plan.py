@@ -11,7 +11,7 @@ from casty.testing.sim.faults import FAULTS
 from casty.testing.sim.network import Quality
 
 USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "groups", "echoes", "changes")
-"""The names of the workloads in `workloads.USERS`."""
+"""The names of the workloads in `workloads.USERS`, except "rooms", which has its own seeds."""
 CALLS = ("cancels", "large results", "unreadable results", "refusals", "transactions", "keys", "jobs")
 """Optional features that vary the calls that the workloads make."""
 FREQUENT = ("changes", "transactions", "keys", "jobs")
@@ -21,6 +21,18 @@ HOSTILE = ("loops", "loops", "intruder", "intruder")
 HOSTILE_WITH_DISKS = ("crashes", "crashes", "unlucky kills", "full store")
 """Half of the seeds include one event from `HOSTILE` or `HOSTILE_WITH_DISKS` near their end."""
 
+ROOM_SEEDS = (7, 12)
+"""The seeds with these remainders modulo `ROOM_PERIOD` simulate distributed actors, and little else."""
+ROOM_PERIOD = 14
+ROOM_EVENTS_WITH_FAULTS = ("changing hosts", "frozen host")
+ROOM_EVENTS_WITHOUT_FAULTS = (
+    *("graceful moves", "late refusals", "stuck room"),
+    *("host crash", "stranded host", "watched room"),
+)
+ROOM_EVENTS = (*ROOM_EVENTS_WITH_FAULTS, *ROOM_EVENTS_WITHOUT_FAULTS, "format activation")
+AROUND_ROOMS = ("restore", "restore", "recover", "deploy", "failover", "deaf leader", "remove", "power cuts")
+"""The other events that a seed with rooms and disks can draw."""
+
 HARMLESS = (
     *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "frozen holder"),
     "overload",
@@ -28,6 +40,7 @@ HARMLESS = (
 )
 """The events during which a cluster without faults must stay healthy and keep its leases."""
 FAULT_FREE = (
+    *ROOM_EVENTS_WITHOUT_FAULTS,
     "flood",
     "overload",
     "full disks",
@@ -84,6 +97,7 @@ NONFATAL_FAULTS = ("pause", "pause the leader", "split", "isolate the leader", "
 """The faults that kill no process, and so cannot destroy the data of an in-memory cluster."""
 
 EVENTS = (
+    *ROOM_EVENTS,
     *ANY_CLUSTER,
     *WITH_DISKS,
     *WITHOUT_DISKS,
@@ -99,7 +113,7 @@ EVENTS = (
     *HOSTILE_WITH_DISKS,
 )
 SETUPS = ("light clients", "firewalls", "late callback", "paging")
-PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, *SETUPS)))
+PARTS = tuple(dict.fromkeys((*USERS, "rooms", *CALLS, *EVENTS, *FAULTS, *SETUPS)))
 """The names that `--without` and `--only-with` accept."""
 
 
@@ -156,10 +170,17 @@ class Plan:
     has_threads_on_member: bool = False
     """Whether the threaded delivery worker is the one on a member, rather than the one on a client."""
     paging: Paging | None = None
+    room_hosts: tuple[int, ...] = ()
+    """The positions in `World.nodes` of the machines that host rooms at first."""
+    room_lease_seconds: float = 2.0
 
     @property
     def has_deliveries(self) -> bool:
         return any(each.event in DELIVERY_EVENTS + DELIVERY_EVENTS_WITH_DISKS for each in self.rounds)
+
+    @property
+    def begins_with_format_4(self) -> bool:
+        return any(each.event == "format activation" for each in self.rounds)
 
     @property
     def latency(self) -> tuple[float, float]:
@@ -243,6 +264,24 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
             without = (*without, *PAGING_EVENTS)
         else:
             plan = replace(plan, paging=paging)
+    if seed % ROOM_PERIOD in ROOM_SEEDS and "rooms" not in without:
+        plan = replace(
+            plan,
+            clients=rng.choice((2, 3)),
+            has_callback=True,
+            light_clients=(),
+            paging=None,
+            work=some(("accounts", "rooms"), 1.0) + some(("cancels",), 0.5),
+            room_lease_seconds=rng.choice((2.0, 4.0)),
+        )
+        nodes = range(plan.size + plan.clients)
+        plan = replace(plan, room_hosts=tuple(rng.sample(nodes, rng.choice((2, 3)))))
+        others = AROUND_ROOMS if has_disks else WITHOUT_DISKS
+        rounds = [draw_round([event]) for event in rng.sample(ROOM_EVENTS_WITHOUT_FAULTS, 2)]
+        rounds += [draw_round(events) for events in (ROOM_EVENTS_WITH_FAULTS, others)]
+        rng.shuffle(rounds)
+        if rng.random() < 0.3:
+            rounds.insert(0, Round("format activation", ()))
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))
 
 

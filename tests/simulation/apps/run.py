@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from casty.testing.sim.faults import Faults
-from tests.simulation.apps import bank_events, health, paging
+from tests.simulation.apps import bank_events, health, paging, room_events
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
 from tests.simulation.apps.plan import HARMLESS, PAGING_EVENTS, Round, draw_plan
@@ -44,6 +44,8 @@ def _simulate(world: World) -> None:
     """Start the cluster, run the plan's events, and make the final checks."""
     for host in world.hosts:
         world.start(host)
+    if world.plan.begins_with_format_4:
+        room_events.begin_with_format_4(world)
     health.require_service(world)
     world.wait(3.0 if world.plan.has_firewalls else 1.0)
     sizes = health.sizes(world)
@@ -58,6 +60,8 @@ def _simulate(world: World) -> None:
     health.require_singleton(world, world.members)
     health.require_time_passes(world)
     health.require_calls_finish(world)
+    if "rooms" in world.plan.work:
+        room_events.require_service(world)
     health.require_equal_states(world)
     bank_events.require_settled(world)
     health.require_accurate_groups(world)
@@ -88,5 +92,7 @@ def _run_round(world: World, round_: Round, number: int) -> None:
     world.counts[f"event: {event}"] += 1
     EVENTS[event](world)
     bank_events.require_service(world)
+    if "rooms" in world.plan.work:
+        room_events.require_service(world)
     world.slow_until = min(world.slow_until, world.clock.now)
     world.loses_sessions_until = min(world.loses_sessions_until, world.clock.now)

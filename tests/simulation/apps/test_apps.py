@@ -43,6 +43,15 @@ def test_a_leader_stops_cleanly_when_an_actor_reads_a_bad_block() -> None:
     assert run_seed(94, [each.event for each in others]).failure is None
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_distributed_actors_keep_their_guarantees() -> None:
+    """[ACTOR-109, ACTOR-110, ACTOR-111, ACTOR-112, ACTOR-113, ACTOR-114, ACTOR-115, ACTOR-116]"""
+    outcome = run_seed(40)
+    assert outcome.failure is None
+    assert outcome.counts["rooms moved"] > 0
+
+
 @pytest.fixture
 def idle_world() -> Iterator[World]:
     """A running cluster with one member, one client and no workload."""

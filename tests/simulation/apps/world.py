@@ -30,6 +30,7 @@ from tests.simulation.apps.deliveries import Deliveries
 from tests.simulation.apps.feed_readers import FeedCopy
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.plan import Plan
+from tests.simulation.apps.rooms import Rooms
 
 EPOCH = 1.8e9
 """The Unix time that a correct wall clock shows when the simulation starts."""
@@ -131,6 +132,9 @@ class World(Computers[Node]):
         self.commands = History()
         self.bank = BankModel(self.history)
         self.deliveries = Deliveries(self)
+        self.rooms = Rooms(self)
+        if not plan.begins_with_format_4:  # a host's first lease would be the first batch
+            self.rooms.hosts += [self.nodes[position] for position in plan.room_hosts]
         self.stores = {b"": SortedMap()}
         """In a paged seed, the content of the store at each revision."""
         self.positions: dict[int, tuple[LogPosition, int]] = {}
@@ -209,6 +213,11 @@ class World(Computers[Node]):
     def start(self, host: Host) -> None:
         if host not in self.kept_down and host in (*self.hosts, self.foreign_host):
             super().start(host)
+
+    def kill(self, host: Host, *, power: bool) -> None:
+        if (node := self.programs.get(host)) is not None:
+            self.rooms.record_crash(node)
+        super().kill(host, power=power)
 
     def take_down(self, hosts: Iterable[Host]) -> None:
         """Kill the processes on `hosts`, and keep them down until `bring_up` is called."""
@@ -356,6 +365,9 @@ class World(Computers[Node]):
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
         self.loses_sessions_until = math.inf
         self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > self.bank.last_token]
+        self.rooms.record_restore(
+            self.bank.last_token, self.plan.room_lease_seconds, restarts_tokens=not self.plan.has_disks
+        )
 
     def record_holder(self, node: Node, lease: Lease) -> None:
         """Record that a node acquired a lease, and check mutual exclusion and the fencing token."""

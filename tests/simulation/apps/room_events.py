@@ -1,0 +1,286 @@
+"""Events that move rooms between hosts, and the checks that rooms make progress."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Generator
+from functools import partial
+
+from casty import ChangeRefusedError
+from casty.cli.admin.repairs import ask
+from casty.testing.sim.process import Host
+from tests.simulation.apps import health, room_clients
+from tests.simulation.apps.node import Node
+from tests.simulation.apps.rooms import FLAKY, HOOK_SECONDS, KEYS, STOP_TIMEOUT
+from tests.simulation.apps.world import LIVENESS_SECONDS, World
+
+SERVES = "a healed cluster runs its rooms"
+START_SECONDS = max(HOOK_SECONDS) + 0.7
+"""The time allowed to publish a new owner, to route a call to it, and to run `on_start`."""
+
+
+def require_service(world: World) -> None:
+    """Require that every node reaches every room, and that no earlier message has vanished."""
+    count = len(world.rooms.calls)
+    for host in world.nodes:
+        world.retry_on(SERVES, host, room_clients.ask_all)
+    world.retry_on(
+        "a room whose start failed starts again", world.nodes[-1], partial(room_clients.ask, key=FLAKY)
+    )
+    deadline = world.clock.now + LIVENESS_SECONDS
+    while vanished := world.rooms.unaccounted(count):
+        if world.clock.now > deadline:
+            world.fail("a message is handled or reported", f"{vanished[0]} and {len(vanished) - 1} more")
+        world.wait(0.25)
+
+
+def _settle(world: World) -> None:
+    """Wait until the cluster is healthy and all rooms answer, before the caller disturbs it."""
+    health.require_service(world)
+    health.become_healthy(world)
+    require_service(world)
+    world.healthy_since = math.inf
+
+
+@contextlib.contextmanager
+def _calm(world: World) -> Generator[None]:
+    """Require that no call fails which begins during the block."""
+    _settle(world)
+    world.rooms.calm_since = world.clock.now
+    yield
+    require_service(world)
+    world.rooms.calm_since = math.inf
+
+
+def _start_stream(world: World, host: Host, seconds: float) -> None:
+    for node in world.running([host]):
+        node.start_user(partial(room_clients.stream, seconds=seconds), f"stream {world.clock.now}")
+
+
+def _restartable(world: World) -> list[Host]:
+    """Return the machines whose restart costs the cluster neither its quorum nor its data."""
+    return world.nodes if world.plan.has_disks and world.plan.size > 1 else world.clients
+
+
+def _restart(world: World, host: Host) -> None:
+    """Restart a node gracefully, and wait until it has rejoined the cluster."""
+    world.restart(host)
+    world.retry_on("a restarted node serves", host, Node.probe)
+
+
+def _add_host(world: World, host: Host) -> None:
+    """Make a machine host rooms from now on, without a restart."""
+    if host not in world.rooms.hosts:
+        world.rooms.hosts.append(host)
+
+    async def distribute(node: Node) -> None:
+        if not node.hosts_rooms:
+            room_clients.distribute(node, node.started)
+
+    world.retry_on("a node begins to host rooms", host, distribute)
+
+
+def _running_room(world: World, hosts: list[Host]) -> tuple[str, Host]:
+    """Start a room with a new key on one of `hosts`, which nothing else calls. Return its key and machine."""
+    if not set(hosts) & set(world.rooms.hosts):
+        _add_host(world, hosts[0])
+    deadline = world.clock.now + LIVENESS_SECONDS
+    while True:
+        key = f"spare-{len(world.rooms.calls)}"
+        world.retry_on(SERVES, world.nodes[-1], partial(room_clients.ask, key=key))
+        instance = world.rooms.running(key)
+        if instance is not None and instance.node.host in hosts:
+            return key, instance.node.host
+        if world.clock.now > deadline:
+            world.fail("every host gets some rooms", f"none runs on {[world.name_of(host) for host in hosts]}")
+        world.wait(0.1)
+
+
+def _other_client(world: World, host: Host) -> Host:
+    return world.rng.choice([each for each in world.clients if each is not host])
+
+
+# ----------------------------------------------------------------------------------------------- graceful moves
+
+
+def graceful_moves(world: World) -> None:
+    """Add, retire and restart hosts in a healthy cluster, which must fail no call (ACTOR-112, ACTOR-113)."""
+    hosts = world.rooms.hosts
+    with _calm(world):
+        for host in world.rng.choices(_restartable(world), k=3):
+            _start_stream(world, world.rng.choice(world.nodes), 1.5)
+            world.wait(0.2)
+            if host not in hosts:
+                _add_host(world, host)
+            else:
+                if len(hosts) > 2 and world.rng.random() < 0.5:
+                    hosts.remove(host)
+                _restart(world, host)
+            world.wait(1.0)
+
+
+def changing_hosts(world: World) -> None:
+    """Add and retire hosts through restarts, while faults may occur. At least two hosts remain."""
+    for _ in range(2):
+        host = world.rng.choice(_restartable(world))
+        _start_stream(world, world.rng.choice(world.nodes), 1.5)
+        if host not in world.rooms.hosts:
+            world.rooms.hosts.append(host)
+        elif len(world.rooms.hosts) > 2:
+            world.rooms.hosts.remove(host)
+        world.restart(host)
+        world.wait(world.rng.uniform(1, 4))
+
+
+def late_refusals(world: World) -> None:
+    """Delay the traffic between a caller and a leaving host, so that refusals arrive after the move.
+
+    The caller learns of the new owner first, and must still keep its later calls back (ACTOR-111).
+    """
+    _settle(world)
+    _, host = _running_room(world, world.clients)
+    caller = _other_client(world, host)
+    link = world.rng.choice(((host.address, caller.address), (caller.address, host.address)))
+    _start_stream(world, caller, 1.5)
+    world.wait(0.3)
+    world.network.cut(*link)
+    world.programs[host].leave()
+    world.wait(world.rng.uniform(0.5, 0.9))
+    world.network.heal(*link)
+    world.wait(1.0)
+
+
+def stuck_room(world: World) -> None:
+    """Move a room whose handler never ends. The ask behind it must reach the next instance (ACTOR-112)."""
+    _settle(world)
+    key, host = _running_room(world, world.clients)
+    caller = world.programs[_other_client(world, host)]
+    caller.start_task(room_clients.send(caller, key, seconds=3600.0))
+    caller.start_task(room_clients.send(caller, key))
+    behind = caller.start_task(room_clients.ask(caller, key))
+    world.wait(0.5)
+    world.programs[host].leave()
+    if not world.wait(STOP_TIMEOUT + max(HOOK_SECONDS) + START_SECONDS, behind.done) or behind.exception():
+        world.fail("the asks behind a stuck handler move", f"the ask to {key} is {behind}")
+
+
+# ----------------------------------------------------------------------------------------------------- failures
+
+
+def host_crash(world: World) -> None:
+    """Kill a host. Later calls must succeed after the failover, and idle rooms stay down (ACTOR-114)."""
+    _settle(world)
+    followers = [host for host in _restartable(world) if host is not world.leader]
+    idle, host = _running_room(world, followers)
+    caller = _other_client(world, host)
+    _start_stream(world, caller, 0.5)
+    world.wait(0.3)
+    returns = host in world.members and world.rng.random() < 0.5
+    if not returns:
+        world.kept_down.append(host)
+    world.kill(host, power=False)
+    world.wait(2 * world.plan.latency[1])  # until the caller has seen its connection close
+    # A member that returns with its data directory takes its own lease over, and need not wait for it.
+    timeout = START_SECONDS + (1.0 if returns else 1.25 * world.plan.room_lease_seconds)
+    if (failure := world.try_on(caller, partial(room_clients.ask_all, timeout=timeout))) is not None:
+        world.fail("calls wait for the failover after a crash", failure)
+    world.bring_up()
+    world.wait(1.0)
+    if len(world.rooms.instances[idle]) > 1:
+        world.fail("only a call or a watch starts a room", str(world.rooms.instances[idle][-1]))
+
+
+def stranded_host(world: World) -> None:
+    """Cut a host off from the other members. It must stop its rooms, although callers reach it (ACTOR-115)."""
+    _settle(world)
+    _, host = _running_room(world, world.nodes if world.plan.size > 1 else world.clients)
+    duration = world.plan.room_lease_seconds
+    others = [each.address for each in world.members if each is not host]
+    links = [link for other in others for link in ((host.address, other), (other, host.address))]
+    _start_stream(world, _other_client(world, host), 1.0)
+    for link in links:
+        world.network.cut(*link)
+    world.wait(0.75 * duration + max(HOOK_SECONDS) + 0.01)
+    for _ in range(4):
+        if running := world.rooms.running_on(host):
+            world.fail("a host without a quorum runs no rooms", str(running[0]))
+        world.wait(duration / 4)
+    for link in links:
+        world.network.heal(*link)
+
+
+def frozen_host(world: World) -> None:
+    """Freeze a host with full mailboxes until about when its lease ends, or for much longer."""
+    for node in world.running([world.rng.choice(world.rooms.hosts)]):
+        seconds = world.rng.choice((0.7, 1.0, 2.0)) * world.plan.room_lease_seconds
+        _start_stream(world, _other_client(world, node.host), 1.0)
+        world.wait(0.5)
+        node.process.pause(seconds)
+        world.wait(seconds)
+        _start_stream(world, world.rng.choice(world.nodes), 0.5)
+    world.wait(1.0)
+
+
+def watched_room(world: World) -> None:
+    """Require that a watch starts a room, and fires when that instance stops or moves (ACTOR-116)."""
+    with _calm(world):
+        key = f"watched-{len(world.rooms.calls)}"
+        for is_moved in (False, True):
+            watchers = world.running(world.nodes)
+            watches = {node: node.start_task(room_clients.watch(node, key)) for node in watchers}
+            world.wait(START_SECONDS)
+            instance = world.rooms.running(key)
+            if instance is None:
+                world.fail("a watch starts a room", key)
+            if is_moved and instance.node.host in _restartable(world):
+                _restart(world, instance.node.host)
+            else:
+                world.retry_on(SERVES, world.nodes[-1], partial(room_clients.ask, key=key, act="stop"))
+            world.wait(START_SECONDS)
+            if waiting := [node.name for node, watch in watches.items() if not watch.done()]:
+                world.fail("a watch fires when the instance ends", f"{waiting} still watch {instance}")
+
+
+# ------------------------------------------------------------------------------------------------- store format
+
+
+def begin_with_format_4(world: World) -> None:
+    """Append a command before the first batch, so that the new cluster keeps store format 4."""
+    world.retry_on_leader("a new cluster accepts commands", lambda node: node.append(2.0))
+
+
+def format_activation(world: World) -> None:
+    """Distribute rooms under store format 4, where calls must fail at once, and then activate format 5."""
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    for position in world.plan.room_hosts:
+        _add_host(world, world.nodes[position])
+    world.wait(2.0)
+    if started := [instance for instances in world.rooms.instances.values() for instance in instances]:
+        world.fail("no room starts before format 5", str(started[0]))
+    for host in world.nodes:
+        began = world.clock.now
+        failure = world.try_on(host, partial(room_clients.ask, key=KEYS[0]))
+        if "activate-format 5" not in str(failure) or world.clock.now > began + START_SECONDS:
+            world.fail("a call under format 4 fails at once, with advice", f"{world.name_of(host)}: {failure}")
+
+    async def activate(node: Node) -> None:
+        answer = await ask(node.started, {"op": "activate", "format": 5}, 5.0)
+        if answer.get("refusal"):
+            raise ChangeRefusedError(answer["refusal"])
+
+    world.retry_on_leader("a healthy cluster activates a format", activate)
+
+
+EVENTS = (
+    format_activation,
+    graceful_moves,
+    changing_hosts,
+    late_refusals,
+    stuck_room,
+    host_crash,
+    stranded_host,
+    frozen_host,
+    watched_room,
+)
