@@ -19,6 +19,7 @@ from casty.replicated.store.keys import NAME_COLLISIONS
 from casty.storage import snapshots
 from casty.storage.record_codec import FORMAT
 from casty.testing import Cluster
+from casty.wire import store_formats
 from tests.cluster.inside import node_parts
 from tests.log.appliers import states_in
 from tests.log.harness import Members, Notes, Values, commit
@@ -35,12 +36,15 @@ class Large(Values):
 async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[bytes, object]:
     """Take a backup, and return the actor store's keys and values and the apply callback's state.
 
-    Name collisions are omitted, because they depend on the modules that other tests have loaded.
+    Name collisions are omitted, because they depend on the modules that other tests have loaded. So is the
+    record of the store format.
     """
     assert await back_up(system, Namespace(file=str(path))) == 0
     store, state = states_in(b"".join(snapshots.read_file(path)[1]))
     items = [
-        key + value for key, value in store.data.items(b"", b"\xff") if not key.startswith(NAME_COLLISIONS)
+        key + value
+        for key, value in store.data.items(b"", b"\xff")
+        if not key.startswith((NAME_COLLISIONS, store_formats.KEY))
     ]
     return b"".join(items), state and json.loads(state)
 
