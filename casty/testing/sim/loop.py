@@ -9,7 +9,7 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor
-from contextvars import Context
+from contextvars import Context, copy_context
 from threading import current_thread, get_ident
 from typing import Any, NoReturn
 
@@ -239,7 +239,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Call `callback` whenever a simulated listening socket has a connection to accept."""
         if not isinstance(fd, SimulatedSocket):
             _refuse("add_reader")
-        fd.watch(lambda: self.call_soon(callback, *args))
+        context = copy_context()  # as in asyncio, the callback runs in the context that registered it
+        fd.watch(lambda: self.call_soon(callback, *args, context=context))
 
     def remove_reader(self, fd: Any) -> bool:
         return isinstance(fd, SimulatedSocket) and fd.unwatch()
