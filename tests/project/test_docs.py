@@ -308,6 +308,62 @@ def guide_check_backup() -> None:
         names["test_the_new_version_reads_the_backup"]()
 
 
+def guide_distributed() -> None:
+    """Check that all nodes reach the same actor, and that the guide's timeout outlasts a failover."""
+    names = namespace(blocks(GUIDE)["distributed"][0])
+    enter = names["enter"]
+
+    async def scenario() -> None:
+        cluster = casty.testing.Cluster()
+        system = await cluster.start(3, names["setup"])
+        await asyncio.sleep(2)  # The hosts divide the shards among themselves.
+        assert await enter(system, "chess", "ann") == ["ann"]
+        assert await cluster.run_on("n2", lambda member: enter(member, "chess", "bob")) == ["ann", "bob"]
+
+        games = [str(number) for number in range(20)]
+        await asyncio.gather(*(enter(system, game, "ann") for game in games))
+        await cluster.kill(await cluster.leader())
+        await asyncio.sleep(0.1)
+        replies = await asyncio.gather(*(enter(system, game, "bob") for game in games))
+        assert {tuple(players) for players in replies} == {("ann", "bob"), ("bob",)}
+
+    casty.testing.run(scenario)
+
+
+def guide_checkpoint() -> None:
+    """Check that a draft survives a restart and an idle stop, and that an old token cannot overwrite it."""
+    names = namespace(blocks(GUIDE)["checkpoint"][0])
+
+    async def scenario() -> None:
+        cluster = casty.testing.Cluster()
+        system = await cluster.start(1, names["setup"])
+        draft = system.ref("draft/letter", names["Draft"])
+        assert await draft.ask("Dear") == "Dear"
+        await cluster.restart("n1")
+        assert await draft.ask(" Ann") == "Dear Ann"
+        assert (await draft.terminated()).reason == "stopped"
+        with pytest.raises(names["Fenced"]):
+            await system.ref("checkpoint/letter", names["Checkpoint"]).ask(names["Save"](0, "stale"))
+        assert await draft.ask(",") == "Dear Ann,"
+
+    casty.testing.run(scenario)
+
+
+async def guide_host() -> None:
+    """Check that a member which hosts nothing reaches the actors of a non-member host."""
+    hosts: list[DistributedActorSystem] = []
+
+    def create(*args: Any, **options: Any) -> DistributedActorSystem:
+        hosts.append(DistributedActorSystem(*args, **options))
+        return hosts[-1]
+
+    names = namespace(blocks(GUIDE)["distributed"][0] + blocks(GUIDE)["host"][0], DistributedActorSystem=create)
+    async with loopback("", 0, []) as member, asyncio.TaskGroup() as tasks:
+        tasks.create_task(names["host_games"]("127.0.0.1", [str(member.listen)]))
+        assert await names["enter"](member, "chess", "ann") == ["ann"]
+        await hosts[0].shutdown()
+
+
 GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
     "actors": guide_actors,
     "supervision": guide_supervision,
@@ -321,6 +377,7 @@ GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
     "outside": guide_outside,
     "skip": guide_skip,
     "tls": guide_tls,
+    "host": guide_host,
 }
 
 
@@ -331,6 +388,8 @@ VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
     "expect_failure": guide_expect_failure,
     "faults": guide_faults,
     "check_backup": guide_check_backup,
+    "distributed": guide_distributed,
+    "checkpoint": guide_checkpoint,
 }
 """The guide tests that start their own virtual time, and so must run outside an event loop."""
 
