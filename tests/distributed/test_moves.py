@@ -39,6 +39,16 @@ async def test_actors_spread_over_the_hosts_and_each_key_has_one(cluster: Cluste
     assert len(journal.running) == 60
 
 
+async def test_a_node_that_has_already_called_a_type_can_begin_to_host_it(cluster: Cluster) -> None:
+    """The node's copy of the shard table is current, so no change of the table prompts it to start."""
+    journal = Journal()
+    system, first_host = await start_with_one_host(cluster, journal)
+    assert await host_of(room(system, 0)) == first_host
+    journal.host(system)
+    await asyncio.sleep(1)
+    assert {await host_of(room(system, key)) for key in range(20)} == {first_host, system.node_id}
+
+
 async def test_a_scale_out_and_a_rolling_restart_lose_and_reorder_nothing(cluster: Cluster) -> None:
     """[ACTOR-110] [ACTOR-111] [ACTOR-112] Sends and overlapping asks continue throughout."""
     journal = Journal(start_seconds=0.02, stop_seconds=0.05)
