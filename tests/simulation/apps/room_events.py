@@ -113,6 +113,7 @@ def graceful_moves(world: World) -> None:
             world.wait(0.2)
             if host not in hosts:
                 _add_host(world, host)
+                _running_room(world, [host])
             else:
                 if len(hosts) > 2 and world.rng.random() < 0.5:
                     hosts.remove(host)
