@@ -299,6 +299,20 @@ def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_a_small_run_of_distributed_actors_gives_each_figure(tmp_path: Path) -> None:
+    file = tmp_path / "a.json"
+    command = [*COMMAND, "distributed", "--actors=10000", "--rounds=1", "--json", str(file)]
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert (process.returncode, unexpected_errors(process.stderr)) == (0, "")
+    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    assert [each["target"] for each in figures] == [3, 2, 2, 0, 0, 5, 200, 1.5]
+    # Unlike the timings, the number of log entries does not depend on the machine.
+    assert [each["value"] for each in figures if each["target"] == 0] == [0, 0]
+    assert all(each["value"] > 0 for each in figures if each["target"] != 0)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> None:
     """The `replicated`, `jobs` and `check` groups print and save a positive value for every figure."""
     file = tmp_path / "a.json"

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from bench import (
     deploy_wait,
+    distributed,
     embedded,
     failover,
     large_store,
@@ -39,7 +40,16 @@ from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
-NAMES: Final = (*GROUPS, *replicated.GROUPS, "embedded", "failover", "overload", "large", "sizes")
+NAMES: Final = (
+    *GROUPS,
+    *replicated.GROUPS,
+    "distributed",
+    "embedded",
+    "failover",
+    "overload",
+    "large",
+    "sizes",
+)
 DESCRIPTION: Final = """\
 Benchmark Casty, optionally against other projects (--peers) and another version (--baseline).
 
@@ -55,6 +65,8 @@ the cost of idle clients (measured for one second per round). To evaluate every 
 The remaining groups run only when named, take several minutes, and compare their results with targets.
 
   replicated   the memory, snapshots, failover, tables and timers of replicated actors
+  distributed  the CPU time of spawn and ask, the spread and memory of distributed actors, and the throughput
+               of two hosts, which needs two idle cores; --only takes spawn, ask, spread and scaling
   embedded     the CPU time of embedded mode against sqlite3 and SQLAlchemy's ORM, which it installs under
                .bench; its targets need version 0.4 as the --baseline
   failover     the time to a client's next reply after the leader crashes or hangs; supports --baseline
@@ -103,7 +115,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=positive,
         default=replicated.ACTORS,
         metavar="N",
-        help="number of actors or waiting jobs; a tenth as many rows and timers (default: %(default)s)",
+        help="number of actors or waiting jobs; a tenth as many rows, timers and distributed actors "
+        "(default: %(default)s)",
     )
     add(
         "--keys",
@@ -165,6 +178,7 @@ def positive(text: str) -> int:
 def workloads(text: str) -> list[str]:
     known = dict.fromkeys(operation.name for operations in GROUPS.values() for operation in operations)
     known["deploy"] = None  # part of the `check` group
+    known |= dict.fromkeys(distributed.WORKLOADS)
     for name in text.split(","):
         if name not in known:
             raise argparse.ArgumentTypeError(
@@ -214,6 +228,11 @@ class Run:
                 await Comparison(group, operations, rounds, complain).run(self.systems, options, self.show)
             elif group == "overload":
                 await self._measure_overload(options)
+            elif group == "distributed":
+                actors = max(1, self.parsed.actors // 10)
+                await distributed.measure(
+                    only or distributed.WORKLOADS, actors, rounds, partial(self.record, group)
+                )
             elif group == "embedded":
                 await self._measure_embedded(options)
             elif group == "failover":
