@@ -62,6 +62,7 @@ STEPS: Final = {
         "refactorings",
         "deploys",
         "upgrade",
+        "distributed",
         "hosts",
         "our_node",
         "javascript_node",
@@ -306,6 +307,12 @@ def deploys(session: Session) -> None:
 def upgrade(session: Session) -> None:
     """Upgrade and roll back Casty itself under traffic."""
     run(session, "python tools/stress upgrade")
+
+
+@nox.session
+def distributed(session: Session) -> None:
+    """Restart and kill the hosts of busy distributed actors."""
+    run(session, "python tools/stress distributed")
 
 
 @nox.session

@@ -1,0 +1,1 @@
+"""The `distributed` workload: busy distributed actors on hosts that join, restart and crash."""

@@ -1,0 +1,103 @@
+"""The application on each node: rooms that keep a journal, and optionally a large number of idle actors."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Literal, TextIO
+
+from casty import Actor, Context, DistributedActorSystem
+from casty.cluster.system import parts_of
+from casty.types import Lease
+from stress.distributed.journal import Record
+
+HOOK_SECONDS: Final = 0.02
+"""How long each handler and hook waits, as if for I/O, so that a move finds some of them running."""
+
+SHUTDOWN_SECONDS: Final = 10.0
+"""The `shutdown_timeout` of every node, which is Casty's default."""
+
+_instance_numbers = itertools.count()
+
+
+class Room(Actor[int]):
+    """An actor that records its start, its stop and the sequence number of each message."""
+
+    def __init__(self, journal: TextIO, key: str, lease: Lease) -> None:
+        self._journal = journal
+        self._key = key
+        self._lease = lease
+        self._instance = next(_instance_numbers)
+
+    async def on_start(self) -> None:
+        self._record("start")
+        await asyncio.sleep(HOOK_SECONDS)
+
+    async def receive(self, msg: int, ctx: Context[int]) -> None:
+        await asyncio.sleep(HOOK_SECONDS)
+        self._record("message", msg)
+        ctx.reply(None)
+
+    async def on_stop(self) -> None:
+        await asyncio.sleep(HOOK_SECONDS)
+        self._record("stop")
+
+    def _record(self, event: Literal["start", "message", "stop"], number: int | None = None) -> None:
+        now = time.monotonic()
+        held_until = now + self._lease.seconds_left
+        record = Record(
+            now, event, self._key, os.getpid(), self._instance, self._lease.token, held_until, number
+        )
+        self._journal.write(f"{json.dumps(record)}\n")
+
+
+class Idle(Actor[None]):
+    """An actor that only replies, and adds its key to `stopped` once its `on_stop` has run to the end."""
+
+    def __init__(self, stopped: list[str], key: str, lease: Lease) -> None:
+        self._stopped = stopped
+        self._key = key
+
+    async def receive(self, msg: None, ctx: Context[None]) -> None:
+        ctx.reply(None)
+
+    async def on_stop(self) -> None:
+        await asyncio.sleep(HOOK_SECONDS)
+        self._stopped.append(self._key)
+
+
+@asynccontextmanager
+async def serve(
+    system: DistributedActorSystem, *, folder: str, hosts_idle: bool
+) -> AsyncIterator[Callable[[], dict[str, Any]]]:
+    """Run a host of rooms. After its shutdown, save the duration and the number of stopped idle actors."""
+    parts = parts_of(system)
+    stopped: list[str] = []
+
+    def report() -> dict[str, Any]:
+        raft = parts.raft_host.raft
+        term = raft.status().term if raft is not None else None
+        return {"hosting": parts.hosting(), "term": term, "is_leader": system.is_leader}
+
+    with _open_output(folder, "journal") as journal:
+        system.distribute("room", partial(Room, journal))
+        if hosts_idle:
+            system.distribute("idle", partial(Idle, stopped))
+        async with system:
+            yield report
+            began = time.monotonic()
+    shutdown = {"seconds": time.monotonic() - began, "stopped": len(stopped)}
+    with _open_output(folder, "shutdown") as file:
+        json.dump(shutdown, file)
+
+
+def _open_output(folder: str, suffix: str) -> TextIO:
+    """Create a file named after this process. It is line-buffered, so complete lines survive SIGKILL."""
+    return Path(folder, f"{os.getpid()}.{suffix}").open("w", encoding="utf-8", buffering=1)
