@@ -7,6 +7,7 @@ so they are safe to retry.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
@@ -38,6 +39,8 @@ from casty.raft.types import Millis, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import Service
 from casty.replicated.jobs.queue_view import job_statistics
+from casty.replicated.leases.shards import tables_in
+from casty.replicated.protocol.shard_table import ShardTable
 from casty.replicated.server.admin_service import waiting_work
 from casty.replicated.server.engine import Engine
 from casty.replicated.store.pauses import Pauses
@@ -286,8 +289,16 @@ class Operations(Service):
     Any member answers `status` and `snapshot` requests. Only the leader executes `change` and `transfer`.
     """
 
-    def __init__(self, host: RaftHost, replicas: Engine, remote: RemoteMessaging, calls: LeaderCalls) -> None:
+    def __init__(
+        self,
+        host: RaftHost,
+        replicas: Engine,
+        remote: RemoteMessaging,
+        calls: LeaderCalls,
+        hosting: Callable[[], object],
+    ) -> None:
         super().__init__()
+        self._hosting = hosting
         self._host = host
         self._remote = remote
         self._replicas = replicas
@@ -296,7 +307,7 @@ class Operations(Service):
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         if msg.get("op") == "status" and "of" not in msg:
-            ctx.reply(status(self._host, self._replicas))
+            ctx.reply(status(self._host, self._replicas) | {"hosting": self._hosting()})
         else:
             self.reply_later(ctx, self._answer(msg))
 
@@ -378,6 +389,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "needs_format": replicas.formats.unmet(),
             "paused": dict(Pauses.of(replicas.store.data)),
             "jobs": job_statistics(replicas.store.data, replicas.clock.now()),
+            "shards": {name: _hosts_in(table) for name, table in tables_in(replicas.store.data).items()},
             "check": replicas.check.status(),
             "erasure": replicas.file_erasure.status(),
             "progress": {
@@ -392,3 +404,9 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "replaces": node.options.raft.replace_lost_disks,
         }
     return answer
+
+
+def _hosts_in(table: ShardTable) -> dict[str, dict[str, int | bool]]:
+    """Return how many shards each host owns, and whether it is leaving, by node id."""
+    owned = Counter(table.owners)
+    return {host: {"shards": owned[host], "is_leaving": host in table.leaving} for host in table.hosts}

@@ -27,7 +27,7 @@ from casty.cluster.probe import NodeHealth
 from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
 from casty.monitoring.metrics import class_label, collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
-from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
+from casty.monitoring.report import conclusions, host_rows, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.quotas import Slots, identity_of_host
 from casty.node.address import Address, parse_address
@@ -292,7 +292,9 @@ class HttpPort:
     def _status(self) -> dict[str, object]:
         parts = self._parts
         sample = collect_node_metrics(self._parts)
-        own = status(parts.raft_host, parts.engine) if parts.node.is_running else {}
+        own: dict[str, Any] = {}
+        if parts.node.is_running:
+            own = status(parts.raft_host, parts.engine) | {"hosting": parts.hosting()}
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         mailboxes = [
             {"actor": cell.ref.address, "class": class_label(cell.kind), "messages": cell.queued}
@@ -322,6 +324,7 @@ class HttpPort:
             "exit_status": report.exit_status,
             "table": rows(report),
             "troubles": sorted(report.problems),
+            "hosts": host_rows(report.distributed),
             "jobs": job_rows(report.jobs),
             "troubled_jobs": [
                 name for name, statistics in report.jobs.items() if statistics["needs_attention"]

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 from casty.base.histogram import Histogram
 from casty.cluster.admin import members_of, status
 from casty.cluster.parts import Parts
+from casty.monitoring.hosts import overview
 from casty.raft.events import Role
 from casty.raft.notices import Campaigning, Following, Leading
 from casty.replicated.store import keys as store_keys
@@ -28,6 +29,7 @@ class Metric(NamedTuple):
 
 _CLASS: Final = ("actor_class",)
 _JOB: Final = ("job_class",)
+_NAME: Final = ("name",)
 _OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.replicated.")
 
 METRICS: Final = {
@@ -71,7 +73,7 @@ METRICS: Final = {
     "outbox_age_seconds": Metric("gauge", "Age of the oldest undelivered message or job result."),
     "outbox_dead_letters": Metric("gauge", "Failed outbox messages that an operator must retry or drop."),
     "timer_overdue_seconds": Metric("gauge", "How long the oldest timer has been due; 0 except on the leader."),
-    "paused": Metric("gauge", "1 for each paused actor type; * stands for all types.", ("name",)),
+    "paused": Metric("gauge", "1 for each paused actor type; * stands for all types.", _NAME),
     "jobs": Metric("gauge", "Jobs by state: waiting, running, retrying or dead.", (*_JOB, "state")),
     "job_age_seconds": Metric("gauge", "Age of the oldest unfinished job.", _JOB),
     "job_unattended_seconds": Metric(
@@ -81,6 +83,10 @@ METRICS: Final = {
     "job_failing_seconds": Metric("gauge", "Age of the oldest job whose last attempt failed.", _JOB),
     "job_attempts_total": Metric("counter", "Job attempts over the lifetime of the whole cluster.", _JOB),
     "job_failures_total": Metric("counter", "Unsuccessful jobs over the lifetime of the whole cluster.", _JOB),
+    "distributed_hosts": Metric("gauge", "Nodes that host the distributed actor type.", _NAME),
+    "distributed_unhosted_shards": Metric("gauge", "Shards of the type that have no host, out of 256.", _NAME),
+    "distributed_shards": Metric("gauge", "Shards of the type that are open on this node.", _NAME),
+    "distributed_actors": Metric("gauge", "Actors of the type that run on this node.", _NAME),
     "dead_letters_total": Metric("counter", "Sent messages that no actor handled."),
     "refusals_total": Metric("counter", "Requests rejected by this node.", ("reason",)),
     "fsync_pending_seconds": Metric("gauge", "Elapsed time of the log write in progress."),
@@ -193,6 +199,7 @@ def collect_node_metrics(parts: Parts) -> Sample:
     sample["loop_lag_seconds"] = parts.loop_lag
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
     sample["certificate_warning_timestamp_seconds"] = now.get("warns") or {}
+    sample |= _collect_distributed(parts, now)
     return sample | _collect_member(parts, now) | _collect_jobs(now.get("jobs", {})) | _collect_disk(parts, now)
 
 
@@ -242,6 +249,20 @@ def _collect_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "paused": {"*": 0} | {name or "*": 1 for name in now["paused"]},
         "commit_duration_seconds": host.proposals.durations or Histogram(),
     }
+
+
+def _collect_distributed(parts: Parts, now: Mapping[str, Any]) -> Sample:
+    hosting = parts.hosting()
+    sample: Sample = {
+        "distributed_shards": {name: counts["shards"] for name, counts in hosting.items()},
+        "distributed_actors": {name: counts["actors"] for name, counts in hosting.items()},
+    }
+    # A node that does not receive the log has no current tables, and would report every shard as unhosted.
+    if "shards" in now and parts.raft_host.cluster.gets_log:
+        types = overview(now["shards"], {now["node"]: hosting})
+        sample["distributed_hosts"] = {name: len(each.hosts) for name, each in types.items()}
+        sample["distributed_unhosted_shards"] = {name: each.unhosted for name, each in types.items()}
+    return sample
 
 
 def _collect_jobs(classes: Mapping[str, Mapping[str, float]]) -> Sample:

@@ -11,7 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from casty.base.text import in_units, printable
 from casty.log.members.disk_quota import SLOW_SECONDS
+from casty.monitoring.hosts import DistributedType, overview
 from casty.raft.quorum import majority
+from casty.replicated.protocol.shard_table import SHARDS
 from casty.replicated.store.pauses import BY_RESTORE
 from casty.replicated.upgrades.compatibility_check import describe_unreadable
 from casty.wire import store_formats
@@ -87,6 +89,8 @@ class Report:
     """Maps each node that could not be reached directly to the node that relayed its status."""
     duplicates: Sequence[tuple[str, str]] = ()
     """(node id, address) of processes that the surveying node rejected for using a duplicate node id."""
+    hosting: Mapping[str, object] = field(default_factory=dict[str, object])
+    """The counts of distributed actors from non-member hosts, which have no status, by node id."""
 
     @property
     def clusters(self) -> dict[bytes, list[Status]]:
@@ -184,6 +188,15 @@ class Report:
         """Statistics for each job class, with a `needs_attention` flag."""
         classes: dict[str, dict[str, Any]] = (self.newest or {}).get("jobs", {})
         return {name: {**of, "needs_attention": any(job_warnings(name, of))} for name, of in classes.items()}
+
+    @property
+    def distributed(self) -> dict[str, DistributedType]:
+        """The hosts of each distributed actor type. This is empty unless the newest status has shard tables."""
+        newest = self.newest or {}
+        if "shards" not in newest:
+            return {}
+        hosting = {node_id: status.get("hosting") for node_id, status in self.nodes.items() if status}
+        return overview(newest["shards"], {**self.hosting, **hosting})
 
     @property
     def paused(self) -> dict[str, str]:
@@ -356,6 +369,7 @@ class Report:
         problems = {node_id: str(state) for node_id, state in self.problems.items()}
         conclusion: dict[str, Any] = {"leader": self.leader, "spare": self.spare, "troubles": problems}
         conclusion |= {"outbox": self.outbox, "jobs": self.jobs, "paused": self.paused}
+        conclusion["distributed"] = {name: each.as_json() for name, each in self.distributed.items()}
         if len(self.clusters) > 1:
             conclusion = dict.fromkeys(conclusion)
         return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
@@ -375,6 +389,7 @@ JOB_NUMBERS = {
     "FAILED": "failures",
     "DEAD": "dead",
 }
+HOST_NUMBERS = ("SHARDS", "ACTORS")
 TOP_NUMBERS = ("MESSAGES", "SIZE")
 RED = "\x1b[31m"
 END = "\x1b[0m"
@@ -447,7 +462,7 @@ def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
     for row in cells:
         yield "  ".join(
             cell.rjust(width)
-            if name in (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *TOP_NUMBERS)
+            if name in (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *HOST_NUMBERS, *TOP_NUMBERS)
             else cell.ljust(width)
             for name, cell, width in zip(cells[0], row, widths, strict=True)
         ).rstrip()
@@ -465,6 +480,19 @@ def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
 
     lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
     return [("CLASS", *JOB_NUMBERS), *lines]
+
+
+def host_rows(types: Mapping[str, DistributedType]) -> list[tuple[str, ...]]:
+    """Return the table of distributed actors: a header row, then one row per type and host."""
+    lines: list[tuple[str, ...]] = [("TYPE", "HOST", "STATE", *HOST_NUMBERS)]
+    for name, each in types.items():
+        for node_id, host in each.hosts.items():
+            lines.append(
+                (printable(name), node_id, str(host.state), _number(host.shards), _number(host.actors))
+            )
+        if each.unhosted:
+            lines.append((printable(name), "-", "has no host", _number(each.unhosted), "-"))
+    return lines
 
 
 def backlog_rows(backlogs: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
@@ -516,6 +544,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     for name, statistics in report.jobs.items():
         if findings := " ".join(job_warnings(name, statistics)):
             yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
+    yield from (f"\n{text}" for text in _unhosted_warnings(report.distributed))
     if report.spare >= 0:
         for node_id in others:
             yield f"\n{node_id} is not a member. Stop it, or add it:\n  casty members add {node_id}{options}"
@@ -581,6 +610,16 @@ def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
             command = "casty actors resume"
         effect = "Their timers, outgoing messages and jobs wait until you run"
         yield f"{what} paused{why}. {effect}:\n  {command}{options}"
+
+
+def _unhosted_warnings(types: Mapping[str, DistributedType]) -> Iterator[str]:
+    for name, each in types.items():
+        if each.unhosted:
+            yield (
+                f"Distributed actors of type {name!r} have no host for {each.unhosted} of {SHARDS} shards, so "
+                "calls to them wait or fail. Start a node that distributes the type, or check the log of one "
+                "that does."
+            )
 
 
 def outbox_summary(outbox: Mapping[str, Any]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 from typing import Any
 
@@ -11,8 +12,10 @@ from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.parts import Parts
 from casty.errors import CastyError, NodeUnreachableError
 from casty.log.calls.leader_route import PAUSE_SECONDS
+from casty.monitoring.hosts import host_ids
 from casty.monitoring.report import Report, Status
 from casty.raft.types import NodeId
+from casty.remote.watches import ACTOR as ACTORS_ACTOR
 
 CATCH_UP_SECONDS = 1.0
 """How long a survey waits for replication lag, an election or a slow write to clear before reporting it."""
@@ -28,15 +31,30 @@ async def survey(parts: Parts) -> Report:
     while True:
         report = Report(nodes, committed, asker.relays, parts.mesh.routes.running_duplicates(loop.time()))
         if len(report.clusters) > 1 or not report.may_settle or loop.time() >= end:
-            return report
+            return await _with_non_member_hosts(parts, report)
         await asyncio.sleep(PAUSE_SECONDS)
         nodes = await asker.statuses()
 
 
+async def _with_non_member_hosts(parts: Parts, report: Report) -> Report:
+    """Return a copy of `report` with the counts of the hosts that have no `$cluster` actor."""
+    hosting: dict[str, object] = {}
+
+    async def ask(node_id: str) -> None:
+        with contextlib.suppress(CastyError, TimeoutError):
+            async with asyncio.timeout(ANSWER_SECONDS):
+                request = {"op": "hosting"}
+                hosting[node_id] = await ask_with_retry(parts, node_id, request, ANSWER_SECONDS, ACTORS_ACTOR)
+
+    node_ids = [each for each in host_ids(report.distributed.values()) if each not in report.nodes]
+    await asyncio.gather(*map(ask, node_ids))
+    return dataclasses.replace(report, hosting=hosting)
+
+
 async def ask_with_retry(
-    parts: Parts, node_id: str, request: dict[str, Any], seconds: float | None
+    parts: Parts, node_id: str, request: dict[str, Any], seconds: float | None, actor: str = ACTOR
 ) -> dict[str, Any]:
-    """Ask a node's `$cluster` actor, retrying connection failures for up to ANSWER_SECONDS.
+    """Ask a node's built-in actor, retrying connection failures for up to ANSWER_SECONDS.
 
     Even a connection to a healthy node can close. If a seed address differs from the node's advertised
     address, both are dialed and the second connection replaces the first (spec PEER-7).
@@ -45,7 +63,7 @@ async def ask_with_retry(
     end = math.inf
     while True:
         try:
-            answer: dict[str, Any] = await parts.remote.ref(NodeId(node_id), ACTOR).ask(
+            answer: dict[str, Any] = await parts.remote.ref(NodeId(node_id), actor).ask(
                 request, timeout=seconds
             )
         except NodeUnreachableError:

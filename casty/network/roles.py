@@ -64,7 +64,7 @@ FRAMES: Final[Mapping[int, Role]] = {
 }
 
 OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
-    "$actors": {"watch": CLIENT, "group": CLIENT},
+    "$actors": {"watch": CLIENT, "group": CLIENT, "hosting": CLIENT},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
     "$log": {"read": CLIENT},
     "$probes": {"spawn": ADMINISTRATOR},

@@ -97,11 +97,15 @@ class LongPolls:
 
 
 class ActorService(Service):
-    """The `$actors` service, through which peers watch this node's actors and poll its groups."""
+    """The `$actors` service, through which peers watch this node's actors and poll its groups.
 
-    def __init__(self, registry: Registry) -> None:
+    It also tells `casty status` how many distributed actors the node hosts, by calling `hosting`.
+    """
+
+    def __init__(self, registry: Registry, hosting: Callable[[], object]) -> None:
         super().__init__()
         self._registry = registry
+        self._hosting = hosting
         self.watches = LongPolls(self, registry)
         self.groups = LongPolls(self, registry)
 
@@ -116,10 +120,12 @@ class ActorService(Service):
                 checked_node_id(node_id)
                 check_name(name, "group")
                 self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
+            case {"op": "hosting"}:
+                ctx.reply(self._hosting())
             case _:
                 raise ValueError(
-                    f"{ACTOR} accepts only 'watch' and 'group' requests with their required fields, not "
-                    f"{shown(msg)}"
+                    f"{ACTOR} accepts only 'watch', 'group' and 'hosting' requests with their required fields, "
+                    f"not {shown(msg)}"
                 )
 
     async def _end_of(self, address: str) -> list[str]:

@@ -184,7 +184,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
 async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
     """The `$actors` service rejects an operation that it does not support, and lists those that it does."""
     async with pair() as (a, _):
-        with pytest.raises(ActorFailedError, match=r"\$actors accepts only 'watch' and 'group'"):
+        with pytest.raises(ActorFailedError, match=r"\$actors accepts only 'watch', 'group' and"):
             await a.ref(ACTOR, node="b").ask({"op": "spawn"})
 
 

@@ -12,7 +12,7 @@ import time
 from casty.cli.console import is_coloured, is_live
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError
-from casty.monitoring.report import Report, conclusions, several_clusters, table
+from casty.monitoring.report import Report, aligned, conclusions, host_rows, several_clusters, table
 from casty.monitoring.survey import survey
 
 WATCH_SECONDS = 2.0
@@ -50,7 +50,10 @@ def format_report(report: Report, options: str) -> str:
     text = several_clusters(report)
     if text is not None:
         return text
-    return "\n".join([*table(report, is_coloured=is_coloured()), "", *conclusions(report, options)])
+    lines = [*table(report, is_coloured=is_coloured()), ""]
+    if types := report.distributed:
+        lines += [*aligned(host_rows(types)), ""]
+    return "\n".join([*lines, *conclusions(report, options)])
 
 
 def render_status(report: Report, arguments: argparse.Namespace) -> str:

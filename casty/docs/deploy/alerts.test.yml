@@ -61,6 +61,8 @@ tests:
       - {series: 'casty_job_age_seconds{instance="good",job_class="shop:Ship"}', values: 86400+30x40} # a backlog
       - {series: 'casty_job_failing_seconds{instance="bad",job_class="shop:Ship"}', values: 901x40}
       - {series: 'casty_job_failing_seconds{instance="good",job_class="shop:Ship"}', values: 900x40}
+      - {series: 'casty_distributed_unhosted_shards{instance="bad",name="room"}', values: 256x40}
+      - {series: 'casty_distributed_unhosted_shards{instance="good",name="room"}', values: 0x18 256x1 0x19} # a restart
       - {series: 'casty_refusals_total{instance="bad",reason="shed"}', values: 0+10x40}
       - {series: 'casty_refusals_total{instance="good",reason="shed"}', values: 0x17 500x22} # one burst
       - {series: 'casty_refusals_total{instance="bad",reason="role"}', values: 0x9 1x30} # a single refusal
@@ -89,6 +91,7 @@ tests:
           - {labels: '{alertname="CastyTimerOverdue",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyShardsUnhosted",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOverloaded",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyRoleRefusals",instance="bad"}', value: 1}

@@ -230,6 +230,21 @@ groups:
           remedy: >-
             `casty actors jobs CLASS` shows the error. Fix the cause, or cancel the job with `--cancel ID`.
 
+      - alert: CastyShardsUnhosted
+        expr: casty_distributed_unhosted_shards > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node is hosting {{ $labels.name }} actors"
+          reason: >-
+            Shards of this distributed actor type have no host, so calls to their actors wait and then fail. The last
+            host has crashed or lost its lease, or the type needs a store format that is not active. Moving shards
+            between hosts does not trigger this alert, nor does a graceful shutdown of the last host.
+          remedy: >-
+            Run `casty status`, which lists the hosts. Start a node that calls `distribute` for the type. If one is
+            already running, search its log for `cannot host` and `has stopped its`. To retire a type whose last host
+            crashed, run `casty actors delete '$shards/TYPE'`.
+
       - alert: CastyOverloaded
         expr: rate(casty_refusals_total{reason="shed"}[2m]) > 0
         for: 5m

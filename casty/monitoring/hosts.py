@@ -1,0 +1,99 @@
+"""Combines the shard tables and the hosts' own counts into an overview of the distributed actor types. Pure.
+
+Both come from other nodes. A node of version 0.4 reports neither, and a faulty one may report anything, so
+entries of the wrong shape are skipped here, and the rest of the report can rely on the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from enum import StrEnum
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from casty.base.node_ids import is_node_id
+from casty.network.address_book import PEERS_MAX
+from casty.network.roles import fields_of
+from casty.replicated.protocol.shard_table import HOSTS_MAX, SHARDS, is_type_name
+
+TYPES_MAX: Final = 256
+"""The maximum number of types that are read from one response."""
+
+COUNT_MAX: Final = 2**63 - 1
+
+
+class HostState(StrEnum):
+    """The state of a host, as an operator sees it."""
+
+    OK = "ok"
+    LEAVING = "is leaving"
+    SILENT = "does not answer"
+
+
+class Host(NamedTuple):
+    """One node's part of a distributed actor type."""
+
+    state: HostState
+    shards: int
+    """The number of shards that the table assigns to the node."""
+    actors: int | None
+    """The number of actors that run on the node, or None if it did not say."""
+
+
+class DistributedType(NamedTuple):
+    """The hosts of a distributed actor type, by node id."""
+
+    hosts: dict[str, Host]
+
+    @property
+    def unhosted(self) -> int:
+        """The number of shards that have no owner."""
+        return max(0, SHARDS - sum(host.shards for host in self.hosts.values()))
+
+    def as_json(self) -> dict[str, Any]:
+        hosts = {node_id: host._asdict() for node_id, host in self.hosts.items()}
+        return {"hosts": hosts, "unhosted": self.unhosted, "needs_attention": self.unhosted > 0}
+
+
+def overview(tables: object, hosting: Mapping[str, object]) -> dict[str, DistributedType]:
+    """Return the types that have a shard table or that some node offers to host, sorted by name.
+
+    Args:
+        tables: The field `shards` of a member's status: `{type: {node id: {"shards", "is_leaving"}}}`.
+        hosting: Each node's own counts, by node id: `{type: {"shards", "actors"}}`. Nodes that did not answer
+            are absent.
+    """
+    owners = dict(_by_type(tables))
+    counts = {node_id: dict(_by_type(answer)) for node_id, answer in hosting.items()}
+    types: dict[str, DistributedType] = {}
+    for name in sorted(set(owners).union(*counts.values())):
+        hosts: dict[str, Host] = {}
+        for node_id, entry in islice(owners.get(name, {}).items(), HOSTS_MAX):
+            fields = fields_of(entry)
+            shards = _count(fields.get("shards"), SHARDS)
+            if shards is None or not is_node_id(node_id):
+                continue
+            state = HostState.OK
+            if node_id not in counts:
+                state = HostState.SILENT
+            elif fields.get("is_leaving") is True:
+                state = HostState.LEAVING
+            own = counts.get(node_id, {}).get(name, {})
+            hosts[node_id] = Host(state, shards, _count(own.get("actors"), COUNT_MAX))
+        types[name] = DistributedType(dict(sorted(hosts.items())))
+    return types
+
+
+def host_ids(types: Iterable[DistributedType]) -> list[str]:
+    """Return the ids of the nodes that host any of these types, but no more than a node can know."""
+    return sorted({node_id for each in types for node_id in each.hosts})[:PEERS_MAX]
+
+
+def _by_type(value: object) -> Iterator[tuple[str, dict[str, object]]]:
+    for name, fields in islice(fields_of(value).items(), TYPES_MAX):
+        if type(name) is str and is_type_name(name):
+            yield name, fields_of(fields)
+
+
+def _count(value: object, maximum: int) -> int | None:
+    return value if type(value) is int and 0 <= value <= maximum else None
