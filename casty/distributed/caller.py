@@ -18,10 +18,11 @@ from casty.distributed.calls import Call, Operation
 from casty.distributed.lane import Lane, Route
 from casty.distributed.tables import TableCopy
 from casty.errors import ActorNotFoundError, AskTimeoutError, CastyError, NotSentError
+from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated.protocol.shard_table import NO_OWNER, shard_of
-from casty.runtime.local_ref import LocalAsk
+from casty.runtime.local_ref import CheckedAsk, LocalAsk
 from casty.runtime.mailbox import ASKS_MAX
 
 OPEN_SECONDS: Final = 5.0
@@ -33,6 +34,22 @@ BACKOFF_SECONDS_MAX: Final = 0.25
 
 type _Turn = asyncio.Future[Route]
 """What a waiting call awaits: the route on which it may be sent."""
+
+
+class _OwnHostAsk(CheckedAsk):
+    """An ask to an actor on this node, which refuses a reply that could not be sent from another node."""
+
+    __slots__ = ("_node",)
+
+    _verb = "sent"
+
+    def __init__(self, node: Node, address: str, message: object) -> None:
+        super().__init__(address, message, node.registry)
+        self._node = node
+
+    def _copy_reply(self, value: object) -> object:
+        self._node.wire.encode_reply(0, value)
+        return super()._copy_reply(value)
 
 
 class Caller:
@@ -218,7 +235,10 @@ class Caller:
         )
 
     async def _ask_here(self, address: str, call: Call, seconds: float | None) -> Any:
-        answer = LocalAsk(loop=self._node.loop)
+        if call.operation == "ask":
+            answer: LocalAsk = _OwnHostAsk(self._node, address, call.message)
+        else:
+            answer = LocalAsk(loop=self._node.loop)
         answer.progress = "still queued"
         if call.message is not None:
             # Fail as a remote call would, so that a message does not work only while the actor runs here.

@@ -226,27 +226,33 @@ class CheckedAsk(LocalAsk):
 
     __slots__ = ("_actor", "_message_type", "_registry")
 
-    def __init__(self, actor: ActorRef[Any], message: object, host: Host[Cell]) -> None:
+    _verb = "copied"
+    """What could not be done with a reply that `_copy_reply` refuses."""
+
+    def __init__(self, actor: ActorRef[Any] | str, message: object, host: Host[Cell]) -> None:
         super().__init__(loop=host.loop)
         self._actor = actor
         self._message_type = type(message)
         self._registry = host
 
+    def _copy_reply(self, value: object) -> object:
+        return self._registry.copy(value)
+
     def reply(self, value: object, /) -> None:
         self._registry.check_loop()
         try:
-            copied = self._registry.copy(value)
+            copied = self._copy_reply(value)
         except BaseException as error:
             # As with a remote asker, a reply that cannot be sent fails the ask, not the actor that replied.
             asked = self._message_type.__qualname__
             kind = type(value).__qualname__
-            text = "actor %s replied to %s with a %s that cannot be copied: %s"
+            text = f"actor %s replied to %s with a %s that cannot be {self._verb}: %s"
             logger.error(text, self._actor, asked, kind, text_of(error), exc_info=for_log(error))
             if isinstance(error, SerializationError):
                 why = text_of(error)
             else:
                 why = text_of(error, repr)
-            self.fail(ResultLostError(f"the message was handled, but the reply cannot be copied: {why}"))
+            self.fail(ResultLostError(f"the message was handled, but the reply cannot be {self._verb}: {why}"))
             if isinstance(error, EXIT_EXCEPTIONS):
                 raise_from_loop(error)
         else:

@@ -11,19 +11,22 @@ from typing import Any
 import pytest
 
 from casty import (
+    Actor,
     ActorFailedError,
     ActorNotFoundError,
     CastyError,
+    Context,
     DistributedActorSystem,
     NameTakenError,
     NotPermittedError,
     NotSentError,
+    ResultLostError,
     SerializationError,
 )
 from casty.network import admission
 from casty.replicated.protocol.shard_table import shard_of
 from casty.testing import Cluster
-from casty.types import DeadLetter
+from casty.types import DeadLetter, Lease
 from tests.cluster.harness import client, node
 from tests.distributed.inside import status_of, tables_of, tell_built_in
 from tests.distributed.rooms import Journal, Note, Relay, Room, Where, host_of, room
@@ -36,6 +39,17 @@ ROOM = partial(Room, journal=Journal())
 @dataclass(frozen=True)
 class Undeclared:
     """A class that no actor's message type mentions."""
+
+
+class Careless(Actor[str]):
+    """Fails to construct for the key "broken", and otherwise replies with a value that cannot be sent."""
+
+    def __init__(self, key: str, lease: Lease) -> None:
+        if key == "broken":
+            raise KeyError("setting")
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        ctx.reply(object())
 
 
 @pytest.mark.parametrize(
@@ -207,3 +221,11 @@ async def test_with_tls_any_role_calls_but_only_a_member_certificate_hosts(tmp_p
             await tell_built_in(web, "$shards/room", "give up", [[0, token]])
         with pytest.raises(CastyError, match="only cluster members"):
             await tell_built_in(web, "$lease/$host/room/web", "take", 0, "web", bytes(16), bytes(16), 1000)
+
+
+async def test_a_reply_that_cannot_be_sent_fails_even_on_the_host() -> None:
+    """Otherwise the actor would work in development, and fail once the cluster has a second host."""
+    async with node(size=1) as system:
+        system.distribute("careless", Careless)
+        with pytest.raises(ResultLostError, match="was handled, but the reply cannot be sent"):
+            await system.ref("careless/1", Careless).ask("hello")
