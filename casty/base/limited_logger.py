@@ -6,6 +6,7 @@ import asyncio
 import logging
 from typing import Unpack
 
+from casty.base.exceptions import ExcInfo
 from casty.base.log_limiter import Key, LogLimiter
 from casty.base.logs import Fields, Logger
 
@@ -13,6 +14,7 @@ from casty.base.logs import Fields, Logger
 class Options(Fields, total=False):
     burst: int
     on_change: bool
+    exc_info: ExcInfo | None
 
 
 class LimitedLogger:
@@ -47,9 +49,10 @@ class LimitedLogger:
         now = asyncio.get_running_loop().time()
         burst = options.pop("burst", 1)
         on_change = options.pop("on_change", False)
+        exc_info = options.pop("exc_info", None)
         suffix = self._limiter.allow(key, text if on_change else "", now, burst=burst)
         if self._limiter.node is not None:
             options["node"] = self._limiter.node()
         if suffix is None:
             level = logging.DEBUG
-        self._logger.log(level, "%s%s", text, suffix or "", stacklevel=3, extra=options)
+        self._logger.log(level, "%s%s", text, suffix or "", exc_info=exc_info, stacklevel=3, extra=options)

@@ -229,3 +229,11 @@ async def test_a_reply_that_cannot_be_sent_fails_even_on_the_host() -> None:
         system.distribute("careless", Careless)
         with pytest.raises(ResultLostError, match="was handled, but the reply cannot be sent"):
             await system.ref("careless/1", Careless).ask("hello")
+
+
+async def test_a_failed_constructor_is_logged_with_its_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    async with node(size=1) as system:
+        system.distribute("careless", Careless)
+        with pytest.raises(ActorNotFoundError, match="did not start"):
+            await system.ref("careless/broken", Careless).ask("hello")
+    assert 'raise KeyError("setting")' in caplog.text
