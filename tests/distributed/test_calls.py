@@ -129,9 +129,9 @@ async def test_a_message_that_cannot_be_sent_fails_even_on_the_host() -> None:
     async with node(size=1) as system:
         system.distribute("room", ROOM)
         unsendable: Any = object()
-        with pytest.raises(SerializationError):
+        with pytest.raises(SerializationError, match=r"^Note\.number: "):
             await room(system, "a").send(Note(unsendable))
-        with pytest.raises(SerializationError):
+        with pytest.raises(SerializationError, match=r"^Note\.number: "):
             await room(system, "a").ask(Note(unsendable))
 
 
@@ -237,3 +237,11 @@ async def test_a_failed_constructor_is_logged_with_its_traceback(caplog: pytest.
         with pytest.raises(ActorNotFoundError, match="did not start"):
             await system.ref("careless/broken", Careless).ask("hello")
     assert 'raise KeyError("setting")' in caplog.text
+
+
+async def test_treating_a_distributed_actor_as_a_replicated_one_is_explained(cluster: Cluster) -> None:
+    system: Any = await cluster.start(1, Journal().host)
+    with pytest.raises(TypeError, match=r"use distribute\(\)"):
+        system.replicate("hall", Room)
+    with pytest.raises(ActorNotFoundError, match=r"if it is distributed, pass its class to ref\(\)"):
+        await system.ref("room/1").ask("hello")

@@ -34,7 +34,7 @@ from casty.log.entries import check_size
 from casty.network.admission import AdmissionControl
 from casty.node.endpoint import Endpoint
 from casty.node.node import Node
-from casty.node.options import EVERY_MEMBER
+from casty.node.options import ANY_HOST, EVERY_MEMBER
 from casty.replicated.api.actor import ReplicatedRef, is_query
 from casty.replicated.client.name_collisions import NameCollisionCache
 from casty.replicated.client.pending_sends import SEND_SECONDS, PendingSends
@@ -135,6 +135,8 @@ class ForeignRef[M](ActorRef[M]):
         self._refuse()
 
     def _refuse(self) -> NoReturn:
+        if self._node_id == ANY_HOST:
+            raise TypeError(f"{self.address} is a distributed actor, not a replicated one: {self._why}")
         raise TypeError(f"{self} is not a replicated actor: {self._why}")
 
 

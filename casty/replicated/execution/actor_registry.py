@@ -89,7 +89,8 @@ class ActorRegistry:
         address = invocation.address
         actor_class = self.classes.get(name) or self.built_in.get(name)
         if actor_class is None:
-            raise UnreadableError(NOT_FOUND, f"unknown actor type {name!r}; call replicate() for it", address)
+            advice = "call replicate() for it, or if it is distributed, pass its class to ref() on a node"
+            raise UnreadableError(NOT_FOUND, f"unknown actor type {name!r}; {advice}", address)
         is_restricted = invocation.is_sender_restricted and not was_accepted
         decode: Callable[[bytes], object]
         if name not in self.classes:
