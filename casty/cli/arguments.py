@@ -36,6 +36,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_operations(commands.add_parser)
     _add_actors(commands.add_parser("actors", help="inspect and repair replicated actors, jobs and leases"))
     _add_disaster_recovery(commands.add_parser)
+    _add_export(commands.add_parser("export", help="write the actors of a backup to a new SQLite file"))
     _add_certificates(commands.add_parser("certificates", help="create or renew mTLS certificates"))
     return parser
 
@@ -236,6 +237,15 @@ def _add_connection(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--node-id", help="id to connect as (default: the certificate's name plus a random suffix)"
     )
+
+
+def _add_export(export: argparse.ArgumentParser) -> None:
+    export.epilog = (
+        "Each actor type becomes a table, and so does each Table attribute. Values are exported as stored, "
+        "without running migrate. The command needs neither a cluster nor your application."
+    )
+    export.add_argument("backup", metavar="BACKUP", help="a file written by `casty backup`")
+    export.add_argument("database", metavar="DATABASE", help="the SQLite file to create, which must not exist")
 
 
 def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> None:

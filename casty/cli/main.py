@@ -46,6 +46,13 @@ def _run(parsed: argparse.Namespace) -> int:
         from casty.cli.admin.certificates import run_certificates
 
         return run_certificates(parsed)
+    if parsed.command == "export":
+        if find_spec("_sqlite3") is None:
+            complain("casty export needs the module sqlite3, which this build of Python lacks")
+            return EXIT_UNSUPPORTED
+        from casty.cli.admin.export import run_export
+
+        return run_export(parsed)
     if parsed.command in ("restore", "recover") or (parsed.command == "backup" and parsed.verify):
         from casty.cli.admin.backup import run_offline
 

@@ -13,10 +13,11 @@ import re
 import shlex
 import shutil
 import signal
+import sqlite3
 import tempfile
 import time
 from collections import defaultdict
-from contextlib import AsyncExitStack, chdir
+from contextlib import AsyncExitStack, chdir, closing
 from pathlib import Path
 from unittest.mock import patch
 
@@ -126,6 +127,8 @@ class Machines:
                         os.environ[name] = value
             case ["rm", "-r", directory]:
                 shutil.rmtree(directory)
+            case ["sqlite3", "-header", database, query]:
+                return _query(database, query)
             case ["casty", "node", *options]:
                 with patch.dict(os.environ, self._tls_variables[machine]):
                     await self._start(machine, options)
@@ -168,6 +171,14 @@ class Machines:
             await asyncio.sleep(PAUSE_SECONDS)
             asked = output[: question.end()] if (question := QUESTION.search(output)) else ""
             arguments = ["status"]  # Poll the status rather than repeat a change, which prints the same report.
+
+
+def _query(database: str, query: str) -> str:
+    """Run a query, and format its result as `sqlite3 -header` does."""
+    with closing(sqlite3.connect(database)) as connection:
+        cursor = connection.execute(query)
+        rows = [[column[0] for column in cursor.description], *cursor]
+    return "".join("|".join(map(str, row)) + "\n" for row in rows)
 
 
 def _replaced(text: str, names: dict[str, str]) -> str:

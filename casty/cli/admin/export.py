@@ -1,0 +1,133 @@
+"""`casty export`: write the actors of a backup to a new SQLite file (ACTOR-117)."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import secrets
+import signal
+import sqlite3
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from casty.base.disk import Disk
+from casty.base.platform import absolute
+from casty.base.text import printable
+from casty.cli.admin.export_tables import export_store
+from casty.cli.admin.progress import ProgressLine
+from casty.cli.console import complain
+from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_USAGE
+from casty.cluster.backup_file import open_backup
+from casty.monitoring.report import counted
+
+_JOURNAL_SUFFIXES: Final = ("-journal", "-wal")
+"""SQLite would apply a leftover file with one of these suffixes to the new database, and corrupt it."""
+
+
+class _ExportError(Exception):
+    """The export failed, and the command should exit with `status`."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+def run_export(arguments: argparse.Namespace) -> int:
+    """Export a backup, print a summary, and return the exit status."""
+    try:
+        backup_path = absolute(arguments.backup, "the backup")
+        database_path = absolute(arguments.database, "the database")
+    except ValueError as error:
+        complain(f"casty export: {error}")
+        return EXIT_USAGE
+    try:
+        with (
+            _interrupt_on_sigterm(),
+            ProgressLine() as line,
+            _new_database(database_path) as database,
+            _reading(backup_path),
+        ):
+            backup = open_backup(backup_path, line.show_bytes)
+            totals = export_store(backup.data, database, line.show)
+    except _ExportError as error:
+        complain(printable(f"casty export: {error}"))
+        return error.status
+    contents = f"{counted(totals.actors, 'actor')} and {counted(totals.rows, 'table row')}"
+    print(f"{arguments.database}: exported {contents}, as of entry {backup.snapshot.last_included_index:,}")
+    print("Values are as stored: `migrate` has not been run.")
+    if backup.callback is not None:
+        print("The state of the apply callback is not exported, because only your application can decode it.")
+    return 0
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    """Convert the errors of reading the backup at `path` to `_ExportError`."""
+    try:
+        yield
+    except OSError as error:  # also a StorageError, whose text names the file
+        raise _ExportError(EXIT_CONFIG, f"{path}: {error.strerror}" if error.filename else str(error)) from None
+    except ValueError as error:
+        raise _ExportError(EXIT_CONFIG, f"{path}: {error}; nothing was exported") from None
+
+
+@contextmanager
+def _new_database(path: Path) -> Iterator[sqlite3.Connection]:
+    """Yield an empty database, which gets the name `path` only if the block succeeds.
+
+    Raises `_ExportError` if the name is taken, or if the database cannot be written.
+    """
+    for taken in (f"{path}{suffix}" for suffix in ("", *_JOURNAL_SUFFIXES)):
+        if os.path.lexists(taken):
+            raise _name_taken(taken)
+    unfinished = path.with_name(f"casty-export.{secrets.token_hex(8)}.unfinished")
+    try:
+        with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            with closing(sqlite3.connect(unfinished, isolation_level=None)) as database:
+                # A failed export is deleted rather than rolled back, so it needs no journal.
+                database.execute("PRAGMA journal_mode = OFF")
+                database.execute("BEGIN")
+                yield database
+                database.execute("COMMIT")
+            os.fsync(file.fileno())
+        _publish(unfinished, path)
+    except (OSError, sqlite3.Error) as error:
+        reason = error.strerror if isinstance(error, OSError) and error.strerror else error
+        raise _ExportError(EXIT_DISK, f"cannot write {path}: {reason}; nothing was exported") from None
+    finally:
+        with suppress(OSError):  # it may never have been created
+            unfinished.unlink()
+
+
+def _publish(unfinished: Path, path: Path) -> None:
+    """Durably give a finished database its name. Unlike a rename, a link never replaces another file."""
+    try:
+        os.link(unfinished, path)
+    except FileExistsError:
+        raise _name_taken(str(path)) from None
+    try:
+        unfinished.unlink()
+        Disk().sync_directory(path.parent)
+    except BaseException:
+        path.unlink()
+        raise
+
+
+def _name_taken(path: str) -> _ExportError:
+    return _ExportError(EXIT_USAGE, f"{path} already exists; delete it, or give the database another name")
+
+
+@contextmanager
+def _interrupt_on_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, so that `timeout` or a service manager leaves no unfinished file."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
