@@ -40,6 +40,7 @@ if TYPE_CHECKING:
         CommitUncertainError,
         CursorExpiredError,
         DiskFullError,
+        DuplicateError,
         HandshakeError,
         IdempotencyKeyReusedError,
         LeaseLostError,
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
     from casty.network.tls import TLS
     from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedContext, ReplicatedRef
     from casty.replicated.api.changes import Changed, Deleted, QueryFailed, UpToDate
+    from casty.replicated.api.indexes import Entries, index, unique_index
     from casty.replicated.api.jobs import Done, Failed, Internal, Job, JobContext, JobHandle, Retry
     from casty.replicated.api.table import Table
     from casty.system import ActorSystem
@@ -94,6 +96,8 @@ __all__ = [
     "DiskFullError",
     "DistributedActorSystem",
     "Done",
+    "DuplicateError",
+    "Entries",
     "Escalate",
     "Failed",
     "HandshakeError",
@@ -139,6 +143,8 @@ __all__ = [
     "connect",
     "connect_blocking",
     "embedded",
+    "index",
+    "unique_index",
 ]
 
 
@@ -149,6 +155,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "system",
         "replicated.api.actor",
         "replicated.api.table",
+        "replicated.api.indexes",
         "replicated.api.jobs",
         "replicated.api.changes",
         "network.tls",

@@ -33,7 +33,8 @@ CastyError                    effect
 └── StorageError              maybe  the disk failed; Raft has stopped on this node
     └── UnusableStorageError  no     the data directory is unusable; nothing was changed
 
-ApplicationError, the base class for your own business errors, is not a CastyError.
+ApplicationError, the base class for your own business errors, is not a CastyError. Neither is its subclass
+DuplicateError, which reports a violation of a unique index.
 """
 
 from __future__ import annotations
@@ -84,6 +85,23 @@ class ApplicationError(Exception):
         return super().__new__(cls, *args)
 
 
+class DuplicateError(ApplicationError):
+    """The message would have given two actors the same entry in a unique index. Nothing changed (ACTOR-119).
+
+    The error contains neither the entry's values nor the other actor's key.
+
+    Args:
+        index: The name of the index method. Also available as an attribute.
+    """
+
+    def __init__(self, index: str) -> None:
+        super().__init__(index)
+        self.index = index
+
+    def __str__(self) -> str:
+        return f"another actor already has this entry in the unique index {self.index}"
+
+
 class CastyError(Exception):
     """Base class for Casty's own exceptions."""
 
@@ -103,8 +121,9 @@ class CastyError(Exception):
 class NotExecutedError(CastyError):
     """The call had no effect and never will, so it is safe to retry later.
 
-    When raised directly, it means that no leader accepted the call or served the read in time. It is not a
-    `TimeoutError`, so `except TimeoutError` catches only calls that may have taken effect.
+    When raised directly, it means that no leader accepted the call or served the read in time, or that
+    the actor read an index that is not complete. It is not a `TimeoutError`, so
+    `except TimeoutError` catches only calls that may have taken effect.
     """
 
     effect = "no"

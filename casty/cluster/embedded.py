@@ -130,6 +130,7 @@ async def embedded(
         # A release that cannot read the data must not rule out the rollback, so the check comes first.
         await engine.check.wait_until_passed()
         await _settle_format(system, path, store_format)
+        await engine.indexes.wait_until_built()
         yield system
 
 

@@ -20,6 +20,9 @@ INITIAL: Final = 4
 DISTRIBUTED_ACTORS: Final = 5
 """The format that Casty 0.5 introduced, which distributed actors need."""
 
+INDEXES: Final = 5
+"""The format that secondary indexes need. A leader of an earlier release would leave their entries stale."""
+
 KEY: Final = b"$format"
 """Sorts before every other key, so the record has a fixed position in a snapshot."""
 

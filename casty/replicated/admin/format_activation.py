@@ -24,4 +24,5 @@ def activate(host: RaftHost, pipeline: Pipeline, number: int, pending: PendingSt
     writes = Writes()
     writes.keys[store_formats.KEY] = store_formats.encode(number)
     pipeline.commit(writes, Priority.EXEMPT)
+    pipeline.announce_format()
     return None

@@ -1,8 +1,9 @@
 """Operator repairs, such as deleting actors or retrying dead letters (spec REPLICA-12, REPAIR-1 to REPAIR-5).
 
-Repairs run on the leader through `Pipeline.change`, so they work when the disks are full. They never call
-application code, so they also work on unreadable state. A bulk repair is split into short steps, each of
-which waits for its commit while other work continues.
+Repairs run on the leader through `Pipeline.change`, so they work when the disks are full. They call no
+application code except index methods, whose failures they tolerate, so they also work on unreadable state. A
+bulk repair is split into short steps, each of which waits
+for its commit while other work continues.
 """
 
 from __future__ import annotations
@@ -84,7 +85,9 @@ class Repairs(PipelineObserver):
         registry: ActorRegistry,
         executor: Executor,
         stored: Sequence[Delivery],
+        add_index_changes: Callable[[str, Writes], None],
     ) -> None:
+        self._add_index_changes = add_index_changes
         self._node = node
         self._host = host
         self._pipeline = pipeline
@@ -145,7 +148,9 @@ class Repairs(PipelineObserver):
     def delete(self, key: bytes, pending: PendingState) -> bool:
         """Delete an actor, as if it had called `ctx.stop()`."""
         writes = Writes()
-        store_keys.delete_actor(writes, key[len(ACTORS) :].decode(), pending.data)
+        address = key[len(ACTORS) :].decode()
+        store_keys.delete_actor(writes, address, pending.data)
+        self._add_index_changes(address, writes)
         self._write(writes)
         return True
 
@@ -199,6 +204,7 @@ class Repairs(PipelineObserver):
         writes.keys[key] = pending.new_revision() + pack(
             attributes | {store_keys.METADATA: notes} if notes else attributes
         )
+        self._add_index_changes(address, writes)
         try:
             self._pipeline.commit(writes, Priority.EXEMPT, max_bytes=self._pipeline.bytes_max)
         except WriteTooLargeError:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Never, Protocol, Self, TypeGuar
 
 from casty.actor import ActorRef, Question, Receiver, Request, Timer
 from casty.base.arguments import SECONDS_MAX, checked_text, checked_timeout, shown_value
+from casty.replicated.api.indexes import Entries, Index
 from casty.replicated.api.jobs import Job, JobHandle
 from casty.replicated.api.lazy import LazyAttributes
 from casty.replicated.store.keys import KEY_BYTES_MAX
@@ -169,6 +170,29 @@ class ReplicatedContext[M](ABC):
             ActorNotFoundError: The actor type was not declared with `replicate`.
             TypeError: `name` is not a string, or the actor is not an instance of `actor`.
             ValueError: `name` is invalid or reserved.
+        """
+
+    @abstractmethod
+    def index[*V](self, name: str, index: Index[*V]) -> Entries[*V]:
+        """Return the entries of an index over all actors of a type (ACTOR-117).
+
+        The entries include the changes of the actors that have already returned in this transaction, but not
+        those of an actor whose `receive` is still running, such as this one.
+
+        If the index is not complete, the whole transaction is aborted, even if you catch the exception. The
+        caller retries, and then gets `NotExecutedError`. A timer or a sent message waits (ACTOR-120).
+
+        Args:
+            name: The actor type, as passed to `replicate`, such as "article".
+            index: A method of that type's class that is decorated with `index` or `unique_index`.
+
+        Returns:
+            All entries, which you can narrow down, count and read in pages.
+
+        Raises:
+            ActorNotFoundError: The actor type was not declared with `replicate`.
+            TypeError: `index` is not an index of that actor type.
+            RuntimeError: The message is the query of a change feed.
         """
 
     @abstractmethod

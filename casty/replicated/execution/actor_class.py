@@ -21,6 +21,7 @@ from casty.replicated.api.lazy import LazyAttributes, can_load_lazily, loaded_at
 from casty.replicated.api.table import Table, state_of
 from casty.replicated.api.table_keys import Sample, sort_key
 from casty.replicated.execution.attribute_types import AttributeType, shared_object
+from casty.replicated.execution.index_entries import declared_indexes
 from casty.replicated.protocol.job_messages import DONE_TYPE, FAILED_TYPE
 from casty.replicated.store.ids import derive
 from casty.replicated.store.keys import NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata
@@ -69,6 +70,7 @@ class ActorClass:
         self._encode_sample = cache(self._encode_sample_anew)
         first = self._constructed()
         self.attributes = frozenset(first)
+        self.indexes = declared_indexes(name, self.kind, self.attributes)
         self.types = {name: AttributeType(value) for name, value in first.items()}
         self.usual = {name: kind.cls for name, kind in self.types.items() if kind.cls is not Table}
         """The initial class of each non-table attribute. Values of that class need no type metadata."""

@@ -14,6 +14,7 @@ from casty.replicated.api.table import Table, open_table, state_of
 from casty.replicated.api.table_state import Rows, TableState
 from casty.replicated.execution.actor_class import ActorClass, Values
 from casty.replicated.execution.effects import Effects, restart_idle_timers
+from casty.replicated.execution.indexing import update_entries
 from casty.replicated.execution.invocation import Invocation
 from casty.replicated.execution.migration import Migration, ShapeError
 from casty.replicated.execution.transaction import UnreadableError
@@ -181,9 +182,9 @@ class ActorState:
             ) from error
 
     def save(self, actor: ReplicatedActor[Any]) -> None:
-        """Add the actor's state and sent messages to the invocation's writes.
+        """Add the actor's state, sent messages and index entries to the invocation's writes.
 
-        Raise SerializationError or TypeError if the state cannot be saved.
+        Raise SerializationError or TypeError if the state cannot be saved, and the errors of `update_entries`.
         """
         invocation = self._invocation
         assert not invocation.is_read_only, "a query saves nothing"
@@ -202,6 +203,8 @@ class ActorState:
                 invocation.writes.keys[invocation.actor_key] = invocation.view.new_revision() + attributes
         for channel, sent in invocation.sent:
             invocation.writes.keys[channel.prefix() + invocation.view.new_revision()] = sent.encode()
+        if self._class.indexes and invocation.actor_key in invocation.writes.keys:
+            update_entries(invocation, self._class.indexes, None if invocation.is_stopped else actor)
 
     def _delete_actor(self) -> None:
         invocation = self._invocation

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from casty.base import platform
 from casty.base.sorted_map import OrderedMap
 from casty.errors import ReentrancyError
+from casty.replicated.execution.index_changes import IndexChanges
 from casty.replicated.store import ids
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import Channel, OutboxMessage
@@ -61,6 +62,7 @@ class Transaction:
 
     __slots__ = (
         "_causation_id",
+        "_index_changes",
         "_latest",
         "_running",
         "_steps",
@@ -75,7 +77,7 @@ class Transaction:
         self.view = view
         self.may_ask = may_ask
         self.read: dict[str | bytes, None] = {}
-        """The addresses of the actors and the store keys of the job progress that were read, even if absent."""
+        """The addresses of the actors and the store keys of the job progress and indexes that were read."""
         self.unreadable: UnreadableError | None = None
         """The error that aborts the whole transaction, even if `receive` catches it."""
         self.conversions = 0
@@ -87,6 +89,7 @@ class Transaction:
         self._running: list[str] = []
         self._steps: list[Step] = []
         self._latest: dict[str, Step | None] = {}
+        self._index_changes: IndexChanges | None = None
 
     @property
     def causation_id(self) -> bytes:
@@ -117,6 +120,16 @@ class Transaction:
         step.writes.apply_to(draft)
         return draft, step.counts
 
+    def index_changes(self) -> IndexChanges:
+        """Return the index entries as this transaction has changed them so far."""
+        if self._index_changes is None:
+            self._index_changes = IndexChanges(self.view.data)
+        return self._index_changes
+
+    def change_index(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Show the innermost actor's index writes to later steps. That actor must end or roll back next."""
+        self.index_changes().add(len(self._steps), changes)
+
     def check_ask(self, address: str) -> None:
         """Raise ReentrancyError if the actor is already running, or if asks are nested too deeply."""
         if address in self._running or len(self._running) >= DEPTH_MAX:
@@ -145,6 +158,8 @@ class Transaction:
         while len(self._steps) > savepoint:
             step = self._steps.pop()
             self._latest[step.address] = step.previous
+        if self._index_changes is not None:
+            self._index_changes.roll_back(savepoint)
 
     def result(self) -> tuple[Writes, list[Channel]]:
         """Finish the transaction, and return its writes and the channels of the messages that it sent."""

@@ -13,6 +13,7 @@ from casty.node.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.executor import Executor
 from casty.replicated.execution.idempotency import is_recorded, run_once
+from casty.replicated.execution.indexing import IncompleteIndexError
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.admission import Priority, priority_of
@@ -262,6 +263,11 @@ class ClientWrites:
                     caller.owner,
                     key,
                 )
+        except IncompleteIndexError as error:
+            outcome = error.outcome()
+            if isinstance(outcome, NotExecutedError):
+                raise outcome from None
+            return self._fail(outcome)
         except UnreadableError as error:
             if self._versions.transfer_leadership_for(address, message, error):
                 raise NotExecutedError(f"leadership is moving to a compatible version: {error}") from None

@@ -23,6 +23,7 @@ from casty.errors import CastyError, NotExecutedError
 from casty.log.members.poison_messages import PoisonDetector, id_of
 from casty.node.node import Node
 from casty.replicated.execution.executor import Executor
+from casty.replicated.execution.indexing import IncompleteIndexError
 from casty.replicated.execution.telemetry import Telemetry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.leader.admission import Priority, priority_of
@@ -203,6 +204,9 @@ class Delivery(PipelineObserver, ABC):
                 causation_id=stored.causation_id,
                 before=before,
             )
+        except IncompleteIndexError as incomplete:
+            blocked = self._block_until_changed(str(incomplete), consume, address, incomplete.address)
+            return blocked._replace(keys=(*blocked.keys, incomplete.state_key))
         except UnreadableError as unreadable:
             self._versions.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
             if (

@@ -26,6 +26,7 @@ from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.builtin_types import OWN_TYPES
 from casty.replicated.store import change_index
 from casty.replicated.store import keys as store_keys
+from casty.replicated.store.index_keys import stored_indexes
 from casty.replicated.store.keys import (
     ACTORS,
     CHANGES,
@@ -157,7 +158,7 @@ class MixedVersions:
                 is_stored = (
                     data.get(key) or data.first(key + b"/") or data.get(change_index.feed_state_key(name))
                 )
-                if is_stored and not self._others_have(name):
+                if (is_stored or stored_indexes(data, name)) and not self._others_have(name):
                     self._pipeline.change(partial(_delete_actors, name))
 
 
@@ -167,6 +168,9 @@ def _delete_actors(name: str, pending: PendingState) -> None:
     pending.set(change_index.feed_state_key(name), None)
     pending.set(change_index.last_change_key(name), None)
     pending.indexed.discard(name.encode())
+    for keys, _ in stored_indexes(pending.data, name):
+        pending.set(keys.state, None)
+        pending.delete_range(keys.prefix, end_of(keys.prefix))
     for space in (ACTORS, ROWS, TIMERS, REPEATING, JOBS, IDEMPOTENCY, CHANGES, TOMBSTONES):
         for end in (b"/", b"\0"):
             prefix = space + name.encode() + end

@@ -83,6 +83,9 @@ class PipelineObserver:
     def pending_state_begins(self) -> None:
         """Called when a new pending state is created. Anything derived from the previous one is stale."""
 
+    def format_activated(self) -> None:
+        """Called when the pending state gets a newer store format, before the next transaction runs."""
+
     def message_sent(self, channel: Channel) -> None:
         """Called when a transaction has put a message into the outbox."""
 
@@ -244,6 +247,12 @@ class Pipeline(SliceObserver):
             self.pending.advance(self._clock.now(), raft.commit_index)
             self.pending.set(store_formats.KEY, store_formats.encode(self.first_format.number))
             self._append_batch()
+            self.announce_format()
+
+    def announce_format(self) -> None:
+        """Tell the observers that a write has just activated a store format in the pending state."""
+        for observer in self._observers:
+            observer.format_activated()
 
     def _follow_move(self) -> None:
         if self.is_ready:

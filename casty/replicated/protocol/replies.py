@@ -11,6 +11,7 @@ from casty.errors import (
     CursorExpiredError,
     DiskFullError,
     IdempotencyKeyReusedError,
+    NotExecutedError,
     NotPermittedError,
     OverloadedError,
     ResultLostError,
@@ -23,6 +24,7 @@ from casty.replicated.protocol.requests import (
     DISK_FULL,
     KEY_REUSED,
     LOST,
+    NOT_EXECUTED,
     NOT_FOUND,
     NOT_PERMITTED,
     OK,
@@ -37,6 +39,7 @@ from casty.values.value_codec import ValueCodec
 
 _ERRORS: Final[dict[str, type[CastyError]]] = {
     NOT_FOUND: ActorNotFoundError,
+    NOT_EXECUTED: NotExecutedError,
     OVERLOADED: OverloadedError,
     DISK_FULL: DiskFullError,
     STORE_FULL: StoreFullError,

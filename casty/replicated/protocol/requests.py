@@ -49,6 +49,7 @@ GONE: Final = "deleted"
 """The actor was deleted. This status appears only in change feed pages."""
 
 NOT_FOUND: Final = "$ActorNotFoundError"
+NOT_EXECUTED: Final = "$NotExecutedError"
 OVERLOADED: Final = "$OverloadedError"
 DISK_FULL: Final = "$DiskFullError"
 STORE_FULL: Final = "$StoreFullError"

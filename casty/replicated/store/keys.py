@@ -27,6 +27,8 @@ v queue                            the position in the ready queue before which 
 n name                             the classes that have shared this qualified name within one version
 m type                             the progress of this actor type's migration
 w                                  when the last erasure began, and the log index of its state
+b type 0 index                     the state of a secondary index; see `casty.replicated.store.index_keys`
+q type 0 index 0 ...               the entries of a secondary index
 """
 
 from __future__ import annotations
@@ -65,6 +67,8 @@ READY_QUEUE_STARTS: Final = b"v"
 MIGRATIONS: Final = b"m"
 ERASURE: Final = b"w"
 NAME_COLLISIONS: Final = b"n"
+INDEX_STATES: Final = b"b"
+INDEX_ENTRIES: Final = b"q"
 
 UNKNOWN_SUFFIX: Final = "?"
 """Marks a stored attribute that was unknown to the class that last saved the actor."""

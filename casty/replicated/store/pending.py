@@ -10,11 +10,11 @@ from typing import ClassVar, Final
 from casty.base.sorted_map import OrderedMap
 from casty.raft.types import Index, Millis
 from casty.replicated.store import change_index
-from casty.replicated.store.keys import ACTORS, IDEMPOTENCY, JOBS, OUTBOX, PROGRESS, ROWS, TIMERS
+from casty.replicated.store.keys import ACTORS, IDEMPOTENCY, INDEX_ENTRIES, JOBS, OUTBOX, PROGRESS, ROWS, TIMERS
 from casty.replicated.store.pauses import Pauses
 from casty.replicated.store.state_machine import WRITE_BYTES, Batch, Store, Writes
 
-_OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX + JOBS + PROGRESS + IDEMPOTENCY)
+_OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX + JOBS + PROGRESS + IDEMPOTENCY + INDEX_ENTRIES)
 """The first bytes of the keys that hold users' data. The others are Casty's own bookkeeping."""
 
 

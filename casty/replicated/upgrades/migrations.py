@@ -9,6 +9,7 @@ and a message or timer a dead letter, without being decoded, so they are rewritt
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
 from casty.base.addresses import actor_type_of
@@ -66,7 +67,9 @@ class Migrations(PipelineObserver):
         registry: ActorRegistry,
         scanner: StoreScanner,
         check: CompatibilityCheck,
+        add_index_changes: Callable[[str, Writes], None],
     ) -> None:
+        self._add_index_changes = add_index_changes
         self._pipeline = pipeline
         self._scheduler = scheduler
         self._registry = registry
@@ -170,6 +173,7 @@ class Migrations(PipelineObserver):
         except UnreadableError:
             self._check.verifier.recheck(subject.key)
             return after._replace(skipped=after.skipped + 1), Writes()
+        self._add_index_changes(subject.actor, writes)
         if row is None:
             return after._replace(done=after.done + 1), writes
         return after._replace(key=key, row=row), writes

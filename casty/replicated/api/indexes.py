@@ -1,0 +1,266 @@
+"""The interface of secondary indexes: `index` and `unique_index` declare them, and `Entries` reads them."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable
+from datetime import date, datetime
+from enum import Enum
+from itertools import islice
+from types import NoneType
+from typing import Any, Final, NamedTuple, Protocol, cast, final
+from uuid import UUID
+
+from casty.base.annotations import signature_of
+from casty.base.sorted_map import OrderedMap
+from casty.replicated.api.table_keys import sort_key
+from casty.replicated.api.table_state import LAST
+from casty.replicated.store.index_keys import END_OF_VALUES
+
+_VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
+
+
+@final
+class Index[*V]:
+    """A method that `index` or `unique_index` has decorated. Pass it to `ctx.index` to read the entries."""
+
+    def __init__(self, method: Callable[[Any], Iterable[tuple[*V]]], *, is_unique: bool) -> None:
+        _check_method(method)
+        self.method = method
+        self.is_unique = is_unique
+
+
+type AnyIndex = Index[*tuple[Any, ...]]
+
+
+def _check_method(method: object) -> None:
+    if not inspect.isfunction(method):
+        raise TypeError(
+            f"an index must be a plain method, not a {type(method).__name__}; "
+            "write @casty.index or @casty.unique_index directly above `def`"
+        )
+    if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
+        raise TypeError(
+            f"the index method {method.__qualname__} must not be async, because it may depend only on the "
+            "actor's own state"
+        )
+    try:
+        signature_of(method).bind(None)
+    except TypeError:
+        raise TypeError(f"the index method {method.__qualname__} must take only `self`") from None
+
+
+def index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
+    """Declare an ordered index over all actors of a type, which `ctx.index` reads (ACTOR-117).
+
+    Casty calls the method after each message that changes the actor, and stores the entries in the same
+    transaction. The method must depend only on the actor's state and key, and must not change anything.
+
+    The method's name identifies the index. Rename the method when its meaning changes, so that Casty builds
+    the index again, and delete it to drop the index. Indexes need store format 5.
+
+    Args:
+        method: A method that returns or yields the actor's entries, at most 1,000. Each is a tuple of `str`,
+            `bytes`, `int`, `bool`, `UUID`, `date`, `datetime` or `None` values. An actor without entries is
+            not in the index.
+
+    Returns:
+        The index, to be passed to `ctx.index`.
+
+    Raises:
+        TypeError: `method` is not a plain, synchronous method that takes only `self`.
+
+    Example:
+        >>> import casty
+        >>> class Article(casty.ReplicatedActor[str]):
+        ...     def __init__(self):
+        ...         self.tags = list[str]()
+        ...
+        ...     @casty.index
+        ...     def by_tag(self) -> list[tuple[str]]:
+        ...         return [(tag,) for tag in self.tags]
+        ...
+        ...     async def receive(self, msg, ctx):
+        ...         self.tags.append(msg)
+        ...         ctx.reply(len(ctx.index("article", Article.by_tag).where(msg)))
+    """
+    return Index(method, is_unique=False)
+
+
+def unique_index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
+    """Declare an index in which no two actors can have the same entry (ACTOR-119).
+
+    A message that would create a duplicate fails with `DuplicateError`, and changes nothing. The index
+    guarantees nothing until it is completely built. In all other respects, it works like `index`.
+
+    Args:
+        method: A method that returns or yields the actor's entries. `None` is a value like any other, so
+            return no entry for an actor that has no value.
+
+    Returns:
+        The index, to be passed to `ctx.index`.
+
+    Raises:
+        TypeError: `method` is not a plain, synchronous method that takes only `self`.
+    """
+    return Index(method, is_unique=True)
+
+
+def encode_value(value: object) -> bytes:
+    """Encode one value of an index entry as bytes that sort like the value.
+
+    Raises TypeError if the type is not supported. The error names only the type, never the value.
+    """
+    if type(value) in _VALUE_TYPES:
+        return sort_key(value)
+    if isinstance(value, Enum):
+        advice = "use the member's `name` or `value`, because an enum's order can change between versions"
+    else:
+        advice = "expected str, bytes, int, bool, UUID, date, datetime or None"
+    raise TypeError(f"an index cannot hold a value of type {type(value).__qualname__}; {advice}")
+
+
+class EntrySource(Protocol):
+    """The stored entries of an index, as one transaction sees them."""
+
+    def read(self, start: bytes, stop: bytes) -> OrderedMap:
+        """Return a map that is up to date within the given range of store keys."""
+        ...
+
+    def decode(self, row: bytes) -> list[object]:
+        """Return an entry's values, followed by the key of its actor."""
+        ...
+
+
+class Selection(NamedTuple):
+    """The store keys that an `Entries` covers."""
+
+    prefix: bytes
+    """The common prefix, which includes the values that `where` has fixed."""
+    fixed_values: int
+    start: bytes
+    stop: bytes
+
+    @classmethod
+    def of_prefix(cls, prefix: bytes) -> Selection:
+        return cls(prefix, 0, prefix, prefix + LAST)
+
+    def within(self, start: bytes, stop: bytes) -> Selection:
+        return self._replace(start=max(start, self.start), stop=min(stop, self.stop))
+
+
+@final
+class Entries[*V]:
+    """A sorted selection of an index's entries, as returned by `ctx.index`.
+
+    The type parameters are the types of an entry's values. Entries are sorted by their values, and then by the
+    keys of their actors. Nothing is read until you call `page` or `len`, which counts the entries without
+    decoding them. The object is valid only until `receive` returns.
+    """
+
+    __slots__ = ("_selection", "_source")
+
+    def __init__(self, source: EntrySource, selection: Selection) -> None:
+        self._source = source
+        self._selection = selection
+
+    def where[A, *R](self: Entries[A, *R], value: A) -> Entries[*R]:
+        """Select the entries whose first value equals `value`.
+
+        Args:
+            value: The value to match.
+
+        Returns:
+            The matching entries, without their first value. Another `where` thus matches the next value.
+
+        Raises:
+            TypeError: An index cannot hold a value of this type.
+        """
+        selection = self._selection
+        prefix = selection.prefix + encode_value(value)
+        selection = selection._replace(prefix=prefix, fixed_values=selection.fixed_values + 1)
+        return Entries(self._source, selection.within(prefix, prefix + LAST))
+
+    def range[A, *R](self: Entries[A, *R], start: A | None = None, stop: A | None = None) -> Entries[A, *R]:
+        """Select the entries whose first value is at least `start` and less than `stop`.
+
+        Args:
+            start: The inclusive lower bound, or `None` for no bound.
+            stop: The exclusive upper bound, or `None` for no bound.
+
+        Returns:
+            The matching entries.
+
+        Raises:
+            TypeError: An index cannot hold a value of this type.
+        """
+        prefix = self._selection.prefix
+        first = b"" if start is None else encode_value(start)
+        last = LAST if stop is None else encode_value(stop)
+        return Entries(self._source, self._selection.within(prefix + first, prefix + last))
+
+    def __len__(self) -> int:
+        _, _, start, stop = self._selection
+        if start >= stop:
+            return 0
+        return self._source.read(start, stop).count_range(start, stop)
+
+    def page(
+        self, limit: int, *, offset: int = 0, after: tuple[*V, str] | None = None, reverse: bool = False
+    ) -> list[tuple[*V, str]]:
+        """Return consecutive entries, each as a tuple of its values followed by the key of its actor.
+
+        Args:
+            limit: The maximum number of entries to return.
+            offset: The number of entries to skip first. Skipped entries are not decoded.
+            after: The last row of the previous page, to continue from there. The entry need not exist any more.
+            reverse: Whether to go from the highest entry to the lowest.
+
+        Returns:
+            Up to `limit` rows.
+
+        Raises:
+            TypeError: `limit` or `offset` is not an integer, or `after` is not a row.
+            ValueError: `limit` or `offset` is negative.
+        """
+        _check_count("limit", limit)
+        _check_count("offset", offset)
+        selection = self._selection
+        if after is not None:
+            cursor = selection.prefix + _encode_row(after)
+            if reverse:
+                selection = selection.within(selection.start, cursor)
+            else:
+                selection = selection.within(cursor + b"\0", selection.stop)
+        _, fixed_values, start, stop = selection
+        if start >= stop:
+            return []
+        data = self._source.read(start, stop)
+        if offset:
+            count = data.count_range(start, stop)
+            if offset >= count:
+                return []
+            if reverse:
+                stop = data.key_at(start, count - offset)
+            else:
+                start = data.key_at(start, offset)
+        items = islice(data.items(start, stop, reverse=reverse), limit)
+        rows = [tuple(self._source.decode(row)[fixed_values:]) for _, row in items]
+        return cast("list[tuple[*V, str]]", rows)
+
+
+def _check_count(name: str, number: object) -> None:
+    if not isinstance(number, int):
+        raise TypeError(f"{name} must be an integer, not a {type(number).__qualname__}")
+    if number < 0:
+        raise ValueError(f"{name} must not be negative, but is {number}")
+
+
+def _encode_row(row: object) -> bytes:
+    """Return the end of the store key of a row that `page` has returned."""
+    match row:
+        case (*values, str(actor_key)):
+            encoded = b"".join(map(encode_value, cast("list[object]", values)))
+            return encoded + END_OF_VALUES + actor_key.encode(errors="surrogatepass")
+        case _:
+            raise TypeError("`after` must be a row that page() has returned, which ends with an actor's key")

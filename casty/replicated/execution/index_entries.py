@@ -1,0 +1,134 @@
+"""Finds an actor class's index methods, and turns their results into entries (ACTOR-117, ACTOR-121).
+
+Indexed values are often personal data, so no error in this module contains one.
+"""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections.abc import Collection, Iterable
+from itertools import islice
+from typing import Final, NamedTuple, cast
+
+from casty.base.sorted_map import OrderedMap
+from casty.errors import SerializationError, StorageError
+from casty.replicated.api.indexes import AnyIndex, Index, encode_value
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.store.index_keys import ActorEntries, IndexKeys
+from casty.values.value_codec import ValueCodec
+
+ENTRIES_MAX: Final = 1000
+"""The maximum number of entries for one actor in one index. All are recomputed whenever the actor changes."""
+
+ENTRY_BYTES_MAX: Final = 2048
+"""The maximum encoded size of one entry's values, which become part of a store key."""
+
+
+class InvalidIndexError(Exception):
+    """An index method raised an exception, or returned something that an index cannot hold."""
+
+
+class DeclaredIndex(NamedTuple):
+    """An index that this application version declares, and its location in the store."""
+
+    definition: AnyIndex
+    keys: IndexKeys
+
+
+def declared_indexes(actor_type: str, kind: type, attributes: Collection[str]) -> list[DeclaredIndex]:
+    """Return the indexes of an actor class, including inherited ones, sorted by name.
+
+    Raises TypeError if an index has two names, or has the name of one of the actor's `attributes`.
+    """
+    found: dict[AnyIndex, IndexKeys] = {}
+    for name, member in inspect.getmembers_static(kind):
+        if not isinstance(member, Index):
+            continue
+        index = cast("AnyIndex", member)
+        if name in attributes:
+            raise TypeError(
+                f"{kind.__qualname__}.{name} is both an index and an attribute; rename the index method, "
+                f"for example to by_{name}"
+            )
+        if index in found:
+            raise TypeError(
+                f"{kind.__qualname__}.{name} and {found[index].name} are the same index; remove one of them"
+            )
+        found[index] = IndexKeys(actor_type, name)
+    return [DeclaredIndex(index, keys) for index, keys in found.items()]
+
+
+def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: ValueCodec) -> dict[bytes, bytes]:
+    """Call an index method on the actor with the given key, and return its `ActorEntries`.
+
+    Raises:
+        InvalidIndexError: The method failed, or its result is invalid.
+        UnreadableError: The method used a part of the actor's state that this version cannot decode.
+    """
+    entries: dict[bytes, bytes] = {}
+    for entry in _call_method(declared, actor):
+        if not isinstance(entry, tuple):
+            raise _invalid(
+                declared,
+                f"returned an entry of type {type(entry).__qualname__}; "
+                "return a list of tuples, such as [(self.email,)]",
+            )
+        values = cast("tuple[object, ...]", entry)
+        try:
+            encoded = b"".join(map(encode_value, values))
+        except TypeError as error:
+            raise _invalid(declared, f"returned an invalid entry: {error}") from None
+        if len(encoded) > ENTRY_BYTES_MAX:
+            raise _invalid(
+                declared,
+                f"returned an entry of {len(encoded):,} bytes; the limit is {ENTRY_BYTES_MAX:,}, "
+                "so index a prefix or a hash of the value",
+            )
+        try:
+            entries[encoded] = codec.encode([*values, key])
+        except SerializationError:
+            raise _invalid(declared, "returned a value that cannot be serialized") from None
+    return entries
+
+
+def _call_method(declared: DeclaredIndex, actor: object) -> list[object]:
+    try:
+        result = cast("object", declared.definition.method(actor))
+        if isinstance(result, Iterable):
+            entries = list(islice(cast("Iterable[object]", result), ENTRIES_MAX + 1))
+        else:
+            entries = None
+    except (UnreadableError, StorageError):
+        raise
+    except Exception as error:
+        raise _invalid(declared, f"raised {describe_without_values(error)}") from None
+    if entries is None:
+        raise _invalid(
+            declared, f"returned {type(result).__qualname__}; return a list of tuples, which may be empty"
+        )
+    if len(entries) > ENTRIES_MAX:
+        raise _invalid(
+            declared, f"returned more than {ENTRIES_MAX:,} entries; model each link as an actor of its own"
+        )
+    return entries
+
+
+def _invalid(declared: DeclaredIndex, problem: str) -> InvalidIndexError:
+    return InvalidIndexError(f"the index method {declared.keys} {problem}")
+
+
+def describe_without_values(error: BaseException) -> str:
+    """Return an exception's type and where it was raised. Its message is omitted: it may quote a value."""
+    frame, line = list(traceback.walk_tb(error.__traceback__))[-1]
+    return f"{type(error).__qualname__} at {frame.f_code.co_filename}:{line}"
+
+
+def other_holder(data: OrderedMap, keys: IndexKeys, key: str, entries: ActorEntries) -> str | None:
+    """Return the key of an actor other than `key` that has one of `entries` in a unique index, if any."""
+    for values in entries:
+        prefix = keys.holders_of(values)
+        found = data.first(prefix)
+        if found is not None and (holder := found[len(prefix) :].decode()) != key:
+            return holder
+    return None

@@ -1,0 +1,158 @@
+"""Maintains and reads secondary indexes inside a transaction (ACTOR-117 to ACTOR-120).
+
+`casty.replicated.indexes` creates, builds and drops them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, cast
+
+from casty.base.arguments import shown_value
+from casty.base.sorted_map import OrderedMap, end_of
+from casty.errors import ActorNotFoundError, DuplicateError, NotExecutedError
+from casty.replicated.api.indexes import AnyIndex, Entries, Index, Selection
+from casty.replicated.execution.index_changes import IndexChanges
+from casty.replicated.execution.index_entries import DeclaredIndex, compute_entries, other_holder
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.protocol.requests import NOT_EXECUTED, Response, failure
+from casty.replicated.store.index_keys import ActorEntries, IndexKeys, IndexState
+from casty.replicated.store.state_machine import REVISION_BYTES
+from casty.wire import store_formats
+
+
+class IncompleteIndexError(UnreadableError):
+    """A transaction read an index that is not complete, and was aborted (ACTOR-120)."""
+
+    def __init__(self, text: str, address: str, keys: IndexKeys, *, needs_operator: bool) -> None:
+        super().__init__(NOT_EXECUTED, text, address)
+        self.state_key = keys.state
+        """The store key that changes when the index becomes complete."""
+        self.needs_operator = needs_operator
+
+    def outcome(self) -> Response | NotExecutedError:
+        """Return a refusal, which the client retries, or a final failure if waiting would not help.
+
+        A refused message holds up the client's later messages, which might include the one that fixes the data.
+        """
+        if self.needs_operator:
+            return failure(self.kind, str(self))
+        return NotExecutedError(str(self))
+
+
+def feature_name(keys: IndexKeys) -> str:
+    """Name an index as the subject of `store_formats.advice`."""
+    return f"the index {keys}"
+
+
+# ------------------------------------------------------------------------------------------------------ writing
+
+
+def update_entries(invocation: Invocation, indexes: list[DeclaredIndex], actor: object | None) -> None:
+    """Add the index writes for an actor that has been saved or, if `actor` is None, deleted.
+
+    Raises:
+        DuplicateError: Another actor has one of the entries in a unique index.
+        InvalidIndexError: An index method failed, or its result is invalid.
+    """
+    invocation.end()  # so that an index method cannot use the context to send or read anything
+    transaction = invocation.transaction
+    for declared in indexes:
+        keys = declared.keys
+        stored = invocation.view.data.get(keys.state)
+        if stored is None or not IndexState.decode(stored).covers(invocation.actor_key):
+            continue  # the build will add this actor
+        entries: ActorEntries = {}
+        if actor is not None:
+            entries = compute_entries(declared, actor, invocation.key, invocation.environment.states)
+        current = transaction.index_changes()
+        changes = keys.changes(current.get, invocation.key, entries)
+        if not changes:
+            continue
+        if declared.definition.is_unique:
+            _require_unique(current, keys, invocation.key, entries)
+        transaction.change_index(changes)
+        invocation.writes.keys |= changes
+        # The new revision wakes the index's observers.
+        invocation.writes.keys[keys.state] = invocation.view.new_revision() + stored[REVISION_BYTES:]
+
+
+def _require_unique(current: IndexChanges, keys: IndexKeys, key: str, entries: Mapping[bytes, bytes]) -> None:
+    for values, row in entries.items():
+        prefix = keys.holders_of(values)
+        if other_holder(current.read(prefix, end_of(prefix)), keys, key, {values: row}) is not None:
+            raise DuplicateError(keys.name)
+
+
+# ------------------------------------------------------------------------------------------------------ reading
+
+
+class _TransactionEntries:
+    """The `EntrySource` for the indexes that one invocation reads."""
+
+    __slots__ = ("_invocation",)
+
+    def __init__(self, invocation: Invocation) -> None:
+        self._invocation = invocation
+
+    def read(self, start: bytes, stop: bytes) -> OrderedMap:
+        self._invocation.require_running()
+        return self._invocation.transaction.index_changes().read(start, stop)
+
+    def decode(self, row: bytes) -> list[object]:
+        return cast("list[object]", self._invocation.environment.states.decode(row))
+
+
+def open_index(invocation: Invocation, actor_type: str, index: AnyIndex) -> Entries[*tuple[Any, ...]]:
+    """Return all entries of an index, or abort the transaction if the index is not complete."""
+    invocation.require_running()
+    transaction = invocation.transaction
+    keys = _keys_of(invocation, actor_type, index)
+    if not transaction.may_ask:
+        raise RuntimeError(
+            "a query passed to changes() cannot read an index, because the feed would miss its changes"
+        )
+    transaction.read[keys.state] = None
+    data = invocation.view.data
+    state = keys.state_in(data)
+    if state is not None and state.is_unique != index.is_unique:
+        state = None  # the leader runs another version
+    if state is None or not state.is_complete:
+        raise transaction.abort(_incomplete(data, keys, state, invocation.address))
+    return Entries(_TransactionEntries(invocation), Selection.of_prefix(keys.entries))
+
+
+def _keys_of(invocation: Invocation, actor_type: str, index: AnyIndex) -> IndexKeys:
+    if not isinstance(cast("object", index), Index):
+        raise TypeError(
+            f"expected a method decorated with @casty.index or @casty.unique_index, not {shown_value(index)}"
+        )
+    actor_class = invocation.environment.classes.get(actor_type)
+    if actor_class is None:
+        raise ActorNotFoundError(
+            f"unknown actor type {shown_value(actor_type)}; use a name that was passed to replicate()"
+        )
+    for declared in actor_class.indexes:
+        if declared.definition is index:
+            return declared.keys
+    raise TypeError(
+        f"the actor type {actor_type!r} has the class {actor_class.kind.__qualname__}, "
+        f"which does not have the index {index.method.__qualname__}"
+    )
+
+
+def _incomplete(
+    data: OrderedMap, keys: IndexKeys, state: IndexState | None, address: str
+) -> IncompleteIndexError:
+    """Explain why an index cannot be read."""
+    is_new_cluster = data.first(b"") is None  # the leader has yet to choose a store format
+    if store_formats.active_in(data) < store_formats.INDEXES and not is_new_cluster:
+        text = store_formats.advice(feature_name(keys), store_formats.INDEXES)
+        return IncompleteIndexError(text, address, keys, needs_operator=True)
+    if state is not None and state.stuck_at:
+        # The details name another actor, which is for operators to see, not for every client.
+        text = f"the index {keys} is not built yet, and its build is stuck; see `casty status`"
+        return IncompleteIndexError(text, address, keys, needs_operator=True)
+    text = f"the index {keys} is not built yet; deploy an index before the code that reads it"
+    return IncompleteIndexError(text, address, keys, needs_operator=False)

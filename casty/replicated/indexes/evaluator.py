@@ -1,0 +1,116 @@
+"""Runs index methods on stored actors, outside any transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from casty.errors import StorageError
+from casty.replicated.execution.actor_state import ActorState
+from casty.replicated.execution.context import ActorContext
+from casty.replicated.execution.executor import Executor, InspectionTimeoutError
+from casty.replicated.execution.index_entries import (
+    DeclaredIndex,
+    InvalidIndexError,
+    compute_entries,
+    describe_without_values,
+)
+from casty.replicated.execution.invocation import Invocation
+from casty.replicated.execution.transaction import UnreadableError
+from casty.replicated.indexes.plan import Obstacle
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.index_keys import ActorEntries
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import REVISION_BYTES
+from casty.replicated.upgrades.scanner import StoreScanner
+
+_REMEDY = "deploy a fix, or repair the actor with `casty actors set` or `casty actors delete`"
+_UNREADABLE = Obstacle(f"this version cannot read its state; {_REMEDY}")
+
+type Outcome = ActorEntries | Obstacle
+
+
+class Evaluator:
+    """Computes an actor's entries, with protection against application code that hangs or crashes.
+
+    The build retries a stuck actor every second. Code that has hung or crashed the process twice is therefore
+    not run again until the actor or the application changes.
+    """
+
+    def __init__(self, executor: Executor, scanner: StoreScanner) -> None:
+        self._executor = executor
+        self._scanner = scanner
+        self._hung: dict[bytes, tuple[bytes, Obstacle]] = {}
+        """For each index whose method has hung, by its state key, the actor's revision and the obstacle."""
+
+    def evaluate(self, view: View, address: str, indexes: Sequence[DeclaredIndex]) -> list[Outcome]:
+        """Load the stored actor at `address` once, and return its outcome for each of `indexes`."""
+        record = view.data.get(store_keys.actor_key(address)) or b""
+        revision = store_keys.version_of(record)
+        if not self._hung or not any(self._has_hung(each, revision) for each in indexes):
+            outcomes = self._run(view, address, record, indexes)
+            if not isinstance(outcomes, Obstacle):
+                return outcomes
+        # Trying each index again finds the method that is at fault, and forgives one stall of the machine.
+        return [self._evaluate_alone(view, address, record, each) for each in indexes]
+
+    def _has_hung(self, declared: DeclaredIndex, revision: bytes) -> bool:
+        hung = self._hung.get(declared.keys.state)
+        return hung is not None and hung[0] == revision
+
+    def _evaluate_alone(self, view: View, address: str, record: bytes, declared: DeclaredIndex) -> Outcome:
+        revision = store_keys.version_of(record)
+        if not self._has_hung(declared, revision):
+            outcomes = self._run(view, address, record, [declared])
+            if not isinstance(outcomes, Obstacle):
+                return outcomes[0]
+            self._hung[declared.keys.state] = revision, outcomes
+        return self._hung[declared.keys.state][1]
+
+    def _run(
+        self, view: View, address: str, record: bytes, indexes: Sequence[DeclaredIndex]
+    ) -> list[Outcome] | Obstacle:
+        """Run the methods. Return a single obstacle if they exceed the time limit or are known to crash."""
+        scanner = self._scanner
+        names = b"".join([each.keys.prefix for each in indexes])
+        marker = scanner.crash_marker(names + address.encode() + record[REVISION_BYTES:])
+        if scanner.is_fatal(marker):
+            return Obstacle(f"computing its entries has crashed this process twice; {_REMEDY}")
+        scanner.set_running(marker)
+        try:
+            return self._executor.inspect(view, address, partial(_compute_all, indexes))
+        except InspectionTimeoutError as error:
+            return Obstacle(f"computing its entries {error}; {_REMEDY}")
+        except StorageError:  # a damaged block, which has already stopped the node
+            raise
+        except BaseException as error:  # the user's code may raise anything
+            obstacle = Obstacle(f"computing its entries raised {describe_without_values(error)}; {_REMEDY}")
+            return [obstacle] * len(indexes)
+        finally:
+            scanner.set_running(0)
+
+
+def _compute_all(indexes: Sequence[DeclaredIndex], invocation: Invocation) -> list[Outcome]:
+    environment = invocation.environment
+    transaction = invocation.transaction
+    state = ActorState(invocation, environment.classes[invocation.name])
+    try:
+        actor = state.load(ActorContext(invocation))
+    except UnreadableError:
+        return [_UNREADABLE] * len(indexes)
+    invocation.end()  # as in a transaction, the methods cannot use the context
+    outcomes: list[Outcome] = []
+    for declared in indexes:
+        outcome: Outcome
+        try:
+            outcome = compute_entries(declared, actor, invocation.key, environment.states)
+        except InvalidIndexError as error:
+            outcome = Obstacle(f"{error}; {_REMEDY}")
+        except UnreadableError:
+            outcome = _UNREADABLE
+        if transaction.unreadable is not None:  # the method may have caught the error
+            outcome = _UNREADABLE
+            transaction.unreadable = None
+        outcomes.append(outcome)
+    state.tables.clear()
+    return outcomes

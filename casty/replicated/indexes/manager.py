@@ -1,0 +1,304 @@
+"""`Indexes` keeps the stored indexes in step with the leader's code, and builds new ones in the background."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Final
+
+from casty.base.addresses import split_address
+from casty.base.logs import logger_of
+from casty.errors import ActorStartError, DiskFullError, NotExecutedError, StoreFullError
+from casty.log.host import RaftHost
+from casty.node.node import Node
+from casty.replicated.execution.actor_registry import ActorRegistry
+from casty.replicated.execution.index_entries import DeclaredIndex
+from casty.replicated.indexes import plan
+from casty.replicated.indexes.evaluator import Evaluator, Outcome
+from casty.replicated.indexes.plan import Obstacle
+from casty.replicated.indexes.status import IndexStatus, describe_indexes
+from casty.replicated.leader.admission import Priority
+from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
+from casty.replicated.scheduling.scheduler import TURN_SECONDS, Kind, Scheduler
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.index_keys import COMPLETE, IndexKeys, IndexState, stored_indexes
+from casty.replicated.store.keys import ACTORS
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Writes
+
+logger = logger_of(__name__)
+
+STEP_ACTORS = 16
+STEP_BYTES: Final = 64 << 10
+"""The number of actors, and the size of the writes, after which a step of the build lets other work run."""
+
+POLL_SECONDS: Final = 0.01
+PROGRESS_SECONDS: Final = 5.0
+"""How often `wait_until_built` checks the indexes, and how often it logs their progress."""
+
+_NO_DISK_SPACE: Final = Obstacle("the disks are full; free some space")
+_NO_MEMORY: Final = Obstacle("the store is full; delete data, or raise max_store_size")
+
+type Builds = dict[DeclaredIndex, IndexState]
+"""Incomplete indexes of one actor type, with their states."""
+
+
+class Indexes(PipelineObserver):
+    """Creates, builds, repairs and drops indexes on the leader, and reports their status on any member."""
+
+    def __init__(
+        self,
+        node: Node,
+        host: RaftHost,
+        pipeline: Pipeline,
+        scheduler: Scheduler,
+        registry: ActorRegistry,
+        evaluator: Evaluator,
+    ) -> None:
+        self._node = node
+        self._host = host
+        self._pipeline = pipeline
+        self._scheduler = scheduler
+        self._registry = registry
+        self._evaluator = evaluator
+        self._postponed: set[bytes] = set()
+        """The state keys of the indexes whose builds have failed since the last tick."""
+        self._failures: dict[bytes, str] = {}
+        """The error of each build whose latest attempt by this leader failed, by state key."""
+        pipeline.subscribe(self)
+        node.on_tick(self._resume_builds)
+
+    def _declared(self) -> Iterator[DeclaredIndex]:
+        for actor_class in self._registry.classes.values():
+            yield from actor_class.indexes
+
+    # ------------------------------------------------------------------------------------------------ status
+
+    def status(self) -> list[IndexStatus]:
+        """Describe every index that this member stores or declares. A non-member node reports none."""
+        if not self._host.cluster.gets_log:
+            return []
+        return describe_indexes(self._pipeline.store.data, self._declared())
+
+    async def wait_until_built(self) -> None:
+        """Wait until this node, which must be the leader, has built its indexes, and log the progress.
+
+        Raises ActorStartError if a build is stuck.
+        """
+        loop = self._node.loop
+        report_at = loop.time() + PROGRESS_SECONDS
+        while not all(map(self._is_complete, self._declared())):
+            if self._node.failure.error is not None:
+                raise self._node.failure.error
+            if self._failures:
+                raise ActorStartError(
+                    f"{'. '.join(self._failures.values())}. To repair the data first, start a version of the "
+                    "application that does not declare the index"
+                )
+            if loop.time() >= report_at:
+                report_at += PROGRESS_SECONDS
+                self._log_progress()
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _is_complete(self, declared: DeclaredIndex) -> bool:
+        state = declared.keys.state_in(self._pipeline.store.data)
+        return state == IndexState(declared.definition.is_unique, COMPLETE)
+
+    def _log_progress(self) -> None:
+        for each in self.status():
+            if each.state == "building":
+                text = "building the index %s.%s: %d%% of %d actors"
+                logger.info(text, each.actor_type, each.name, each.percent, each.total)
+
+    # --------------------------------------------------------------------------------- creating and dropping
+
+    def pending_state_begins(self) -> None:
+        self._failures.clear()
+        self.reconcile()
+
+    def format_activated(self) -> None:
+        self.reconcile()
+
+    def reconcile(self) -> None:
+        """Make the stored indexes match the declared ones, if this member leads.
+
+        This must happen before the next transaction, whenever the pending state, the store format or the
+        declared actor types change.
+        """
+        pipeline = self._pipeline
+        if not pipeline.is_ready:
+            return
+        pending = pipeline.pending
+        writes, dropped = plan.reconcile(
+            pending.data, self._declared(), self._registry.classes, pending.new_revision
+        )
+        for keys in dropped:
+            logger.warning("dropping the index %s, which this version lacks or declares differently", keys)
+        if writes:
+            pipeline.commit(writes, Priority.EXEMPT)
+            self._scheduler.add(Kind.BACKGROUND, self._build_step)  # its time slice appends the batch
+        self._resume_builds()
+
+    # ---------------------------------------------------------------------------------------------- building
+
+    def _resume_builds(self) -> None:
+        self._postponed.clear()
+        if self._pipeline.is_ready and self._next_builds():
+            self._scheduler.add(Kind.BACKGROUND, self._build_step)
+
+    def _next_builds(self) -> Builds:
+        """Return the indexes of the first actor type that has any to build now."""
+        data = self._pipeline.pending.data
+        for actor_class in self._registry.classes.values():
+            builds: Builds = {}
+            for declared in actor_class.indexes:
+                state = declared.keys.state_in(data)
+                if state is not None and not state.is_complete and declared.keys.state not in self._postponed:
+                    builds[declared] = state
+            if builds:
+                return builds
+        return {}
+
+    def _build_step(self) -> bool:
+        """Add the next few actors of one type to all of the type's incomplete indexes."""
+        builds = self._next_builds()
+        if not builds:
+            return False
+        pending = self._pipeline.pending
+        actor_type = next(iter(builds)).keys.actor_type
+        deadline = self._node.loop.time() + TURN_SECONDS
+        written = 0
+        for _ in range(STEP_ACTORS):
+            position = min(state.position for state in builds.values())
+            actor_key = plan.next_actor(pending.data, actor_type, position)
+            if actor_key is None:
+                self._finish(builds)
+                break
+            written += self._add_actor(builds, actor_key)
+            if not builds or written >= STEP_BYTES or self._node.loop.time() >= deadline:
+                break
+        return True
+
+    def _add_actor(self, builds: Builds, actor_key: bytes) -> int:
+        """Add an actor to the indexes that do not cover it yet, and return the number of bytes written.
+
+        This updates `builds`, and removes the indexes that cannot continue.
+        """
+        address = actor_key[len(ACTORS) :].decode()
+        lacking = [declared for declared, state in builds.items() if not state.covers(actor_key)]
+        outcomes = self._evaluator.evaluate(self._pipeline.pending, address, lacking)
+        written = 0
+        for declared, outcome in zip(lacking, outcomes, strict=True):
+            keys = declared.keys
+            # Appending a zero byte gives the smallest key that sorts after the actor's.
+            advanced = IndexState(declared.definition.is_unique, actor_key + b"\0")
+            result = self._commit_entries(keys, advanced, address, outcome)
+            if isinstance(result, int):
+                written += result
+                builds[declared] = advanced
+                self._failures.pop(keys.state, None)
+                continue
+            state = builds.pop(declared)
+            self._postponed.add(keys.state)
+            if result is not None:
+                self._mark_stuck(keys, state, address, result)
+        return written
+
+    def _commit_entries(
+        self, keys: IndexKeys, state: IndexState, address: str, outcome: Outcome
+    ) -> int | Obstacle | None:
+        """Write an actor's entries with the index's new state.
+
+        Return the size of the writes, or what prevents them, or None after a transient refusal.
+        """
+        if isinstance(outcome, Obstacle):
+            return outcome
+        pipeline = self._pipeline
+        writes = plan.replace_entries(pipeline.pending.data, keys, state, split_address(address)[1], outcome)
+        if isinstance(writes, Obstacle):
+            return writes
+        writes.keys[keys.state] = state.encode(pipeline.pending.new_revision())
+        try:
+            return pipeline.commit(writes, Priority.BACKFILL, max_bytes=pipeline.bytes_max)
+        except WriteTooLargeError:
+            return Obstacle("its entries do not fit in a log entry; return fewer, or raise max_frame_size")
+        except DiskFullError:
+            return _NO_DISK_SPACE
+        except StoreFullError:
+            return _NO_MEMORY
+        except NotExecutedError:
+            return None
+
+    def _mark_stuck(self, keys: IndexKeys, state: IndexState, address: str, obstacle: Obstacle) -> None:
+        """Record in the store why a build cannot continue, so that every member can report it."""
+        text = f"cannot add {address} to the index {keys}: {obstacle.reason}"
+        if self._failures.get(keys.state) != text:
+            self._failures[keys.state] = text
+            logger.error("%s", text, extra={"node": self._node.known_as, "actor": address})
+        stuck = state._replace(stuck_at=address, reason=obstacle.reason)
+        if stuck != state:
+            self._write_state(keys, stuck)
+
+    def _finish(self, builds: Builds) -> None:
+        for (_, keys), state in builds.items():
+            self._write_state(keys, IndexState(state.is_unique, COMPLETE))
+            self._failures.pop(keys.state, None)
+            logger.info("built the index %s", keys)
+
+    def _write_state(self, keys: IndexKeys, state: IndexState) -> None:
+        writes = Writes()
+        writes.keys[keys.state] = state.encode(self._pipeline.pending.new_revision())
+        self._pipeline.commit(writes, Priority.EXEMPT)
+
+    # -------------------------------------------------------------------------------- repairs and migrations
+
+    def add_changes(self, address: str, writes: Writes) -> None:
+        """Extend `writes`, which change or delete an actor outside a transaction, to update its entries.
+
+        A repair must succeed whatever the index methods do. If the entries cannot be computed, are duplicates
+        or do not fit in the batch, the added writes restart the index's build instead.
+        """
+        pipeline = self._pipeline
+        pending = pipeline.pending
+        actor_type, key = split_address(address)
+        actor_key = store_keys.actor_key(address)
+        covering = [each for each in stored_indexes(pending.data, actor_type) if each[1].covers(actor_key)]
+        if not covering or actor_key not in writes.keys:
+            return
+        outcomes = self._outcomes_after(address, writes, [keys for keys, _ in covering])
+        for (keys, state), outcome in zip(covering, outcomes, strict=True):
+            changes: Writes | Obstacle
+            if isinstance(outcome, Obstacle):
+                changes = outcome
+            else:
+                changes = plan.replace_entries(pending.data, keys, state, key, outcome)
+            # Half of the batch stays free for the other indexes' restarts and for the change feed.
+            if (
+                isinstance(changes, Writes)
+                and changes
+                and writes.size() + changes.size() > pipeline.bytes_max // 2
+            ):
+                changes = Obstacle("its entries do not fit in the same log entry")
+            if isinstance(changes, Obstacle):
+                logger.warning(
+                    "rebuilding the index %s after a change to %s: %s", keys, address, changes.reason
+                )
+                changes = plan.restart_build(keys, state, pending.new_revision())
+                self._scheduler.add(Kind.BACKGROUND, self._build_step)
+            elif changes:
+                changes.keys[keys.state] = state.encode(pending.new_revision())
+            writes.extend(changes)
+
+    def _outcomes_after(self, address: str, writes: Writes, indexes: list[IndexKeys]) -> list[Outcome]:
+        """Return the entries that an actor has in each of `indexes` once `writes` are applied."""
+        if writes.keys[store_keys.actor_key(address)] is None:
+            return [{} for _ in indexes]
+        actor_class = self._registry.classes.get(indexes[0].actor_type)
+        if actor_class is None:
+            return [Obstacle("the leader does not declare its type") for _ in indexes]
+        pending = self._pipeline.pending
+        draft = pending.data.draft(store_keys.ranges_of(address))
+        writes.apply_to(draft)
+        # `reconcile` has dropped every stored index that the class does not declare.
+        declared = {each.keys.name: each for each in actor_class.indexes}
+        return self._evaluator.evaluate(View(draft, pending.now), address, [declared[k.name] for k in indexes])

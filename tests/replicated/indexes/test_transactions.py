@@ -1,0 +1,230 @@
+"""Writing and reading complete indexes."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import random
+from datetime import UTC, datetime, timedelta, timezone
+from enum import Enum
+from typing import Any
+
+import pytest
+
+import casty
+from casty.testing import Cluster
+from tests.replicated.indexes.people import (
+    App,
+    Delete,
+    Directory,
+    Emails,
+    Person,
+    Run,
+    SharingPerson,
+    UniquePerson,
+    Update,
+    emails,
+    index_keys,
+    run,
+    scripts,
+    update,
+)
+
+
+async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster) -> None:
+    """[ACTOR-117] Counts, offsets and cursors are right, also over the transaction's own changes."""
+    system = await cluster.start(1, App(UniquePerson))
+    draw = random.Random(1)
+    tags = ["", "a", "a\0", "ab", "é"]
+    model: dict[str, Update] = {}
+
+    async def change_and_compare(ctx: Any) -> None:
+        for key in draw.sample(["1", "10", "2", "3", "ü", "x/y"], 3):
+            if draw.random() < 0.2:
+                model.pop(key, None)
+                await ctx.ref(f"person/{key}").ask(Delete())
+            else:
+                model[key] = Update(f"{draw.randrange(5)}@{key}", tuple(draw.sample(tags, draw.randrange(5))))
+                await ctx.ref(f"person/{key}").ask(model[key])
+        rows = sorted((tag, each.email, key) for key, each in model.items() for tag in each.tags)
+        entries = ctx.index("person", UniquePerson.by_tag)
+        tag = draw.choice(tags)
+        cases: list[tuple[Any, list[Any]]] = [
+            (entries, rows),
+            (entries.where(tag), [row[1:] for row in rows if row[0] == tag]),
+            (entries.range("a", tag), [row for row in rows if "a" <= row[0] < tag]),
+            (entries.where(tag).range("2"), [row[1:] for row in rows if row[0] == tag and row[1] >= "2"]),
+            (entries.range(stop="ab").where(tag), [row[1:] for row in rows if row[0] == tag < "ab"]),
+        ]
+        for (selection, ascending), reverse, offset in itertools.product(cases, (False, True), (0, 1, 4)):
+            expected = ascending[::-1] if reverse else ascending
+            assert len(selection) == len(expected)
+            assert selection.page(3, offset=offset, reverse=reverse) == expected[offset:][:3]
+            for number, row in enumerate(expected, 1):
+                page = selection.page(2, offset=offset, after=row, reverse=reverse)
+                assert page == expected[number + offset :][:2]
+
+    for _ in range(25):
+        await run(system, change_and_compare)
+
+
+async def test_a_duplicate_reaches_a_client_and_changes_nothing(cluster: Cluster) -> None:
+    """[ACTOR-119] The constraint holds from a new cluster's first write, and a deletion frees a value."""
+    await cluster.start(3, App(UniquePerson))
+    async with cluster.connect() as client:
+        await update(client, 1, "secret")
+        with pytest.raises(casty.DuplicateError) as raised:
+            await update(client, 2, "secret", "tag")
+        assert raised.value.index == "by_email"
+        assert "secret" not in f"{raised.value} {raised.value!r}"
+        await update(client, 1, "secret", "tag")
+        await update(client, 3, "secrets")
+        assert await emails(client) == [("secret", "1"), ("secrets", "3")]
+        await client.ref("person/1", Person).ask(Delete())
+        await update(client, 2, "secret")
+        assert await emails(client) == [("secret", "2"), ("secrets", "3")]
+
+
+async def test_a_failed_step_rolls_back_its_entries(cluster: Cluster) -> None:
+    """[ACTOR-117], [ACTOR-119] Later steps see the entries of the steps that succeeded, and only those."""
+    system = await cluster.start(1, App(UniquePerson))
+
+    async def fail_after_writing(ctx: Any) -> None:
+        await update(ctx, 1, "moved")
+        await update(ctx, 2, "a")
+        raise casty.ApplicationError
+
+    async def outer(ctx: Any) -> object:
+        await update(ctx, 1, "a")
+        with contextlib.suppress(casty.ApplicationError):
+            await ctx.ref("directory/inner").ask(Run(fail_after_writing.__qualname__))
+        with pytest.raises(casty.DuplicateError):
+            await update(ctx, 3, "a")
+        await update(ctx, 4, "moved")
+        return ctx.index("person", UniquePerson.by_email).page(10)
+
+    scripts[fail_after_writing.__qualname__] = fail_after_writing
+    assert await run(system, outer) == await emails(system) == [("a", "1"), ("moved", "4")]
+
+
+async def test_an_observer_sees_changes_to_an_index(cluster: Cluster) -> None:
+    """[ACTOR-117]"""
+    system = await cluster.start(3, App(UniquePerson))
+    async with contextlib.aclosing(system.ref("directory", Directory).observe(Emails())) as observed:
+        assert await anext(observed) == []
+        began = cluster.now
+        await update(system, 1, "a")
+        assert await anext(observed) == [("a", "1")]
+        await system.ref("person/1", Person).ask(Delete())
+        assert await anext(observed) == []
+        assert cluster.now - began < timedelta(seconds=2)
+    assert not [key for key in index_keys(cluster.systems[await cluster.leader()]) if key.startswith(b"q")]
+
+
+class Color(Enum):
+    RED = "secret"
+
+
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+RESULTS: dict[str, Any] = {
+    "none": lambda self: None,
+    "bare": lambda self: ("secret",),
+    "enum": lambda self: [(Color.RED,)],
+    "float": lambda self: [("secret", 1.5)],
+    "nested": lambda self: [(("secret",),)],
+    "long": lambda self: [("secret" * 400,)],
+    "endless": lambda self: ((number,) for number in itertools.count()),
+    "raises": lambda self: dict[str, str]()["secret"],
+    "context": lambda self: self.context.index("person", Moody.by_email),
+    "utc": lambda self: [(NOON, True)],
+    "east": lambda self: [(NOON.astimezone(timezone(timedelta(hours=2))), True)],
+}
+
+
+class Moody(Person):
+    @casty.index
+    def by_email(self) -> Any:
+        return RESULTS[self.email](self)
+
+
+async def test_an_invalid_result_fails_the_message_without_showing_values(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-121]"""
+    system = await cluster.start(1, App(Moody))
+    await update(system, 1, "utc")
+    for email, text in {
+        "none": "returned NoneType; return a list of tuples",
+        "bare": "returned an entry of type str",
+        "enum": "use the member's `name` or `value`",
+        "float": "cannot hold a value of type float",
+        "nested": "cannot hold a value of type tuple",
+        "long": "the limit is 2,048",
+        "endless": "more than 1,000 entries",
+        "raises": "raised KeyError at .*test_transactions.py",
+        "context": "raised RuntimeError",
+    }.items():
+        with pytest.raises(casty.ActorFailedError, match=f"index method person.by_email .*{text}") as raised:
+            await update(system, 1, email)
+        assert "secret" not in str(raised.value)
+    assert "secret" not in caplog.text
+    assert await emails(system) == [(NOON, True, "1")]
+
+
+async def test_a_row_changes_even_if_it_sorts_the_same(cluster: Cluster) -> None:
+    """[ACTOR-117] The same instant in another time zone replaces the stored value."""
+    system = await cluster.start(1, App(Moody))
+    await update(system, 1, "utc")
+    await update(system, 1, "east")
+    [(moment, flag, _)] = await emails(system)
+    assert moment.hour == 14
+    assert flag is True
+
+
+async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
+    """[ACTOR-121]"""
+    system = await cluster.start(1, App(UniquePerson))
+    kept: list[Any] = []
+
+    async def misuse(ctx: Any) -> None:
+        entries = ctx.index("person", UniquePerson.by_email)
+        kept.append(entries)
+        with pytest.raises(casty.ActorNotFoundError, match="unknown actor type"):
+            ctx.index("person/1", UniquePerson.by_email)
+        with pytest.raises(TypeError, match=r"does not have the index SharingPerson\.by_email"):
+            ctx.index("person", SharingPerson.by_email)
+        with pytest.raises(TypeError, match="decorated with"):
+            ctx.index("person", "by_email")
+        with pytest.raises(TypeError, match="type float"):
+            entries.where(1.5)
+        with pytest.raises(TypeError, match="must be a row"):
+            entries.page(1, after="key")
+        with pytest.raises(ValueError, match="offset must not be negative"):
+            entries.page(1, offset=-1)
+
+    await run(system, misuse)
+    with pytest.raises(RuntimeError, match="only until `receive` returns"):
+        len(kept[0])
+
+
+async def test_an_invalid_method_is_rejected_where_it_is_declared(cluster: Cluster) -> None:
+    """[ACTOR-121]"""
+
+    async def asynchronous(self: object) -> None:
+        pass
+
+    methods: list[tuple[Any, str]] = [
+        (asynchronous, "must not be async"),
+        (lambda self, other: [], "must take only `self`"),
+        (property(lambda self: []), "must be a plain method"),
+    ]
+    for method, text in methods:
+        with pytest.raises(TypeError, match=text):
+            casty.index(method)
+
+    system = await cluster.start(1, App(None))
+    with pytest.raises(TypeError, match="both an index and an attribute"):
+        system.replicate("a", type("Clash", (Person,), {"email": SharingPerson.by_email}))
+    with pytest.raises(TypeError, match="are the same index"):
+        system.replicate("b", type("Alias", (SharingPerson,), {"other": SharingPerson.by_email}))
