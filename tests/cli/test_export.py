@@ -22,7 +22,7 @@ def query(database: Path, statement: str) -> list[Any]:
 
 @pytest.mark.parametrize("release", ["v0_3", "v0_4"])
 def test_the_backups_of_earlier_releases_are_exported(release: str, tmp_path: Path) -> None:
-    """[ACTOR-117]"""
+    """[ACTOR-123]"""
     database = tmp_path / "shop.db"
     assert main(["export", str(ROOT / "tests" / "compatibility" / f"{release}.backup"), str(database)]) == 0
     assert list(tmp_path.iterdir()) == [database]

@@ -1,4 +1,4 @@
-"""`casty export`: write the actors of a backup to a new SQLite file (ACTOR-117)."""
+"""`casty export`: write the actors of a backup to a new SQLite file (ACTOR-123)."""
 
 from __future__ import annotations
 

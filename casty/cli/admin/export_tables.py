@@ -1,4 +1,4 @@
-"""Copies the actors and table rows of a store into an SQLite database (ACTOR-117).
+"""Copies the actors and table rows of a store into an SQLite database (ACTOR-123).
 
 The store can come from any source, because this module opens no files. A first pass over the actors finds
 their attributes, which determine the schema, and a second pass inserts one actor or row at a time.
