@@ -2,32 +2,466 @@
 
 from __future__ import annotations
 
+import enum
 import json
+import math
+import os
+import signal
 import sqlite3
 import stat
+import tempfile
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping
 from contextlib import closing
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from itertools import chain
 from pathlib import Path
 from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from msgpack import ExtType
 
+from casty.base import _protocol as p
+from casty.cli.admin import progress
 from casty.cli.main import main
-from tests.support import ROOT
+from casty.replicated.store.keys import actor_key, table_prefix
+from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES
+from casty.values.packing import pack, pack_values
+from casty.values.registry import TypeRegistry
+from casty.values.value_codec import CodecMode, ValueCodec
+from tests.cli.test_backup import backup_of
+from tests.support import ROOT, SEEDS_FACTOR
+from tests.wire.nodes import Ref
+
+type Actors = Mapping[str, Mapping[str, bytes | list[tuple[bytes, bytes]]]]
+"""The attributes of each actor, by address. An attribute is an encoded value, or a table's encoded rows."""
+
+ONE_CART: Actors = {"cart/ann": {"count": pack(1), "lines": [(pack("tea"), pack(2))]}}
 
 
-def query(database: Path, statement: str) -> list[Any]:
-    with closing(sqlite3.connect(database)) as connection:
+class Size(enum.Enum):
+    SMALL = 1
+
+
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+@dataclass(frozen=True)
+class Box:
+    content: Any
+    label: str = "default"
+
+
+CODEC = ValueCodec(
+    TypeRegistry(), CodecMode.STATE, ref_parts=lambda value: value.parts if isinstance(value, Ref) else None
+)
+
+
+def write_backup(folder: Path, actors: Actors, other_items: Mapping[bytes, bytes] = {}) -> None:
+    """Write the file `backup` in `folder`, with a store that is laid out as spec REPLICA-6 says."""
+    items = dict(other_items)
+    for address, attributes in actors.items():
+        record: dict[str, bytes | int] = {}
+        for number, (name, stored) in enumerate(attributes.items()):
+            if isinstance(stored, bytes):
+                record[name] = stored
+                continue
+            record[name] = number
+            for position, row in enumerate(stored):
+                items[table_prefix(address, number) + position.to_bytes(4)] = pack(row)
+        items[actor_key(address)] = bytes(REVISION_BYTES) + pack(record)
+    store = [bytes(REVISION_BYTES), bytes(TIME_BYTES), *chain.from_iterable(sorted(items.items()))]
+    backup_of(folder / "backup", iter([pack_values(store)]))
+
+
+def export(folder: Path) -> int:
+    """Export the file `backup` in `folder` to the file `db`, and return the exit status."""
+    return main(["export", str(folder / "backup"), str(folder / "db")])
+
+
+def query(folder: Path, statement: str) -> list[Any]:
+    with closing(sqlite3.connect(folder / "db")) as connection:
         return connection.execute(statement).fetchall()
 
 
-@pytest.mark.parametrize("release", ["v0_3", "v0_4"])
-def test_the_backups_of_earlier_releases_are_exported(release: str, tmp_path: Path) -> None:
+def file_names(folder: Path) -> list[str]:
+    return sorted(path.name for path in folder.iterdir())
+
+
+def during_export(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    """Call `action` each time that the export reports an inserted actor or row."""
+
+    def show(_: object, text: str) -> None:
+        if text.startswith("exporting"):
+            action()
+
+    monkeypatch.setattr(progress.ProgressLine, "show", show)
+
+
+# ------------------------------------------------------------------------------------------------------ values
+
+type Case = tuple[Any, Any]
+"""A Python value, and what the manual says it becomes inside JSON."""
+
+SPECIAL_CASES: list[Case] = [
+    ((1 << 63) - 1, (1 << 63) - 1),
+    (1 << 63, "9223372036854775808"),
+    (-(1 << 63), -(1 << 63)),
+    (-(1 << 63) - 1, "-9223372036854775809"),
+    (-(7**2000), str(-(7**2000))),
+    (math.nan, "NaN"),
+    (math.inf, "Infinity"),
+    (-math.inf, "-Infinity"),
+    (-0.0, -0.0),
+    ("007", "007"),
+    ("a\0b", "a\0b"),
+    (Decimal("1.50"), "1.50"),
+    (Decimal("NaN"), "NaN"),
+    (UUID(int=1), "00000000-0000-0000-0000-000000000001"),
+    (date(2026, 3, 1), "2026-03-01"),
+    (time(9, 30), "09:30:00.000000"),
+    (datetime(2026, 3, 1, tzinfo=UTC), "2026-03-01T00:00:00.000000+00:00"),
+    (
+        datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris")),
+        "2026-10-25T02:30:00.000000+01:00[Europe/Paris]",
+    ),
+    (timedelta(), "PT0S"),
+    (timedelta(seconds=-90.5), "-PT90.5S"),
+    (timedelta(seconds=100, microseconds=10), "PT100.00001S"),
+    (timedelta.max, "PT86399999999999.999999S"),
+    (complex(1, math.nan), [1.0, "NaN"]),
+    (Size.SMALL, "SMALL"),
+    (Access.READ | Access.WRITE, ["READ", "WRITE"]),
+    (Ref("n1", "cart/ann"), {"node": "n1", "name": "cart/ann"}),
+    ({3}, [3]),
+    (frozenset("a"), ["a"]),
+    (Counter("aa"), {"a": 2}),
+    ({7: 1, date(2026, 3, 1): 2}, {"7": 1, "2026-03-01": 2}),
+    ({1: "number", "1": "text"}, [[1, "number"], ["1", "text"]]),
+    ({(1, 2): 3}, [[[1, 2], 3]]),
+]
+
+
+def containers(cases: st.SearchStrategy[Case]) -> st.SearchStrategy[Case]:
+    def sequence(kind: Callable[[list[Any]], object], items: list[Case]) -> Case:
+        return kind([value for value, _ in items]), [expected for _, expected in items]
+
+    def mapping(has_default: bool, items: dict[str, Case]) -> Case:
+        values = {key: value for key, (value, _) in items.items()}
+        expected = {key: each for key, (_, each) in items.items()}
+        return defaultdict(list, values) if has_default else values, expected
+
+    def box(case: Case) -> Case:
+        return Box(case[0]), {"$type": f"{__name__}:Box", "content": case[1], "label": "default"}
+
+    kinds: list[Any] = [list, tuple, deque]
+    return (
+        st.builds(sequence, st.sampled_from(kinds), st.lists(cases, max_size=3))
+        | st.builds(mapping, st.booleans(), st.dictionaries(st.text(max_size=3), cases, max_size=3))
+        | cases.map(box)
+    )
+
+
+UNCHANGED = (
+    st.none()
+    | st.booleans()
+    | st.integers(-(1 << 63), (1 << 63) - 1)
+    | st.floats(allow_nan=False, allow_infinity=False)
+    | st.text()
+)
+CASES = st.recursive(
+    UNCHANGED.map(lambda value: (value, value))
+    | st.binary().map(lambda value: (value, value.hex()))
+    | st.sampled_from(SPECIAL_CASES),
+    containers,
+    max_leaves=6,
+)
+
+
+@pytest.mark.extended
+@settings(max_examples=20 * SEEDS_FACTOR, deadline=None)
+@given(st.lists(CASES, min_size=1, max_size=10))
+@example(SPECIAL_CASES)
+def test_every_value_is_exported_as_the_manual_says(cases: list[Case]) -> None:
+    """[ACTOR-123] Each case is in another actor, so the type of a column varies from row to row."""
+    actors: Actors = {
+        f"box/{number:03}": {
+            "alone": CODEC.encode(value),
+            "nested": CODEC.encode([value]),
+            "rows": [(CODEC.encode(value), CODEC.encode(value))],
+        }
+        for number, (value, _) in enumerate(cases)
+    }
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        write_backup(folder, actors)
+        assert export(folder) == 0
+        found = query(
+            folder,
+            'SELECT alone, key, value, nested, json_valid(nested) FROM box JOIN "box.rows" USING (_key) '
+            "ORDER BY _key",
+        )
+    for (value, expected), (*cells, nested, is_valid) in zip(cases, found, strict=True):
+        assert is_valid
+        # Unlike ==, repr tells 1 from 1.0, and 0.0 from -0.0.
+        assert repr(json.loads(nested)) == repr([expected])
+        if isinstance(expected, list | dict):
+            assert repr([json.loads(cell) for cell in cells]) == repr([expected] * 3)
+        elif isinstance(value, bool):
+            assert repr(cells) == repr([int(value)] * 3)
+        elif isinstance(value, bytes) or value in (math.inf, -math.inf):
+            assert cells == [value] * 3
+        else:
+            assert repr(cells) == repr([expected] * 3)
+
+
+def test_an_integer_that_python_refuses_to_format_is_complete(tmp_path: Path) -> None:
     """[ACTOR-123]"""
-    database = tmp_path / "shop.db"
-    assert main(["export", str(ROOT / "tests" / "compatibility" / f"{release}.backup"), str(database)]) == 0
-    assert list(tmp_path.iterdir()) == [database]
-    assert stat.S_IMODE(database.stat().st_mode) == 0o600
-    assert query(database, "PRAGMA integrity_check") == [("ok",)]
-    items = query(database, 'SELECT value FROM "cart.items"')
-    assert items
-    assert all(json.loads(value)["$type"].endswith(":Item") for (value,) in items)
+    write_backup(tmp_path, {"number": {"value": CODEC.encode(10**50_000 - 1)}})
+    assert export(tmp_path) == 0
+    assert query(tmp_path, "SELECT value FROM number") == [("9" * 50_000,)]
+
+
+def test_large_and_deep_values_are_complete(tmp_path: Path) -> None:
+    """[ACTOR-123]"""
+    large = os.urandom(2 << 20)
+    deep = pack(0)
+    for _ in range(p.DEPTH_MAX):
+        deep = b"\x81" + pack(None) + deep  # a map with one pair
+    write_backup(tmp_path, {"file": {"deep": deep, "data": pack(large), "parts": [(pack(1), pack(large))]}})
+    assert export(tmp_path) == 0
+    expected = "[[null," * p.DEPTH_MAX + "0" + "]]" * p.DEPTH_MAX
+    assert query(tmp_path, "SELECT _key, data, deep FROM file") == [("", large, expected)]
+    assert query(tmp_path, 'SELECT * FROM "file.parts"') == [("", 1, large)]
+
+
+# ------------------------------------------------------------------------------------------------------- names
+
+
+def exported_actors(folder: Path) -> Actors:
+    """Read an export back through its catalog. The values must be native, and not None."""
+
+    def quoted(name: str) -> str:
+        return '"' + name.replace('"', '""') + '"'
+
+    actors = defaultdict[str, dict[str, Any]](dict)
+    with closing(sqlite3.connect(folder / "db")) as connection:
+        for actor_type, attribute, table, column in connection.execute("SELECT * FROM _attributes").fetchall():
+            columns = "key, value" if column is None else quoted(column)
+            for key, *cells in connection.execute(f"SELECT _key, {columns} FROM {quoted(table)}"):
+                attributes = actors[f"{actor_type}/{key}"]
+                if column is None:
+                    attributes.setdefault(attribute, []).append(tuple(map(pack, cells)))
+                elif attribute is not None and cells != [None]:
+                    attributes[attribute] = pack(*cells)
+    return actors
+
+
+def test_odd_names_lose_nothing(tmp_path: Path) -> None:
+    """[ACTOR-123] Every name is an actor type, and an attribute that is a value or a table in each type."""
+    names = ["a", "A", "a_2", "a.a", "sqlite", "SQLITE", "sqlite_master", "_key", "_KEY", "_attributes"]
+    names += ['"); DROP TABLE a; --', "rowid", "é", "É"]
+    attributes = [*names[:3], *names[7:], "nul\0", "nul\\x00", "a by actor"]
+    actors: dict[str, Any] = {}
+    for name in names:
+        actors[f"{name}/01"] = {attribute: pack(name + attribute) for attribute in attributes}
+        actors[f"{name}/1"] = {attribute: [(pack(name), pack(attribute))] for attribute in attributes}
+        actors[f"{name}/a/'b"] = {}
+    write_backup(tmp_path, actors)
+    assert export(tmp_path) == 0
+    assert exported_actors(tmp_path) == actors
+    assert query(tmp_path, "SELECT a_2 FROM a_2 WHERE _key = '01'") == [("a_2a_2",)]
+
+
+@pytest.mark.extended
+def test_a_type_with_too_many_attributes_continues_in_another_table(tmp_path: Path) -> None:
+    """[ACTOR-123]"""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        columns_max = connection.getlimit(sqlite3.SQLITE_LIMIT_COLUMN)
+    actors = {"wide/1": {f"a{number}": pack(number) for number in range(columns_max)}}
+    write_backup(tmp_path, actors)
+    assert export(tmp_path) == 0
+    assert exported_actors(tmp_path) == actors
+    assert query(tmp_path, "SELECT DISTINCT table_name FROM _attributes") == [("wide",), ("wide_2",)]
+
+
+def test_unknown_attributes_are_exported_and_internal_records_are_not(tmp_path: Path) -> None:
+    """[ACTOR-123]"""
+    actors: Actors = {
+        "cart/ann": {"count": pack(1)},
+        "cart/bob": {"count?": pack(2), "lines?": [(pack("tea"), pack(3))]},
+        "$lease/name": {"holder": pack("n1")},
+    }
+    write_backup(tmp_path, actors, {space + b"cart/ann\0": b"\xc1" for space in (b"b", b"q", b"t", b"z")})
+    assert export(tmp_path) == 0
+    assert exported_actors(tmp_path) == {
+        "cart/ann": {"count": pack(1)},
+        "cart/bob": {"count": pack(2), "lines": [(pack("tea"), pack(3))]},
+    }
+
+
+# ----------------------------------------------------------------------------------------------------- backups
+
+
+@pytest.mark.parametrize(("release", "actors"), [("v0_3", 15), ("v0_4", 16)])
+def test_the_backups_of_earlier_releases_are_exported(
+    release: str, actors: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-123]"""
+    backup = ROOT / "tests" / "compatibility" / f"{release}.backup"
+    assert main(["export", str(backup), str(tmp_path / "db")]) == 0
+    assert f"exported {actors} actors and 3 table rows" in capsys.readouterr().out
+    assert file_names(tmp_path) == ["db"]
+    assert query(tmp_path, "PRAGMA integrity_check") == [("ok",)]
+    price = "SELECT json_extract(favorite, '$.price') FROM cart WHERE _key = 'full'"
+    assert query(tmp_path, price) == [("4.50",)]
+
+
+def test_the_state_of_an_apply_callback_is_reported_as_missing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    backup_of(tmp_path / "backup", None, b"state")
+    assert export(tmp_path) == 0
+    output = capsys.readouterr().out
+    assert "exported 0 actors" in output
+    assert "apply callback is not exported" in output
+    assert query(tmp_path, "SELECT * FROM _attributes") == []
+
+
+def test_a_long_export_shows_its_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(progress, "LINE_SECONDS", 0)
+    write_backup(tmp_path, ONE_CART)
+    assert export(tmp_path) == 0
+    lines = capsys.readouterr().err.splitlines()
+    assert lines[0].startswith("verifying: ")
+    assert lines[-2:] == [f"exporting: {done} of 2 actors and rows" for done in (1, 2)]
+
+
+# ---------------------------------------------------------------------------------------------------- failures
+
+INVALID_VALUES = {
+    "surrogate": b"\xa3\xed\xa0\x80",
+    "truncated": b"\x92\x01",
+    "unknown extension": pack(ExtType(99, pack(1))),
+    "timestamp": b"\xd6\xff" + bytes(4),
+    "invalid date": pack(ExtType(p.EXT_DATE, pack("yesterday"))),
+    "hidden field": pack(ExtType(p.EXT_DATACLASS, pack(["shop:Item", {"a": 1, "a?": pack(2)}]))),
+    "too deep": b"\x91" * 5000 + b"\x01",
+}
+
+
+@pytest.mark.parametrize("in_row", [False, True], ids=["attribute", "row"])
+@pytest.mark.parametrize("stored", INVALID_VALUES.values(), ids=list(INVALID_VALUES))
+def test_an_invalid_value_fails_the_export(
+    stored: bytes, in_row: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-123] The error names the actor and its attribute."""
+    write_backup(tmp_path, {**ONE_CART, "cart/bob": {"bad": [(pack(1), stored)] if in_row else stored}})
+    assert export(tmp_path) == 78
+    assert "'bad' of the actor 'cart/bob'" in capsys.readouterr().err
+    assert file_names(tmp_path) == ["backup"]
+
+
+@pytest.mark.parametrize("record", [[], {"a": None}, {"a": -1}, {1: b"\1"}, {"a": b"\1", "a?": b"\2"}])
+def test_an_invalid_record_fails_the_export(
+    record: object, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-123]"""
+    write_backup(tmp_path, ONE_CART, {actor_key("cart/bob"): bytes(REVISION_BYTES) + pack(record)})
+    assert export(tmp_path) == 78
+    assert "the record of the actor 'cart/bob'" in capsys.readouterr().err
+    assert file_names(tmp_path) == ["backup"]
+
+
+def test_a_missing_or_damaged_backup_leaves_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """[ACTOR-123]"""
+    assert export(tmp_path) == 78
+    assert "backup: No such file" in capsys.readouterr().err
+    write_backup(tmp_path, ONE_CART)
+    backup = tmp_path / "backup"
+    backup.write_bytes(backup.read_bytes().replace(b"tea", b"tee"))
+    assert export(tmp_path) == 78
+    assert "not a valid backup" in capsys.readouterr().err
+    assert file_names(tmp_path) == ["backup"]
+
+
+def test_a_full_disk_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-123]"""
+    connect = sqlite3.connect
+
+    def connect_with_little_space(path: Path, **options: Any) -> sqlite3.Connection:
+        connection: sqlite3.Connection = connect(path, **options)
+        connection.execute("PRAGMA max_page_count = 10")
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_with_little_space)
+    write_backup(tmp_path, {"file": {"data": pack(bytes(1 << 20))}})
+    assert export(tmp_path) == 74
+    assert "disk is full" in capsys.readouterr().err
+    assert file_names(tmp_path) == ["backup"]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_export_leaves_nothing(
+    number: signal.Signals, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-123]"""
+    write_backup(tmp_path, ONE_CART)
+    during_export(monkeypatch, lambda: signal.raise_signal(number))
+    # A shell starts background jobs with SIGINT ignored.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        assert export(tmp_path) == 130
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert file_names(tmp_path) == ["backup"]
+
+
+@pytest.mark.parametrize("name", ["db", "db-journal", "db-wal"])
+def test_a_name_that_is_taken_is_refused(name: str, tmp_path: Path) -> None:
+    """[ACTOR-123] Even a dangling symbolic link counts, and so does the journal of an earlier database."""
+    write_backup(tmp_path, ONE_CART)
+    (tmp_path / name).symlink_to("elsewhere")
+    assert export(tmp_path) == 64
+    assert file_names(tmp_path) == ["backup", name]
+
+
+def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-123]"""
+    write_backup(tmp_path, ONE_CART)
+    during_export(monkeypatch, lambda: (tmp_path / "db").write_text("precious"))
+    assert export(tmp_path) == 64
+    assert (tmp_path / "db").read_text() == "precious"
+    assert file_names(tmp_path) == ["backup", "db"]
+
+
+def test_only_the_owner_can_ever_read_the_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-123]"""
+    modes: dict[str, int] = {}
+
+    def record_modes() -> None:
+        for path in tmp_path.iterdir():
+            if path.name != "backup":
+                modes[path.suffix] = stat.S_IMODE(path.stat().st_mode)
+
+    write_backup(tmp_path, ONE_CART)
+    during_export(monkeypatch, record_modes)
+    previous = os.umask(0)
+    try:
+        assert export(tmp_path) == 0
+    finally:
+        os.umask(previous)
+    record_modes()
+    assert modes == {".unfinished": 0o600, "": 0o600}

@@ -8,7 +8,7 @@ import secrets
 import signal
 import sqlite3
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -64,7 +64,7 @@ def run_export(arguments: argparse.Namespace) -> int:
 
 
 @contextmanager
-def _reading(path: Path) -> Iterator[None]:
+def _reading(path: Path) -> Generator[None]:
     """Convert the errors of reading the backup at `path` to `_ExportError`."""
     try:
         yield
@@ -75,7 +75,7 @@ def _reading(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _new_database(path: Path) -> Iterator[sqlite3.Connection]:
+def _new_database(path: Path) -> Generator[sqlite3.Connection]:
     """Yield an empty database, which gets the name `path` only if the block succeeds.
 
     Raises `_ExportError` if the name is taken, or if the database cannot be written.
@@ -121,7 +121,7 @@ def _name_taken(path: str) -> _ExportError:
 
 
 @contextmanager
-def _interrupt_on_sigterm() -> Iterator[None]:
+def _interrupt_on_sigterm() -> Generator[None]:
     """Treat SIGTERM like Ctrl-C, so that `timeout` or a service manager leaves no unfinished file."""
     if threading.current_thread() is not threading.main_thread():
         yield

@@ -169,7 +169,7 @@ class _Namespace:
         self._taken = {_folded(reserved)}
 
     def assign(self, wanted: Iterable[str]) -> list[str]:
-        """Return a name for each wanted name. A renamed one never displaces a name that needs no change."""
+        """Return a name for each wanted name. Suffixes are chosen last, so that they cause no collision."""
         names = [_legal(name) for name in wanted]
         collisions = [position for position, name in enumerate(names) if not self._claim(name)]
         for position in collisions:
