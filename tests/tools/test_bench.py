@@ -299,6 +299,18 @@ def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_a_small_export_gives_each_figure(tmp_path: Path) -> None:
+    file = tmp_path / "a.json"
+    command = [*COMMAND, "export", "--keys=20000", "--json", str(file)]
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert process.returncode == 0, process.stderr
+    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    assert [each["target"] for each in figures] == [None, None, None, 200]
+    assert all(each["value"] > 0 for each in figures)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_a_small_run_of_distributed_actors_gives_each_figure(tmp_path: Path) -> None:
     file = tmp_path / "a.json"
     command = [*COMMAND, "distributed", "--actors=10000", "--rounds=1", "--json", str(file)]

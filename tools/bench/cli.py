@@ -20,6 +20,7 @@ from bench import (
     deploy_wait,
     distributed,
     embedded,
+    export,
     failover,
     large_store,
     overload,
@@ -48,6 +49,7 @@ NAMES: Final = (
     "failover",
     "overload",
     "large",
+    "export",
     "sizes",
 )
 DESCRIPTION: Final = """\
@@ -76,6 +78,7 @@ The remaining groups run only when named, take several minutes, and compare thei
   overload     goodput and latency under open-loop load of up to three times capacity (one second per round)
   large        a restore, restarts, replays and a new member with a store that exceeds its memory limit;
                needs 2 GB of memory and 5 GB of disk
+  export       the memory and CPU time of `casty export` on a generated backup of 1 GB; needs 3 GB of disk
   sizes        the memory and disk space of an order, an idempotency key and a tombstone
 
 The systems run in alternating rounds, so that background load affects them equally. Results are medians over
@@ -123,7 +126,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=positive,
         default=large_store.KEYS,
         metavar="N",
-        help="number of keys in the large store; its memory limit scales with it (default: %(default)s)",
+        help="number of keys in the exported backup, and in the large store, whose memory limit scales with it "
+        "(default: %(default)s)",
     )
     add(
         "--clients",
@@ -239,6 +243,8 @@ class Run:
                 await self._measure_failover()
             elif group == "large":
                 await large_store.measure(self.parsed.keys, rounds, partial(self.record, group))
+            elif group == "export":
+                await export.measure(self.parsed.keys, partial(self.record, group))
             elif group == "sizes":
                 await sizes.measure(partial(self.record, group))
             elif group == "check":
