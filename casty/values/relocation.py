@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from casty.base.text import shown
-from casty.errors import UnknownTypeError
+from casty.errors import DuplicateError, UnknownTypeError
 from casty.values.application_errors import error_classes
 from casty.values.dataclass_codec import listed
 from casty.values.packing import is_array
@@ -59,8 +59,17 @@ class Relocations:
     def local_collisions(self) -> dict[str, list[str]]:
         """Return the name collisions among this process's classes, by qualified name."""
         names = [name for group in self._types.names().values() if len(group) > 1 for name in group]
-        errors = find_collisions(map(self._types.error_name, error_classes()))
+        errors = find_collisions(self._movable_errors())
         return find_collisions([*names, *(name for group in errors.values() for name in group)])
+
+    def _movable_errors(self) -> list[str]:
+        """Return the wire names of the error classes that could have moved.
+
+        Casty's `DuplicateError` cannot, and must not be mistaken for an application's class of that name.
+        """
+        return list(
+            dict.fromkeys(self._types.error_name(cls) for cls in error_classes() if cls is not DuplicateError)
+        )
 
     def find_candidates(self, name: str, names: Iterable[str]) -> list[str]:
         """Return the wire names in `names` that could refer to the class `name` after a move.
@@ -95,6 +104,6 @@ class Relocations:
     def follow_error(self, value: Any) -> None:
         """Update the class name in an encoded application error if the class has moved (VALUE-9)."""
         if is_array(value) and value and type(value[0]) is str and self._types.error_named(value[0]) is None:
-            found = self.find_candidates(value[0], set(map(self._types.error_name, error_classes())))
+            found = self.find_candidates(value[0], self._movable_errors())
             if len(found) == 1:
                 value[0] = found[0]
