@@ -81,6 +81,7 @@ async def embedded(
         UnusableStorageError: The directory is still in use, is damaged, belongs to `casty dev` or is on an
             unsupported file system, or its cluster has other members and `port` is `None`, or `setup` uses a
             feature that needs a newer `store_format`.
+        ActorStartError: A new index cannot be built, for example because of a duplicate (ACTOR-122).
         ChangeRefusedError: Another member of the cluster is absent or does not support `store_format`.
         StorageError: The disk failed. If this happens inside the block, the block is cancelled first.
         OSError: The node could not listen on `port`.

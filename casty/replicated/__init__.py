@@ -10,6 +10,7 @@ Each package imports only from the rows above it:
     leader                 the write path
     jobs, leases, changes  features built on transactions
     upgrades, admin        compatibility checks and migrations; operator actions
+    indexes                builds, repairs and drops secondary indexes
     server                 request dispatch, reads and wiring
 
 This is what happens during `await account.ask(Deposit(50))`:

@@ -22,6 +22,7 @@ from casty import (
     Deleted,
     DistributedActorSystem,
     Done,
+    Entries,
     Failed,
     Job,
     JobContext,
@@ -38,6 +39,8 @@ from casty import (
     UpToDate,
     connect,
     connect_blocking,
+    index,
+    unique_index,
 )
 from casty.actor import Spawner, System
 from casty.testing import Probe
@@ -430,3 +433,28 @@ async def distributed_actors(system: DistributedActorSystem, ctx: Context[str]) 
     assert_type(counter, ActorRef[Increment | GetCount])
     assert_type(await counter.ask(GetCount()), int)
     assert_type(ctx.system.ref("counter/b", KeyedCounter), ActorRef[Increment | GetCount])
+
+
+class Article(ReplicatedActor[str]):
+    @index
+    def by_tag(self) -> list[tuple[str, datetime]]:
+        return []
+
+    @unique_index
+    def by_number(self) -> Iterator[tuple[int]]:
+        yield (1,)
+
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        pass
+
+
+def indexes(ctx: ReplicatedContext[str], now: datetime) -> None:
+    entries = ctx.index("article", Article.by_tag)
+    assert_type(entries, Entries[str, datetime])
+    assert_type(entries.page(1), list[tuple[str, datetime, str]])
+    tagged = entries.where("python").range(now, now)
+    assert_type(tagged, Entries[datetime])
+    assert_type(len(tagged), int)
+    rows = tagged.page(20, offset=40, reverse=True)
+    assert_type(tagged.page(20, after=rows[-1]), list[tuple[datetime, str]])
+    assert_type(ctx.index("article", Article.by_number).where(1).page(1), list[tuple[str]])

@@ -30,9 +30,11 @@ from casty import (
     UpToDate,
     connect,
     connect_blocking,
+    index,
 )
 from casty.testing import Probe
 from casty.types import BlockingClient
+from tests.typing.accepted import Article
 from tests.typing.messages import (
     Book,
     Cache,
@@ -285,3 +287,21 @@ async def distributed_actors(system: DistributedActorSystem, client: Client) -> 
 
 
 unfinished = Unfinished()  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]
+
+
+def indexes(ctx: ReplicatedContext[str], now: datetime) -> list[tuple[str, str]]:
+    def bare_values(self: Article) -> list[str]:
+        return []
+
+    def extra_parameter(self: Article, tag: str) -> list[tuple[str]]:
+        return []
+
+    index(bare_values)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    index(extra_parameter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    ctx.index("article", "by_tag")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    entries = ctx.index("article", Article.by_tag)
+    entries.where(now)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    tagged = entries.where("python")
+    tagged.range("a")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    tagged.page(1, after=("a", "key"))  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    return tagged.page(1)  # type: ignore[return-value]  # pyright: ignore[reportReturnType]

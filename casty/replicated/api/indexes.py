@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime
 from enum import Enum
 from itertools import islice
@@ -258,9 +258,7 @@ def _check_count(name: str, number: object) -> None:
 
 def _encode_row(row: object) -> bytes:
     """Return the end of the store key of a row that `page` has returned."""
-    match row:
-        case (*values, str(actor_key)):
-            encoded = b"".join(map(encode_value, cast("list[object]", values)))
-            return encoded + END_OF_VALUES + actor_key.encode(errors="surrogatepass")
-        case _:
-            raise TypeError("`after` must be a row that page() has returned, which ends with an actor's key")
+    items = cast("Sequence[object]", row) if isinstance(row, tuple | list) else ()
+    if not items or not isinstance(actor_key := items[-1], str):
+        raise TypeError("`after` must be a row that page() has returned, which ends with an actor's key")
+    return b"".join(map(encode_value, items[:-1])) + END_OF_VALUES + actor_key.encode(errors="surrogatepass")

@@ -42,10 +42,7 @@ def declared_indexes(actor_type: str, kind: type, attributes: Collection[str]) -
     Raises TypeError if an index has two names, or has the name of one of the actor's `attributes`.
     """
     found: dict[AnyIndex, IndexKeys] = {}
-    for name, member in inspect.getmembers_static(kind):
-        if not isinstance(member, Index):
-            continue
-        index = cast("AnyIndex", member)
+    for name, index in inspect.getmembers_static(kind, lambda member: isinstance(member, Index)):
         if name in attributes:
             raise TypeError(
                 f"{kind.__qualname__}.{name} is both an index and an attribute; rename the index method, "
@@ -95,10 +92,8 @@ def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: Val
 def _call_method(declared: DeclaredIndex, actor: object) -> list[object]:
     try:
         result = cast("object", declared.definition.method(actor))
-        if isinstance(result, Iterable):
-            entries = list(islice(cast("Iterable[object]", result), ENTRIES_MAX + 1))
-        else:
-            entries = None
+        is_iterable = hasattr(result, "__iter__")
+        entries = list(islice(cast("Iterable[object]", result), ENTRIES_MAX + 1)) if is_iterable else None
     except (UnreadableError, StorageError):
         raise
     except Exception as error:

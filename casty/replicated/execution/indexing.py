@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import cast
 
 from casty.base.arguments import shown_value
 from casty.base.sorted_map import OrderedMap, end_of
@@ -104,7 +104,7 @@ class _TransactionEntries:
         return cast("list[object]", self._invocation.environment.states.decode(row))
 
 
-def open_index(invocation: Invocation, actor_type: str, index: AnyIndex) -> Entries[*tuple[Any, ...]]:
+def open_index[*V](invocation: Invocation, actor_type: str, index: Index[*V]) -> Entries[*V]:
     """Return all entries of an index, or abort the transaction if the index is not complete."""
     invocation.require_running()
     transaction = invocation.transaction

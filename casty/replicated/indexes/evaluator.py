@@ -17,17 +17,14 @@ from casty.replicated.execution.index_entries import (
 )
 from casty.replicated.execution.invocation import Invocation
 from casty.replicated.execution.transaction import UnreadableError
-from casty.replicated.indexes.plan import Obstacle
+from casty.replicated.indexes.plan import Obstacle, Outcome
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.index_keys import ActorEntries
 from casty.replicated.store.pending import View
 from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.replicated.upgrades.scanner import StoreScanner
 
 _REMEDY = "deploy a fix, or repair the actor with `casty actors set` or `casty actors delete`"
 _UNREADABLE = Obstacle(f"this version cannot read its state; {_REMEDY}")
-
-type Outcome = ActorEntries | Obstacle
 
 
 class Evaluator:
@@ -40,31 +37,33 @@ class Evaluator:
     def __init__(self, executor: Executor, scanner: StoreScanner) -> None:
         self._executor = executor
         self._scanner = scanner
-        self._hung: dict[bytes, tuple[bytes, Obstacle]] = {}
-        """For each index whose method has hung, by its state key, the actor's revision and the obstacle."""
+        self._hung: dict[bytes, tuple[int, Obstacle]] = {}
+        """For each index whose method has hung, by its state key, the `_attempt` and the obstacle."""
 
     def evaluate(self, view: View, address: str, indexes: Sequence[DeclaredIndex]) -> list[Outcome]:
         """Load the stored actor at `address` once, and return its outcome for each of `indexes`."""
         record = view.data.get(store_keys.actor_key(address)) or b""
-        revision = store_keys.version_of(record)
-        if not self._hung or not any(self._has_hung(each, revision) for each in indexes):
+        if not any(self._has_hung(each, record) for each in indexes):
             outcomes = self._run(view, address, record, indexes)
             if not isinstance(outcomes, Obstacle):
                 return outcomes
         # Trying each index again finds the method that is at fault, and forgives one stall of the machine.
         return [self._evaluate_alone(view, address, record, each) for each in indexes]
 
-    def _has_hung(self, declared: DeclaredIndex, revision: bytes) -> bool:
+    def _attempt(self, record: bytes) -> int:
+        """Return a number that changes with the actor's revision and with the application version."""
+        return self._scanner.crash_marker(store_keys.version_of(record))
+
+    def _has_hung(self, declared: DeclaredIndex, record: bytes) -> bool:
         hung = self._hung.get(declared.keys.state)
-        return hung is not None and hung[0] == revision
+        return hung is not None and hung[0] == self._attempt(record)
 
     def _evaluate_alone(self, view: View, address: str, record: bytes, declared: DeclaredIndex) -> Outcome:
-        revision = store_keys.version_of(record)
-        if not self._has_hung(declared, revision):
+        if not self._has_hung(declared, record):
             outcomes = self._run(view, address, record, [declared])
             if not isinstance(outcomes, Obstacle):
                 return outcomes[0]
-            self._hung[declared.keys.state] = revision, outcomes
+            self._hung[declared.keys.state] = self._attempt(record), outcomes
         return self._hung[declared.keys.state][1]
 
     def _run(
@@ -85,7 +84,7 @@ class Evaluator:
             raise
         except BaseException as error:  # the user's code may raise anything
             obstacle = Obstacle(f"computing its entries raised {describe_without_values(error)}; {_REMEDY}")
-            return [obstacle] * len(indexes)
+            return [obstacle for _ in indexes]
         finally:
             scanner.set_running(0)
 

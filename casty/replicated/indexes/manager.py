@@ -14,8 +14,8 @@ from casty.node.node import Node
 from casty.replicated.execution.actor_registry import ActorRegistry
 from casty.replicated.execution.index_entries import DeclaredIndex
 from casty.replicated.indexes import plan
-from casty.replicated.indexes.evaluator import Evaluator, Outcome
-from casty.replicated.indexes.plan import Obstacle
+from casty.replicated.indexes.evaluator import Evaluator
+from casty.replicated.indexes.plan import Obstacle, Outcome
 from casty.replicated.indexes.status import IndexStatus, describe_indexes
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver, WriteTooLargeError
@@ -211,8 +211,6 @@ class Indexes(PipelineObserver):
 
         Return the size of the writes, or what prevents them, or None after a transient refusal.
         """
-        if isinstance(outcome, Obstacle):
-            return outcome
         pipeline = self._pipeline
         writes = plan.replace_entries(pipeline.pending.data, keys, state, split_address(address)[1], outcome)
         if isinstance(writes, Obstacle):
@@ -267,11 +265,7 @@ class Indexes(PipelineObserver):
             return
         outcomes = self._outcomes_after(address, writes, [keys for keys, _ in covering])
         for (keys, state), outcome in zip(covering, outcomes, strict=True):
-            changes: Writes | Obstacle
-            if isinstance(outcome, Obstacle):
-                changes = outcome
-            else:
-                changes = plan.replace_entries(pending.data, keys, state, key, outcome)
+            changes = plan.replace_entries(pending.data, keys, state, key, outcome)
             # Half of the batch stays free for the other indexes' restarts and for the change feed.
             if (
                 isinstance(changes, Writes)
@@ -301,4 +295,6 @@ class Indexes(PipelineObserver):
         writes.apply_to(draft)
         # `reconcile` has dropped every stored index that the class does not declare.
         declared = {each.keys.name: each for each in actor_class.indexes}
-        return self._evaluator.evaluate(View(draft, pending.now), address, [declared[k.name] for k in indexes])
+        return self._evaluator.evaluate(
+            View(draft, pending.now), address, [declared[keys.name] for keys in indexes]
+        )

@@ -29,6 +29,10 @@ class Obstacle(NamedTuple):
     reason: str
 
 
+type Outcome = ActorEntries | Obstacle
+"""The result of computing an actor's entries."""
+
+
 class Reconciliation(NamedTuple):
     """The writes that make the stored indexes match the declared ones, and the indexes that they drop."""
 
@@ -72,9 +76,11 @@ def next_actor(data: OrderedMap, actor_type: str, position: bytes) -> bytes | No
 
 
 def replace_entries(
-    data: OrderedMap, keys: IndexKeys, state: IndexState, key: str, entries: ActorEntries
+    data: OrderedMap, keys: IndexKeys, state: IndexState, key: str, entries: Outcome
 ) -> Writes | Obstacle:
-    """Return the writes that give the actor `key` these entries, unless that would create a duplicate."""
+    """Return the writes that give the actor `key` these entries, unless an obstacle prevents that."""
+    if isinstance(entries, Obstacle):
+        return entries
     if state.is_unique and (holder := other_holder(data, keys, key, entries)) is not None:
         other = store_keys.address_of(keys.actor_type, holder)
         return Obstacle(

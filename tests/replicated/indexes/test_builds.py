@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import os
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import casty
+from casty.replicated.indexes import manager
 from casty.testing import Cluster
+from tests.cli.test_actors import casty as command
+from tests.processes.nodes import ALONE, BOUND
+from tests.processes.nodes import node as process
 from tests.replicated.indexes.people import (
     App,
     Delete,
     Directory,
+    Emails,
     Person,
     Run,
     Runs,
@@ -27,10 +35,12 @@ from tests.replicated.indexes.people import (
     status,
     update,
 )
+from tests.replicated.inside import until
 
 
+@pytest.mark.extended
 async def test_a_rollback_drops_the_index_and_the_next_deploy_builds_it_again(cluster: Cluster) -> None:
-    """[ACTOR-118], [ACTOR-122]"""
+    """[ACTOR-118], [ACTOR-122], REPLICA-19"""
     app = App(Person)
     system = await cluster.start(3, app)
     await system.ref("person", Person).ask(Update("keyless"))
@@ -46,6 +56,7 @@ async def test_a_rollback_drops_the_index_and_the_next_deploy_builds_it_again(cl
     assert await emails(system) == [("c", "1"), ("keyless", "")]
 
 
+@pytest.mark.extended
 async def test_a_duplicate_stops_the_build_until_it_is_removed(cluster: Cluster) -> None:
     """[ACTOR-118], [ACTOR-120], [ACTOR-122] Making an index unique rebuilds it, and sent messages wait."""
     app = App(SharingPerson)
@@ -109,3 +120,193 @@ async def test_embedded_waits_for_the_build_or_explains_why_it_is_stuck(
     async with casty.embedded(tmp_path, App(SharingPerson)) as system:
         assert status(system)["by_email"].state == "complete"
         assert await emails(system) == [("a", "1"), ("a", "2")]
+
+
+class ShoutingPerson(UniquePerson):
+    """A version that converts the stored addresses to upper case."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_upper = True
+
+    @staticmethod
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        return stored | {"email": stored["email"].upper(), "is_upper": True}
+
+
+@pytest.mark.extended
+async def test_a_build_continues_across_a_failover_beside_writes(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-120], [ACTOR-122] Callers that read the index retry until it is built."""
+    app = App(Person)
+    system = await cluster.start(3, app)
+    expected = {f"{number:03}": f"old{number}" for number in range(300)}
+    await asyncio.gather(*(update(system, key, email) for key, email in expected.items()))
+    monkeypatch.setattr(manager, "STEP_ACTORS", 0)
+    monkeypatch.setattr(manager.Indexes, "_build_step", _one_step(manager.Indexes._build_step))  # pyright: ignore[reportPrivateUsage]
+    await app.deploy(cluster, UniquePerson)
+    with pytest.raises(casty.NotExecutedError, match="not built yet"):
+        await system.ref("directory", Directory).ask(Emails(), timeout=2)
+
+    async def count(ctx: Any) -> int:
+        return len(ctx.index("person", UniquePerson.by_email))
+
+    monkeypatch.setattr(manager, "STEP_ACTORS", 50)
+    leader = await cluster.leader()
+    await until(lambda: status(cluster.systems[leader])["by_email"].done == 100)
+    await cluster.kill(leader)
+    for key in ("000", "099", "100", "299", "-new", "new"):
+        expected[key] = f"new{key}"
+        await update(system, key, expected[key])
+    successor = status(cluster.systems[await cluster.leader()])["by_email"]
+    assert successor.state == "building"
+    assert successor.done >= 100
+    rows = sorted((email, key) for key, email in expected.items())
+    async with contextlib.aclosing(system.ref("directory", Directory).observe(Emails())) as observed:
+        results = await asyncio.gather(emails(system), anext(observed), run(system, count))
+    assert list(results) == [rows, rows, len(rows)]
+
+
+def _one_step(step: Any) -> Any:
+    """Slow a build down to one step per tick."""
+
+    def run_once(self: object) -> bool:
+        step(self)
+        return False
+
+    return run_once
+
+
+@pytest.mark.extended
+async def test_repairs_update_the_entries_or_restart_the_build(cluster: Cluster) -> None:
+    """[ACTOR-89], [ACTOR-118] A repair succeeds even if it creates a duplicate or an unreadable value."""
+    system = await cluster.start(3, App(UniquePerson))
+    for key in "123":
+        await update(system, key, f"e{key}", "tag")
+    await command(system, """casty actors set person/1 email '"set"'""")
+    await command(system, "casty actors delete person/3 --yes")
+    assert status(cluster.systems[await cluster.leader()])["by_email"].state == "complete"
+    assert await emails(system) == [("e2", "2"), ("set", "1")]
+    for value in ("""'"set"'""", "1.5 --force"):
+        await command(system, f"casty actors set person/2 email {value}")
+        with pytest.raises(casty.NotExecutedError, match="stuck"):
+            await emails(system)
+        await command(system, """casty actors set person/2 email '"fixed"' --force""")
+        await asyncio.sleep(2)
+        assert await emails(system) == [("fixed", "2"), ("set", "1")]
+
+
+@pytest.mark.extended
+async def test_a_leader_without_the_type_keeps_its_indexes_until_it_is_retired(cluster: Cluster) -> None:
+    """[ACTOR-118] Such a leader can delete an actor's entries, but must restart the build after `set`."""
+    app = App(UniquePerson)
+    system = await cluster.start(1, app, accept_unreadable=True)
+    await update(system, 1, "a")
+    await update(system, 2, "b")
+    await app.deploy(cluster, None)
+    await command(system, "casty actors delete person/2 --yes")
+    assert status(cluster.systems["n1"])["by_email"].state == "complete"
+    await command(system, """casty actors set person/1 email '"c"'""")
+    assert status(cluster.systems["n1"])["by_email"].state == "building"
+    await app.deploy(cluster, UniquePerson)
+    assert await emails(system) == [("c", "1")]
+    app.is_retired = True
+    await app.deploy(cluster, None)
+    assert not index_keys(cluster.systems["n1"])
+
+
+@pytest.mark.extended
+async def test_a_migration_updates_the_entries(cluster: Cluster) -> None:
+    """[ACTOR-118]"""
+    app = App(UniquePerson)
+    system = await cluster.start(1, app)
+    await update(system, 1, "a")
+    await app.deploy(cluster, ShoutingPerson)
+    await command(system, "casty actors migrate person")
+    assert await emails(system) == [("A", "1")]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"max_store_size": 200_000, "snapshot_every": None}, "the store is full"),
+        ({"max_frame_size": 65_536}, "do not fit in a log entry"),
+        ({}, "the disks are full"),
+    ],
+)
+async def test_a_build_that_runs_out_of_space_is_stuck_until_space_is_freed(
+    cluster: Cluster, options: dict[str, Any], reason: str
+) -> None:
+    """[ACTOR-122]"""
+    app = App(Person)
+    system = await cluster.start(1, app, **options)
+    count = 4 if options else 40
+    for key in range(count):
+        await update(system, key, f"{key:01000}", *map(str, range(50)))
+    if not options:
+        cluster.resize_disk("n1", 4_000_000)
+    await app.deploy(cluster, UniquePerson)
+    stuck = status(cluster.systems["n1"])["by_tag"]
+    assert stuck.state == "stuck"
+    assert reason in stuck.reason
+    cluster.resize_disk("n1", 1 << 40)
+    for key in range(count):
+        await system.ref(f"person/{key}", Person).ask(Delete())
+    await asyncio.sleep(3)
+    assert {each.state for each in status(cluster.systems["n1"]).values()} == {"complete"}
+
+
+async def test_embedded_logs_the_progress_of_a_long_build(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-122]"""
+    async with casty.embedded(tmp_path, App(Person)) as system:
+        for key in range(10):
+            await update(system, key, str(key))
+    monkeypatch.setattr(manager, "STEP_ACTORS", 1)
+    monkeypatch.setattr(manager.Indexes, "_build_step", _one_step(manager.Indexes._build_step))  # pyright: ignore[reportPrivateUsage]
+    with caplog.at_level(logging.INFO, "casty"):
+        async with casty.embedded(tmp_path, App(SharingPerson)) as system:
+            assert status(system)["by_email"].state == "complete"
+    assert "building the index person.by_email: " in caplog.text
+
+
+class HostilePerson(Person):
+    @casty.index
+    def by_email(self) -> list[tuple[str]]:
+        print("strikes", file=sys.stderr, flush=True)
+        while os.environ["STRIKE"] == "hang":
+            pass
+        os._exit(1)
+
+
+def setup(system: casty.DistributedActorSystem) -> None:
+    App(HostilePerson if "STRIKE" in os.environ else Person)(system)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("strike", "why"), [("hang", "took longer than"), ("exit", "has crashed this process")]
+)
+async def test_a_method_that_hangs_or_crashes_the_process_is_tried_only_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strike: str, why: str
+) -> None:
+    """[ACTOR-122]"""
+    async with process(tmp_path, f"{__name__}:setup", *ALONE) as member:
+        await member.ready()
+        async with casty.connect([member.listen]) as client:
+            await client.ref("person/1", Person).ask(Update("a"), timeout=BOUND)
+    monkeypatch.setenv("STRIKE", strike)
+    for _ in range(2 if strike == "exit" else 0):
+        async with process(tmp_path, f"{__name__}:setup", *ALONE) as member:
+            assert await member.wait() == 1
+    async with process(tmp_path, f"{__name__}:setup", *ALONE) as member:
+        await member.ready()
+        async with casty.connect([member.listen]) as client:
+            with pytest.raises(casty.NotExecutedError, match="stuck"):
+                await client.ref("directory", Directory).ask(Emails(), timeout=BOUND)
+    assert f"cannot add person/1 to the index person.by_email: computing its entries {why}" in member.log
+    assert member.log.count("strikes\n") == 2

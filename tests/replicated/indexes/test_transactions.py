@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import random
@@ -9,6 +10,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from enum import Enum
 from typing import Any
 
+import msgpack
 import pytest
 
 import casty
@@ -29,11 +31,15 @@ from tests.replicated.indexes.people import (
     scripts,
     update,
 )
+from tests.replicated.inside import engine_of, stored
 
 
-async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster) -> None:
+@pytest.mark.extended
+@pytest.mark.parametrize("is_paged", [False, True])
+async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster, is_paged: bool) -> None:
     """[ACTOR-117] Counts, offsets and cursors are right, also over the transaction's own changes."""
-    system = await cluster.start(1, App(UniquePerson))
+    options: dict[str, Any] = {"max_store_size": 4000} if is_paged else {}
+    system = await cluster.start(1, App(UniquePerson), **options)
     draw = random.Random(1)
     tags = ["", "a", "a\0", "ab", "é"]
     model: dict[str, Update] = {}
@@ -66,6 +72,8 @@ async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster) -> Non
 
     for _ in range(25):
         await run(system, change_and_compare)
+        await asyncio.sleep(1)
+    assert engine_of(cluster.systems["n1"]).store.data.is_paged == is_paged
 
 
 async def test_a_duplicate_reaches_a_client_and_changes_nothing(cluster: Cluster) -> None:
@@ -136,7 +144,7 @@ RESULTS: dict[str, Any] = {
     "long": lambda self: [("secret" * 400,)],
     "endless": lambda self: ((number,) for number in itertools.count()),
     "raises": lambda self: dict[str, str]()["secret"],
-    "context": lambda self: self.context.index("person", Moody.by_email),
+    "context": lambda self: self.context.index("person", type(self).by_email),
     "utc": lambda self: [(NOON, True)],
     "east": lambda self: [(NOON.astimezone(timezone(timedelta(hours=2))), True)],
 }
@@ -228,3 +236,44 @@ async def test_an_invalid_method_is_rejected_where_it_is_declared(cluster: Clust
         system.replicate("a", type("Clash", (Person,), {"email": SharingPerson.by_email}))
     with pytest.raises(TypeError, match="are the same index"):
         system.replicate("b", type("Alias", (SharingPerson,), {"other": SharingPerson.by_email}))
+
+
+async def test_the_stored_keys_have_the_specified_layout(cluster: Cluster) -> None:
+    """REPLICA-18"""
+    system = await cluster.start(1, App(SharingPerson))
+    await update(system, "k", "a")
+    member = cluster.systems["n1"]
+    [(key, state)] = stored(member, b"b").items()
+    assert key == b"bperson\0by_email"
+    assert msgpack.unpackb(state[16:]) == [False, b"\xff", "", ""]
+    assert {key: msgpack.unpackb(value) for key, value in stored(member, b"q").items()} == {
+        b"qperson\0by_email\0+sa\0\0\0k": ["a", "k"],
+        b"qperson\0by_email\0-k": [b"sa\0\0"],
+    }
+
+
+async def test_a_change_feed_cannot_read_an_index(cluster: Cluster) -> None:
+    """[ACTOR-117]"""
+
+    def setup(system: casty.DistributedActorSystem) -> None:
+        Directory.kind = UniquePerson
+        system.replicate("person", UniquePerson)
+        system.replicate("directory", Directory, changes=True)
+
+    async def do_nothing(ctx: Any) -> None:
+        pass
+
+    system = await cluster.start(1, setup)
+    await run(system, do_nothing)
+    async with contextlib.aclosing(system.changes("directory", Emails())) as feed:
+        change = await anext(feed)
+    assert isinstance(change, casty.QueryFailed)
+    assert "cannot read an index" in str(change.error)
+
+
+async def test_an_unknown_error_class_is_not_mistaken_for_castys_duplicate_error(cluster: Cluster) -> None:
+    """[ACTOR-77] An application may have a `DuplicateError` of its own, which its callers may lack."""
+    system = await cluster.start(1, App(None))
+    encoded: list[object] = ["shop.errors:DuplicateError", "taken", ["taken"], {}]
+    engine_of(system).registry.relocations.follow_error(encoded)
+    assert encoded[0] == "shop.errors:DuplicateError"
