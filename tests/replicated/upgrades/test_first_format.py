@@ -42,6 +42,8 @@ def unaided(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         pass
 
     monkeypatch.setattr(cluster, "activate_format", do_nothing)
+    # Application errors are found in the whole process, whatever `NO_MODULES` hides.
+    monkeypatch.setattr("casty.values.relocation.error_classes", list)
     return cluster
 
 
