@@ -1,6 +1,7 @@
 """The manual's web applications can start repeatedly in one process, as they must in a user's test suite.
 
 The Flask example has no lifespan. `tests/project/test_services_page.py` restarts those of the web guide.
+The server of the shared board runs inside a node, and its own test restarts it.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ async def request_after_each_of_two_starts(file: Path, method: str, path: str, b
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("name", sorted(path.name for path in EXAMPLES.glob("*_web.py")))
+@pytest.mark.parametrize("name", sorted({path.name for path in EXAMPLES.glob("*_web.py")} - {"rooms_web.py"}))
 async def test_example_starts_twice(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def setup(system: casty.DistributedActorSystem) -> None:
         shop.setup(system)
