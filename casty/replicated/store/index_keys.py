@@ -81,10 +81,14 @@ class IndexKeys:
         """Return the prefix of the entries that have these encoded values. An actor's key completes it."""
         return self.entries + values + END_OF_VALUES
 
+    def listed_for(self, data: OrderedMap, key: str) -> list[bytes]:
+        """Return the encoded values of each stored entry of the actor `key`, in order."""
+        return decode_listing(data.get(self.listings + key.encode()))
+
     def entries_of(self, data: OrderedMap, key: str) -> dict[bytes, bytes]:
         """Return the stored entries of the actor `key`, in the form of `ActorEntries`."""
         suffix = key.encode()
-        listed = _decode_listing(data.get(self.listings + suffix))
+        listed = self.listed_for(data, key)
         return {values: data.get(self.holders_of(values) + suffix) or b"" for values in listed}
 
     def changes(
@@ -97,7 +101,7 @@ class IndexKeys:
         new_listing = pack(sorted(entries)) if entries else None
         if new_listing != old_listing:
             changes[self.listings + suffix] = new_listing
-            for values in _decode_listing(old_listing):
+            for values in decode_listing(old_listing):
                 if values not in entries:
                     changes[self.holders_of(values) + suffix] = None
         # Values that sort alike can still differ, as one instant does in two time zones, so compare every row.
@@ -113,7 +117,8 @@ class IndexKeys:
         writes.delete_prefix(self.prefix)
 
 
-def _decode_listing(listing: bytes | None) -> list[bytes]:
+def decode_listing(listing: bytes | None) -> list[bytes]:
+    """Return the encoded values in the stored list of one actor's entries."""
     return [] if listing is None else cast("list[bytes]", unpack(listing))
 
 

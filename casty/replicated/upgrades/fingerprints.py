@@ -1,8 +1,8 @@
 """Per-class fingerprints, which show what stored values a deploy may have made unreadable (ACTOR-96).
 
 A fingerprint is a hash of everything in a class that affects decoding. Declarations, such as fields and enum
-members, are described structurally. Code that runs during decoding, such as `migrate`, is represented by its
-whole source file. When in doubt, a class counts as changed, because that only costs time.
+members, are described structurally. Code that runs on stored data, such as `migrate` or an index method, is
+represented by its whole source file. When in doubt, a class counts as changed, because that only costs time.
 
 An actor type has two fingerprints. One covers its state. The other covers the messages that it accepts, which
 matter only for stored messages and jobs. A message class that also occurs in a state is a value type like any
@@ -87,7 +87,7 @@ class Fingerprints(NamedTuple):
     """The fingerprints of one application version."""
 
     actors: dict[str, bytes]
-    """The attributes and decoding hooks of each actor class, by actor type."""
+    """The attributes, decoding hooks and index methods of each actor class, by actor type."""
     messages: dict[str, bytes]
     """The messages and job outcomes that each actor class accepts, by actor type."""
     types: dict[str, bytes]
@@ -153,7 +153,18 @@ def _describe_actor(actor_class: ActorClass) -> object:
             initial = "varies"  # such as `uuid4()`, which must not look like a change at every start
         declared = getattr(value, "__orig_class__", value.__class__)
         attributes.append((name, _describe(declared), actor_class.types[name].declared, initial))
-    return attributes, _describe_hooks(actor_class.kind)
+    return attributes, _describe_hooks(actor_class.kind), _describe_indexes(actor_class)
+
+
+def _describe_indexes(actor_class: ActorClass) -> object:
+    """Describe the index methods, whose results the check compares with the stored entries.
+
+    An inherited method may call one that the class overrides, so the class's own source file counts too.
+    """
+    if not actor_class.indexes:
+        return None
+    indexes = [(keys.name, index.is_unique, index.method) for index, keys in actor_class.indexes]
+    return _describe(indexes), _module_source(actor_class.kind)
 
 
 def _describe_messages(actor_class: ActorClass) -> object:

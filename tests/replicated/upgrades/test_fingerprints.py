@@ -107,6 +107,23 @@ async def test_edit_changes_only_the_affected_fingerprints(
     assert {name for name in before if before[name] != after[name]} == changed
 
 
+INDEXED = f"""{SOURCE}
+    def label(self): return "old"
+    @index
+    def by_label(self): return [(self.label(),)]
+""".replace("import ReplicatedActor,", "import index, ReplicatedActor,")
+
+
+@pytest.mark.parametrize(("new", "is_changed"), [('"old"', False), ('"new"', True)])
+async def test_code_that_an_index_method_calls_counts_in_the_fingerprint(
+    tmp_path: Path, new: str, is_changed: bool
+) -> None:
+    """[ACTOR-96]"""
+    before = fingerprints_of(INDEXED, tmp_path)
+    after = fingerprints_of(INDEXED.replace('"old"', new), tmp_path)
+    assert (before["cart"] != after["cart"]) is is_changed
+
+
 CHECKPOINT = Checkpoint(
     b"storage",
     7,
