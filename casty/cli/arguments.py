@@ -146,7 +146,7 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     how_long.add_argument(
         "--restarted",
         metavar="NODE",
-        help="wait for a restarted member; exit with 0 if the rolling upgrade can continue, or 1 if not",
+        help="wait for a restarted member and its indexes; exit with 0 if the deploy can continue, else 1",
     )
     members = command("members", help="add, remove or replace the members of a cluster")
     changes = members.add_subparsers(dest="change", required=True)

@@ -390,6 +390,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "paused": dict(Pauses.of(replicas.store.data)),
             "jobs": job_statistics(replicas.store.data, replicas.clock.now()),
             "shards": {name: _hosts_in(table) for name, table in tables_in(replicas.store.data).items()},
+            "indexes": _declared_indexes(replicas),
             "check": replicas.check.status(),
             "erasure": replicas.file_erasure.status(),
             "progress": {
@@ -404,6 +405,25 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
             "replaces": node.options.raft.replace_lost_disks,
         }
     return answer
+
+
+def _declared_indexes(replicas: Engine) -> list[dict[str, Any]]:
+    """Describe the indexes that this node's code declares. As the leader, it would build only these."""
+    classes = replicas.registry.classes.values()
+    declared = {(each.keys.actor_type, each.keys.name) for kind in classes for each in kind.indexes}
+    return [
+        {
+            "name": f"{each.actor_type}.{each.name}",
+            "state": each.state,
+            "percent": each.percent,
+            "done": each.done,
+            "total": each.total,
+            "actor": each.actor,
+            "reason": each.reason if each.state == "stuck" else "",
+        }
+        for each in replicas.indexes.status()
+        if (each.actor_type, each.name) in declared
+    ]
 
 
 def _hosts_in(table: ShardTable) -> dict[str, dict[str, int | bool]]:

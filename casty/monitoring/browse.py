@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
+from casty.base.addresses import split_address
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable, shown
 from casty.monitoring.report import backlog_rows, counted, duration, job_rows
@@ -20,11 +21,13 @@ from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_
 from casty.raft.types import Millis
 from casty.replicated.admin import inspection
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX, Item, Listing
+from casty.replicated.indexes.status import describe_indexes
 from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol.job_messages import PREFIX as QUEUES
 from casty.replicated.protocol.replies import display_error
 from casty.replicated.server.engine import Engine
 from casty.replicated.store import keys as store_keys
+from casty.replicated.store.index_keys import IndexKeys, stored_indexes
 
 PAGE_ROWS: Final = 25
 CELL_CHARACTERS_MAX: Final = 4000
@@ -156,7 +159,18 @@ class _View:
             for name in inspection.actor_types(self._data)
         )
         yield Section("Actor types", ("type", "actors"), rows)
+        if stored_indexes(self._data):
+            yield Section("Indexes", ("index", "unique", "state", "built", "entries"), self._index_rows())
         yield self._dead_letters(inspection.all_dead_letters(self._data))
+
+    def _index_rows(self) -> Iterator[Row]:
+        for index in describe_indexes(self._data, declared=()):
+            keys = IndexKeys(index.actor_type, index.name)
+            state: str | Link = index.state
+            if index.actor:
+                state = _link(f"stuck at {index.actor}", view="actor", name=index.actor)
+            unique = "yes" if index.is_unique else "no"
+            yield [str(keys), unique, state, f"{index.percent} %", f"{self._data.count(keys.entries):,}"]
 
     def _actors(self, name: str) -> Iterator[Section]:
         listing = inspection.actors(self._data, name, self._query.get("prefix", ""))
@@ -185,10 +199,20 @@ class _View:
                 yield self._paginated(
                     f"Table {name.removesuffix(store_keys.UNKNOWN_SUFFIX)}", ("key", "value"), rows, _table_row
                 )
+        if stored_indexes(data, split_address(address)[0]):
+            yield Section("Indexes", ("index", "entries"), self._entry_counts(address))
         timers = inspection.timers(data, address)
         yield self._paginated("Timers", ("id", "due", "repeats", "message"), timers, _timer_row)
         yield self._jobs(inspection.actor_jobs(data, address, self._now))
         yield self._dead_letters(letters)
+
+    def _entry_counts(self, address: str) -> Iterator[Row]:
+        actor_type, key = split_address(address)
+        for keys, state in stored_indexes(self._data, actor_type):
+            if state.covers(store_keys.actor_key(address)):
+                yield [keys.name, f"{len(keys.listed_for(self._data, key)):,}"]
+            else:
+                yield [keys.name, "not added yet"]
 
     def _attribute_row(self, address: str, name: str, stored: bytes | int) -> Row:
         if name.endswith(store_keys.UNKNOWN_SUFFIX):

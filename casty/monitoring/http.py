@@ -27,7 +27,15 @@ from casty.cluster.probe import NodeHealth
 from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
 from casty.monitoring.metrics import class_label, collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
-from casty.monitoring.report import conclusions, host_rows, job_rows, rows, several_clusters, top_rows
+from casty.monitoring.report import (
+    conclusions,
+    host_rows,
+    index_rows,
+    job_rows,
+    rows,
+    several_clusters,
+    top_rows,
+)
 from casty.monitoring.survey import survey
 from casty.network.quotas import Slots, identity_of_host
 from casty.node.address import Address, parse_address
@@ -325,6 +333,7 @@ class HttpPort:
             "table": rows(report),
             "troubles": sorted(report.problems),
             "hosts": host_rows(report.distributed),
+            "indexes": index_rows(report.indexes),
             "jobs": job_rows(report.jobs),
             "troubled_jobs": [
                 name for name, statistics in report.jobs.items() if statistics["needs_attention"]

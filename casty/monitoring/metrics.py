@@ -13,6 +13,7 @@ from casty.base.histogram import Histogram
 from casty.cluster.admin import members_of, status
 from casty.cluster.parts import Parts
 from casty.monitoring.hosts import overview
+from casty.monitoring.indexes import BuildState, indexes_in
 from casty.raft.events import Role
 from casty.raft.notices import Campaigning, Following, Leading
 from casty.replicated.store import keys as store_keys
@@ -30,6 +31,7 @@ class Metric(NamedTuple):
 _CLASS: Final = ("actor_class",)
 _JOB: Final = ("job_class",)
 _NAME: Final = ("name",)
+_INDEX: Final = ("index",)
 _OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.replicated.")
 
 METRICS: Final = {
@@ -83,6 +85,9 @@ METRICS: Final = {
     "job_failing_seconds": Metric("gauge", "Age of the oldest job whose last attempt failed.", _JOB),
     "job_attempts_total": Metric("counter", "Job attempts over the lifetime of the whole cluster.", _JOB),
     "job_failures_total": Metric("counter", "Unsuccessful jobs over the lifetime of the whole cluster.", _JOB),
+    "index_complete": Metric("gauge", "1 if the secondary index is built and readable (leader only).", _INDEX),
+    "index_build_ratio": Metric("gauge", "Share of the actors that the index covers (leader only).", _INDEX),
+    "index_build_stuck": Metric("gauge", "1 if an actor cannot be added to the index (leader only).", _INDEX),
     "distributed_hosts": Metric("gauge", "Nodes that host the distributed actor type.", _NAME),
     "distributed_unhosted_shards": Metric("gauge", "Shards of the type that have no host, out of 256.", _NAME),
     "distributed_shards": Metric("gauge", "Shards of the type that are open on this node.", _NAME),
@@ -200,6 +205,7 @@ def collect_node_metrics(parts: Parts) -> Sample:
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
     sample["certificate_warning_timestamp_seconds"] = now.get("warns") or {}
     sample |= _collect_distributed(parts, now)
+    sample |= _collect_indexes(now)
     return sample | _collect_member(parts, now) | _collect_jobs(now.get("jobs", {})) | _collect_disk(parts, now)
 
 
@@ -263,6 +269,17 @@ def _collect_distributed(parts: Parts, now: Mapping[str, Any]) -> Sample:
         sample["distributed_hosts"] = {name: len(each.hosts) for name, each in types.items()}
         sample["distributed_unhosted_shards"] = {name: each.unhosted for name, each in types.items()}
     return sample
+
+
+def _collect_indexes(now: Mapping[str, Any]) -> Sample:
+    if now["role"] != "leader":
+        return {}  # only the leader builds indexes, and knows whether a build is stuck
+    indexes = indexes_in(now.get("indexes"))
+    return {
+        "index_complete": {name: each.state is BuildState.COMPLETE for name, each in indexes.items()},
+        "index_build_ratio": {name: each.percent / 100 for name, each in indexes.items()},
+        "index_build_stuck": {name: each.state is BuildState.STUCK for name, each in indexes.items()},
+    }
 
 
 def _collect_jobs(classes: Mapping[str, Mapping[str, float]]) -> Sample:

@@ -10,9 +10,7 @@ import dataclasses
 from typing import Any, Final, cast
 
 from casty.cluster.probe import NodeHealth
-from casty.monitoring.report import Report, Status
-
-HIDDEN: Final = "(hidden while browsing is off; see `casty status` or the node's log)"
+from casty.monitoring.report import HIDDEN, Report, Status
 
 PUBLIC_FIELDS: Final = frozenset(
     {
@@ -23,6 +21,8 @@ PUBLIC_FIELDS: Final = frozenset(
         "classes",
         "cluster",
         "expiring",
+        "indexes.name",
+        "indexes.state",
         "leader",
         "members",
         "node",
@@ -37,7 +37,7 @@ PUBLIC_FIELDS: Final = frozenset(
         "version",
     }
 )
-"""The paths of the status fields whose text describes only nodes, resources, classes and actor types."""
+"""The paths of the status fields whose text describes only nodes, resources, classes, types and indexes."""
 
 
 def redact_status(status: Status) -> Status:

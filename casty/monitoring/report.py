@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from casty.base.text import in_units, printable
 from casty.log.members.disk_quota import SLOW_SECONDS
 from casty.monitoring.hosts import DistributedType, overview
+from casty.monitoring.indexes import BuildState, IndexReport, indexes_in
 from casty.raft.quorum import majority
 from casty.replicated.protocol.shard_table import SHARDS
 from casty.replicated.store.pauses import BY_RESTORE
@@ -20,6 +21,9 @@ from casty.wire import store_formats
 
 type Status = dict[str, Any]
 """One node's status response, as built by `casty.cluster.admin.status`."""
+
+HIDDEN: Final = "(hidden while browsing is off; see `casty status` or the node's log)"
+"""The text that replaces application data in a redacted status."""
 
 WRITE_SECONDS: Final = 1.0
 """A disk is considered hung once a single write has taken this long."""
@@ -199,6 +203,26 @@ class Report:
         return overview(newest["shards"], {**self.hosting, **hosting})
 
     @property
+    def indexes(self) -> dict[str, IndexReport]:
+        """The secondary indexes that any member declares, by their full names, such as "user.by_email".
+
+        Only the leader builds indexes, so its answer takes precedence. Without a leader, this is empty.
+        """
+        if self.leader is None:
+            return {}
+        indexes = self._indexes_of(self.leader)
+        for node_id in self.members:
+            for name, index in self._indexes_of(node_id).items():
+                if index.state is BuildState.NEEDS_FORMAT:
+                    indexes.setdefault(name, index)
+                else:
+                    indexes.setdefault(name, IndexReport(BuildState.NEEDS_LEADER, total=index.total))
+        return dict(sorted(indexes.items()))
+
+    def _indexes_of(self, node_id: str) -> dict[str, IndexReport]:
+        return indexes_in((self.nodes.get(node_id) or {}).get("indexes"))
+
+    @property
     def paused(self) -> dict[str, str]:
         """A mapping from paused actor types to the reasons for pausing. An empty key means all types."""
         return dict((self.newest or {}).get("paused", {}))
@@ -337,25 +361,48 @@ class Report:
     def exit_status(self) -> int:
         """The exit status of `casty status`.
 
-        It is 0 for a healthy cluster, 1 if a member has a problem or a membership change is in progress, and
-        2 if the cluster rejects commands or the nodes belong to several clusters.
+        It is 0 for a healthy cluster, 1 if a member has a problem, a membership change is in progress or the
+        build of an index is stuck, and 2 if the cluster rejects commands or the nodes belong to several
+        clusters.
         """
         if self.unavailable_reason is not None or len(self.clusters) > 1:
             return 2
-        return int(self.is_changing or bool(self.problems))
+        has_stuck_build = any(index.state is BuildState.STUCK for index in self.indexes.values())
+        return int(self.is_changing or bool(self.problems) or has_stuck_build)
 
     def can_continue_deploy(self, restarted: str) -> bool:
-        """Return whether a restarted member is ready and any remaining problems are due to mixed versions."""
+        """Return whether a rolling upgrade can move on from a restarted member.
+
+        The member must be ready, any remaining problems must be due to mixed versions, and the leader must
+        have finished the builds that it runs for the member's version.
+        """
         if self.exit_status == 2 or self.is_changing or restarted not in self.members:
+            return False
+        if not {BuildState.BUILDING, BuildState.STUCK}.isdisjoint(self._builds_for(restarted)):
             return False
         problems = {problem for member in self.members.values() for problem in self.problems_of(member)}
         is_sound = problems <= {State.MISSING_CODE, State.UNREADABLE} and not any(map(self.lag, self.members))
         return is_sound and self._check(restarted).get("is_ready", True)
 
     def stops_deploy(self, restarted: str) -> bool:
-        """Return whether a restarted member has failed its compatibility check."""
+        """Return whether a restarted member has failed its compatibility check, or its build is stuck."""
+        if BuildState.STUCK in self._builds_for(restarted):
+            return True
         check = self._check(restarted)
         return bool(check.get("findings")) and not check["is_ready"] and not check.get("awaits_peer")
+
+    def _builds_for(self, restarted: str) -> set[BuildState]:
+        """Return the states of a restarted member's indexes, if the leader runs the same version.
+
+        A leader with another version is itself waiting to be replaced. It may never build the member's
+        indexes, or be stuck on the very bug that the deploy fixes, so waiting for it could deadlock.
+        """
+        if self.leader is None:
+            return set()
+        if self._check(self.leader).get("app_fingerprint") != self._check(restarted).get("app_fingerprint"):
+            return set()
+        declared = self._indexes_of(restarted)
+        return {index.state for name, index in self._indexes_of(self.leader).items() if name in declared}
 
     def is_ready_unchecked(self, node_id: str) -> bool:
         """Return whether a member has accepted unreadable records, and has yet to find all of them."""
@@ -370,6 +417,7 @@ class Report:
         conclusion: dict[str, Any] = {"leader": self.leader, "spare": self.spare, "troubles": problems}
         conclusion |= {"outbox": self.outbox, "jobs": self.jobs, "paused": self.paused}
         conclusion["distributed"] = {name: each.as_json() for name, each in self.distributed.items()}
+        conclusion["indexes"] = {name: each.as_json() for name, each in self.indexes.items()}
         if len(self.clusters) > 1:
             conclusion = dict.fromkeys(conclusion)
         return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
@@ -390,6 +438,7 @@ JOB_NUMBERS = {
     "DEAD": "dead",
 }
 HOST_NUMBERS = ("SHARDS", "ACTORS")
+INDEX_NUMBERS = ("BUILT", "ACTORS")
 TOP_NUMBERS = ("MESSAGES", "SIZE")
 RED = "\x1b[31m"
 END = "\x1b[0m"
@@ -462,7 +511,7 @@ def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
     for row in cells:
         yield "  ".join(
             cell.rjust(width)
-            if name in (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *HOST_NUMBERS, *TOP_NUMBERS)
+            if name in (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *HOST_NUMBERS, *INDEX_NUMBERS, *TOP_NUMBERS)
             else cell.ljust(width)
             for name, cell, width in zip(cells[0], row, widths, strict=True)
         ).rstrip()
@@ -492,6 +541,14 @@ def host_rows(types: Mapping[str, DistributedType]) -> list[tuple[str, ...]]:
             )
         if each.unhosted:
             lines.append((printable(name), "-", "has no host", _number(each.unhosted), "-"))
+    return lines
+
+
+def index_rows(indexes: Mapping[str, IndexReport]) -> list[tuple[str, ...]]:
+    """Return the table of secondary indexes: a header row, then one row per index."""
+    lines: list[tuple[str, ...]] = [("INDEX", "STATE", *INDEX_NUMBERS)]
+    for name, index in indexes.items():
+        lines.append((printable(name), str(index.state), f"{index.percent} %", _number(index.total)))
     return lines
 
 
@@ -544,6 +601,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     for name, statistics in report.jobs.items():
         if findings := " ".join(job_warnings(name, statistics)):
             yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
+    yield from (f"\n{text}" for text in _index_warnings(report.indexes, options))
     yield from (f"\n{text}" for text in _unhosted_warnings(report.distributed))
     if report.spare >= 0:
         for node_id in others:
@@ -610,6 +668,29 @@ def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
             command = "casty actors resume"
         effect = "Their timers, outgoing messages and jobs wait until you run"
         yield f"{what} paused{why}. {effect}:\n  {command}{options}"
+
+
+def _index_warnings(indexes: Mapping[str, IndexReport], options: str) -> Iterator[str]:
+    """Describe each index that is stuck or that the leader lacks, and what to do about it."""
+    for name, index in indexes.items():
+        if index.state is BuildState.NEEDS_LEADER:
+            yield (
+                f"The leader's version does not declare the index {printable(name)}. Its build starts once a "
+                "member that declares it becomes the leader."
+            )
+        elif index.state is BuildState.STUCK:
+            yield _stuck_build(name, index, options)
+
+
+def _stuck_build(name: str, index: IndexReport, options: str) -> str:
+    stuck = f"The build of the index {printable(name)} is stuck"
+    if index.actor == HIDDEN:
+        return f"{stuck}. Run `casty status` to see the actor and the remedy."
+    actor = printable(index.actor)
+    return (
+        f"{stuck} at {actor}: {printable(index.reason)}. The build then continues by itself. To see the actor:"
+        f"\n  casty actors show {shlex.quote(actor)}{options}"
+    )
 
 
 def _unhosted_warnings(types: Mapping[str, DistributedType]) -> Iterator[str]:

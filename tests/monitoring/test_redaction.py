@@ -11,7 +11,8 @@ import pytest
 from playwright.async_api import expect
 
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
-from casty.monitoring.redaction import HIDDEN, redact_status
+from casty.monitoring.redaction import redact_status
+from casty.monitoring.report import HIDDEN
 from casty.node.address import Address
 from tests.cluster.harness import BOUND, node, until
 from tests.log.inside import raft_host_of

@@ -12,7 +12,8 @@ import time
 from casty.cli.console import is_coloured, is_live
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError
-from casty.monitoring.report import Report, aligned, conclusions, host_rows, several_clusters, table
+from casty.monitoring.indexes import BuildState
+from casty.monitoring.report import Report, aligned, conclusions, host_rows, index_rows, several_clusters, table
 from casty.monitoring.survey import survey
 
 WATCH_SECONDS = 2.0
@@ -53,6 +54,8 @@ def format_report(report: Report, options: str) -> str:
     lines = [*table(report, is_coloured=is_coloured()), ""]
     if types := report.distributed:
         lines += [*aligned(host_rows(types)), ""]
+    if builds := {name: each for name, each in report.indexes.items() if each.state is not BuildState.COMPLETE}:
+        lines += [*aligned(index_rows(builds)), ""]
     return "\n".join([*lines, *conclusions(report, options)])
 
 

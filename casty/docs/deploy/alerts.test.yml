@@ -61,6 +61,9 @@ tests:
       - {series: 'casty_job_age_seconds{instance="good",job_class="shop:Ship"}', values: 86400+30x40} # a backlog
       - {series: 'casty_job_failing_seconds{instance="bad",job_class="shop:Ship"}', values: 901x40}
       - {series: 'casty_job_failing_seconds{instance="good",job_class="shop:Ship"}', values: 900x40}
+      - {series: 'casty_index_build_stuck{instance="bad",index="user.by_email"}', values: 1x40}
+      - {series: 'casty_index_build_stuck{instance="good",index="user.by_email"}', values: 0x18 1x1 0x19} # a quick repair
+      - {series: 'casty_index_build_ratio{instance="good",index="user.by_email"}', values: 0.5x40} # a slow build
       - {series: 'casty_distributed_unhosted_shards{instance="bad",name="room"}', values: 256x40}
       - {series: 'casty_distributed_unhosted_shards{instance="good",name="room"}', values: 0x18 256x1 0x19} # a restart
       - {series: 'casty_refusals_total{instance="bad",reason="shed"}', values: 0+10x40}
@@ -91,6 +94,7 @@ tests:
           - {labels: '{alertname="CastyTimerOverdue",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyIndexBuildStuck",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyShardsUnhosted",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOverloaded",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}

@@ -230,6 +230,21 @@ groups:
           remedy: >-
             `casty actors jobs CLASS` shows the error. Fix the cause, or cancel the job with `--cancel ID`.
 
+      - alert: CastyIndexBuildStuck
+        expr: casty_index_build_stuck == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The build of the index {{ $labels.index }} is stuck"
+          reason: >-
+            The leader cannot add an actor to the index, because the actor is unreadable, the index method fails for
+            it, or it has the same entry as another actor in a unique index. Until the build finishes, messages that
+            read the index do not run, and uniqueness is not guaranteed. A slow build does not trigger this alert.
+          remedy: >-
+            Run `casty status`, which names the actor. Change it with a message or `casty actors set`, delete it, or
+            deploy a corrected index method. The build then continues by itself. To abandon the index, deploy a
+            version without its method.
+
       - alert: CastyShardsUnhosted
         expr: casty_distributed_unhosted_shards > 0
         for: 1m

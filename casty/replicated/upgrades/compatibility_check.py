@@ -390,6 +390,7 @@ class CompatibilityCheck(MeshObserver):
         is_accepted = self._node.options.accept_unreadable and self._schema is not None
         found = self._reportable_findings()
         return {
+            "app_fingerprint": self.app_fingerprint,
             "is_done": self.is_done,
             "read": 0 if self.is_done else scan.read.total(),
             "percent": 100 if self.is_done else scan.percent,

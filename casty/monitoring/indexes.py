@@ -1,0 +1,81 @@
+"""Reads the secondary indexes from a node's status. Pure.
+
+A node of version 0.4 reports none, and a faulty one may report anything, so entries of the wrong shape are
+skipped here, and the rest of the report can rely on the result.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Any, Final, NamedTuple, cast
+
+from casty.network.roles import fields_of
+
+INDEXES_MAX: Final = 4096
+TEXT_CHARACTERS_MAX: Final = 2000
+"""The maximum number of indexes that are read from one response, and the maximum length of each text."""
+
+
+class BuildState(StrEnum):
+    """How far an index is built, as an operator sees it."""
+
+    COMPLETE = "complete"
+    BUILDING = "building"
+    STUCK = "stuck"
+    NEEDS_FORMAT = "needs store format 5"
+    NEEDS_LEADER = "needs a leader that declares it"
+
+
+_REPORTED_STATES: Final = {
+    "complete": BuildState.COMPLETE,
+    "building": BuildState.BUILDING,
+    "stuck": BuildState.STUCK,
+    "waiting": BuildState.NEEDS_FORMAT,
+}
+
+
+class IndexReport(NamedTuple):
+    """The state of one index."""
+
+    state: BuildState
+    percent: int = 0
+    done: int = 0
+    """The number of actors that the index covers."""
+    total: int = 0
+    """The number of actors of the type."""
+    actor: str = ""
+    """The address of the actor at which the build is stuck."""
+    reason: str = ""
+    """Why the build is stuck, and the remedy."""
+
+    def as_json(self) -> dict[str, Any]:
+        return {**self._asdict(), "needs_attention": self.state is BuildState.STUCK}
+
+
+def indexes_in(reported: object) -> dict[str, IndexReport]:
+    """Parse the field `indexes` of a status. The result is keyed by full name, such as "user.by_email"."""
+    if not isinstance(reported, list):
+        return {}
+    indexes: dict[str, IndexReport] = {}
+    for entry in cast("list[object]", reported)[:INDEXES_MAX]:
+        fields = fields_of(entry)
+        name = _text(fields.get("name"))
+        state = _REPORTED_STATES.get(_text(fields.get("state")))
+        if name and state is not None:
+            indexes[name] = IndexReport(
+                state,
+                percent=min(100, _count(fields.get("percent"))),
+                done=_count(fields.get("done")),
+                total=_count(fields.get("total")),
+                actor=_text(fields.get("actor")),
+                reason=_text(fields.get("reason")),
+            )
+    return indexes
+
+
+def _text(value: object) -> str:
+    return value[:TEXT_CHARACTERS_MAX] if isinstance(value, str) else ""
+
+
+def _count(value: object) -> int:
+    return value if type(value) is int and 0 <= value < 2**63 else 0
