@@ -12,9 +12,11 @@ from casty.base.text import printable
 from casty.cluster.backup_file import open_backup
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.raft.types import Millis
+from casty.replicated.indexes.evaluator import Evaluator
 from casty.replicated.store.pending import View
 from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS, ScanResult
 from casty.testing.cluster import Setup
+from casty.testing.index_trial import index_problems
 from casty.testing.virtual_time import ADDRESS, run
 
 
@@ -26,8 +28,12 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
     that the job's actor still accepts its `Done` and `Failed` messages. If the backup holds the state of an
     apply callback, it verifies only that snapshot callbacks are registered.
 
-    Constructors and `migrate` are called, but `receive` and job handlers are not. Actors are read and
-    decoded one at a time, so the backup may be larger than memory. Exceptions from `setup` propagate.
+    It also computes every actor's index entries. This finds a method that fails, duplicates in a unique
+    index, and a method whose results differ from the stored entries because it was changed but not renamed.
+
+    Constructors, `migrate` and index methods are called, but `receive` and job handlers are not. Actors are
+    read and decoded one at a time, and duplicates are found with a temporary file, so the backup may be larger
+    than memory. Exceptions from `setup` propagate.
 
     Args:
         file: Path of a file written by ``casty backup``.
@@ -39,27 +45,34 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
         "idempotency keys" and "jobs".
 
     Raises:
-        AssertionError: A record is unreadable, or `setup` neither declares nor retires a stored actor type.
+        AssertionError: A record is unreadable, an index has one of these problems, or `setup` neither
+            declares nor retires a stored actor type.
         OSError: The file is missing, corrupt, not a backup, or in a store format that this release lacks.
         RuntimeError: An event loop is already running in this thread.
     """
     backup = open_backup(Path(file))
 
-    async def main() -> tuple[ScanResult, bool]:
+    async def main() -> tuple[ScanResult, list[str], bool]:
         system = DistributedActorSystem(ADDRESS, 0, [], 1)
         try:
             done = setup(system)
             if inspect.isawaitable(done):
                 await done
             parts = parts_of(system)
-            findings = ScanResult(parts.engine.scanner)
-            deque(findings.read_all(View(backup.data, Millis(0))), maxlen=0)
-            return findings, parts.raft_host.applier.callbacks.has_snapshots
+            engine = parts.engine
+            view = View(backup.data, Millis(0))
+            findings = ScanResult(engine.scanner)
+            deque(findings.read_all(view), maxlen=0)
+            problems = list(_problems(findings))
+            evaluator = Evaluator(engine.executor, engine.scanner)
+            for actor_class in engine.registry.classes.values():
+                if actor_class.indexes:
+                    problems += index_problems(evaluator, view, actor_class.indexes, skipped=findings.keys)
+            return findings, problems, parts.raft_host.applier.callbacks.has_snapshots
         finally:
             await system.shutdown()
 
-    findings, has_snapshots = run(main)
-    problems = list(_problems(findings))
+    findings, problems, has_snapshots = run(main)
     if backup.callback is not None and not has_snapshots:
         problems.insert(0, "the apply callback has a stored state: setup must call set_snapshot_callbacks()")
     if problems:

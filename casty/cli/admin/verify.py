@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -20,10 +20,12 @@ from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX
 from casty.replicated.store.change_index import FeedState
+from casty.replicated.store.index_keys import decode_listing, stored_indexes
 from casty.replicated.store.keys import (
     ACTORS,
     DEAD,
     IDEMPOTENCY,
+    INDEX_ENTRIES,
     OUTBOX,
     SESSIONS,
     TIMERS,
@@ -75,6 +77,7 @@ def _actor_lines(data: OrderedMap, line: ProgressLine) -> Iterator[str]:
         if name + "/" not in (PREFIX, job_messages.PREFIX):
             feed = "" if FeedState.find(data, name) is None else ", with a change feed"
             yield f"replicated actors {name!r}: {count:,}{feed}"
+    yield from _index_lines(data, records)
     for queue in StoredQueue.all_in(data):
         yield f"unfinished jobs {queue.name!r}: {sum(1 for _ in queue.jobs()):,}"
     for key, value in records(TIMERS):
@@ -90,6 +93,39 @@ def _actor_lines(data: OrderedMap, line: ProgressLine) -> Iterator[str]:
     kinds = {"waiting": "waiting message", "dead": "dead letter", "timers": "timer"}
     yield f"outbox: {', '.join(counted(outbox[key], kind) for key, kind in kinds.items())}"
     yield f"idempotency keys: {data.count(IDEMPOTENCY):,}"
+
+
+def _index_lines(data: OrderedMap, records: Callable[[bytes], Iterator[tuple[bytes, bytes]]]) -> Iterator[str]:
+    """Summarize the secondary indexes. Raises ValueError if their keys contradict each other.
+
+    Args:
+        data: The backup's store.
+        records: Yields the keys and values that have a given prefix.
+    """
+    orphans = data.count(INDEX_ENTRIES)
+    for keys, state in stored_indexes(data):
+        entries = 0
+        size = 0
+        # Each entry is stored once by value and listed once by actor. Summing the hashes compares the two
+        # sets in one sequential read.
+        difference = 0
+        for key, value in records(keys.prefix):
+            orphans -= 1
+            size += len(key) + len(value)
+            if key.startswith(keys.listings):
+                owner = key.removeprefix(keys.listings)
+                difference -= sum(hash(keys.holders_of(values) + owner) for values in decode_listing(value))
+            else:
+                entries += 1
+                difference += hash(key)
+        if difference:
+            raise ValueError(f"the entries of the index {keys} differ from those listed for its actors")
+        kind = "unique index" if state.is_unique else "index"
+        progress = "" if state.is_complete else ", not built yet"
+        noun = "entry" if entries == 1 else "entries"
+        yield f"{kind} {str(keys)!r}: {entries:,} {noun}, {in_units(size)}{progress}"
+    if orphans:
+        raise ValueError(f"the store has {counted(orphans, 'key')} of an index that does not exist")
 
 
 def _date(seconds: float) -> str:
