@@ -325,6 +325,18 @@ def test_a_small_run_of_distributed_actors_gives_each_figure(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_a_small_run_of_indexes_gives_each_figure(tmp_path: Path) -> None:
+    file = tmp_path / "a.json"
+    command = [*COMMAND, "indexes", "--entries=3000", "--rounds=1", f"--baseline={ROOT}", "--json", str(file)]
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert (process.returncode, unexpected_errors(process.stderr)) == (0, "")
+    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    assert [each["target"] for each in figures] == [1.03, None, 2.1, None, 2]
+    assert all(each["value"] > 0 for each in figures)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> None:
     """The `replicated`, `jobs` and `check` groups print and save a positive value for every figure."""
     file = tmp_path / "a.json"

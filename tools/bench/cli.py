@@ -22,6 +22,7 @@ from bench import (
     embedded,
     export,
     failover,
+    indexes,
     large_store,
     overload,
     overload_chart,
@@ -47,6 +48,7 @@ NAMES: Final = (
     "distributed",
     "embedded",
     "failover",
+    "indexes",
     "overload",
     "large",
     "export",
@@ -72,6 +74,8 @@ The remaining groups run only when named, take several minutes, and compare thei
   embedded     the CPU time of embedded mode against sqlite3 and SQLAlchemy's ORM, which it installs under
                .bench; its targets need version 0.4 as the --baseline
   failover     the time to a client's next reply after the leader crashes or hangs; supports --baseline
+  indexes      the CPU time of a write that changes an index entry, of a page in a large index, and of a
+               transfer without indexes, which needs a --baseline; --only takes transfer, write and page
   check        how much a large store's compatibility check delays messages and deploys; --only=deploy
                measures just the latter, which supports --baseline
   jobs         the time of many jobs, the cost of a backlog, and fairness between keys
@@ -130,6 +134,13 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "(default: %(default)s)",
     )
     add(
+        "--entries",
+        type=positive,
+        default=indexes.ENTRIES,
+        metavar="N",
+        help="number of entries in the large index (default: %(default)s)",
+    )
+    add(
         "--clients",
         type=positive,
         default=targets.IDLE_CLIENTS,
@@ -183,6 +194,7 @@ def workloads(text: str) -> list[str]:
     known = dict.fromkeys(operation.name for operations in GROUPS.values() for operation in operations)
     known["deploy"] = None  # part of the `check` group
     known |= dict.fromkeys(distributed.WORKLOADS)
+    known |= dict.fromkeys(indexes.WORKLOADS)
     for name in text.split(","):
         if name not in known:
             raise argparse.ArgumentTypeError(
@@ -241,6 +253,8 @@ class Run:
                 await self._measure_embedded(options)
             elif group == "failover":
                 await self._measure_failover()
+            elif group == "indexes":
+                await self._measure_indexes(options)
             elif group == "large":
                 await large_store.measure(self.parsed.keys, rounds, partial(self.record, group))
             elif group == "export":
@@ -297,6 +311,18 @@ class Run:
             self.record("failover", figure)
         self.targets += ratios
         print(*ratios, sep="\n", flush=True)
+
+    async def _measure_indexes(self, options: Options) -> None:
+        parsed = self.parsed
+        only = parsed.only or indexes.WORKLOADS
+        record = partial(self.record, "indexes")
+        if "transfer" in only:
+            baseline = str(parsed.baseline.resolve()) if parsed.baseline else None
+            await indexes.measure_transfer(baseline, options, parsed.rounds, record)
+        if "write" in only:
+            await indexes.measure_write(options, parsed.rounds, record)
+        if "page" in only:
+            await indexes.measure_page(parsed.entries, options, parsed.rounds, record)
 
     def record(self, group: str, figure: Figure) -> None:
         self.figures.setdefault(group, []).append(figure)
