@@ -63,6 +63,7 @@ STEPS: Final = {
         "deploys",
         "upgrade",
         "distributed",
+        "indexes",
         "hosts",
         "our_node",
         "javascript_node",
@@ -313,6 +314,12 @@ def upgrade(session: Session) -> None:
 def distributed(session: Session) -> None:
     """Restart and kill the hosts of busy distributed actors."""
     run(session, "python tools/stress distributed")
+
+
+@nox.session
+def indexes(session: Session) -> None:
+    """Add indexes, roll them back and add them again, while leaders are killed."""
+    run(session, "python tools/stress indexes")
 
 
 @nox.session

@@ -5,6 +5,7 @@
     tools/dev run python tools/stress transfers --help        what the workload does and checks
     tools/dev run python tools/stress checkouts               another workload: the `shop` example
     tools/dev run python tools/stress distributed             distributed actors on hosts that restart and crash
+    tools/dev run python tools/stress indexes                 indexes are added and rolled back as leaders crash
     tools/dev run python tools/stress upgrade [REVISION]      a rolling upgrade of Casty itself, and a rollback
     tools/dev hosts                                           the blocking client in Django, Celery and others
 
@@ -30,6 +31,7 @@ from casty.cli.console import program
 from stress.checkouts import run as checkouts
 from stress.distributed import run as distributed
 from stress.hosts import run as hosts
+from stress.indexes import run as indexes
 from stress.nodes import CheckError
 from stress.rounds import Rounds
 from stress.transfers import run as transfers
@@ -39,6 +41,7 @@ WORKLOADS = {
     "transfers": transfers,
     "checkouts": checkouts,
     "distributed": distributed,
+    "indexes": indexes,
     "upgrade": upgrade,
     "hosts": hosts,
 }
@@ -55,7 +58,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
             name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
         )
         add = own.add_argument
-        if workload not in (distributed, upgrade, hosts):  # they have no random faults
+        if workload not in (distributed, indexes, upgrade, hosts):  # they have no random faults
             add(
                 "--seconds",
                 type=float,
