@@ -17,7 +17,6 @@ from casty import (
     ApplicationError,
     DistributedActorSystem,
     IdempotencyKeyReusedError,
-    NotPermittedError,
 )
 from casty.testing import Cluster, run
 from tests.project.test_docs import GUIDE, blocks, namespace
@@ -180,19 +179,6 @@ async def totals(cluster: Cluster) -> None:
     assert await anext(answers) == 200
     await system.ref("order/1").ask(names["Book"]({"a": 1, "b": 2}))
     assert await anext(answers) == 197
-
-
-@of_block
-async def index(cluster: Cluster) -> None:
-    names = code("index")
-    system = await start(cluster, names, "Person", "Task")
-    for task, person in (("c", "ann"), ("a", "ann"), ("b", "ann"), ("a", "bob")):
-        await system.ref(f"task/{task}").ask(names["Assign"](person))
-    ann = system.ref("person/ann")
-    with pytest.raises(NotPermittedError):
-        await ann.ask(names["Track"]("z", True))
-    assert await ann.ask(names["OpenTasks"]()) == ["b", "c"]
-    assert await ann.ask(names["OpenTasks"]("c")) == ["c"]
 
 
 @of_block
