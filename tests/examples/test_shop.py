@@ -15,7 +15,7 @@ import pytest
 
 import shop
 import shop_copy
-from casty import ApplicationError, Client, Job, JobContext, NotPermittedError, ReplicatedRef
+from casty import ApplicationError, Client, DuplicateError, Job, JobContext, NotPermittedError, ReplicatedRef
 from casty.testing import Cluster
 from shop import (
     Amount,
@@ -24,11 +24,13 @@ from shop import (
     Checkout,
     Customer,
     Delivered,
+    History,
     OpenOrders,
     Order,
     OrderMessage,
     Recall,
     Refund,
+    SetEmail,
     Ship,
     Show,
     SoldOutError,
@@ -174,6 +176,35 @@ async def test_a_checkout_takes_nothing_if_its_last_product_is_sold_out(cluster:
     with pytest.raises(NotPermittedError):
         await store.client.ref("wallet/ann", Wallet).ask(Take(1))
     assert await store.books() == UNTOUCHED
+
+
+async def test_an_email_address_belongs_to_one_customer_at_a_time(cluster: Cluster) -> None:
+    store = await opened(cluster)
+    ann = store.client.ref("customer/ann", Customer)
+    bob = store.client.ref("customer/bob", Customer)
+    await ann.ask(SetEmail("ann@example.com"))
+    with pytest.raises(DuplicateError):
+        await bob.ask(SetEmail("Ann@example.com"))
+    await ann.ask(SetEmail(""))
+    await bob.ask(SetEmail(""))  # Any number of customers may have no address.
+    await bob.ask(SetEmail("Ann@example.com"))
+
+
+async def test_the_history_pages_through_one_customers_orders_newest_first(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shop, "PAGE_SIZE", 2)
+    store = await opened(cluster)
+    for key, customer in ("b", "ann"), ("c", "ann"), ("d", "bob"), ("a", "ann"):
+        await store.client.ref(f"order/{key}", Order).ask(replace(CART, customer=customer))
+        await asyncio.sleep(1)
+    await store.client.ref("order/b", Order).ask(Cancel("a mistake"))
+    await asyncio.sleep(30)
+    ann = store.client.ref("customer/ann", Customer)
+    pages = [await ann.ask(History(offset)) for offset in (0, 2, 4)]
+    assert [(page.total, list(page.orders)) for page in pages] == [(3, ["a", "c"]), (3, ["b"]), (3, [])]
+    assert pages[1].orders["b"].status == "cancelled"
+    assert list(await ann.ask(OpenOrders())) == ["a", "c"]
 
 
 async def test_an_order_without_a_webhook_is_undone_after_three_days(cluster: Cluster) -> None:

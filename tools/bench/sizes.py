@@ -71,7 +71,7 @@ async def delivered_orders() -> tuple[Items, Items]:
                         if summary.status == "shipped":
                             break
                 await order.ask(shop.Delivered())
-            orders = items_of(system, keys.actor_key("order/"), keys.CHANGES)
+            orders = items_of(system, keys.actor_key("order/"), keys.CHANGES, keys.INDEX_ENTRIES)
             return orders, items_of(system, keys.IDEMPOTENCY, keys.EXPIRY)
 
 

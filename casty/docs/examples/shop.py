@@ -1,7 +1,7 @@
 """The shop's actors. A checkout is one transaction, and each call to a provider is a job."""
 
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Literal
 
 from casty import (
@@ -16,7 +16,8 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     Request,
-    Table,
+    index,
+    unique_index,
 )
 
 type Product = Literal["tea", "cup", "pot"]
@@ -24,6 +25,7 @@ type Status = Literal["paying", "booking", "shipped", "delivered", "recalling", 
 
 PRICES: dict[Product, int] = {"tea": 450, "cup": 900, "pot": 2900}
 DELIVERY_TIME = timedelta(days=3)
+PAGE_SIZE = 20
 
 # ---- Messages
 
@@ -78,14 +80,26 @@ class Amount(Query[int]):
 
 
 @dataclass(frozen=True)
-class Track(Internal):
-    order: str
-    is_open: bool
+class SetEmail:
+    email: str
 
 
 @dataclass(frozen=True)
 class OpenOrders(Query[dict[str, Summary]]):
     pass
+
+
+@dataclass(frozen=True)
+class Page:
+    total: int
+    orders: dict[str, Summary]
+
+
+@dataclass(frozen=True)
+class History(Query[Page]):
+    """Get a page of a customer's orders, newest first."""
+
+    offset: int = 0
 
 
 class SoldOutError(ApplicationError):
@@ -138,6 +152,7 @@ class Refund(Call[None]):
 
 type Outcome = Done[Charge | Ship | Recall | Refund] | Failed[Charge | Ship]
 type OrderMessage = Checkout | Cancel | Delivered | Show | Outcome
+type CustomerMessage = SetEmail | OpenOrders | History
 
 # ---- Actors
 
@@ -177,19 +192,29 @@ class Wallet(ReplicatedActor[Take | Add | Amount]):
                 ctx.reply(self.cents, to=msg)
 
 
-class Customer(ReplicatedActor[Track | OpenOrders]):
+class Customer(ReplicatedActor[CustomerMessage]):
     def __init__(self) -> None:
-        self.orders = Table[str, None]()
+        self.email = ""
 
-    async def receive(self, msg: Track | OpenOrders, ctx: ReplicatedContext[Track | OpenOrders]) -> None:
+    @unique_index
+    def by_email(self) -> list[tuple[str]]:
+        return [(self.email.lower(),)] if self.email else []
+
+    async def receive(self, msg: CustomerMessage, ctx: ReplicatedContext[CustomerMessage]) -> None:
         match msg:
-            case Track(order, is_open=True):
-                self.orders[order] = None
-            case Track(order):
-                del self.orders[order]
+            case SetEmail(email):
+                self.email = email
             case OpenOrders():
-                orders = {order: await ctx.ref(f"order/{order}", Order).ask(Show()) for order in self.orders}
-                ctx.reply(orders, to=msg)
+                unfinished = ctx.index("order", Order.open_by_customer).where(ctx.key)
+                keys = [key for (key,) in unfinished.page(len(unfinished))]
+                ctx.reply(await self.summaries(keys), to=msg)
+            case History(offset):
+                orders = ctx.index("order", Order.by_customer).where(ctx.key)
+                keys = [key for _, key in orders.page(PAGE_SIZE, offset=offset, reverse=True)]
+                ctx.reply(Page(len(orders), await self.summaries(keys)), to=msg)
+
+    async def summaries(self, keys: list[str]) -> dict[str, Summary]:
+        return {key: await self.context.ref(f"order/{key}", Order).ask(Show()) for key in keys}
 
 
 class Order(ReplicatedActor[OrderMessage]):
@@ -197,10 +222,19 @@ class Order(ReplicatedActor[OrderMessage]):
         self.cart = Checkout(customer="", items={}, card="", address="")
         self.credit = 0
         self.status: Status = "paying"
+        self.placed = datetime.fromtimestamp(0, UTC)
         self.since = 0.0
         self.jobs: dict[Status, JobHandle] = {}
         self.tracking = ""
         self.problem = ""
+
+    @index
+    def by_customer(self) -> list[tuple[str, datetime]]:
+        return [(self.cart.customer, self.placed)]
+
+    @index
+    def open_by_customer(self) -> list[tuple[str]]:
+        return [] if self.status in ("delivered", "cancelled") else [(self.cart.customer,)]
 
     async def receive(self, msg: OrderMessage, ctx: ReplicatedContext[OrderMessage]) -> None:
         match msg:
@@ -218,7 +252,7 @@ class Order(ReplicatedActor[OrderMessage]):
                 self.problem = reason
                 self.enter("recalling", Recall(self.jobs["booking"].id))
             case Delivered() if self.status in ("booking", "shipped", "recalling"):
-                await self.close("delivered")
+                self.enter("delivered")
             case Done() | Failed() if self.status != "delivered":
                 await self.continue_after(msg)
             case _:
@@ -231,7 +265,7 @@ class Order(ReplicatedActor[OrderMessage]):
         self.credit = await ctx.ref(f"wallet/{cart.customer}", Wallet).ask(Take(total // 2))
         for product, count in cart.items.items():
             await ctx.ref(f"stock/{product}", Stock).ask(Take(count))
-        await ctx.ref(f"customer/{cart.customer}", Customer).ask(Track(ctx.key, is_open=True))
+        self.placed = datetime.fromtimestamp(ctx.time, UTC)
         ctx.send_after(DELIVERY_TIME, Cancel("not delivered in time"))
         self.enter("paying", Charge(ctx.key, cart.card, total - self.credit))
 
@@ -247,10 +281,10 @@ class Order(ReplicatedActor[OrderMessage]):
             case Done(Ship()) | Failed(Ship(), may_have_acted=True):
                 self.enter("recalling", Recall(outcome.id))
             case Done(Recall() as job) if not outcome.result_of(job):
-                await self.close("delivered")
+                self.enter("delivered")
             case Done(Refund()) | Failed(Charge(), may_have_acted=False):
                 await self.give_back()
-                await self.close("cancelled")
+                self.enter("cancelled")
             case _:  # the card may be charged, and no parcel is on its way
                 self.enter("refunding", Refund(self.jobs["paying"].id))
 
@@ -263,11 +297,6 @@ class Order(ReplicatedActor[OrderMessage]):
         await self.context.ref(f"wallet/{self.cart.customer}", Wallet).ask(Add(self.credit))
         for product, count in self.cart.items.items():
             await self.context.ref(f"stock/{product}", Stock).ask(Add(count))
-
-    async def close(self, status: Status) -> None:
-        self.enter(status)
-        customer = self.context.ref(f"customer/{self.cart.customer}", Customer)
-        await customer.ask(Track(self.context.key, is_open=False))
 
 
 def setup(system: DistributedActorSystem) -> None:

@@ -9,11 +9,24 @@ from uuid import NAMESPACE_URL, uuid5
 
 from fastapi import Depends, FastAPI, Header, Path, Request, Response
 from fastapi.responses import JSONResponse
-from pydantic import BaseModel, Field, PositiveInt
+from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt
 
 import casty
 import shop
-from shop import Cancel, Checkout, Customer, Delivered, OpenOrders, Order, Product, Show, Summary
+from shop import (
+    Cancel,
+    Checkout,
+    Customer,
+    Delivered,
+    History,
+    OpenOrders,
+    Order,
+    Page,
+    Product,
+    SetEmail,
+    Show,
+    Summary,
+)
 
 ASK_SECONDS = 20  # long enough for a failover
 WAIT_SECONDS = 15
@@ -39,6 +52,15 @@ class Cart(BaseModel):
     items: dict[Product, PositiveInt] = Field(min_length=1)
     card: str
     address: str
+
+
+class Contact(BaseModel):
+    email: str = Field(pattern=r"^[!-~]+@[!-~]+$", max_length=254)
+
+
+@app.put("/customers/{customer}/email", status_code=204)
+async def set_email(customer: Name, contact: Contact, client: Client) -> None:
+    await client.ref(f"customer/{customer}", Customer).ask(SetEmail(contact.email), timeout=ASK_SECONDS)
 
 
 @app.post("/customers/{customer}/orders")
@@ -68,6 +90,11 @@ async def open_orders(customer: Name, client: Client) -> dict[str, Summary]:
     return await client.ref(f"customer/{customer}", Customer).ask(OpenOrders(), timeout=ASK_SECONDS)
 
 
+@app.get("/customers/{customer}/history")
+async def history(customer: Name, client: Client, offset: NonNegativeInt = 0) -> Page:
+    return await client.ref(f"customer/{customer}", Customer).ask(History(offset), timeout=ASK_SECONDS)
+
+
 @app.post("/orders/{key}/cancel", status_code=202, response_class=Response)
 async def cancel(key: Name, client: Client) -> None:
     await client.ref(f"order/{key}", Order).ask(Cancel("cancelled by the customer"), timeout=ASK_SECONDS)
@@ -82,6 +109,7 @@ async def delivered(key: Name, client: Client) -> None:
 STATUS_CODES: dict[type[Exception], int] = {
     shop.UnknownOrderError: 404,
     shop.SoldOutError: 409,
+    casty.DuplicateError: 409,
     casty.IdempotencyKeyReusedError: 422,
 }
 

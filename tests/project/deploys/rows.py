@@ -75,6 +75,11 @@ def attribute(version: Version, name: str, first: str, *at_checkout: str) -> Ver
     return version.after("self.credit = 0", f"self.{name} = {first}").after("ctx, self.cart =", *at_checkout)
 
 
+def on_close(version: Version, *lines: str) -> Version:
+    """Add lines that `Order` runs once it is delivered or canceled."""
+    return version.after('self.enter("delivered")', *lines).after('self.enter("cancelled")', *lines)
+
+
 def dataclass_of(header: str, *fields: str) -> str:
     return f"@dataclass(frozen=True)\nclass {header}:\n    " + "\n    ".join(fields or ["pass"])
 
@@ -138,18 +143,30 @@ MONEY: Final = (
     .edit("reply(self.cents,", "reply(self.cents.cents,")
 )
 
+TRACKED: Final = (
+    on_close(
+        SHOP, 'await self.context.ref(f"customer/{self.cart.customer}").ask(Track(self.context.key, False))'
+    )
+    .after("ctx, self.cart =", 'await ctx.ref(f"customer/{cart.customer}").ask(Track(ctx.key, True))')
+    .define(dataclass_of("Track", "order: str", "is_open: bool"), before="# ---- Jobs")
+    .edit("type CustomerMessage =", "type CustomerMessage = Track |")
+    .after('self.email = ""', "self.orders = Table()")
+    .sub(
+        r"( *)case OpenOrders",
+        r"\1case Track(order, True): self.orders[order] = None\n"
+        r"\1case Track(order): del self.orders[order]\n\g<0>",
+    )
+    .edit("[key for (key,) in unfinished.page(len(unfinished))]", "[order for order, *_ in self.orders]")
+)
+"""A version in which each customer lists its open orders in a `Table`."""
+
 
 def keyed(key: str, definition: str) -> Version:
     """Return a version of the shop example whose table of open orders is keyed by the expression `key`.
 
     `definition` is top-level source code that defines the names which `key` uses.
     """
-    return (
-        SHOP.define(definition, before="# ---- Jobs")
-        .edit("Table[str, None]", "Table")
-        .edit("self.orders[order]", f"self.orders[{key}]")
-        .edit("for order in self.orders", "for order, *_ in self.orders")
-    )
+    return TRACKED.define(definition, before="# ---- Jobs").edit("self.orders[order]", f"self.orders[{key}]")
 
 
 KEYED: Final = keyed("Key(order)", "class Key(NamedTuple):\n    order: str")
@@ -176,11 +193,12 @@ ENUM: Final = SHOP.sub("type Status = .*", enum_of("Status", *STATUSES)).sub(
 DECLINED: Final = ENUM.after("class Status(", "    declined = auto()")
 HIDING: Final = DECLINED.edit(
     "customer, self.status,", "customer, Status.cancelled if self.status is Status.declined else self.status,"
-)
+).edit("(Status.delivered, Status.cancelled)", "(Status.delivered, Status.cancelled, Status.declined)")
 """A version with a new enum member that it keeps out of replies, because old clients cannot read it."""
 
-REMINDING: Final = attribute(message(SHOP, "Remind", "pass"), "reminder", "None", "pass").after(
-    "async def close(", "    self.reminder and self.reminder.cancel()"
+REMINDING: Final = on_close(
+    attribute(message(SHOP, "Remind", "pass"), "reminder", "None", "pass"),
+    "self.reminder and self.reminder.cancel()",
 )
 REMINDED: Final = REMINDING.after("ctx, self.cart =", "self.reminder = ctx.send_after(3600, Remind())")
 
@@ -210,15 +228,15 @@ LABELLED: Final = (
     .edit("self.tracking = outcome.result_of(job)", "self.tracking = outcome.result_of(job)[1]")
 )
 
-REPORTED: Final = SHOP.after("self.enter(status)", 'await self.context.ref("sales").ask(Add(1))').after(
+REPORTED: Final = on_close(SHOP, 'await self.context.ref("sales").ask(Add(1))').after(
     'system.replicate("customer"', 'system.replicate("sales", Wallet, cents=0)'
 )
 RETIRED: Final = SHOP.after('system.replicate("customer"', 'system.retire("sales")')
 
 SPLITTING: Final = (
-    SHOP.edit("class Customer(", "class OrderList(")
+    SHOP.edit("class Wallet(", "class Balance(")
     .define(CODE["split"])
-    .after('system.replicate("customer"', 'system.replicate("orders", OrderList)')
+    .after('system.replicate("customer"', 'system.replicate("balance", Balance, cents=0)')
 )
 SPLIT: Final = SPLITTING.edit("MAY_SPLIT = False", "MAY_SPLIT = True")
 
@@ -304,8 +322,8 @@ ROWS: Final = {
     "add a member, or change the values": Row(DECLINED, old=ENUM),
     "store a new member": Row(
         HIDING.edit(
-            "await self.close(Status.cancelled)",
-            "await self.close(Status.declined if isinstance(outcome, Failed) else Status.cancelled)",
+            "self.enter(Status.cancelled)",
+            "self.enter(Status.declined if isinstance(outcome, Failed) else Status.cancelled)",
         ),
         old=ENUM,
         undo=(HIDING,),

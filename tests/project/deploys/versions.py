@@ -145,6 +145,7 @@ IMPORTS: Final = (
     "from enum import Enum, auto",
     "from typing import Any, NamedTuple",
     "from uuid import UUID, uuid4",
+    "from casty import Table",
 )
 
 SHOP: Final = (
