@@ -17,11 +17,14 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
   compares each member's store with one that stays in memory.
 - Distributed actors: `rooms` has the actor and its model, `room_clients` calls and watches it, and
   `room_events` moves it between hosts. One seed in seven is devoted to them (`--only-with rooms`).
+- Secondary indexes: `articles` has the indexed actors and their model, `article_clients` edits and repairs
+  them, and `article_events` drops and rebuilds their indexes. About one seed in ten is devoted to them
+  (`--only-with articles`).
 - `application` has the apply callback, a singleton and ordinary actors.
 
-Every seed has members and non-member nodes. Even seeds without rooms also have clients made by `casty.connect`,
-which are called light clients here. `casty.testing.history` checks messages, commands and reads, as it does
-for `run_with_faults`.
+Every seed has members and non-member nodes. Even seeds without rooms or articles also have clients made by
+`casty.connect`, which are called light clients here. `casty.testing.history` checks messages, commands and
+reads, as it does for `run_with_faults`.
 
 Three kinds of loss are allowed. A restore loses everything after its backup, including client leases.
 An in-memory cluster loses everything when all members stop, and its fencing tokens restart. A client

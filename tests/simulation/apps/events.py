@@ -18,6 +18,7 @@ from casty import ActorNotFoundError, CastyError, NotExecutedError
 from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
 from tests.simulation.apps import (
+    article_events,
     bank_events,
     delivery_events,
     health,
@@ -502,6 +503,7 @@ EVENTS: dict[str, Callable[[World], None]] = {
             hostile_clients.intruder,
         ),
         *room_events.EVENTS,
+        *article_events.EVENTS,
         *(paging.outgrow, paging.torn_snapshots, paging.bad_index, paging.bad_block),
         *(delivery_events.backlog, delivery_events.interruptions),
         *(delivery_events.new_limits, delivery_events.held_slots),

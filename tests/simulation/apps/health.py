@@ -49,6 +49,8 @@ EXPECTED_ERRORS = (
     "s, at " + hostile.__file__,
     "it was cancelled from outside",
     "RoomError",
+    "failed in receive of Edit",
+    "to the index article.",
 )
 """Substrings of the error messages that the application and the events provoke on purpose."""
 

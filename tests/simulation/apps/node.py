@@ -18,6 +18,7 @@ from tests.cluster.inside import node_parts
 from tests.simulation.apps import bank_clients, room_clients, workloads
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
+from tests.simulation.apps.articles import add_articles
 from tests.simulation.apps.crowd import add_crowd
 from tests.simulation.apps.deliveries import add_deliveries, add_delivery_worker
 from tests.simulation.apps.engine import EngineHooks, watch_requests
@@ -136,6 +137,10 @@ class Node(Program):
         add_accounts(system, self)
         add_crowd(system, self.world, self.process if self.is_member else None)
         add_hostile(system, self if self.is_member else None)
+        if "articles" in plan.work:
+            add_articles(system, self)
+            if plan.begins_with_format_4:  # declaring an index would otherwise activate format 5 at once
+                parts.engine.pipeline.first_format.number = 4
         if self.host in world.rooms.hosts:
             room_clients.distribute(self, system)
         self.engine = EngineHooks(self, parts)

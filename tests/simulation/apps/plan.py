@@ -11,7 +11,7 @@ from casty.testing.sim.faults import FAULTS
 from casty.testing.sim.network import Quality
 
 USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "groups", "echoes", "changes")
-"""The names of the workloads in `workloads.USERS`, except "rooms", which has its own seeds."""
+"""The names in `workloads.USERS`, except "rooms" and "articles", which have their own seeds."""
 CALLS = ("cancels", "large results", "unreadable results", "refusals", "transactions", "keys", "jobs")
 """Optional features that vary the calls that the workloads make."""
 FREQUENT = ("changes", "transactions", "keys", "jobs")
@@ -33,6 +33,13 @@ ROOM_EVENTS = (*ROOM_EVENTS_WITH_FAULTS, *ROOM_EVENTS_WITHOUT_FAULTS, "format ac
 AROUND_ROOMS = ("restore", "restore", "recover", "deploy", "failover", "deaf leader", "remove", "power cuts")
 """The other events that a seed with rooms and disks can draw."""
 
+ARTICLE_SEEDS = (24, 27, 29, 38)
+"""The seeds with these remainders modulo `ARTICLE_PERIOD` simulate secondary indexes, and little else."""
+ARTICLE_PERIOD = 42
+ARTICLE_EVENTS = ("index activation", "index rollback", "index migration", "index repairs", "observed index")
+AROUND_ARTICLES = ("restore", "restore", "full disks", "full disks", "recover", "power cuts", "fall behind")
+"""The other events that a seed with articles can draw."""
+
 HARMLESS = (
     *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "frozen holder"),
     "overload",
@@ -41,6 +48,7 @@ HARMLESS = (
 """The events during which a cluster without faults must stay healthy and keep its leases."""
 FAULT_FREE = (
     *ROOM_EVENTS_WITHOUT_FAULTS,
+    "observed index",
     "flood",
     "overload",
     "full disks",
@@ -98,6 +106,7 @@ NONFATAL_FAULTS = ("pause", "pause the leader", "split", "isolate the leader", "
 
 EVENTS = (
     *ROOM_EVENTS,
+    *ARTICLE_EVENTS,
     *ANY_CLUSTER,
     *WITH_DISKS,
     *WITHOUT_DISKS,
@@ -113,7 +122,7 @@ EVENTS = (
     *HOSTILE_WITH_DISKS,
 )
 SETUPS = ("light clients", "firewalls", "late callback", "paging")
-PARTS = tuple(dict.fromkeys((*USERS, "rooms", *CALLS, *EVENTS, *FAULTS, *SETUPS)))
+PARTS = tuple(dict.fromkeys((*USERS, "rooms", "articles", *CALLS, *EVENTS, *FAULTS, *SETUPS)))
 """The names that `--without` and `--only-with` accept."""
 
 
@@ -180,7 +189,7 @@ class Plan:
 
     @property
     def begins_with_format_4(self) -> bool:
-        return any(each.event == "format activation" for each in self.rounds)
+        return any(each.event in ("format activation", "index activation") for each in self.rounds)
 
     @property
     def latency(self) -> tuple[float, float]:
@@ -282,7 +291,37 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rng.shuffle(rounds)
         if rng.random() < 0.3:
             rounds.insert(0, Round("format activation", ()))
+    if seed % ARTICLE_PERIOD in ARTICLE_SEEDS and "articles" not in without:
+        has_disks = True
+        plan = _with_articles(rng, plan, without)
+        plan = replace(plan, work=some(("accounts", "articles"), 1.0) + some(("cancels",), 0.5))
+        choices = (["index rollback"], ("index migration", "index repairs", "observed index"), AROUND_ARTICLES)
+        rounds = [draw_round(events) for events in choices]
+        rng.shuffle(rounds)
+        if rng.random() < 0.3:
+            rounds.insert(0, Round("index activation", ()))
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))
+
+
+def _with_articles(rng: Random, plan: Plan, without: Collection[str]) -> Plan:
+    """Return the plan with a cluster that suits every event of a seed with articles. Half are paged."""
+    paging = Paging(
+        members=rng.choice((1, plan.size, plan.size)),
+        memory_bytes=48_000,
+        flush_bytes=12_000,
+        block_bytes=rng.choice((300, 1000)),
+        cache_bytes=rng.choice((16_000, 1 << 20)),
+    )
+    is_paged = rng.random() < 0.5 and "paging" not in without
+    return replace(
+        plan,
+        has_disks=True,
+        has_callback=True,
+        snapshot_every=100,
+        chunk_bytes=1 << 20,
+        light_clients=(),
+        paging=paging if is_paged else None,
+    )
 
 
 def _draw_paging(rng: Random, size: int, rounds: list[Round]) -> tuple[Paging, list[Round]]:

@@ -265,6 +265,11 @@ def format_activation(world: World) -> None:
         failure = world.try_on(host, partial(room_clients.ask, key=KEYS[0]))
         if "activate-format 5" not in str(failure) or world.clock.now > began + START_SECONDS:
             world.fail("a call under format 4 fails at once, with advice", f"{world.name_of(host)}: {failure}")
+    activate_format(world)
+
+
+def activate_format(world: World) -> None:
+    """Activate store format 5, as `casty activate-format` does."""
 
     async def activate(node: Node) -> None:
         answer = await ask(node.started, {"op": "activate", "format": 5}, 5.0)

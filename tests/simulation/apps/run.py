@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from casty.testing.sim.faults import Faults
-from tests.simulation.apps import bank_events, health, paging, room_events
+from tests.simulation.apps import article_events, bank_events, health, paging, room_events
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
 from tests.simulation.apps.plan import HARMLESS, PAGING_EVENTS, Round, draw_plan
@@ -47,6 +47,8 @@ def _simulate(world: World) -> None:
     if world.plan.begins_with_format_4:
         room_events.begin_with_format_4(world)
     health.require_service(world)
+    if "articles" in world.plan.work:
+        article_events.begin(world)
     world.wait(3.0 if world.plan.has_firewalls else 1.0)
     sizes = health.sizes(world)
     world.healthy_since = world.clock.now
@@ -62,6 +64,9 @@ def _simulate(world: World) -> None:
     health.require_calls_finish(world)
     if "rooms" in world.plan.work:
         room_events.require_service(world)
+    if "articles" in world.plan.work:
+        article_events.require_service(world)
+        article_events.require_nothing_left(world)
     health.require_equal_states(world)
     bank_events.require_settled(world)
     health.require_accurate_groups(world)
@@ -94,5 +99,7 @@ def _run_round(world: World, round_: Round, number: int) -> None:
     bank_events.require_service(world)
     if "rooms" in world.plan.work:
         room_events.require_service(world)
+    if "articles" in world.plan.work:
+        article_events.require_service(world)
     world.slow_until = min(world.slow_until, world.clock.now)
     world.loses_sessions_until = min(world.loses_sessions_until, world.clock.now)

@@ -52,6 +52,16 @@ def test_distributed_actors_keep_their_guarantees() -> None:
     assert outcome.counts["rooms moved"] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_readable_indexes_match_their_actors() -> None:
+    """[ACTOR-117, ACTOR-118, ACTOR-119, ACTOR-120, ACTOR-121, ACTOR-122]"""
+    outcome = run_seed(24)
+    assert outcome.failure is None
+    assert outcome.counts["indexes audited"] > 0
+    assert outcome.counts["articles that stopped a build"] > 0
+
+
 @pytest.fixture
 def idle_world() -> Iterator[World]:
     """A running cluster with one member, one client and no workload."""

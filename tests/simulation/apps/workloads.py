@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from casty import ActorRef, CastyError, LeaseLostError
 from casty.testing.sim.process import Host
-from tests.simulation.apps import bank_clients, feed_readers, room_clients
+from tests.simulation.apps import article_clients, bank_clients, feed_readers, room_clients
 from tests.simulation.apps.accounts import ACCOUNTS
 from tests.simulation.apps.application import LEASE_SECONDS, Scheduler, Worker
 
@@ -192,4 +192,5 @@ USERS = {
     "echoes": echoes,
     "changes": feed_readers.changes,
     "rooms": room_clients.rooms,
+    "articles": article_clients.articles,
 }

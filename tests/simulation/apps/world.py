@@ -101,6 +101,8 @@ class World(Computers[Node]):
         """The time until which the apply callback blocks."""
         self.snapshot_seconds = 0.0
         self.drops_responses = False
+        self.may_break_indexes = True
+        """Whether the workload may make repairs, which can stop the build of an index."""
         self.keyed_orders: list[tuple[str, Order]] = []
         """The orders with idempotency keys, and their accounts. Any node may retry them."""
         self.feed_copy: FeedCopy | None = None
@@ -124,7 +126,7 @@ class World(Computers[Node]):
         self.is_quiet = False
         """Whether the cluster is idle, so that any warning about a peer is a violation."""
         self.unreadable_until = 0.0
-        """The time until which the leader's version may be unable to read an account."""
+        """The time until which the leader's version may be unable to read an account or an article."""
 
         # The ground truth.
         self.history = History()
