@@ -180,7 +180,8 @@ class ReplicatedContext[M](ABC):
         those of an actor whose `receive` is still running, such as this one.
 
         If the index is not complete, the whole transaction is aborted, even if you catch the exception. The
-        caller retries, and then gets `NotExecutedError`. A timer or a sent message waits (ACTOR-120).
+        caller gets `NotExecutedError`, although a query is first retried until its timeout. A timer or a
+        message that an actor has sent waits for the build (ACTOR-120).
 
         Args:
             name: The actor type, as passed to `replicate`, such as "article".

@@ -32,9 +32,9 @@ class IncompleteIndexError(UnreadableError):
         self.needs_operator = needs_operator
 
     def outcome(self) -> Response | NotExecutedError:
-        """Return a refusal, which the client retries, or a final failure if waiting would not help.
+        """Return a query's outcome: a refusal, which the client retries, or a failure if waiting cannot help.
 
-        A refused message holds up the client's later messages, which might include the one that fixes the data.
+        Other messages always fail, because a client's later messages would wait behind one that it retries.
         """
         if self.needs_operator:
             return failure(self.kind, str(self))

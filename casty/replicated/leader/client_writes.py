@@ -264,10 +264,8 @@ class ClientWrites:
                     key,
                 )
         except IncompleteIndexError as error:
-            outcome = error.outcome()
-            if isinstance(outcome, NotExecutedError):
-                raise outcome from None
-            return self._fail(outcome)
+            # A refusal would be retried, and hold up all of the client's later messages during a long build.
+            return self._fail(failure(error.kind, str(error)))
         except UnreadableError as error:
             if self._versions.transfer_leadership_for(address, message, error):
                 raise NotExecutedError(f"leadership is moving to a compatible version: {error}") from None

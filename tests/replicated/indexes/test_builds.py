@@ -138,7 +138,7 @@ class ShoutingPerson(UniquePerson):
 async def test_a_build_continues_across_a_failover_beside_writes(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-120], [ACTOR-122] Callers that read the index retry until it is built."""
+    """[ACTOR-120], [ACTOR-122] Queries wait for the build. Other readers fail, and delay no later message."""
     app = App(Person)
     system = await cluster.start(3, app)
     expected = {f"{number:03}": f"old{number}" for number in range(300)}
@@ -152,6 +152,14 @@ async def test_a_build_continues_across_a_failover_beside_writes(
     async def count(ctx: Any) -> int:
         return len(ctx.index("person", UniquePerson.by_email))
 
+    began = cluster.now
+    counting = asyncio.create_task(run(system, count))
+    await asyncio.sleep(0)
+    await update(system, "000", expected["000"])
+    assert (cluster.now - began).total_seconds() < 1
+    with pytest.raises(casty.NotExecutedError, match="not built yet"):
+        await counting
+
     monkeypatch.setattr(manager, "STEP_ACTORS", 50)
     leader = await cluster.leader()
     await until(lambda: status(cluster.systems[leader])["by_email"].done == 100)
@@ -164,8 +172,10 @@ async def test_a_build_continues_across_a_failover_beside_writes(
     assert successor.done >= 100
     rows = sorted((email, key) for key, email in expected.items())
     async with contextlib.aclosing(system.ref("directory", Directory).observe(Emails())) as observed:
-        results = await asyncio.gather(emails(system), anext(observed), run(system, count))
-    assert list(results) == [rows, rows, len(rows)]
+        results = await asyncio.gather(emails(system), anext(observed))
+    assert list(results) == [rows, rows]
+    assert await run(system, count) == len(rows)
+    assert await system.ref("directory", Directory).ask(Runs()) == 1
 
 
 def _one_step(step: Any) -> Any:
