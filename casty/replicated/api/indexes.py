@@ -12,12 +12,15 @@ from typing import Any, Final, NamedTuple, Protocol, cast, final
 from uuid import UUID
 
 from casty.base.annotations import signature_of
-from casty.base.sorted_map import OrderedMap
+from casty.base.sorted_map import OrderedMap, end_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import LAST
 from casty.replicated.store.index_keys import END_OF_VALUES
 
 _VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
+
+_TIME_KINDS: Final = {b"d": "a date", b"l": "a naive datetime", b"m": "an aware datetime"}
+"""The kinds of time that cannot be compared with each other, by the first byte of their `sort_key`."""
 
 
 @final
@@ -154,8 +157,8 @@ class Entries[*V]:
     """A sorted selection of an index's entries, as returned by `ctx.index`.
 
     The type parameters are the types of an entry's values. Entries are sorted by their values, and then by the
-    keys of their actors. Nothing is read until you call `page` or `len`, which counts the entries without
-    decoding them. The object is valid only until `receive` returns.
+    keys of their actors. Only `page` decodes entries; `len` counts them without doing so.
+    The object is valid only until `receive` returns.
     """
 
     __slots__ = ("_selection", "_source")
@@ -184,6 +187,9 @@ class Entries[*V]:
     def range[A, *R](self: Entries[A, *R], start: A | None = None, stop: A | None = None) -> Entries[A, *R]:
         """Select the entries whose first value is at least `start` and less than `stop`.
 
+        Values of different types sort by type, with `None` first. Dates, naive datetimes and aware datetimes
+        are three different types.
+
         Args:
             start: The inclusive lower bound, or `None` for no bound.
             stop: The exclusive upper bound, or `None` for no bound.
@@ -192,12 +198,33 @@ class Entries[*V]:
             The matching entries.
 
         Raises:
-            TypeError: An index cannot hold a value of this type.
+            TypeError: An index cannot hold a value of this type, or a bound is a date or a datetime and the
+                entries have only other kinds of time.
         """
         prefix = self._selection.prefix
         first = b"" if start is None else encode_value(start)
         last = LAST if stop is None else encode_value(stop)
+        self._require_comparable(first)
+        self._require_comparable(last)
         return Entries(self._source, self._selection.within(prefix + first, prefix + last))
+
+    def _require_comparable(self, bound: bytes) -> None:
+        """Reject an encoded time that would select all entries or none, whatever its value.
+
+        Type checkers cannot tell a naive datetime from an aware one, and accept either as a date.
+        """
+        tag = bound[:1]
+        if tag not in _TIME_KINDS or self._has_values_tagged(tag):
+            return
+        for other, kind in _TIME_KINDS.items():
+            if self._has_values_tagged(other):
+                raise TypeError(
+                    f"the bound of range() is {_TIME_KINDS[tag]}, but must be {kind} like the entries"
+                )
+
+    def _has_values_tagged(self, tag: bytes) -> bool:
+        prefix = self._selection.prefix + tag
+        return self._source.read(prefix, end_of(prefix)).first(prefix) is not None
 
     def __len__(self) -> int:
         _, _, start, stop = self._selection

@@ -190,6 +190,24 @@ async def test_a_row_changes_even_if_it_sorts_the_same(cluster: Cluster) -> None
     assert flag is True
 
 
+async def test_a_bound_of_another_kind_of_time_is_rejected(cluster: Cluster) -> None:
+    """[ACTOR-121] Such a bound would silently select all entries or none."""
+    system = await cluster.start(1, App(Moody))
+    naive = NOON.replace(tzinfo=None)
+
+    async def select(ctx: Any) -> None:
+        entries = ctx.index("person", Moody.by_email)
+        assert len(entries.range(naive)) == 0
+        await update(ctx, 1, "utc")
+        assert len(entries.range(NOON)) == 1
+        with pytest.raises(TypeError, match="is a naive datetime, but must be an aware datetime"):
+            entries.range(naive)
+        with pytest.raises(TypeError, match="is a date, but must be an aware datetime"):
+            entries.range(stop=NOON.date())
+
+    await run(system, select)
+
+
 async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
     """[ACTOR-121]"""
     system = await cluster.start(1, App(UniquePerson))
