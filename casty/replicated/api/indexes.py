@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from datetime import date, datetime
+from decimal import Decimal
 from enum import Enum
 from itertools import islice
 from types import NoneType
@@ -57,7 +58,8 @@ def index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
     """Declare an ordered index over all actors of a type, which `ctx.index` reads (ACTOR-117).
 
     Casty calls the method after each message that changes the actor, and stores the entries in the same
-    transaction. The method must depend only on the actor's state and key, and must not change anything.
+    transaction. The method must depend only on the actor's state and `self.context.key`, and must not change
+    anything.
 
     The method's name identifies the index. Rename the method when its meaning changes, so that Casty builds
     the index again, and delete it to drop the index. Indexes need store format 5.
@@ -118,6 +120,8 @@ def encode_value(value: object) -> bytes:
         return sort_key(value)
     if isinstance(value, Enum):
         advice = "use the member's `name` or `value`, because an enum's order can change between versions"
+    elif isinstance(value, float | Decimal):
+        advice = "convert it to an int of a fixed unit, such as cents or milliseconds"
     else:
         advice = "expected str, bytes, int, bool, UUID, date, datetime or None"
     raise TypeError(f"an index cannot hold a value of type {type(value).__qualname__}; {advice}")

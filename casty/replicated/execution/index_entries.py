@@ -114,8 +114,13 @@ def _invalid(declared: DeclaredIndex, problem: str) -> InvalidIndexError:
 
 
 def describe_without_values(error: BaseException) -> str:
-    """Return an exception's type and where it was raised. Its message is omitted: it may quote a value."""
-    frame, line = list(traceback.walk_tb(error.__traceback__))[-1]
+    """Return an exception's type and its innermost location outside Casty, if it has one.
+
+    The message is omitted, because it may quote a value.
+    """
+    frames = list(traceback.walk_tb(error.__traceback__))
+    outside = [each for each in frames if not each[0].f_globals.get("__name__", "").startswith("casty.")]
+    frame, line = (outside or frames)[-1]
     return f"{type(error).__qualname__} at {frame.f_code.co_filename}:{line}"
 
 

@@ -144,6 +144,7 @@ RESULTS: dict[str, Any] = {
     "long": lambda self: [("secret" * 400,)],
     "endless": lambda self: ((number,) for number in itertools.count()),
     "raises": lambda self: dict[str, str]()["secret"],
+    "typo": lambda self: [(self.emial,)],
     "context": lambda self: self.context.index("person", type(self).by_email),
     "utc": lambda self: [(NOON, True)],
     "east": lambda self: [(NOON.astimezone(timezone(timedelta(hours=2))), True)],
@@ -166,12 +167,13 @@ async def test_an_invalid_result_fails_the_message_without_showing_values(
         "none": "returned NoneType; return a list of tuples",
         "bare": "returned an entry of type str",
         "enum": "use the member's `name` or `value`",
-        "float": "cannot hold a value of type float",
+        "float": "cannot hold a value of type float; convert it to an int",
         "nested": "cannot hold a value of type tuple",
         "long": "the limit is 2,048",
         "endless": "more than 1,000 entries",
         "raises": "raised KeyError at .*test_transactions.py",
-        "context": "raised RuntimeError",
+        "typo": "raised AttributeError at .*test_transactions.py",
+        "context": "raised RuntimeError at .*test_transactions.py",
     }.items():
         with pytest.raises(casty.ActorFailedError, match=f"index method person.by_email .*{text}") as raised:
             await update(system, 1, email)
