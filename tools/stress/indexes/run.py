@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from casty import CastyError, Client, DistributedActorSystem, NotExecutedError, connect
+from casty import CastyError, DistributedActorSystem, NotExecutedError
 from stress.indexes.actors import (
     CountEntries,
     Delete,
@@ -91,17 +91,12 @@ def keys_of(team: int) -> list[str]:
 
 
 class Traffic:
-    """Changes tickets continuously, and checks every answer that comes from an index.
+    """Changes tickets continuously, and checks every answer that comes from an index."""
 
-    The attempts to store a duplicate use the separate client `prober`. They wait for a build, and would hold up
-    their client's later writes.
-    """
-
-    def __init__(self, client: DistributedActorSystem, prober: Client, teams: int) -> None:
+    def __init__(self, client: DistributedActorSystem, teams: int) -> None:
         self.outcomes = Counter[str]()
         self._client = client
         self._desk = client.ref("desk", Desk)
-        self._prober_desk = prober.ref("desk", Desk)
         self._teams: list[dict[str, Details]] = [{} for _ in range(teams)]
         """The tickets of each team, by key."""
         self._numbers = itertools.count()
@@ -196,7 +191,7 @@ class Traffic:
         """
         original = self._teams[team][keys_of(team)[0]]
         message = TryDuplicate(f"copy-{team}", original)
-        is_rejected = await self._prober_desk.ask(message, timeout=INDEX_CALL_SECONDS)
+        is_rejected = await self._desk.ask(message, timeout=INDEX_CALL_SECONDS)
         if is_rejected is None:
             return "old version"
         if not is_rejected:
@@ -290,10 +285,10 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
         members = Members(nodes)
         for name in MEMBERS:
             await members.start(name, has_indexes=False)
-        async with nodes.client() as client, connect(nodes.addresses, cluster=folder.name) as prober:
+        async with nodes.client() as client:
             client.register_type(Details)
             client.register_type(Listing)
-            traffic = Traffic(client, prober, options.teams)
+            traffic = Traffic(client, options.teams)
             await traffic.fill()
             await add_indexes(members, client, traffic)
             await roll_back(members, client, traffic)
