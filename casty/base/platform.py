@@ -55,6 +55,8 @@ class Platform:
 
     disk: Disk | None = None
     """Replacement file system, or None for the real one."""
+    open_bucket: Callable[[str], object] | None = None
+    """Returns the replacement `casty.archive.bucket.Bucket` for an archive's URL. None uses the real one."""
     segment_sizes: Sizes | None = None
     """Log segment sizes, or None for the defaults."""
     has_watchdog = True

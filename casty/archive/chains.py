@@ -1,0 +1,301 @@
+"""The layout and file formats of an archive. A *chain* is a backup and the committed entries after it.
+
+Each chain is a folder named `TIME-CLUSTER-LINEAGE-RANDOM`, which holds:
+
+    anchor              where in the log the backup ends; written first, and needed only by writers
+    backup.casty.gz     an ordinary backup file, compressed; the chain is *complete* once this exists
+    log-INDEX           a *part*: the entries from that index on, ending with a command
+
+A part is named after its first index alone, and is created only if that name is free. So a chain has one
+history, however many processes write to it.
+
+The functions that take a bucket block, and pass on its OSError. Those that read raise UnusableStorageError
+for damaged data, and use a bounded amount of memory whatever the data is.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import struct
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain as concatenated
+from typing import Final, NamedTuple
+
+from casty.archive.bucket import Bucket
+from casty.base._protocol import FRAME_BYTES_MAX
+from casty.errors import UnusableStorageError
+from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term
+from casty.storage import snapshots
+from casty.storage.directory import PIECE_BYTES
+from casty.storage.refusals import UnsupportedFormatError
+
+ANCHOR: Final = "anchor"
+BACKUP: Final = "backup.casty.gz"
+PART: Final = "log-"
+
+FORMAT: Final = 1
+"""The version of the anchor and part formats."""
+
+MAIN: Final = "main"
+"""The lineage of a cluster's original history."""
+FORK: Final = "fork"
+"""The prefix of the lineage of a writer that has found another history under its own cluster id."""
+
+PART_ENTRIES_MAX: Final = 100_000
+PART_BYTES_MAX: Final = FRAME_BYTES_MAX + (16 << 20)
+"""The largest uncompressed part that a reader accepts. It leaves room for an entry of any size."""
+
+_CHAIN_NAME: Final = re.compile(rf"([0-9]{{13}})-([0-9a-f]+)-({MAIN}|{FORK}[0-9a-f]{{8}})-[0-9a-f]{{8}}")
+_PART_NAME: Final = re.compile(rf"{PART}([0-9]{{20}})")
+
+_MAGIC: Final = b"castyarc"
+_ENVELOPE: Final = struct.Struct(">8sI32s")
+"""The start of an anchor or part: the magic, the format, and the SHA-256 of the object's name."""
+_ANCHOR: Final = struct.Struct(">QQQ32s")
+_PART: Final = struct.Struct(">Q")
+_ENTRY: Final = struct.Struct(">QBI")
+"""What precedes an entry's data: its term, its position in `_KINDS`, and the data's length."""
+_KINDS: Final = (EntryKind.MEMBERS, EntryKind.NOOP, EntryKind.COMMAND)
+
+_GZIP: Final = 16 + zlib.MAX_WBITS
+_COMPRESSION_LEVEL: Final = 1
+"""The fastest level, because the leader compresses while it serves clients."""
+
+
+class Chain(NamedTuple):
+    """What the name of a chain says about it. Chains sort from oldest to newest."""
+
+    name: str
+    time: int
+    """No change in the backup is later than this, in Unix milliseconds."""
+    cluster: str
+    """The cluster id, in hexadecimal."""
+    lineage: str
+    """`MAIN`, or `FORK` and eight digits. Chains with the same cluster and lineage record one history."""
+
+    @property
+    def is_fork(self) -> bool:
+        return self.lineage != MAIN
+
+
+class Anchor(NamedTuple):
+    """The end of a chain's backup, with which a writer compares its log if the chain has no parts yet."""
+
+    first: Index
+    """The first entry that `digest` covers. It is `last + 1` if the writer no longer had the entries."""
+    last: Index
+    """The last entry that the backup includes."""
+    backup_bytes: int
+    """The size of the backup's data before compression."""
+    digest: bytes
+    """The result of `digest_of` for the entries from `first` to `last`."""
+
+
+class Part(NamedTuple):
+    entries: list[Entry]
+    earlier_bytes: int
+    """The total `size_of` the entries in the chain's earlier parts."""
+
+
+def new_chain(time: int, cluster: str, lineage: str, number: int) -> Chain:
+    """Return a chain with the given fields. `number` is 32 random bits that make its name unique."""
+    return Chain(f"{time:013}-{cluster}-{lineage}-{number:08x}", time, cluster, lineage)
+
+
+def chains_in(bucket: Bucket) -> list[Chain]:
+    """Return an archive's chains, oldest first, including those that are not complete."""
+    matches = (_CHAIN_NAME.fullmatch(name) for name in bucket.names())
+    return sorted(Chain(match[0], int(match[1]), match[2], match[3]) for match in matches if match)
+
+
+def part_name(chain: str, first: int) -> str:
+    """Return the name of the object that holds a chain's entries from index `first` on."""
+    return f"{chain}/{PART}{first:020}"
+
+
+def firsts_of(names: Iterable[str]) -> list[Index]:
+    """Return the first index of each part in the listing of a chain's folder, in order."""
+    return sorted(Index(int(match[1])) for name in names if (match := _PART_NAME.fullmatch(name)))
+
+
+def size_of(entries: Iterable[Entry]) -> int:
+    """Return the bytes that entries occupy in a part before compression."""
+    return sum(_ENTRY.size + len(entry.data) for entry in entries)
+
+
+def digest_of(entries: Iterable[Entry]) -> bytes:
+    """Return the SHA-256 of entries, as they are encoded in a part."""
+    return hashlib.sha256(b"".join(_encoded(entries))).digest()
+
+
+def write_anchor(bucket: Bucket, chain: str, anchor: Anchor) -> None:
+    """Store the anchor of a new chain."""
+    _write_object(bucket, f"{chain}/{ANCHOR}", [_ANCHOR.pack(*anchor)])
+
+
+def read_anchor(bucket: Bucket, chain: str) -> Anchor:
+    """Return the anchor of a chain."""
+    name = f"{chain}/{ANCHOR}"
+    body = _read_object(bucket, name)
+    if len(body) != _ANCHOR.size:
+        raise _damaged(name, f"it has {len(body)} bytes; expected {_ANCHOR.size}")
+    anchor = Anchor(*_ANCHOR.unpack(body))
+    if anchor.first < 1 or not 0 <= anchor.last + 1 - anchor.first <= PART_ENTRIES_MAX:
+        raise _damaged(name, f"it covers the entries from {anchor.first} to {anchor.last}")
+    return anchor
+
+
+def write_part(
+    bucket: Bucket, chain: str, first: int, entries: Sequence[Entry], earlier_bytes: int = 0
+) -> None:
+    """Store entries as a part of a chain. Raise FileExistsError if a part already begins at `first`."""
+    size = _ENVELOPE.size + _PART.size + size_of(entries)
+    if not 0 < len(entries) <= PART_ENTRIES_MAX or size > PART_BYTES_MAX:
+        raise ValueError(f"a part cannot hold {len(entries)} entries in {size} bytes")
+    _write_object(bucket, part_name(chain, first), [_PART.pack(earlier_bytes), *_encoded(entries)])
+
+
+def read_part(bucket: Bucket, chain: str, first: int) -> Part:
+    """Return the part of a chain that begins at index `first`. It has at least one entry."""
+    name = part_name(chain, first)
+    body = _read_object(bucket, name)
+    entries: list[Entry] = []
+    offset = _PART.size
+    while offset + _ENTRY.size <= len(body) and len(entries) < PART_ENTRIES_MAX:
+        term, kind, size = _ENTRY.unpack_from(body, offset)
+        if kind >= len(_KINDS):
+            raise _damaged(name, f"entry {first + len(entries)} is of the unknown kind {kind}")
+        start = offset + _ENTRY.size
+        offset = start + size
+        entries.append(Entry(Term(term), _KINDS[kind], bytes(body[start:offset])))
+    if not entries or offset != len(body):
+        raise _damaged(name, f"its {len(entries)} entries end at offset {offset} of {len(body)}")
+    (earlier_bytes,) = _PART.unpack_from(body)
+    return Part(entries, earlier_bytes)
+
+
+def read_log(bucket: Bucket, chain: str, after: int) -> Iterator[list[Entry]]:
+    """Yield the entries of each of a chain's parts in order, given the last index in its backup.
+
+    Raise UnusableStorageError on reaching a part that is missing or damaged.
+    """
+    for first in firsts_of(bucket.names(chain)):
+        if first <= after:
+            raise _damaged(part_name(chain, first), f"the chain already has the entries up to {after}")
+        if first != after + 1:
+            raise UnusableStorageError(f"{part_name(chain, after + 1)}: missing, but later parts exist")
+        entries = read_part(bucket, chain, first).entries
+        yield entries
+        after += len(entries)
+
+
+def write_backup(bucket: Bucket, chain: str, snapshot: Snapshot, data: Iterable[bytes]) -> None:
+    """Store a snapshot as the backup of a chain, which completes the chain.
+
+    Nothing is stored if `data` raises, or does not match the snapshot's checksum (UnusableStorageError).
+    """
+    verified = _verified(f"the snapshot up to entry {snapshot.last_included_index}", snapshot, data)
+    bucket.upload(f"{chain}/{BACKUP}", _compressed(concatenated([snapshots.header_of(snapshot)], verified)))
+
+
+def read_backup(bucket: Bucket, chain: str) -> tuple[Snapshot, Iterator[bytes]]:
+    """Return the snapshot in a chain's backup, and an iterator that downloads its data in chunks.
+
+    The data is verified as it is read, so trust it only after the iterator has ended without an error.
+    `snapshots.header_of(snapshot)` followed by the data is an ordinary backup file.
+    """
+    name = f"{chain}/{BACKUP}"
+    chunks = _decompressed(name, bucket.read(name))
+    head = bytearray()
+    while len(head) < PIECE_BYTES and (chunk := next(chunks, None)) is not None:
+        head += chunk
+    try:
+        snapshot, start = snapshots.parse_header(bytes(head))
+    except UnsupportedFormatError as error:
+        raise UnusableStorageError(f"{name}: {error}") from error
+    except ValueError as error:
+        raise _damaged(name, str(error)) from error
+    return snapshot, _verified(name, snapshot, concatenated([bytes(head[start:])], chunks))
+
+
+def _verified(name: str, snapshot: Snapshot, data: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield a snapshot's data, and raise before finishing if its size or checksum is wrong."""
+    size = 0
+    checksum = 0
+    for chunk in data:
+        size += len(chunk)
+        if size > snapshot.size:
+            raise _damaged(name, f"its data is longer than the {snapshot.size} bytes that it declares")
+        checksum = zlib.crc32(chunk, checksum)
+        yield chunk
+    if (size, checksum) != (snapshot.size, snapshot.checksum):
+        expected = f"{snapshot.size} with {snapshot.checksum:08x}"
+        raise _damaged(name, f"its data is {size} bytes with checksum {checksum:08x}; expected {expected}")
+
+
+def _encoded(entries: Iterable[Entry]) -> Iterator[bytes]:
+    for entry in entries:
+        yield _ENTRY.pack(entry.term, _KINDS.index(entry.kind), len(entry.data))
+        yield entry.data
+
+
+def _write_object(bucket: Bucket, name: str, body: Iterable[bytes]) -> None:
+    envelope = _ENVELOPE.pack(_MAGIC, FORMAT, _digest_of_name(name))
+    # One call compresses it all, because each call has to win the GIL back from the event loop.
+    bucket.create(name, zlib.compress(b"".join([envelope, *body]), _COMPRESSION_LEVEL, _GZIP))
+
+
+def _read_object(bucket: Bucket, name: str) -> memoryview:
+    """Return what follows the envelope of an anchor or part."""
+    data = bytearray()
+    for chunk in _decompressed(name, bucket.read(name)):
+        data += chunk
+        if len(data) > PART_BYTES_MAX:
+            raise _damaged(name, f"it expands to more than {PART_BYTES_MAX} bytes")
+    if len(data) < _ENVELOPE.size or not data.startswith(_MAGIC):
+        raise _damaged(name, "it is not a file of a Casty archive")
+    _, version, written_as = _ENVELOPE.unpack_from(data)
+    if version != FORMAT:
+        raise UnusableStorageError(
+            f"{name}: has archive format {version}, but this release reads format {FORMAT}; upgrade Casty"
+        )
+    if written_as != _digest_of_name(name):
+        raise _damaged(name, "it was written under another name; chains and parts must not be renamed")
+    return memoryview(data)[_ENVELOPE.size :]
+
+
+def _digest_of_name(name: str) -> bytes:
+    return hashlib.sha256(name.encode()).digest()
+
+
+def _compressed(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    compressor = zlib.compressobj(_COMPRESSION_LEVEL, wbits=_GZIP)
+    for chunk in chunks:
+        if compressed := compressor.compress(chunk):
+            yield compressed
+    yield compressor.flush()
+
+
+def _decompressed(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the contents of a gzip file in chunks of at most PIECE_BYTES, and check its CRC at the end."""
+    decompressor = zlib.decompressobj(_GZIP)
+    for chunk in chunks:
+        pending = chunk
+        while pending and not decompressor.eof:
+            try:
+                piece = decompressor.decompress(pending, PIECE_BYTES)
+            except zlib.error as error:
+                raise _damaged(name, str(error)) from error
+            pending = decompressor.unconsumed_tail
+            if piece:
+                yield piece
+        if pending or decompressor.unused_data:
+            raise _damaged(name, "other data follows its end")
+    if not decompressor.eof:
+        raise _damaged(name, "it is truncated")
+
+
+def _damaged(name: str, problem: str) -> UnusableStorageError:
+    return UnusableStorageError(f"{name}: damaged: {problem}")
