@@ -170,10 +170,17 @@ def check_readme(python: Path, folder: Path) -> None:
         sys.exit(f"the README's durable actor printed {balances} instead of 50 and 100")
 
 
+def check_missing_extra(python: Path, folder: Path) -> None:
+    """Check that an archive in object storage says how to install the package that it needs."""
+    code = "from casty.archive.bucket import open_bucket; open_bucket('s3://backups/shop')"
+    run(python, "-c", code, cwd=folder, status=1, prints="pip install obstore")
+
+
 def check_library(python: Path, folder: Path) -> None:
     """Run the installed library: its public names, a node, the README and the tutorial."""
     run(python, "-c", IMPORTS, cwd=folder)
     run(python.with_name("casty"), "--version", cwd=folder, prints=__version__)
+    check_missing_extra(python, folder)
     for name in ("node", "readme", "tutorial"):
         (folder / name).mkdir()
     check_node(python, folder / "node")

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol, cast
 
+from casty.archive.object_storage import ObjectStorage
 from casty.base import platform
 from casty.base.disk import Disk
 
@@ -36,7 +37,7 @@ class Bucket(Protocol):
     def names(self, folder: str = "") -> list[str]:
         """Return the sorted names of a folder's objects, or by default, of the folders.
 
-        A folder that does not exist is empty.
+        A folder that does not exist is empty. An empty folder may be listed, even after its removal.
         """
         ...
 
@@ -53,7 +54,7 @@ def open_bucket(url: str) -> Bucket:
     if (open_simulated := platform.current().open_bucket) is not None:
         return cast("Bucket", open_simulated(url))
     if "://" in url:
-        raise ValueError("archive must be a directory; object storage is not supported")
+        return ObjectStorage(url)
     return Folder(platform.absolute(url, "archive"))
 
 

@@ -1,0 +1,178 @@
+"""How the object storage backend handles bad URLs and failing servers. `tests/archive/s3` uses a real one."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import pytest
+
+from casty.archive import object_storage
+from casty.archive.bucket import Bucket, open_bucket
+from tests.archive.stub_server import CREDENTIALS, URL, StubServer, stub_server
+
+pytestmark = pytest.mark.real_time
+
+MIB: Final = 1 << 20
+OPERATIONS: Final[list[Callable[[Bucket], object]]] = [
+    lambda bucket: bucket.create("chain/part", b"data"),
+    lambda bucket: bucket.upload("chain/backup", [b"data"]),
+    lambda bucket: list(bucket.read("chain/part")),
+    lambda bucket: bucket.names(),
+    lambda bucket: bucket.remove("chain"),
+]
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[StubServer]:
+    with stub_server(monkeypatch) as server:
+        yield server
+
+
+def assert_no_secret(error: BaseException) -> None:
+    """Check an error's text, and that no original error is attached, which an error tracker would collect."""
+    assert "HUNTER2" not in "".join(traceback.format_exception_only(error))
+    assert error.__cause__ is None
+    assert error.__context__ is None
+
+
+@pytest.mark.parametrize(
+    ("url", "advice"),
+    [
+        ("s3://key:HUNTER2@backups/shop", "must not contain credentials"),
+        ("s3://key:HUNTER2/with/slashes@backups", "must not contain credentials"),
+        ("az://backups/shop?sig=HUNTER2", "must not contain credentials"),
+        ("https://key:HUNTER2@example.com/backups", "must not contain credentials"),
+        ("gs://backups#HUNTER2", "must not contain credentials"),
+        ("s3://key:HUNTER2/backups", "no valid bucket name"),
+        ("s3://", "no valid bucket name"),
+        ("s3://backups/a/../HUNTER2", "prefix"),
+        ("HUNTER2://backups", "expected a directory, s3://"),
+        ("file:///mnt/backups", "without file://"),
+        ("memory:///", "lost when the process exits"),
+        ("http://localhost:9000/backups", "AWS_ENDPOINT_URL"),
+        ("https://example.com/HUNTER2", "AWS_ENDPOINT_URL"),
+    ],
+)
+def test_bad_url_is_refused_with_advice_and_not_repeated(url: str, advice: str) -> None:
+    with pytest.raises(ValueError, match=advice) as raised:
+        open_bucket(url)
+    assert_no_secret(raised.value)
+
+
+def test_missing_extra_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    with pytest.raises(ValueError, match="pip install obstore"):
+        open_bucket(URL)
+
+
+@pytest.mark.parametrize(
+    ("url", "variable"),
+    [("gs://backups", "GOOGLE_SERVICE_ACCOUNT_KEY"), ("az://backups", "AZURE_USE_EMULATOR")],
+)
+def test_malformed_setting_is_not_repeated(monkeypatch: pytest.MonkeyPatch, url: str, variable: str) -> None:
+    monkeypatch.setenv(variable, '"HUNTER2"')
+    with pytest.raises(ValueError, match=rf"check the {variable.partition('_')[0]}_\* environment") as raised:
+        open_bucket(url)
+    assert_no_secret(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "error_class", "advice"),
+    [
+        (403, "SignatureDoesNotMatch", PermissionError, "credentials were rejected"),
+        (403, "HUNTER2", PermissionError, "access was denied"),
+        (400, "ExpiredToken", OSError, "renew them"),
+        (404, "NoSuchBucket", FileNotFoundError, "the bucket does not exist"),
+        (400, "HUNTER2", OSError, "HTTP status 400"),
+    ],
+)
+def test_error_explains_the_cause_without_quoting_the_response(
+    server: StubServer, status: int, code: str, error_class: type[OSError], advice: str
+) -> None:
+    body = f"<Error><Code>{code}</Code><CanonicalRequest>{CREDENTIALS}</CanonicalRequest></Error>"
+    server.intercept = lambda request: (status, body.encode())
+    bucket = open_bucket(URL)
+    for operation in OPERATIONS:
+        with pytest.raises(error_class, match=URL) as raised:
+            operation(bucket)
+        assert_no_secret(raised.value)
+        has_body = not server.requests[-1].startswith("HEAD")
+        assert (advice if has_body else str(status)) in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "advice"),
+    [
+        ("AWS_ALLOW_HTTP", "false", "set AWS_ALLOW_HTTP=true"),
+        ("AWS_SESSION_TOKEN", "HUNTER2\n", "trailing newlines"),  # obstore panics
+    ],
+)
+def test_unusable_setting_is_an_ordinary_error(
+    server: StubServer, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, advice: str
+) -> None:
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(OSError, match=advice) as raised:
+        open_bucket(URL).names()
+    assert_no_secret(raised.value)
+    assert server.requests == []
+
+
+@pytest.mark.extended
+def test_retries_are_limited(server: StubServer) -> None:
+    server.intercept = lambda request: (503, b"")
+    with pytest.raises(OSError, match="HTTP status 503"):
+        open_bucket(URL).create("chain/part", b"data")
+    assert 1 < len(server.requests) <= 1 + object_storage.MAX_RETRIES
+
+
+def test_request_to_a_silent_server_times_out(server: StubServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(object_storage, "REQUEST_SECONDS", 0.05)
+    monkeypatch.setattr(object_storage, "RETRY_SECONDS", 0.01)
+    finished = threading.Event()
+
+    def hang(request: str) -> None:
+        finished.wait(10)
+
+    server.intercept = hang
+    try:
+        with pytest.raises(OSError, match="did not answer in time"):
+            open_bucket(URL).names()
+    finally:
+        finished.set()
+
+
+@pytest.mark.parametrize("failing", ["partNumber=1&", "partNumber=2&", "POST /backups/shop/a/b?uploadId"])
+def test_failed_upload_is_aborted(server: StubServer, failing: str) -> None:
+    """The upload is aborted whether its first part, its last part or its completion fails."""
+    server.intercept = lambda request: (403, b"") if failing in request else None
+    with pytest.raises(PermissionError):
+        open_bucket(URL).upload("a/b", [bytes(object_storage.TRANSFER_BYTES), b"rest"])
+    assert "DELETE /backups/shop/a/b?uploadId=1" in server.requests
+
+
+def test_error_of_the_source_survives_a_failed_abort(server: StubServer) -> None:
+    def chunks() -> Iterator[bytes]:
+        yield b"data"
+        raise LookupError("the snapshot is damaged")
+
+    server.intercept = lambda request: (403, b"HUNTER2") if request.startswith("DELETE") else None
+    with pytest.raises(LookupError) as raised:
+        open_bucket(URL).upload("a/b", chunks())
+    assert_no_secret(raised.value)
+    assert server.requests[-1].startswith("DELETE")
+
+
+@pytest.mark.extended
+def test_upload_reads_only_a_bounded_distance_ahead_of_the_server(server: StubServer) -> None:
+    def chunks() -> Iterator[bytes]:
+        chunk = bytes(MIB)
+        for read_mib in range(96):
+            parts = sum("partNumber" in request for request in server.requests)
+            assert read_mib * MIB - parts * object_storage.TRANSFER_BYTES <= 24 * MIB
+            yield chunk
+
+    open_bucket(URL).upload("a/b", chunks())
