@@ -22,6 +22,9 @@ from tests.support import run
 
 pytest_plugins = ["tests.support.skips"]
 
+# These tests need SeaweedFS, and fail without it. They run only when they are named, as `.ci/full s3` does.
+collect_ignore = ["archive/s3"]
+
 # Containers often disable bytecode caching, which would make every worker and node recompile all modules.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -56,6 +56,7 @@ STEPS: Final = {
         "python3.13",
         "python3.14",
         "python3.15",
+        "s3",
         "mutants",
         "library_mutants",
         "simulate_apps",
@@ -262,6 +263,14 @@ def python3_15(session: Session) -> None:
     version_independent = ["simulation", "conformance", "mutants", "tools", "project/test_typing.py"]
     ignored = [f"--ignore=tests/{path}" for path in version_independent]
     run_tests(session, "tests", *ignored, python="3.15", CASTY_COVERAGE="1")
+
+
+@nox.session
+def s3(session: Session) -> None:
+    """Test the archive against SeaweedFS, a real S3 server."""
+    weed = read_output(session, ".ci/provide", "weed", "seaweedfs=4.18")
+    # In a single process, all tests share one server.
+    run(session, "python -m pytest --no-unexpected-skips tests/archive/s3", CASTY_WEED=weed)
 
 
 @nox.session

@@ -1,0 +1,112 @@
+"""Runs SeaweedFS, a real S3 server, on the loopback interface."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import socket
+import subprocess
+import time
+import urllib.request
+from pathlib import Path
+from typing import Final
+
+BUCKET: Final = "backups"
+ACCESS_KEY: Final = "AKIATESTACCESSKEY123"
+SECRET_KEY: Final = "test-secret-key-that-no-log-may-show"
+START_SECONDS: Final = 120
+SERVICES: Final = ("master", "volume", "filer", "s3")
+
+
+def find_program() -> str:
+    """Return the path of `weed`, which is named in CASTY_WEED or found on the PATH."""
+    program = shutil.which(os.environ.get("CASTY_WEED", "weed"))
+    if program is None:
+        raise FileNotFoundError("SeaweedFS is not installed; run `.ci/full s3`, or put `weed` on the PATH")
+    return program
+
+
+def find_free_ports(count: int) -> list[int]:
+    """Return distinct ephemeral ports. SeaweedFS cannot choose its own."""
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [each.getsockname()[1] for each in sockets]
+
+
+class SeaweedFS:
+    """An S3 server with one bucket and one user. It keeps its data and its ports when it is restarted."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        options = [f"{service}.{option}" for service in SERVICES for option in ("port", "port.grpc")]
+        self._ports = dict(zip(options, find_free_ports(len(options)), strict=True))
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def endpoint(self) -> str:
+        return f"http://127.0.0.1:{self._ports['s3.port']}"
+
+    def start(self) -> None:
+        """Start the server, and wait until it can store objects."""
+        # An administrator's first write would create a missing bucket, which S3 itself never does.
+        user = {
+            "name": "casty",
+            "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],
+            "actions": ["Read", "Write", "List"],
+        }
+        (self._directory / "s3.json").write_text(json.dumps({"identities": [user]}))
+        command = [
+            *("setpriv", "--pdeathsig", "KILL"),  # so that the server stops even if pytest is killed
+            *(find_program(), "-logtostderr", "server", "-dir=.", "-filer", "-s3", "-s3.config=s3.json"),
+            *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3.ip.bind=127.0.0.1", "-s3.port.iceberg=0"),
+            *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),
+            *("-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=256"),
+            *("-volume.max=100", "-volume.minFreeSpace=0"),
+            *(f"-{option}={port}" for option, port in self._ports.items()),
+        ]
+        with (self._directory / "log").open("ab") as log:
+            # An empty environment keeps the developer's own credentials and settings away from the server.
+            environment = {"PATH": os.environ["PATH"], "HOME": str(self._directory)}
+            self._process = subprocess.Popen(
+                command, cwd=self._directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        self._wait_until_ready(self._process)
+
+    def kill(self) -> None:
+        """Kill the server, if it is running."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._process = None
+        # SeaweedFS has no option for the location of these sockets.
+        for service in SERVICES:
+            port = self._ports[f"{service}.port.grpc"]
+            Path(f"/tmp/seaweedfs-{service}-grpc-{port}.sock").unlink(missing_ok=True)
+
+    def list_unfinished_uploads(self) -> list[str]:
+        """Return the multipart uploads that have been neither completed nor aborted."""
+        listing = json.loads(self._ask_filer("GET", f"buckets/{BUCKET}/.uploads/"))
+        return [entry["FullPath"] for entry in listing["Entries"] or []]
+
+    def _wait_until_ready(self, process: subprocess.Popen[bytes]) -> None:
+        deadline = time.monotonic() + START_SECONDS
+        while process.poll() is None and time.monotonic() < deadline:
+            try:
+                # Writing through the filer creates the bucket, and shows that a volume is available.
+                self._ask_filer("PUT", f"buckets/{BUCKET}/ready", bytes(4096))
+                socket.create_connection(("127.0.0.1", self._ports["s3.port"]), timeout=5).close()
+            except OSError:
+                time.sleep(0.1)
+            else:
+                return
+        log = (self._directory / "log").read_text(errors="replace")
+        raise RuntimeError(f"SeaweedFS did not start; its log ends with:\n{log[-4000:]}")
+
+    def _ask_filer(self, method: str, path: str, body: bytes | None = None) -> bytes:
+        url = f"http://127.0.0.1:{self._ports['filer.port']}/{path}"
+        headers = {"Accept": "application/json", "Content-Type": "application/octet-stream"}
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(urllib.request.Request(url, body, headers, method=method), timeout=30) as response:
+            return bytes(response.read())
