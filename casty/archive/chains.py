@@ -125,6 +125,12 @@ def size_of(entries: Iterable[Entry]) -> int:
     return sum(_ENTRY.size + len(entry.data) for entry in entries)
 
 
+def fits_in_part(entries: Sequence[Entry]) -> bool:
+    """Return whether a reader would accept these entries as one part."""
+    size = _ENVELOPE.size + _PART.size + size_of(entries)
+    return 0 < len(entries) <= PART_ENTRIES_MAX and size <= PART_BYTES_MAX
+
+
 def digest_of(entries: Iterable[Entry]) -> bytes:
     """Return the SHA-256 of entries, as they are encoded in a part."""
     return hashlib.sha256(b"".join(_encoded(entries))).digest()
@@ -151,9 +157,8 @@ def write_part(
     bucket: Bucket, chain: str, first: int, entries: Sequence[Entry], earlier_bytes: int = 0
 ) -> None:
     """Store entries as a part of a chain. Raise FileExistsError if a part already begins at `first`."""
-    size = _ENVELOPE.size + _PART.size + size_of(entries)
-    if not 0 < len(entries) <= PART_ENTRIES_MAX or size > PART_BYTES_MAX:
-        raise ValueError(f"a part cannot hold {len(entries)} entries in {size} bytes")
+    if not fits_in_part(entries):
+        raise ValueError(f"a part cannot hold {len(entries)} entries in {size_of(entries)} bytes")
     _write_object(bucket, part_name(chain, first), [_PART.pack(earlier_bytes), *_encoded(entries)])
 
 

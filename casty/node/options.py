@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass
 from functools import cached_property
@@ -49,6 +50,9 @@ recent log entries, connections and the application.
 ERASE_SECONDS_MIN = 10
 """Lower bound for `erase_every`. Each erasure takes several seconds and a snapshot on every member."""
 
+ARCHIVE_DAYS_MAX = 36_500
+"""Upper bound for `archive_days`: a century."""
+
 CLUSTER_BYTES_MAX = 255
 """Maximum size of a cluster name, which must fit in a hello or an error (spec limit hello_bytes_max)."""
 
@@ -85,6 +89,8 @@ class NodeOptions:
     kept_entries: int
     max_store_size: int
     erase_every: float | None
+    archive: str | None
+    archive_days: int
     replace_lost_disks: bool
     accept_unreadable: bool
     scrub_rate: int | None
@@ -115,9 +121,24 @@ class NodeOptions:
             checked_seconds("erase_every", self.erase_every, least=ERASE_SECONDS_MIN)
         if self.scrub_rate is not None:
             checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
+        checked_count("archive_days", self.archive_days, least=1, most=ARCHIVE_DAYS_MAX)
+        if self.archive is not None:
+            self._check_archive(self.archive)
         _ = self.raft  # building the Raft options checks that they are consistent
         if not self.accepts_connections:
             self._check_standalone()
+
+    def _check_archive(self, archive: str) -> None:
+        """Raise ValueError if the archive could not protect this node's data."""
+        if not self.member:
+            raise ValueError("archive is set, but a node with member=False has no data; set it on the members")
+        if self.directory is None or "://" in archive:
+            return
+        if Path(os.path.normpath(archive)).is_relative_to(os.path.normpath(self.directory)):
+            raise ValueError(
+                f"the archive {archive} is inside the data directory, and would be lost with it; "
+                "use a directory on another disk, or object storage"
+            )
 
     def _check_standalone(self) -> None:
         """Raise ValueError if a node that has no listening port is given an option that requires peers."""
@@ -161,6 +182,19 @@ class NodeOptions:
             batch_bytes_max=min(p.BATCH_BYTES_MAX, self.max_frame_size // 2),
             chunk_bytes_max=min(p.CHUNK_BYTES_MAX, self.max_frame_size // 2),
         )
+
+
+def archive_location(archive: str | os.PathLike[str]) -> str:
+    """Return an archive's URL unchanged, or the absolute path of its directory.
+
+    Raises TypeError or ValueError for an invalid path. A URL is validated when its bucket is opened.
+    """
+    if isinstance(archive, str) and "://" in archive:
+        return archive
+    path = platform.absolute(archive, "archive")
+    if re.match(r"[a-z][a-z0-9]+:/", os.fspath(archive)):  # `Path` turns the two slashes of a URL into one
+        raise ValueError("archive looks like a URL with one slash; pass a str such as 's3://backups/shop'")
+    return str(path)
 
 
 def default_store_size() -> int:

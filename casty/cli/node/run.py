@@ -113,6 +113,8 @@ def create_system(settings: Settings, options: Mapping[str, Any]) -> Distributed
         kept_entries=settings.kept_entries,
         max_store_size=settings.max_store_size,
         erase_every=settings.erase_every,
+        archive=settings.archive,
+        archive_days=settings.archive_days,
         replace_lost_disks=settings.replace_lost_disks,
         accept_unreadable=settings.accept_unreadable,
         skip_entries=settings.skip_entries,

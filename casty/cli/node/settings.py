@@ -31,10 +31,12 @@ from casty.network.tls import TLS, Certificates
 from casty.network.x509 import Caller
 from casty.node.address import parse_address
 from casty.node.options import (
+    ARCHIVE_DAYS_MAX,
     ERASE_SECONDS_MIN,
     INTERVAL_SECONDS_MAX,
     INTERVAL_SECONDS_MIN,
     STORE_BYTES_MAX,
+    archive_location,
     checked_cluster_name,
     checked_node_id,
     is_loopback,
@@ -255,6 +257,12 @@ class Settings:
         _number(ERASE_SECONDS_MIN, int(SECONDS_MAX)),
         "SECONDS",
         "interval for erasing deleted data from all members' disks (default: never)",
+    )
+    archive: str | None = _row(
+        None, _text(archive_location), "URL", "directory or bucket for continuous backup (default: none)"
+    )
+    archive_days: int = _row(
+        7, _number(1, ARCHIVE_DAYS_MAX), "DAYS", "how many days back the archive can be restored"
     )
     replace_lost_disks: bool = _row(
         False, _boolean, "", "as leader, replace members that come back with an empty directory"

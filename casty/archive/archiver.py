@@ -1,0 +1,446 @@
+"""Copies the leader's committed entries to the archive (ACTOR-124 to ACTOR-127).
+
+Writes and compaction never wait for the archiver, and it stores nothing in the cluster. It continues a chain
+only if the chain's end equals its own log. Otherwise it begins a new chain, which is the one remedy for a
+first start, a restore, a long outage of the bucket, and a copied data directory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from casty.archive import chains, decisions
+from casty.archive.bucket import open_bucket
+from casty.archive.calls import BucketCalls
+from casty.archive.chains import Chain
+from casty.archive.decisions import Position, Verdict
+from casty.archive.writer import ChainWriter, CommitIndex, Survey
+from casty.base import platform
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.text import printable, text_of
+from casty.errors import CastyError, NotExecutedError, UnusableStorageError
+from casty.log.host import RaftHost
+from casty.raft.node import Raft
+from casty.raft.types import Index, Snapshot, Term
+from casty.replicated.store.state_machine import Store
+
+logger = logger_of(__name__)
+
+PART_SECONDS = 10.0
+"""The interval between parts. One second would mean 2.6 million requests a month."""
+
+PART_ENTRIES = 1000
+"""A part is also due after this many entries, which is well before `kept_entries` could be compacted."""
+
+SURVEY_SECONDS = 3600.0
+"""How often the leader checks that its chain is still in the archive, and removes expired chains."""
+
+POLL_SECONDS: Final = 0.2
+RETRY_SECONDS: Final = 2.0
+BACKUP_RETRY_SECONDS_MAX: Final = 60.0
+"""The longest backoff after a failed backup. Each attempt takes a snapshot."""
+
+STOP_BACKUP_SECONDS: Final = 10.0
+"""How long a graceful shutdown waits for a new chain's backup."""
+STOP_PARTS_SECONDS: Final = 5.0
+"""How long a graceful shutdown waits for the last parts."""
+
+_ERROR_LENGTH_MAX: Final = 1000
+
+type Activity = Literal["log", "backup"]
+"""The two kinds of work, which can fail independently."""
+
+
+class ArchiveStatus(NamedTuple):
+    """A member's view of its archive."""
+
+    age: float | None
+    """Seconds for which a committed entry has been waiting to be archived, or 0 if none is.
+
+    It is None on a follower, which does not know. A new leader counts from its election until it has
+    brought the archive up to date, even if the cluster is idle.
+    """
+    chain: str | None
+    """The name of the chain that this member extends. None on a follower, and while no chain is complete."""
+    error: str | None
+    """Why archiving is failing now, or None. A follower reports only a failure of its initial probe."""
+    is_fork: bool
+    """Whether this leader has left its cluster's original lineage, because another history is writing it."""
+    days: int
+    """The `archive_days` option. Deleted data leaves this lineage within two more days."""
+
+
+class Archiver:
+    """Schedules a member's work on the archive."""
+
+    _raft: Raft
+    _writer: ChainWriter
+
+    def __init__(self, host: RaftHost, store: Store, url: str, days: int) -> None:
+        """Raise ValueError if `url` cannot work. The bucket is not accessed, as it may be down."""
+        self._host = host
+        self._node = host.node
+        self._store = store
+        self._bucket = open_bucket(url)
+        self._days = days
+        self._calls = BucketCalls()
+        self._log = LimitedLogger(logger, host.node.log_limiter)
+        self._errors: dict[Activity, str] = {}
+        self._lock = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+        self._is_probed = False
+
+        self._term: Term | None = None
+        """The term in which this member leads, or None if it does not."""
+        self._has_led = False
+        self._lineage: str | None = None
+        self._newest_time = 0
+        """The time of the newest chain in the lineage, complete or not."""
+        self._current: Position | None = None
+        self._next: Position | None = None
+        """The chain whose backup is being uploaded. It gets parts too, before the log is compacted again."""
+        self._upload: asyncio.Task[bool] | None = None
+        self._expiry: asyncio.Task[None] | None = None
+
+        self._archived = Index(0)
+        """Every command up to this index is in a complete chain."""
+        self._waiting_since: float | None = None
+        self._part_due = 0.0
+        self._survey_due = 0.0
+        self._backup_due = 0.0
+        self._backup_delay = RETRY_SECONDS
+        self._stop_deadline: float | None = None
+
+    def status(self) -> ArchiveStatus:
+        """Return the state of archiving on this member, without accessing the bucket."""
+        error = self._errors.get("log") or self._errors.get("backup")
+        if self._term is None:
+            return ArchiveStatus(None, None, error, False, self._days)
+        age = 0.0 if self._waiting_since is None else self._node.loop.time() - self._waiting_since
+        chain = None if self._current is None else self._current.chain.name
+        return ArchiveStatus(age, chain, error, self._lineage not in (None, chains.MAIN), self._days)
+
+    async def other_chains(self) -> list[Chain]:
+        """Return the chains of other clusters and lineages, which this cluster never removes.
+
+        Call it on the leader, because other members may not know their lineage. Raises OSError if the archive
+        cannot be listed.
+        """
+        listed = await self._calls.run(partial(chains.chains_in, self._bucket))
+        own = (self._host.cluster.cluster_id or b"").hex(), self._lineage or chains.MAIN
+        return [chain for chain in listed if (chain.cluster, chain.lineage) != own]
+
+    # -------------------------------------------------------------------------------- startup and shutdown
+
+    def start(self) -> None:
+        """Start archiving in the background. Raft must be open."""
+        assert self._host.raft is not None, "only members have an archiver"
+        self._raft = self._host.raft
+        self._writer = ChainWriter(self._host, self._raft, self._bucket, self._calls)
+        self._host.cluster.on_leader(self._observe)
+        self._node.on_tick(self._observe)
+        self._task = self._node.create_task(self._run())
+
+    async def complete_chain(self) -> None:
+        """Before a graceful shutdown, give a leader a short time to store the backup of a new chain.
+
+        This needs Raft to be running. Repeated calls share one deadline.
+        """
+        self._observe()
+        if self._task is None or self._term is None:
+            return
+        if self._stop_deadline is None:
+            self._stop_deadline = self._node.loop.time() + STOP_BACKUP_SECONDS
+        self._backup_due = 0.0
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(self._stop_deadline), self._lock:
+                for _ in range(2):  # the first round may only find out that the chain has a gap
+                    self._part_due = 0.0
+                    if not await self._try_step():
+                        return
+                    if self._upload is not None:
+                        await asyncio.wait([self._upload])
+                await self._try_step()
+
+    async def end(self) -> None:
+        """Write the last parts, after Raft has stopped and before the storage is closed.
+
+        A former leader does this too, because its successor may be stopping at the same time.
+        """
+        task = self._task
+        if task is None:
+            return
+        self._task = None
+        for each in (task, self._upload, self._expiry):
+            if each is not None:
+                each.cancel()
+        if not self._has_led or self._archived >= self._raft.commit_index:
+            return
+        try:
+            async with asyncio.timeout(STOP_PARTS_SECONDS):
+                await self._write_last_parts()
+        except TimeoutError:
+            self._report_unarchived(f"no answer in {STOP_PARTS_SECONDS:g} seconds")
+        except Exception as error:
+            self._report_unarchived(_described(error))
+
+    async def _write_last_parts(self) -> None:
+        commit = self._raft.commit_index
+
+        async def commit_index() -> Index:
+            return commit
+
+        if not self._is_probed:
+            await self._writer.probe()
+        if self._next is not None:  # its cancelled upload may still finish
+            await self._extend(self._next, commit, commit_index)
+        survey = await self._writer.survey(commit_index, self._current)
+        positions = [head.position for head in survey.heads.values() if head.position is not None]
+        if positions:
+            position, verdict = await self._extend(max(positions), commit, commit_index)
+            verdicts = [verdict]
+        else:
+            position = None
+            verdicts = [head.verdict for head in survey.heads.values()]
+        # Without a read index, DIFFERENT usually means that a successor has already archived more.
+        if position is None and Verdict.DIFFERENT not in verdicts:
+            self._report_unarchived("it has no chain that this member can continue")
+
+    def _report_unarchived(self, reason: str) -> None:
+        logger.error(
+            "%s is stopping, and its last changes may not be in the archive: %s; keep its data directory",
+            self._node.known_as,
+            reason,
+        )
+
+    # ------------------------------------------------------------------------------------------ scheduling
+
+    def _observe(self) -> None:
+        """Follow the leadership and the commit index. This runs even while a call to the bucket hangs."""
+        if self._task is None:
+            return
+        term = self._raft.term if self._host.proposals.leads else None
+        if term != self._term:
+            self._term = term
+            self._waiting_since = None
+            self._part_due = 0.0
+            self._survey_due = 0.0
+            self._backup_due = 0.0
+            if self._upload is not None:
+                self._upload.cancel()
+            if self._is_probed:
+                self._errors.clear()
+        if term is not None:
+            self._has_led = True
+            if self._waiting_since is None and self._raft.commit_index > self._archived:
+                self._waiting_since = self._node.loop.time()
+
+    async def _run(self) -> None:
+        await self._node.start_finished.wait()
+        while True:
+            async with self._lock:
+                has_worked = await self._try_step()
+            await asyncio.sleep(POLL_SECONDS if has_worked else RETRY_SECONDS)
+
+    async def _try_step(self) -> bool:
+        """Do the work that is due, and return whether it succeeded."""
+        try:
+            await self._step()
+        except Exception as error:
+            self._record_failure("log", error)
+            return False
+        self._record_success("log")
+        return True
+
+    async def _step(self) -> None:
+        if not self._is_probed:  # followers probe too, so that a mistake shows before a failover
+            await self._writer.probe()
+            self._is_probed = True
+        self._observe()
+        if self._term is None:
+            return
+        if self._upload is not None and self._upload.done():
+            await self._end_upload(self._upload)
+        now = self._node.loop.time()
+        if self._upload is None and (now >= self._survey_due or self._is_chain_due()):
+            await self._survey()
+        begins_chain = self._upload is None and self._is_chain_due()
+        lasts = [position.last for position in (self._current, self._next) if position is not None]
+        is_full = any(self._raft.commit_index >= last + PART_ENTRIES for last in lasts)
+        if begins_chain or is_full or now >= self._part_due:
+            await self._write_parts()
+        is_surveyed = now < self._survey_due  # unless the term has changed or a conflict was found meanwhile
+        if begins_chain and is_surveyed and self._lineage is not None:
+            self._upload = self._node.create_task(self._try_new_chain(self._lineage))
+
+    def _is_chain_due(self) -> bool:
+        is_allowed = self._node.loop.time() >= self._backup_due
+        return is_allowed and decisions.needs_new_chain(self._current, self._newest_time, _now())
+
+    def _record_failure(self, activity: Activity, error: Exception) -> None:
+        if isinstance(error, NotExecutedError) or self._host.raft is None or self._node.is_ending:
+            return  # this member has lost its leadership or is stopping, which is no fault of the archive
+        text = self._errors[activity] = _described(error)
+        self._log.error(
+            f"cannot archive the {activity}: {text}; writes continue, and archiving will be retried",
+            key=("archive", activity),
+        )
+
+    def _record_success(self, activity: Activity) -> None:
+        if self._errors.pop(activity, None) is not None:
+            self._log.reset("archive", activity)
+            logger.info("archiving the %s works again", activity)
+
+    # -------------------------------------------------------------------------------- continuing a chain
+
+    async def _survey(self) -> None:
+        """Find this leader's lineage and the chain to continue, if any, and start removing expired chains."""
+        term = self._term
+        survey = await self._writer.survey(self._host.read_index, self._current)
+        self._lineage = self._choose_lineage(survey)
+        heads = [head for chain, head in survey.heads.items() if chain.lineage == self._lineage]
+        self._current = heads[0].position if heads else None
+        times = [chain.time for chain in survey.chains if chain.lineage == self._lineage]
+        self._newest_time = max(times, default=0)
+        if term == self._term:
+            self._survey_due = self._node.loop.time() + SURVEY_SECONDS
+        if self._current is None:
+            self._archived = Index(0)
+        elif self._expiry is None or self._expiry.done():
+            self._expiry = self._node.create_task(self._expire(survey.chains, self._current.chain))
+        if not decisions.needs_new_chain(self._current, self._newest_time, _now()):
+            self._record_success("backup")  # an upload that seemed to fail may have been stored
+
+    def _choose_lineage(self, survey: Survey) -> str:
+        verdicts = {chain: head.verdict for chain, head in survey.heads.items()}
+        lineage = decisions.lineage_of(verdicts, self._lineage)
+        if lineage is None:
+            lineage = f"{chains.FORK}{platform.current().random.getrandbits(32):08x}"
+            logger.error(
+                "the archive has another history with this cluster's id, in %s: is a copy of a data directory "
+                "running? This cluster continues in the lineage %s, and a restore must choose with --chain",
+                ", ".join(chain.name for chain in verdicts),
+                lineage,
+            )
+        return lineage
+
+    async def _write_parts(self) -> None:
+        """Extend the current and the next chain with the entries that are committed now."""
+        started = self._node.loop.time()
+        commit = self._raft.commit_index
+        verdicts: list[Verdict] = []
+        if self._next is not None:  # first, because a restore prefers it from the moment it is complete
+            self._next, verdict = await self._extend(self._next, commit, self._host.read_index)
+            verdicts.append(verdict)
+        if self._current is not None:
+            self._current, verdict = await self._extend(self._current, commit, self._host.read_index)
+            verdicts.append(verdict)
+        if Verdict.DIFFERENT in verdicts:
+            self._survey_due = 0.0
+            if self._upload is not None:  # it is for a lineage that another history has taken
+                self._upload.cancel()
+        if self._current is not None:
+            self._archived = commit
+            self._waiting_since = started if self._raft.commit_index > commit else None
+        self._part_due = started + PART_SECONDS
+
+    async def _extend(
+        self, position: Position, commit: Index, commit_index: CommitIndex
+    ) -> tuple[Position | None, Verdict]:
+        """Write a chain's parts up to `commit`. Return its new position, or None and why it cannot go on.
+
+        If this raises after writing some parts, the next call finds their names taken and catches up.
+        """
+        while True:
+            try:
+                advanced = await self._writer.append(position, commit)
+            except FileExistsError:
+                verdict, advanced = await self._writer.compare(position.chain, commit_index)
+                if advanced is None:
+                    return None, verdict
+                if advanced.last <= position.last:
+                    raise OSError(
+                        f"the bucket has a part of {position.chain.name} that it does not list"
+                    ) from None
+            if advanced is None:
+                return None, Verdict.UNKNOWN
+            if advanced == position:
+                return position, Verdict.SAME
+            position = advanced
+
+    async def _expire(self, own: list[Chain], current: Chain) -> None:
+        try:
+            await self._writer.expire(own, current, _now(), self._days)
+        except Exception as error:  # the credentials may forbid deleting, on purpose
+            text = f"cannot remove expired chains from the archive: {_described(error)}; archiving continues"
+            self._log.warning(text, key=("archive expiry",))
+
+    # --------------------------------------------------------------------------------- beginning a chain
+
+    async def _try_new_chain(self, lineage: str) -> bool:
+        """Begin a chain, and return whether its backup was stored."""
+        try:
+            await self._new_chain(lineage)
+        except Exception as error:
+            self._record_failure("backup", error)
+            self._backup_due = self._node.loop.time() + self._backup_delay
+            self._backup_delay = min(2 * self._backup_delay, BACKUP_RETRY_SECONDS_MAX)
+            return False
+        self._record_success("backup")
+        self._backup_delay = RETRY_SECONDS
+        return True
+
+    async def _new_chain(self, lineage: str) -> None:
+        snapshot = await self._snapshot()
+        number = platform.current().random.getrandbits(32)
+        time = decisions.time_of_new_chain(_now(), self._store.time, self._newest_time)
+        chain = chains.new_chain(time, snapshot.configuration.cluster_id.hex(), lineage, number)
+        self._host.snapshots.backups[number] = snapshot
+        try:
+            position = await self._writer.write_anchor(chain, snapshot)
+            # Still leading now means that every successor will see the anchor, and begin a later chain.
+            await self._host.read_index()
+            self._next = position
+            await self._writer.write_backup(chain, snapshot)
+        except UnusableStorageError:
+            if self._raft.snapshot == snapshot:  # an idle member would offer the damaged one forever
+                await asyncio.shield(self._host.applier.snapshotter.replace())
+            raise
+        finally:
+            del self._host.snapshots.backups[number]
+        logger.info("began the chain %s in the archive", chain.name)
+
+    async def _snapshot(self) -> Snapshot:
+        """Return a recent snapshot. Raise RuntimeError if this member cannot take one."""
+        applier = self._host.applier
+        index = await self._host.read_index()
+        while applier.last_applied < index and applier.snapshotter.refusal() is None:
+            await asyncio.sleep(POLL_SECONDS / 10)
+        await asyncio.shield(applier.snapshotter.create())
+        if self._raft.snapshot is None:
+            raise RuntimeError("this member has no snapshot yet")
+        return self._raft.snapshot
+
+    async def _end_upload(self, upload: asyncio.Task[bool]) -> None:
+        """Switch to the next chain if its backup is stored, and have the outcome checked by a survey."""
+        if not upload.cancelled() and upload.result():
+            await self._write_parts()  # the old chain must reach the time of the new one
+            self._current = self._next
+        self._next = None
+        self._upload = None
+        self._part_due = 0.0
+        self._survey_due = 0.0
+
+
+def _now() -> int:
+    return int(1000 * platform.current().time())
+
+
+def _described(error: Exception) -> str:
+    """Return one line about an error. Buckets keep credentials out of their errors."""
+    is_expected = isinstance(error, OSError | CastyError | RuntimeError)
+    return printable(text_of(error, str if is_expected else repr)[:_ERROR_LENGTH_MAX])

@@ -1,0 +1,117 @@
+"""The archiver's decisions: which chain to continue, when to begin one, and what to remove. Pure.
+
+Times are Unix milliseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from casty.archive.chains import MAIN, Anchor, Chain, digest_of
+from casty.raft.types import Entry, EntryKind, Index
+
+DAY_MS: Final = 86_400_000
+
+CHAIN_MS = DAY_MS
+"""The age at which a chain that has parts is replaced."""
+
+LOG_BYTES_MIN = 64 << 20
+"""A chain is replaced early once its log is larger than both this and its backup."""
+
+
+class Position(NamedTuple):
+    """How far a chain has been written."""
+
+    chain: Chain
+    last: Index
+    """The index of the last entry in the chain's parts, or if there are none, in its backup."""
+    log_bytes: int
+    backup_bytes: int
+
+
+class Verdict(Enum):
+    """How the end of a chain compares with a member's log."""
+
+    SAME = auto()
+    DIFFERENT = auto()
+    """The chain has entries that this member has not committed."""
+    UNKNOWN = auto()
+    """They cannot be compared, because the member has compacted the entries or the chain is damaged."""
+
+
+def verdict_on(end: Anchor, commit: Index, ours: Sequence[Entry]) -> Verdict:
+    """Compare the end of a chain with `ours`, the entries that a member still has in the same range.
+
+    DIFFERENT proves that there are two histories only if `commit` is a read index that was taken after the
+    chain was read. Any other commit index may just be behind.
+    """
+    if end.last > commit:
+        return Verdict.DIFFERENT
+    if not ours or len(ours) != end.last + 1 - end.first:
+        return Verdict.UNKNOWN
+    if digest_of(ours) != end.digest:
+        return Verdict.DIFFERENT
+    return Verdict.SAME
+
+
+def up_to_last_command(entries: Sequence[Entry]) -> list[Entry]:
+    """Return the entries that may form a part. It ends with a command, as two histories can share a no-op."""
+    kept = list(entries)
+    while kept and kept[-1].kind is not EntryKind.COMMAND:
+        kept.pop()
+    return kept
+
+
+def lineage_of(verdicts: Mapping[Chain, Verdict], previous: str | None) -> str | None:
+    """Return the lineage that a leader belongs to, or None if it must start a new one.
+
+    Args:
+        verdicts: The verdict on the newest complete chain of each of the cluster's lineages.
+        previous: The lineage that this process last wrote to, if any.
+    """
+    same = [chain for chain, verdict in verdicts.items() if verdict is Verdict.SAME]
+    if same:
+        return max(same).lineage
+    foreign = {chain.lineage for chain, verdict in verdicts.items() if verdict is Verdict.DIFFERENT}
+    if previous is not None and previous not in foreign:
+        return previous
+    if not verdicts:
+        return MAIN
+    possible = [chain.lineage for chain in verdicts if chain.lineage not in foreign]
+    # A wrong guess between lineages would let this history expire the backups of another.
+    return possible[0] if len(possible) == 1 else None
+
+
+def needs_new_chain(current: Position | None, newest_time: int, now: int) -> bool:
+    """Return whether a leader should begin a chain. `newest_time` is that of its lineage's newest chain."""
+    if current is None:
+        return True
+    if current.chain.time < newest_time:
+        # An earlier leader's upload may still finish, and a restore would then prefer that stale chain.
+        return True
+    if current.log_bytes > max(current.backup_bytes, LOG_BYTES_MIN):
+        return True
+    return current.log_bytes > 0 and now >= current.chain.time + CHAIN_MS
+
+
+def time_of_new_chain(now: int, store_time: int, newest_time: int) -> int:
+    """Return a time that follows the backup's changes and all earlier chains, whatever the clock says."""
+    return max(now, store_time, newest_time + 1)
+
+
+def removable(
+    chains: Sequence[Chain], complete: Container[Chain], current: Chain, now: int, days: int
+) -> list[Chain]:
+    """Return the chains that have expired, and the uploads that were abandoned, oldest first.
+
+    Only the predecessors of `current` in its own lineage are ever removed. The newest complete chain from
+    before the retention period stays, because a restore to the start of that period needs it.
+    """
+    history = (current.cluster, current.lineage)
+    own = sorted(each for each in chains if (each.cluster, each.lineage) == history and each <= current)
+    old = [each for each in own if each in complete and each.time <= now - days * DAY_MS]
+    expired = [each for each in own if old and each < old[-1]]
+    abandoned = [each for each in own if each not in complete and each.time <= now - DAY_MS]
+    return sorted({*expired, *abandoned} - {current})

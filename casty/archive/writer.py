@@ -1,0 +1,234 @@
+"""The steps of archiving: comparing chains with the log, extending them, and removing them.
+
+`Archiver` decides when to take each step. The steps that write parts are safe on any member, because they
+write only committed entries, to a chain whose end is known to equal the member's log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from casty.archive import chains, decisions
+from casty.archive.bucket import Bucket
+from casty.archive.calls import BucketCalls
+from casty.archive.chains import Anchor, Chain
+from casty.archive.decisions import Position, Verdict
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.errors import StorageError, UnusableStorageError
+from casty.log.apply.snapshot_format import read_chunks
+from casty.log.host import RaftHost
+from casty.raft.node import Raft
+from casty.raft.types import Entry, EntryKind, Index, Snapshot
+
+logger = logger_of(__name__)
+
+PART_BYTES: Final = 4 << 20
+"""The approximate size of a full part before compression."""
+
+ANCHOR_ENTRIES_MAX: Final = 1000
+"""How far back from a snapshot to look for a command. Each election in an idle cluster adds an entry."""
+
+PROBE: Final = "probe/conditional-write"
+"""An object that stays in the archive, so that the probe needs no permission to delete."""
+
+type CommitIndex = Callable[[], Awaitable[Index]]
+"""Returns the commit index with which to compare a chain that has just been read."""
+
+
+class Comparison(NamedTuple):
+    """The result of comparing a chain with the log."""
+
+    verdict: Verdict
+    position: Position | None
+    """Where to continue the chain. It is None unless the verdict is SAME."""
+
+
+class Survey(NamedTuple):
+    """What the archive holds for this cluster."""
+
+    chains: list[Chain]
+    heads: dict[Chain, Comparison]
+    """The newest complete chain of each lineage."""
+
+
+class ChainWriter:
+    """Reads and writes the archive on behalf of one member."""
+
+    def __init__(self, host: RaftHost, raft: Raft, bucket: Bucket, calls: BucketCalls) -> None:
+        self._host = host
+        self._raft = raft  # `host.raft` is None after Raft has stopped, when the last part is written
+        self._bucket = bucket
+        self._calls = calls
+        self._complete: set[Chain] = set()
+        """The old chains that were seen to be complete, whose many parts need not be listed again."""
+        self._log = LimitedLogger(logger, host.node.log_limiter)
+
+    async def probe(self) -> None:
+        """Raise UnusableStorageError unless the bucket refuses to create an object twice."""
+        for _ in range(2):
+            try:
+                await self._calls.run(partial(self._bucket.create, PROBE, b"Casty archive\n"))
+            except FileExistsError:
+                return
+        raise UnusableStorageError(
+            "the bucket ignores conditional writes (If-None-Match), so two writers could corrupt a backup; "
+            "use object storage that supports them, or a directory"
+        )
+
+    async def survey(self, commit_index: CommitIndex, known: Position | None) -> Survey:
+        """List this cluster's chains, and compare the newest complete one of each lineage with the log.
+
+        `known` is a position that this member has written or verified, which needs no comparison.
+        """
+        cluster = (self._host.cluster.cluster_id or b"").hex()
+        listed = await self._calls.run(partial(chains.chains_in, self._bucket))
+        own = [chain for chain in listed if chain.cluster == cluster]
+        heads: dict[Chain, Comparison] = {}
+        for chain in reversed(own):
+            if any(head.lineage == chain.lineage for head in heads):
+                continue
+            names = await self._names(chain)
+            if chains.BACKUP in names:
+                heads[chain] = await self._compare(chain, names, commit_index, known)
+        return Survey(own, heads)
+
+    async def compare(self, chain: Chain, commit_index: CommitIndex) -> Comparison:
+        """Compare the end of one chain with the log."""
+        return await self._compare(chain, await self._names(chain), commit_index, None)
+
+    async def _compare(
+        self, chain: Chain, names: list[str], commit_index: CommitIndex, known: Position | None
+    ) -> Comparison:
+        try:
+            end, log_bytes = await self._end_of(chain, chains.firsts_of(names))
+        except (UnusableStorageError, FileNotFoundError) as error:
+            self._log.error(f"cannot continue the archive's chain {chain.name}: {error}", key=("archive end",))
+            return Comparison(Verdict.UNKNOWN, None)
+        position = Position(chain, end.last, log_bytes, end.backup_bytes)
+        if position == known:
+            return Comparison(Verdict.SAME, position)
+        # This follows the read, so that a read index covers all that any leader of this history had archived.
+        commit = await commit_index()
+        ours = await self._all_entries(end.first, end.last) if end.last <= commit else []
+        verdict = decisions.verdict_on(end, commit, ours)
+        return Comparison(verdict, position if verdict is Verdict.SAME else None)
+
+    async def _end_of(self, chain: Chain, firsts: list[Index]) -> tuple[Anchor, int]:
+        """Describe the entries with which a chain ends, and return the size of its log."""
+        anchor = await self._calls.run(partial(chains.read_anchor, self._bucket, chain.name))
+        if not firsts:
+            return anchor, 0
+        part = await self._calls.run(partial(chains.read_part, self._bucket, chain.name, firsts[-1]))
+        compacted = max(0, self._raft.log.base_index + 1 - firsts[-1])
+        comparable = part.entries[compacted:]
+        last = Index(firsts[-1] + len(part.entries) - 1)
+        first = Index(last + 1 - len(comparable))
+        end = Anchor(first, last, anchor.backup_bytes, chains.digest_of(comparable))
+        return end, part.earlier_bytes + chains.size_of(part.entries)
+
+    async def append(self, position: Position, commit: Index) -> Position | None:
+        """Write a chain's next part, and return the new position.
+
+        Returns the same position if there is no command up to `commit`, and None if the chain cannot be
+        extended. Raises FileExistsError if another writer, or an earlier attempt, has written the part.
+        """
+        first = Index(position.last + 1)
+        last = min(commit, position.last + chains.PART_ENTRIES_MAX)
+        entries: list[Entry] = []
+        while first + len(entries) <= last and not decisions.up_to_last_command(entries):
+            more = await self._entries(first + len(entries), last)
+            if not more:
+                self._warn_of_gap(position, "the log was compacted before it was archived")
+                return None
+            entries += more
+        entries = decisions.up_to_last_command(entries)
+        if not entries:
+            return position
+        if not chains.fits_in_part(entries):
+            self._warn_of_gap(position, "a log entry is too large for a part")
+            return None
+        name = position.chain.name
+        await self._calls.run(
+            partial(chains.write_part, self._bucket, name, first, entries, position.log_bytes)
+        )
+        log_bytes = position.log_bytes + chains.size_of(entries)
+        return position._replace(last=Index(position.last + len(entries)), log_bytes=log_bytes)
+
+    def _warn_of_gap(self, position: Position, reason: str) -> None:
+        text = f"the archive's chain {position.chain.name} ends at entry {position.last:,}: {reason}"
+        self._log.warning(f"{text}; a new chain is needed", key=("archive gap",))
+
+    async def write_anchor(self, chain: Chain, snapshot: Snapshot) -> Position:
+        """Create a chain that will begin with `snapshot`, and return the position of its first part."""
+        last = snapshot.last_included_index
+        entries = await self._since_last_command(last)
+        anchor = Anchor(Index(last + 1 - len(entries)), last, snapshot.size, chains.digest_of(entries))
+        await self._calls.run(partial(chains.write_anchor, self._bucket, chain.name, anchor))
+        return Position(chain, last, 0, snapshot.size)
+
+    async def write_backup(self, chain: Chain, snapshot: Snapshot) -> None:
+        """Complete a chain. Raise UnusableStorageError, and store nothing, if the snapshot is damaged."""
+        data = read_chunks(partial(self._host.snapshots.read, snapshot), 0, snapshot.size)
+        await self._calls.upload(partial(chains.write_backup, self._bucket, chain.name, snapshot), data)
+
+    async def expire(self, own: list[Chain], current: Chain, now: int, days: int) -> None:
+        """Remove the chains that `decisions.removable` selects from this cluster's chains, `own`."""
+        self._complete &= set(own)
+        for chain in own:
+            is_candidate = chain.lineage == current.lineage and chain.time <= now - decisions.DAY_MS
+            if is_candidate and chain not in self._complete and chains.BACKUP in await self._names(chain):
+                self._complete.add(chain)
+        # The chain that makes the others expire must still be there, whatever was seen earlier.
+        for chain in sorted(self._complete, reverse=True):
+            if chain.time <= now - days * decisions.DAY_MS:
+                if chains.BACKUP in await self._names(chain):
+                    break
+                self._complete.discard(chain)
+        for chain in decisions.removable(own, self._complete, current, now, days):
+            await self._calls.run(partial(self._bucket.remove, chain.name))
+            logger.info("removed the chain %s from the archive", chain.name)
+
+    async def _names(self, chain: Chain) -> list[str]:
+        return await self._calls.run(partial(self._bucket.names, chain.name))
+
+    async def _since_last_command(self, last: Index) -> list[Entry]:
+        """Return the entries that identify the history up to `last`, or nothing if they are compacted.
+
+        They begin with the last command, or with the first entry if there has been no command.
+        """
+        entries: list[Entry] = []
+        for index in range(last, max(0, last - ANCHOR_ENTRIES_MAX), -1):
+            found = await self._entries(index, index)
+            if not found:
+                break
+            entries.insert(0, found[0])
+            if found[0].kind is EntryKind.COMMAND or index == 1:
+                return entries
+        return []
+
+    async def _all_entries(self, first: int, last: int) -> list[Entry]:
+        """Return the committed entries from `first` to `last`, or fewer if some are compacted."""
+        entries: list[Entry] = []
+        while first + len(entries) <= last and (more := await self._entries(first + len(entries), last)):
+            entries += more
+        return entries
+
+    async def _entries(self, first: int, last: int) -> list[Entry]:
+        """Return about PART_BYTES of the committed entries from `first` to `last`, or none if they are gone."""
+        log = self._raft.log
+        if first > log.memory_base:  # a slow member may not have these on its own disk yet
+            entries = log.batch(Index(first), PART_BYTES)
+        else:
+            # Beyond `memory_base`, the disk may still hold entries that a later leader has replaced.
+            last = min(last, log.memory_base)
+            if first <= log.base_index:
+                return []
+            try:
+                entries = await self._host.log_storage.entries(Index(first), PART_BYTES)
+            except StorageError as error:  # a new chain does not need these entries
+                self._log.error(f"cannot read the log for the archive: {error}", key=("archive read",))
+                return []
+        return list(entries[: last + 1 - first])
