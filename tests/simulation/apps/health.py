@@ -19,6 +19,7 @@ from tests.cluster.inside import node_parts
 from tests.simulation.apps import hostile
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.node import Node
+from tests.simulation.apps.rooms import HOOK_SECONDS, STOP_TIMEOUT
 from tests.simulation.apps.workloads import GROUP
 from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
@@ -55,6 +56,12 @@ EXPECTED_ERRORS = (
 """Substrings of the error messages that the application and the events provoke on purpose."""
 
 
+def _was_frozen(world: World, host: Host) -> bool:
+    """Return whether a pause has just used up the time that a room has for `on_stop`."""
+    paused = world.programs[host].process.paused_since(world.clock.now - STOP_TIMEOUT)
+    return paused >= STOP_TIMEOUT - max(HOOK_SECONDS)
+
+
 class LogChecker(TraceHandler):
     """A log handler that reports unexpected errors, warnings and forged lines as violations."""
 
@@ -71,6 +78,8 @@ class LogChecker(TraceHandler):
             world.has_quarantined = True
             if not world.counts["hostile act: crash"] or " for hostile/" not in text:
                 world.violate("no harmless message is quarantined", text)
+        elif "exceeded the stop_timeout" in text and _was_frozen(world, host):
+            world.counts["on_stop timed out in a frozen process"] += 1
         elif record.levelno >= logging.ERROR:
             has_bad_disk = host.disk.has_failed or host is world.damaged
             if not has_bad_disk and not any(part in text for part in EXPECTED_ERRORS):

@@ -177,6 +177,8 @@ class Node(Program):
                 self.start_user(user, name)
 
     def start_user(self, user: Callable[[Node, Random], Coroutine[Any, Any, None]], name: str) -> None:
+        if self.told_to_leave.done():
+            return  # `run` has canceled the users, and would leave this one behind
         rng = Random(f"{self.world.plan.seed} {self.name} {self.host.boots} {name}")
         self.start_task(user(self, rng))
 
