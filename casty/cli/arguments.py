@@ -11,6 +11,8 @@ from casty import __version__
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cli.node.settings import LOG_LEVELS, SETTINGS, TLS_FILES, Setting
 
+_SOURCE_HELP = "a file written by `casty backup`, or the directory or URL of an archive"
+
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse a command line, or print the error and exit with status 64 (spec/launch.md)."""
@@ -165,8 +167,14 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     transfer = command("transfer-leadership", help="make another voter the leader")
     transfer.add_argument("to", nargs="?", help="id of the new leader (default: the most up-to-date voter)")
     backup = command("backup", help="save the state of a running cluster in a file")
-    backup.add_argument("file")
-    backup.add_argument("--verify", action="store_true", help="check an existing backup and summarize it")
+    backup.add_argument("file", help="the backup file; with --verify or --list, also an archive")
+    inspect = backup.add_mutually_exclusive_group()
+    inspect.add_argument(
+        "--verify", action="store_true", help="check an existing backup, or every chain of an archive"
+    )
+    inspect.add_argument("--list", action="store_true", help="list the times that an archive covers")
+    _add_chain_options(backup)
+    backup.set_defaults(until=None, until_index=None)
     erase = command("erase", help="remove deleted data from the disks of all members")
     erase.add_argument("--timeout", type=float, default=300.0, help="seconds to wait without progress (300)")
     activate = command("activate-format", help="switch to a newer store format after upgrading every member")
@@ -244,16 +252,46 @@ def _add_export(export: argparse.ArgumentParser) -> None:
         "Each actor type becomes a table, and so does each Table attribute. Values are exported as stored, "
         "without running migrate. The command needs neither a cluster nor your application."
     )
-    export.add_argument("backup", metavar="BACKUP", help="a file written by `casty backup`")
+    export.add_argument("backup", metavar="BACKUP", help=_SOURCE_HELP)
     export.add_argument("database", metavar="DATABASE", help="the SQLite file to create, which must not exist")
+    _add_target(export)
+
+
+def _add_target(parser: argparse.ArgumentParser) -> None:
+    """Add the options that select a state in an archive."""
+    until = parser.add_mutually_exclusive_group()
+    until.add_argument(
+        "--until",
+        metavar="TIME",
+        help="leave out the changes after this time, as in 2026-12-29T14:05Z",
+    )
+    until.add_argument("--until-index", type=int, metavar="INDEX", help="leave out the entries after this one")
+    _add_chain_options(parser)
+
+
+def _add_chain_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--chain",
+        default="",
+        metavar="NAME",
+        help="use only this history or chain, as `casty backup --list` shows it",
+    )
+    parser.add_argument(
+        "--skip-entries",
+        action="append",
+        default=[],
+        metavar="INDEX:TERM:CHECKSUM,…",
+        help="the log entries that the archived cluster skipped",
+    )
 
 
 def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> None:
     """Add the commands that create a new cluster from a backup or a surviving data directory."""
-    restore = command("restore", help="create a new cluster from a backup")
-    restore.add_argument("file", help="a file written by `casty backup`")
+    restore = command("restore", help="create a new cluster from a backup or an archive")
+    restore.add_argument("file", help=_SOURCE_HELP)
     restore.add_argument("directory", help="the data directory of the new cluster's first node")
     restore.add_argument("--node-id", required=True, help="the id of that node")
+    _add_target(restore)
     recover = command(
         "recover",
         help="create a new cluster from one node's data after a permanent loss of quorum",

@@ -1,21 +1,32 @@
-"""Opens a backup file as a paged store, so that a backup larger than memory can be inspected offline."""
+"""Opens a backup file or an archive as a paged store, to inspect data larger than memory offline."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+import tempfile
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, NoReturn, Protocol
+from typing import IO, NamedTuple, NoReturn, Protocol
 
+from casty.archive import coverage
+from casty.archive.bucket import Bucket
+from casty.archive.restore import Position, Replay
 from casty.base.sorted_map import OrderedMap, SortedMap
+from casty.base.text import in_units
 from casty.errors import UnusableStorageError
 from casty.log.apply.snapshot_format import Extent, read_chunks, read_supported_contents
+from casty.log.entries import is_batch
 from casty.raft.types import Millis, Snapshot
 from casty.replicated.store.blocks import BlockIndex
-from casty.replicated.store.paged_map import PagedMap
+from casty.replicated.store.paged_map import PagedMap, blocks_of
 from casty.replicated.store.sorted_file import SortedFile, Source
-from casty.replicated.store.state_machine import head_of
+from casty.replicated.store.state_machine import Store, head_of
 from casty.storage import snapshots
+
+CHANGES_BYTES_MAX = 64 << 20
+"""The memory that the changes in an archive's log may use before they are merged into a temporary file."""
 
 
 class OnProgress(Protocol):
@@ -68,3 +79,88 @@ def open_backup(path: Path, on_progress: OnProgress = _ignore_progress) -> Backu
         return BackupFile(snapshot, SortedMap(), time, callback)
     source = Source(read=lambda offset, size: read(store.offset + offset, size), fail=fail, close=lambda: None)
     return BackupFile(snapshot, PagedMap.of(SortedFile(index, source).for_scan()), time, callback)
+
+
+def is_archive(source: str, target: coverage.Target) -> bool:
+    """Return whether a path or URL names an archive rather than a backup file.
+
+    Raises ValueError if it is a file, but `target` selects something that only an archive has.
+    """
+    path = os.path.expanduser(source)
+    if "://" in source or os.path.isdir(path):
+        return True
+    if target == coverage.Target():
+        return False
+    if os.path.exists(path):
+        raise ValueError(f"{source} is a file; a time, an index, a chain or entries to skip need an archive")
+    return True  # reading it will report the missing directory
+
+
+@contextmanager
+def open_archive(
+    bucket: Bucket,
+    target: coverage.Target,
+    scratch: Path | None = None,
+    on_progress: coverage.OnProgress = coverage.ignore_progress,
+) -> Generator[tuple[BackupFile, Position]]:
+    """Yield the store that a restore of `target` would have before its pause, and the point that it reached.
+
+    The store is kept in nameless files in the directory `scratch`, by default the temporary directory, and
+    needs up to twice its size there. Commands for the apply callback are ignored.
+
+    Raises OSError as `restore` does, and ValueError if the checksums match but the content is invalid.
+    """
+    replay = Replay.of(bucket, target, on_progress)
+    base = replay.base
+    store = Store()
+    try:
+        with tempfile.TemporaryFile(dir=scratch) as file:
+            file.writelines(replay.backup())
+            file.flush()
+            offset, size = base.contents.store
+            chunks = read_chunks(lambda at, count: os.pread(file.fileno(), count, at), offset, size)
+            index = BlockIndex.scan(_reporting(chunks, size, on_progress))
+            store.replace(_map_of(file, offset, index), base.revision, base.time)
+        for entries in replay.log():
+            for entry in filter(is_batch, entries):
+                store.apply(entry.data)
+                if store.data.size > CHANGES_BYTES_MAX:
+                    store.move(_merged(store, scratch, on_progress))
+        snapshot = base.snapshot._replace(last_included_index=replay.index)
+        yield BackupFile(snapshot, store.data.uncached(), store.time, base.contents.callback), replay.position
+    finally:
+        store.data.release()
+
+
+def _reporting(chunks: Iterable[bytes], total: int, on_progress: coverage.OnProgress) -> Iterator[bytes]:
+    done = 0
+    for chunk in chunks:
+        yield chunk
+        done += len(chunk)
+        on_progress(f"indexing: {in_units(done)} of {in_units(total)}")
+
+
+def _merged(store: Store, scratch: Path | None, on_progress: coverage.OnProgress) -> OrderedMap:
+    """Write a store's contents to a new temporary file, and return a map that reads from it."""
+    index = BlockIndex(store.head())
+    with tempfile.TemporaryFile(dir=scratch) as file:
+        file.write(index.head)
+        for block in blocks_of(store.data):
+            file.write(block.data)
+            index.add(block)
+            on_progress(f"merging the log into the backup: {in_units(index.offsets[-1])}")
+        file.flush()
+        return _map_of(file, 0, index)
+
+
+def _map_of(file: IO[bytes], start: int, index: BlockIndex) -> OrderedMap:
+    """Return a map of the store at offset `start` in a file, which stays open until the map is released."""
+    if not index.first_keys:
+        return SortedMap()
+
+    def fail(what: str) -> NoReturn:
+        raise UnusableStorageError(f"the temporary copy of the archive: {what}")
+
+    fd = os.dup(file.fileno())
+    source = Source(lambda offset, size: os.pread(fd, size, start + offset), fail, partial(os.close, fd))
+    return PagedMap.of(SortedFile(index, source))

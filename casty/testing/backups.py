@@ -5,11 +5,15 @@ from __future__ import annotations
 import inspect
 import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from datetime import datetime
 from pathlib import Path
 
+from casty.archive.bucket import open_bucket
+from casty.archive.coverage import Target, millis_of
+from casty.base.arguments import checked_texts
 from casty.base.text import printable
-from casty.cluster.backup_file import open_backup
+from casty.cluster.backup_file import BackupFile, is_archive, open_archive, open_backup
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.raft.types import Millis
 from casty.replicated.indexes.evaluator import Evaluator
@@ -20,8 +24,15 @@ from casty.testing.index_trial import index_problems
 from casty.testing.virtual_time import ADDRESS, run
 
 
-def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
-    """Check that the application's current classes can read everything in a backup.
+def check_backup(
+    file: str | os.PathLike[str],
+    setup: Setup,
+    *,
+    until: datetime | None = None,
+    chain: str = "",
+    skip_entries: Iterable[str] = (),
+) -> dict[str, int]:
+    """Check that the application's current classes can read everything in a backup or an archive.
 
     The check loads every replicated actor with its table rows, timers, queued messages, dead letters, and
     idempotency keys with their replies. It also loads every unfinished or dead-lettered job and verifies
@@ -36,9 +47,13 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
     than memory. Exceptions from `setup` propagate.
 
     Args:
-        file: Path of a file written by ``casty backup``.
+        file: Path of a file written by ``casty backup``, or the directory or URL of an archive. An archive's
+            backup and log are merged in the temporary directory, which needs room for twice the store.
         setup: Function that declares the application's actor types on the system it is given. It may be
             async, and runs in virtual time.
+        until: Check the archive's state at this time, which needs a time zone, instead of its latest state.
+        chain: The history or chain to check if the archive has several, as ``casty backup --list`` shows it.
+        skip_entries: The log entries that the archived cluster skipped.
 
     Returns:
         The number of records read, under the keys "actors", "timers", "waiting messages", "dead letters",
@@ -48,9 +63,24 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
         AssertionError: A record is unreadable, an index has one of these problems, or `setup` neither
             declares nor retires a stored actor type.
         OSError: The file is missing, corrupt, not a backup, or in a store format that this release lacks.
+            For an archive, also if ``casty restore`` would refuse it.
+        ValueError: `until` has no time zone, or an option for archives is given with a file.
         RuntimeError: An event loop is already running in this thread.
     """
-    backup = open_backup(Path(file))
+    source = os.fspath(file)
+    target = Target(
+        until=None if until is None else millis_of(until),
+        chain=chain,
+        skip_entries=tuple(checked_texts("skip_entries", skip_entries, "names")),
+    )
+    if is_archive(source, target):
+        with open_archive(open_bucket(source), target) as (backup, position):
+            return _check(backup, f"the chain {position.chain}", setup)
+    return _check(open_backup(Path(file)), source, setup)
+
+
+def _check(backup: BackupFile, name: str, setup: Setup) -> dict[str, int]:
+    """Check an open backup as `check_backup` describes. `name` identifies it in the error message."""
 
     async def main() -> tuple[ScanResult, list[str], bool]:
         system = DistributedActorSystem(ADDRESS, 0, [], 1)
@@ -77,7 +107,7 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
         problems.insert(0, "the apply callback has a stored state: setup must call set_snapshot_callbacks()")
     if problems:
         raise AssertionError(
-            "\n".join(map(printable, [f"this version cannot use all of the data in {file}:", *problems]))
+            "\n".join(map(printable, [f"this version cannot use all of the data in {name}:", *problems]))
         )
     counts = dict.fromkeys((*KINDS.values(), JOBS), 0)
     for (_, kind), count in findings.read.items():

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from casty.archive.bucket import open_bucket
+from casty.archive.restore import restore
 from casty.base.platform import absolute
 from casty.base.stalls import stall_timeout
 from casty.base.threads import run_in_thread
+from casty.cli.admin.archives import describe_position, list_chains, printable_lines, target_of, verify_chains
+from casty.cli.admin.interrupts import interrupt_on_sigterm
+from casty.cli.admin.new_directory import change_owner, files_in, new_data_directory
 from casty.cli.admin.progress import ProgressLine, snapshot_progress
 from casty.cli.admin.status import fetch_cluster_report
 from casty.cli.admin.verify import verify
@@ -28,7 +32,7 @@ from casty.monitoring.report import GONE, Report, State
 from casty.monitoring.survey import ask_with_retry
 from casty.node.options import checked_node_id
 from casty.raft.configuration import decode_configuration
-from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term, base_after
+from casty.raft.types import Entry, EntryKind, Index, NodeId, Snapshot, Term, base_after
 from casty.replicated.store.pauses import batch_of_restore
 from casty.replicated.store.state_machine import head_of
 from casty.storage import snapshots
@@ -45,6 +49,8 @@ ANSWER_SECONDS = 60.0
 
 async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Save all committed state to a single checksummed file, and return the exit status."""
+    if "://" in arguments.file or arguments.chain or arguments.skip_entries:
+        raise ValueError("a backup is written to a file; to read an archive, add --list or --verify")
     path = absolute(arguments.file, "the file").resolve()  # the file behind a symbolic link
     if path.exists() and not (path.is_file() and await run_in_thread(_may_be_replaced, path)):
         raise ValueError(f"{path}: expected a new file or an older backup; refusing to overwrite it")
@@ -157,7 +163,7 @@ def run_offline(arguments: argparse.Namespace) -> int:
     """Run a command that needs no running cluster, and return its exit status."""
     try:
         if arguments.command == "backup":
-            return verify(absolute(arguments.file, "the file"))
+            return _inspect(arguments)
         if arguments.command == "restore":
             return _restore(arguments)
         return _recover(arguments)
@@ -169,30 +175,49 @@ def run_offline(arguments: argparse.Namespace) -> int:
         if error.filename:
             text = f"{error.filename}: {error.strerror}"
         else:
-            text = str(error)
-    complain(f"casty {arguments.command}: {text}")
+            text = error.strerror or str(error)
+    complain(f"casty {arguments.command}: {printable_lines(text)}")
     return status
 
 
+def _inspect(arguments: argparse.Namespace) -> int:
+    """List or verify an archive, or verify a backup file."""
+    target = target_of(arguments.file, arguments)
+    if arguments.list:
+        if os.path.isfile(arguments.file):
+            raise ValueError(f"{arguments.file} is a file, but --list needs an archive; use --verify")
+        return list_chains(arguments.file, arguments.chain)
+    if target is None:
+        return verify(absolute(arguments.file, "the file"))
+    return verify_chains(arguments.file, target)
+
+
 def _restore(arguments: argparse.Namespace) -> int:
-    """Create the data directory of a new cluster's first node from a backup."""
+    """Create the data directory of a new cluster's first node from a backup or an archive."""
     node_id = checked_node_id(arguments.node_id)
-    snapshot, chunks = _read_file(file := absolute(arguments.file, "the file"))
+    target = target_of(arguments.file, arguments)
     data_dir = absolute(arguments.directory, "the directory")
-    if data_dir.exists() and _files(data_dir):
-        raise UnusableStorageError(
-            f"{data_dir}: not empty; expected an empty directory or a path that does not exist yet"
-        )
-    is_paused, log = log_of_restore(snapshot, snapshots.data_reader(file))
-    with ProgressLine() as line:
-        chunks = line.track("restoring", chunks, snapshot.size)
-        begin_new_cluster(
-            data_dir, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ()
-        )
-    _chown(_files(data_dir), data_dir.stat())
-    print(f"{arguments.directory}: node {node_id} restored through entry {snapshot.last_included_index:,}.")
+    with interrupt_on_sigterm(), new_data_directory(data_dir) as unfinished, ProgressLine() as line:
+        if target is None:
+            index, is_paused = _restore_file(absolute(arguments.file, "the file"), unfinished, node_id, line)
+            details = []
+        else:
+            position = restore(open_bucket(arguments.file), unfinished, node_id, target, line.show)
+            index = position.index
+            is_paused = bool(position.revision)
+            details = [describe_position(position, target)]
+    print(f"{arguments.directory}: node {node_id} restored through entry {index:,}.", *details, sep="\n")
     print(f"{_NEXT}\n{_PAUSED}" if is_paused else _NEXT)
     return 0
+
+
+def _restore_file(file: Path, data_dir: Path, node_id: NodeId, line: ProgressLine) -> tuple[Index, bool]:
+    """Restore a backup file. Return its last index, and whether the new cluster starts paused."""
+    snapshot, chunks = _read_file(file)
+    is_paused, log = log_of_restore(snapshot, snapshots.data_reader(file))
+    chunks = line.track("restoring", chunks, snapshot.size)
+    begin_new_cluster(data_dir, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ())
+    return snapshot.last_included_index, is_paused
 
 
 def log_of_restore(snapshot: Snapshot, read: Read) -> tuple[bool, list[Entry]]:
@@ -250,10 +275,10 @@ def _recover(arguments: argparse.Namespace) -> int:
             begin_new_cluster(new, store.node_id, found.hard_state.term, snapshot, chunks, log)
     finally:
         store.close()
-        _chown(_files(data_dir), owner)  # opening a store may create files
-    _chown(_files(new), owner)
+        change_owner(files_in(data_dir), owner)  # opening a store may create files
+    change_owner(files_in(new), owner)
     new.chmod(stat.S_IMODE(folder.st_mode))
-    _chown([new], folder)
+    change_owner([new], folder)
     data_dir.rename(old)
     new.rename(data_dir)
     print(f"The old directory is now {old.name}.\n{_NEXT}")
@@ -277,23 +302,11 @@ The cluster starts paused: timers, outbox messages and jobs will wait. Check its
   casty actors resume --seeds HOST:PORT"""
 
 
-def _files(data_dir: Path) -> list[Path]:
-    """List a directory, ignoring the `lost+found` of a freshly formatted file system."""
-    return sorted(file for file in data_dir.iterdir() if file.name != "lost+found")
-
-
 def _segments(data_dir: Path) -> list[Path]:
     """Return the log segment files in a data directory, if there are any."""
     if not data_dir.is_dir():
         return []
-    return [file for file in _files(data_dir) if file.suffix in (".open", ".log")]
-
-
-def _chown(paths: Iterable[Path], owner: os.stat_result) -> None:
-    """Change the files' owner and group, so that the node can open files that root created for it."""
-    for path in paths:
-        with contextlib.suppress(PermissionError):  # only root may give files away
-            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    return [file for file in files_in(data_dir) if file.suffix in (".open", ".log")]
 
 
 def _is_confirmed(node_id: str) -> bool:

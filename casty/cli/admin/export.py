@@ -1,26 +1,26 @@
-"""`casty export`: write the actors of a backup to a new SQLite file (ACTOR-123)."""
+"""`casty export`: write the actors of a backup or an archive to a new SQLite file (ACTOR-123)."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import secrets
-import signal
 import sqlite3
-import threading
 from collections.abc import Generator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from casty.archive.bucket import open_bucket
 from casty.base.disk import Disk
 from casty.base.platform import absolute
-from casty.base.text import printable
+from casty.cli.admin.archives import describe_position, printable_lines, target_of
 from casty.cli.admin.export_tables import export_store
+from casty.cli.admin.interrupts import interrupt_on_sigterm
 from casty.cli.admin.progress import ProgressLine
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_USAGE
-from casty.cluster.backup_file import open_backup
+from casty.cluster.backup_file import open_archive, open_backup
 from casty.monitoring.report import counted
 
 _JOURNAL_SUFFIXES: Final = ("-journal", "-wal")
@@ -38,40 +38,52 @@ class _ExportError(Exception):
 def run_export(arguments: argparse.Namespace) -> int:
     """Export a backup, print a summary, and return the exit status."""
     try:
-        backup_path = absolute(arguments.backup, "the backup")
+        target = target_of(arguments.backup, arguments)
+        source = absolute(arguments.backup, "the backup") if target is None else open_bucket(arguments.backup)
         database_path = absolute(arguments.database, "the database")
     except ValueError as error:
         complain(f"casty export: {error}")
         return EXIT_USAGE
     try:
         with (
-            _interrupt_on_sigterm(),
+            interrupt_on_sigterm(),
             ProgressLine() as line,
             _new_database(database_path) as database,
-            _reading(backup_path),
+            _reading(str(source) if isinstance(source, Path) else "the archive"),
+            ExitStack() as stack,
         ):
-            backup = open_backup(backup_path, line.show_bytes)
+            details: list[str] = []
+            if isinstance(source, Path):
+                backup = open_backup(source, line.show_bytes)
+            else:
+                assert target is not None
+                # The database's disk has room for the data, whereas the temporary directory may be in memory.
+                backup, position = stack.enter_context(
+                    open_archive(source, target, database_path.parent, line.show)
+                )
+                details.append(describe_position(position, target))
             totals = export_store(backup.data, database, line.show)
     except _ExportError as error:
-        complain(printable(f"casty export: {error}"))
+        complain(printable_lines(f"casty export: {error}"))
         return error.status
     contents = f"{counted(totals.actors, 'actor')} and {counted(totals.rows, 'table row')}"
     print(f"{arguments.database}: exported {contents}, as of entry {backup.snapshot.last_included_index:,}")
-    print("Values are as stored: `migrate` has not been run.")
+    print(*details, "Values are as stored: `migrate` has not been run.", sep="\n")
     if backup.callback is not None:
         print("The state of the apply callback is not exported, because only your application can decode it.")
     return 0
 
 
 @contextmanager
-def _reading(path: Path) -> Generator[None]:
-    """Convert the errors of reading the backup at `path` to `_ExportError`."""
+def _reading(name: str) -> Generator[None]:
+    """Convert the errors of reading the backup or archive called `name` to `_ExportError`."""
     try:
         yield
     except OSError as error:  # also a StorageError, whose text names the file
-        raise _ExportError(EXIT_CONFIG, f"{path}: {error.strerror}" if error.filename else str(error)) from None
+        text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror or str(error)
+        raise _ExportError(EXIT_CONFIG, text) from None
     except ValueError as error:
-        raise _ExportError(EXIT_CONFIG, f"{path}: {error}; nothing was exported") from None
+        raise _ExportError(EXIT_CONFIG, f"{name}: {error}; nothing was exported") from None
 
 
 @contextmanager
@@ -118,16 +130,3 @@ def _publish(unfinished: Path, path: Path) -> None:
 
 def _name_taken(path: str) -> _ExportError:
     return _ExportError(EXIT_USAGE, f"{path} already exists; delete it, or give the database another name")
-
-
-@contextmanager
-def _interrupt_on_sigterm() -> Generator[None]:
-    """Treat SIGTERM like Ctrl-C, so that `timeout` or a service manager leaves no unfinished file."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous)

@@ -1,0 +1,299 @@
+"""Finds out which times and entries an archive covers, and chooses the chain for a restore.
+
+An archive covers a time only if it also holds a *later* change. Without one, a cluster that was idle looks
+exactly like one whose last parts were lost or never uploaded.
+
+The survey reads only the two ends of each chain. `casty.archive.restore` checks everything between them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from casty.archive import chains
+from casty.archive.bucket import Bucket
+from casty.archive.chains import Chain
+from casty.errors import UnusableStorageError
+from casty.log.apply.snapshot_format import Contents, read_supported_contents
+from casty.log.entries import is_batch
+from casty.raft.types import Entry, Index, Millis, Snapshot
+from casty.replicated.store.state_machine import Batch, head_of
+
+type OnProgress = Callable[[str], None]
+"""A function that receives a line of text about the work in progress."""
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_MILLISECOND: Final = timedelta(milliseconds=1)
+_HEAD_BYTES: Final = 256
+"""More than enough of a snapshot's data to find its contents, revision, time and store format."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """The state to take from an archive. By default, it is the latest state of the only history."""
+
+    until: int | None = None
+    """Leave out the changes after this time, in Unix milliseconds."""
+    until_index: int | None = None
+    """Leave out the entries after this index. It cannot be combined with `until`."""
+    chain: str = ""
+    """Consider only the chains whose names contain this text."""
+    skip_entries: tuple[str, ...] = ()
+    """The entries that the archived cluster skipped, as in its option of the same name."""
+
+    def __post_init__(self) -> None:
+        if self.until is not None and self.until_index is not None:
+            raise ValueError("a restore can stop at a time or at an index, but not at both")
+
+
+class Base(NamedTuple):
+    """The beginning of a chain's backup. Its checksum is verified only when the whole backup is read."""
+
+    snapshot: Snapshot
+    contents: Contents
+    revision: bytes
+    time: Millis
+    """The time of the last change in the backup's store, or 0 if there was none."""
+
+
+class Span:
+    """The part of a history that one chain covers. Creating it blocks, and so does `last_time`."""
+
+    def __init__(self, bucket: Bucket, chain: Chain, names: Sequence[str], history_start: int) -> None:
+        """Survey a chain, given the names in its folder and the time of its history's first chain."""
+        firsts = chains.firsts_of(names)
+        self.chain = chain
+        self.is_complete = chains.BACKUP in names
+        """False if the backup is missing. A chain gets parts while its backup is still being uploaded."""
+        self.problem: str | None = None
+        """The first damage that the survey found."""
+        self.base: Base | None = None
+        """None if the backup is missing or damaged."""
+        self.first_index = firsts[0] - 1 if firsts else 0
+        """The last entry in the backup, which is the earliest one at which a restore can stop."""
+        self.first_time = chain.time
+        """The earliest time that the chain covers."""
+        self._bucket = bucket
+        self._firsts = firsts
+        try:
+            self.base = _read_base(bucket, chain)
+        except UnusableStorageError as error:
+            self.problem = str(error)
+        else:
+            self.first_index = self.base.snapshot.last_included_index
+            # Nothing changed between the backup's last change and the moment at which it was taken.
+            self.first_time = max(self.base.time, history_start)
+        self.last_index = self.first_index
+        """The last entry in the chain. If the last part is damaged, this is that part's first entry."""
+        if firsts:
+            self.last_index = firsts[-1] + max(0, len(self._read(firsts[-1])) - 1)
+
+    @property
+    def history(self) -> str:
+        """The text that the names of all chains of this history have in common."""
+        return f"{self.chain.cluster}-{self.chain.lineage}"
+
+    @cached_property
+    def last_time(self) -> int | None:
+        """The latest time that the chain covers, just before its last change. None if it covers no time."""
+        for first in reversed(self._firsts):
+            for entry in filter(is_batch, reversed(self._read(first))):
+                with contextlib.suppress(ValueError):  # a restore reports it, unless it is to be skipped
+                    time = Batch.decode(entry.data).time
+                    return time - 1 if time > self.first_time else None
+        return None
+
+    def covers(self, time: int) -> bool:
+        """Return whether the chain can be restored to a time, unless it has damage that the survey missed."""
+        if self.base is None or time < self.first_time:
+            return False
+        return self.last_time is not None and time <= self.last_time
+
+    def _read(self, first: Index) -> list[Entry]:
+        """Return the entries of a part. If it is damaged, record the problem and return none."""
+        try:
+            return chains.read_part(self._bucket, self.chain.name, first).entries
+        except UnusableStorageError as error:
+            self.problem = self.problem or str(error)
+            return []
+
+
+def _read_base(bucket: Bucket, chain: Chain) -> Base:
+    name = f"{chain.name}/{chains.BACKUP}"
+    try:
+        snapshot, chunks = chains.read_backup(bucket, chain.name)
+    except FileNotFoundError:
+        raise UnusableStorageError(f"{name}: missing, or its upload has not finished") from None
+    head = b""
+    while len(head) < _HEAD_BYTES and (chunk := next(chunks, None)) is not None:
+        head += chunk[:_HEAD_BYTES]
+    try:
+        contents = read_supported_contents(lambda offset, size: head[offset : offset + size], snapshot.size)
+        offset, size = contents.store
+        revision, time = head_of(iter([head[offset : offset + size]]))
+    except ValueError as error:
+        raise UnusableStorageError(f"{name}: damaged: {error}") from error
+    return Base(snapshot, contents, revision, time)
+
+
+def ignore_progress(text: str) -> None:
+    """Discard a progress report."""
+
+
+def survey(bucket: Bucket, wanted: str = "", on_progress: OnProgress = ignore_progress) -> list[Span]:
+    """Return the spans of the chains whose names contain `wanted`, oldest first.
+
+    Chains that have neither a backup nor a part are left out.
+
+    Raises:
+        UnusableStorageError: There is no such chain.
+        OSError: The bucket cannot be read.
+    """
+    listed = chains.chains_in(bucket)
+    starts = {(chain.cluster, chain.lineage): chain.time for chain in reversed(listed)}
+    found = [chain for chain in listed if wanted in chain.name]
+    spans: list[Span] = []
+    # Newest first, so that in a live archive an unfinished chain does not seem to be ahead of its predecessor.
+    for number, chain in enumerate(reversed(found), 1):
+        on_progress(f"examining chain {number:,} of {len(found):,}")
+        names = bucket.names(chain.name)
+        if chains.BACKUP in names or chains.firsts_of(names):
+            spans.append(Span(bucket, chain, names, starts[chain.cluster, chain.lineage]))
+    if spans:
+        return spans[::-1]
+    if wanted:
+        raise _refusal(f"the archive has no chain with {wanted!r} in its name", survey(bucket))
+    raise UnusableStorageError(
+        "the archive has no complete backup; check that this is the location in the cluster's `archive` setting"
+    )
+
+
+def choose(spans: Sequence[Span], target: Target) -> Span:
+    """Return the span that holds the target, or raise UnusableStorageError with a list of what there is."""
+    histories = {span.history for span in spans}
+    if len(histories) > 1:
+        raise _refusal(
+            f"the archive has {len(histories)} histories, of different clusters or of copies of one\n"
+            f"Choose one, as in --chain {spans[-1].history}",
+            spans,
+        )
+    if target.until is not None:
+        return _choose_by_time(spans, target.until)
+    if target.until_index is not None:
+        return _choose_by_index(spans, target.until_index)
+    return _choose_latest(spans)
+
+
+def _choose_latest(spans: Sequence[Span]) -> Span:
+    complete = [span for span in spans if span.is_complete]
+    if complete and complete[-1].base is None:
+        chosen = complete[-1]  # nothing says how far its backup went, so an older chain is no substitute
+    else:
+        # A chain grows until its successor's backup is stored, so the newest one is not always the longest.
+        chosen = max(reversed(spans), key=lambda span: (span.last_index, span.is_complete))
+    if chosen.base is not None:
+        return chosen
+    usable = [span.last_index for span in spans if span.base is not None]
+    advice = f"\nUse --until-index {max(usable)} for the last state in the other chains." if usable else ""
+    raise _refusal(f"cannot reach the end of the archive: {chosen.problem}{advice}", spans)
+
+
+def _choose_by_index(spans: Sequence[Span], index: int) -> Span:
+    holding = [span for span in reversed(spans) if span.first_index <= index <= span.last_index]
+    for span in holding:
+        if span.base is not None:
+            return span
+    if holding:
+        raise _refusal(f"cannot reach entry {index}: {holding[0].problem}", spans)
+    raise _refusal(f"entry {index} is not in the archive", spans)
+
+
+def _choose_by_time(spans: Sequence[Span], time: int) -> Span:
+    # A backup that was taken after `time` is the last choice, because it may contain later commands.
+    earlier = [span for span in spans if span.chain.time <= time]
+    later = [span for span in spans if span.chain.time > time]
+    for span in (*reversed(earlier), *later):
+        if span.covers(time):
+            return span
+    shown = shown_time(time)
+    begun = [span for span in spans if span.first_time <= time]
+    if not begun:
+        raise _refusal(f"{shown} is before the archive begins", spans)
+    before = max(begun, key=lambda span: (span.last_index, span.is_complete))
+    if before.problem is not None:
+        raise _refusal(f"cannot reach {shown}: {before.problem}", spans)
+    after = [span for span in spans if span.first_time > time and span.base is not None]
+    if after:
+        raise _refusal(
+            f"{shown} is in a hole: the archive was unreachable then, or the end of a chain is missing\n"
+            f"Use --until-index {before.last_index} for the last state before the hole, "
+            f"or --until-index {after[0].first_index} for the first state after it.",
+            spans,
+        )
+    raise _refusal(
+        f"the archive has no change after {shown}, so it may not be complete up to then\n"
+        "Either the cluster was idle, or its last changes are missing. Omit --until to get all that there is.",
+        spans,
+    )
+
+
+def is_redundant(span: Span, spans: Sequence[Span]) -> bool:
+    """Return whether all entries in a chain's parts are also in the usable chains of its history."""
+    reached = span.first_index
+    others = [each for each in spans if each.history == span.history and each.base is not None]
+    for other in sorted(others, key=lambda each: each.first_index):
+        if other.first_index <= reached:
+            reached = max(reached, other.last_index)
+    return reached >= span.last_index
+
+
+def _refusal(problem: str, spans: Sequence[Span]) -> UnusableStorageError:
+    return UnusableStorageError("\n".join([problem, *describe(spans)]))
+
+
+def describe(spans: Sequence[Span]) -> Iterator[str]:
+    """Yield the lines of a table of chains for each history, with its holes and any known damage.
+
+    A chain is shown by the end of its name, which is enough for `Target.chain`.
+    """
+    for history in dict.fromkeys(span.history for span in spans):
+        yield f"History {history}"
+        yield f"  {'CHAIN':<8}  {'FROM':<24}  {'UNTIL':<24}  ENTRIES"
+        reached: Span | None = None
+        for span in (each for each in spans if each.history == history):
+            if reached is not None and span.base is not None and _is_hole_between(reached, span):
+                yield f"  (hole: the entries between {reached.last_index} and {span.first_index} are missing)"
+            until = "(no later change)" if span.last_time is None else shown_time(span.last_time)
+            entries = f"{span.first_index} to {span.last_index}"
+            yield f"  {span.chain.name[-8:]}  {shown_time(span.first_time)}  {until:<24}  {entries}"
+            if span.problem is not None:
+                yield f"    {span.problem}"
+            if span.base is not None and (reached is None or span.last_index >= reached.last_index):
+                reached = span
+
+
+def _is_hole_between(before: Span, after: Span) -> bool:
+    """Return whether changes are missing between two chains, rather than just the no-ops of elections."""
+    last_change = before.first_time if before.last_time is None else before.last_time + 1
+    return after.first_index > before.last_index and after.first_time > last_change
+
+
+def millis_of(moment: datetime) -> int:
+    """Convert a time to Unix milliseconds, rounding down. Raise ValueError if it has no time zone."""
+    if moment.utcoffset() is None:
+        raise ValueError(f"{moment.isoformat()} needs a time zone, such as Z for UTC or +01:00")
+    return (moment - _EPOCH) // _MILLISECOND
+
+
+def shown_time(millis: int) -> str:
+    """Format Unix milliseconds in the form that `--until` accepts."""
+    try:
+        moment = _EPOCH + millis * _MILLISECOND
+    except OverflowError:
+        return f"{millis} ms after 1970"
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

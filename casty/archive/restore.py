@@ -1,0 +1,215 @@
+"""Reads a chain up to a time or an index, and creates the first member of a new cluster from it.
+
+The result is exactly the requested state, or an UnusableStorageError that says what is available instead.
+Everything here blocks, and holds only one chunk of the backup or one part of the log in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from casty.archive import chains
+from casty.archive.bucket import Bucket
+from casty.archive.coverage import OnProgress, Span, Target, choose, ignore_progress, shown_time, survey
+from casty.base.text import in_units
+from casty.errors import UnusableStorageError
+from casty.log.apply.skips import Skips, name_of
+from casty.log.disk.restore import begin_new_cluster
+from casty.log.entries import is_batch
+from casty.raft.types import Entry, EntryKind, Index, NodeId
+from casty.replicated.store.pauses import batch_of_restore
+from casty.replicated.store.state_machine import Batch
+from casty.wire import store_formats
+
+_LEADER_BYTES: Final = 8
+"""The length of the prefix of a revision that identifies its leader (spec REPLICA-4)."""
+
+
+class Position(NamedTuple):
+    """A point in an archived history."""
+
+    chain: str
+    index: Index
+    """The last entry that is included, as the archived cluster numbered it."""
+    revision: bytes
+    """The revision of the store, or empty if it has never changed."""
+    time: int
+    """The time of the store's last change in Unix milliseconds, or 0 if there was none."""
+
+
+def restore(
+    bucket: Bucket, directory: Path, node_id: NodeId, target: Target, on_progress: OnProgress = ignore_progress
+) -> Position:
+    """Write the data directory of a new, paused cluster, and return the point that it has reached.
+
+    `directory` must be empty or absent. If this function raises, the caller must discard the directory,
+    because a node would start from half a restore, and unpaused.
+
+    Raises:
+        UnusableStorageError: The archive does not hold the target, or what it needs is missing or damaged.
+        OSError: The bucket cannot be read, or the directory cannot be written.
+    """
+    replay = Replay.of(bucket, target, on_progress)
+    snapshot = replay.base.snapshot
+    term = snapshot.last_included_term
+
+    def log() -> Iterator[list[Entry]]:
+        for entries in replay.log():
+            yield [entry._replace(term=term) for entry in entries]
+        replay.require_timed_commands()
+        pause = batch_of_restore(replay.revision, replay.time)
+        if pause is not None:
+            yield [Entry(term, EntryKind.COMMAND, pause.encode())]
+
+    begin_new_cluster(directory, node_id, term, snapshot, replay.backup(), log())
+    return replay.position
+
+
+class Replay:
+    """One pass over a chain: first its `backup`, then its `log` up to the target."""
+
+    @classmethod
+    def of(cls, bucket: Bucket, target: Target, on_progress: OnProgress = ignore_progress) -> Replay:
+        """Prepare to read the chain that holds the target. Raise like `restore`."""
+        return cls(bucket, choose(survey(bucket, target.chain, on_progress), target), target, on_progress)
+
+    def __init__(self, bucket: Bucket, span: Span, target: Target, on_progress: OnProgress) -> None:
+        if span.base is None:
+            raise UnusableStorageError(f"{span.problem}; {_OTHER_CHAINS}")
+        self.base = span.base
+        self.index = span.base.snapshot.last_included_index
+        self.revision = span.base.revision
+        self.time = span.base.time
+        self._bucket = bucket
+        self._span = span
+        self._target = target
+        self._skips = Skips(target.skip_entries)
+        self._on_progress = on_progress
+        self._last_change: tuple[Index, Entry] | None = None
+        """The last batch of the log that took effect."""
+        self._has_commands = False
+        """Whether commands for the apply callback follow `_last_change`."""
+
+    @property
+    def position(self) -> Position:
+        """The point up to which the chain has been read."""
+        return Position(self._span.chain.name, self.index, self.revision, self.time)
+
+    def backup(self) -> Iterator[bytes]:
+        """Yield the data of the backup's snapshot, which can be trusted only once the iterator has ended."""
+        done = 0
+        try:
+            snapshot, chunks = chains.read_backup(self._bucket, self._span.chain.name)
+            for chunk in chunks:
+                yield chunk
+                done += len(chunk)
+                self._on_progress(f"reading the backup: {in_units(done)} of {in_units(snapshot.size)}")
+        except UnusableStorageError as error:
+            raise UnusableStorageError(f"{error}; {_OTHER_CHAINS}") from error
+
+    def log(self) -> Iterator[list[Entry]]:
+        """Yield the entries between the backup and the target in groups. Skipped entries become no-ops."""
+        first = self.index
+        last = self._span.last_index if self._target.until_index is None else self._target.until_index
+        parts = chains.read_log(self._bucket, self._span.chain.name, first)
+        while self.index < last:
+            part = self._next_part(parts)[: last - self.index]
+            entries: list[Entry] = []
+            for entry in part:
+                accepted = self._accept(Index(self.index + 1), entry)
+                if accepted is None:
+                    break
+                entries.append(accepted)
+                self.index = Index(self.index + 1)
+            if entries:
+                yield entries
+            if len(entries) < len(part):
+                return
+            self._on_progress(f"reading the log: {self.index - first:,} of at most {last - first:,} entries")
+        if self._target.until is not None:
+            raise self._stuck(f"no change after {shown_time(self._target.until)} took effect in this chain")
+
+    def require_timed_commands(self) -> None:
+        """After `log`, raise UnusableStorageError if a command may lie on either side of the target's time.
+
+        Only batches have a time. A command for the apply callback is dated by the batches around it.
+        """
+        until = self._target.until
+        if until is None:
+            return
+        if self._last_change is None:
+            first = self.base.snapshot.last_included_index
+            is_backup_late = self.base.contents.callback is not None and self._span.chain.time > until
+        else:
+            first = self._last_change[0]
+            is_backup_late = False
+        if self._has_commands or is_backup_late:
+            raise UnusableStorageError(
+                f"commands for the apply callback have no time, and some may be on either side of "
+                f"{shown_time(until)}; choose the last entry to keep, from --until-index {first} "
+                f"to --until-index {self.index}"
+            )
+
+    def _next_part(self, parts: Iterator[list[Entry]]) -> list[Entry]:
+        try:
+            return next(parts)
+        except (StopIteration, FileNotFoundError):  # it was removed after the survey
+            raise self._stuck(f"{chains.part_name(self._span.chain.name, self.index + 1)}: missing") from None
+        except UnusableStorageError as error:
+            raise self._stuck(str(error)) from error
+
+    def _accept(self, index: Index, entry: Entry) -> Entry | None:
+        """Advance past an entry and return what to restore for it, or return None if it is too late."""
+        if self._skips.names(index):
+            try:
+                self._skips.check(index, entry)
+            except ValueError as error:
+                raise UnusableStorageError(str(error)) from None
+            return Entry(entry.term, EntryKind.NOOP, b"")
+        if not is_batch(entry):
+            self._has_commands |= entry.kind is EntryKind.COMMAND
+            return entry
+        try:
+            batch = Batch.decode(entry.data)
+        except ValueError as error:
+            advice = f"If the cluster skipped it, pass --skip-entries {name_of(index, entry)}"
+            raise self._stuck(f"entry {index} cannot be decoded: {error}. {advice}") from None
+        if batch.previous != self.revision:
+            self._require_not_skipped(index, batch)
+            return entry  # it had no effect, and will have none (spec REPLICA-3)
+        if self._target.until is not None and batch.time > self._target.until:
+            return None
+        if store_formats.KEY in batch.writes.keys:
+            store_formats.require_supported(store_formats.decode(batch.writes.keys[store_formats.KEY]))
+        self.revision = batch.revision
+        self.time = max(self.time, batch.time)
+        self._last_change = (index, entry)
+        self._has_commands = False
+        return entry
+
+    def _require_not_skipped(self, index: Index, batch: Batch) -> None:
+        """Raise UnusableStorageError if a batch that does not fit shows that the cluster skipped an entry.
+
+        A leader applies all entries of earlier leaders before it builds a batch. If it built on an older
+        revision, it skipped one of them, and applying that one would silently void every later batch.
+        """
+        is_new_leader = batch.revision[:_LEADER_BYTES] > self.revision[:_LEADER_BYTES]
+        if is_new_leader and batch.previous < self.revision:
+            example = "" if self._last_change is None else f", probably {name_of(*self._last_change)}"
+            raise UnusableStorageError(
+                f"entry {index} shows that the cluster skipped an earlier entry{example}; "
+                "pass the cluster's `skip_entries` setting as --skip-entries"
+            )
+
+    def _stuck(self, problem: str) -> UnusableStorageError:
+        """Return the error for a log that cannot be followed any further."""
+        last_change = f" (last change at {shown_time(self.time)})" if self.time else ""
+        return UnusableStorageError(
+            f"{problem}\nThe chain can be restored up to --until-index {self.index}{last_change}. "
+            "`casty backup --list` shows the other chains."
+        )
+
+
+_OTHER_CHAINS: Final = "`casty backup --list` shows the other chains, and --chain selects one"

@@ -1,0 +1,21 @@
+"""Lets commands that write files clean up when they are terminated."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager
+
+
+@contextmanager
+def interrupt_on_sigterm() -> Generator[None]:
+    """Treat SIGTERM like Ctrl-C, so that `timeout` or a service manager leaves no unfinished file."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)

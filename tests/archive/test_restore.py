@@ -1,0 +1,509 @@
+"""A restore from an archive is exact, or refuses and leaves nothing behind."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from casty.archive import chains
+from casty.archive.bucket import Folder
+from casty.archive.coverage import Target, shown_time
+from casty.base.disk import Disk, Sizes
+from casty.cli.main import main
+from casty.cluster import backup_file
+from casty.errors import UnusableStorageError
+from casty.log.apply.skips import name_of
+from casty.log.apply.snapshot_format import SnapshotData, read_chunks, read_contents
+from casty.log.entries import MARK, is_batch, value_of
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Entry,
+    EntryKind,
+    Index,
+    Millis,
+    NodeId,
+    ServerId,
+    Snapshot,
+    StoreId,
+    Term,
+)
+from casty.replicated.store.pauses import ALL, pause_key
+from casty.replicated.store.state_machine import Batch, Store, Writes, revisions
+from casty.storage.files import FileStorage
+from casty.wire import store_formats
+from tests.support.snapshots import with_data
+
+START = 1_800_000_000_000
+"""The time at which every history begins, in Unix milliseconds."""
+VOTERS = (ServerId(NodeId("n1"), StoreId(bytes(16))),)
+
+type Items = dict[bytes, bytes]
+
+
+class History:
+    """A made-up committed log, from which a test writes chains. Times are in milliseconds after `START`."""
+
+    def __init__(self, archive: Path, cluster: int = 1, lineage: str = chains.MAIN) -> None:
+        archive.mkdir(exist_ok=True)
+        self.archive = archive
+        self.entries: list[Entry] = []
+        self.revision = b""
+        self._cluster = ClusterId(bytes([cluster]) * 16)
+        self._lineage = lineage
+        self._term = Term(0)
+        self.elect()
+
+    def elect(self) -> None:
+        self._term = Term(self._term + 1)
+        self.entries.append(Entry(self._term, EntryKind.NOOP, b""))
+        self._revisions = revisions(Index(len(self.entries)))
+
+    def command(self, data: bytes) -> None:
+        self.entries.append(Entry(self._term, EntryKind.COMMAND, data))
+
+    def change(self, time: int, writes: Writes | None = None) -> None:
+        """Append a batch. By default, it adds a key that is named after its index."""
+        if writes is None:
+            writes = Writes()
+            writes.keys[b"~%d" % (len(self.entries) + 1)] = b"value"
+        batch = Batch(self.revision, next(self._revisions), Millis(START + time), writes)
+        self.revision = batch.revision
+        self.command(batch.encode())
+
+    def store_at(self, index: int) -> Store:
+        store = Store()
+        for entry in filter(is_batch, self.entries[:index]):
+            store.apply(entry.data)
+        return store
+
+    def items_at(self, index: int) -> Items:
+        return dict(self.store_at(index).data.with_prefix(b"~"))
+
+    def write_chain(self, time: int, base: int, ends: Sequence[int], callback: bytes | None = None) -> Path:
+        """Write a backup of the entries up to `base`, and a part up to each of `ends`. Return the folder."""
+        bucket = Folder(self.archive)
+        name = chains.new_chain(START + time, self._cluster.hex(), self._lineage, base).name
+        data = SnapshotData(self.store_at(base).snapshot(), callback).whole()
+        snapshot = Snapshot(
+            Index(base), self.entries[base - 1].term, VOTERS, Configuration(self._cluster, VOTERS)
+        )
+        chains.write_backup(bucket, name, with_data(snapshot, data), [data])
+        for after, end in zip([base, *ends], ends, strict=False):
+            chains.write_part(bucket, name, after + 1, self.entries[after:end])
+        return self.archive / name
+
+
+@pytest.fixture(autouse=True)
+def _no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests write hundreds of files, and none of them cuts the power."""
+    for name in ("sync", "sync_data", "sync_directory"):
+        monkeypatch.setattr(Disk, name, lambda self, file: None)
+
+
+@pytest.fixture
+def history(tmp_path: Path) -> History:
+    """A history in which entry N, from 2 to 20, is a change at second N."""
+    made = History(tmp_path / "archive")
+    for index in range(2, 21):
+        made.change(1000 * index)
+    return made
+
+
+def until(time: int) -> list[str]:
+    return ["--until", shown_time(START + time)]
+
+
+def restore_command(history: History, *options: str) -> int:
+    directory = history.archive.parent / "new" / "n1"
+    return main(["restore", str(history.archive), str(directory), "--node-id", "n1", *options])
+
+
+def restored(history: History, *options: str) -> tuple[Items, list[tuple[Index, bytes]]]:
+    """Restore an archive. Return the new store's items, and the commands for its apply callback."""
+    assert restore_command(history, *options) == 0
+    store = Store()
+    with closing(FileStorage.open(history.archive.parent / "new" / "n1", None)) as storage:
+        found = storage.load()
+        snapshot = found.snapshot
+        assert snapshot is not None
+
+        def read(offset: int, size: int) -> bytes:
+            return storage.read_chunk(snapshot, offset, size)
+
+        store.load(read_chunks(read, *read_contents(read, snapshot.size).store))()
+        log = storage.read_entries(Index(snapshot.last_included_index + 1), 1 << 30)
+    shutil.rmtree(history.archive.parent / "new")
+    assert all(entry.term <= found.hard_state.term for entry in log)
+    commands: list[tuple[Index, bytes]] = []
+    for entry in log:
+        if is_batch(entry):
+            store.apply(entry.data)
+        elif entry.kind is EntryKind.COMMAND:
+            commands.append(value_of(Index(0), entry))
+    assert not store.revision or store.data.get(pause_key(ALL)) == b"restore"
+    assert store_formats.active_in(store.data) == store_formats.active_in(history.store_at(2).data)
+    return dict(store.data.with_prefix(b"~")), commands
+
+
+def refusal(history: History, capsys: pytest.CaptureFixture[str], *options: str, status: int = 78) -> str:
+    """Check that a restore fails and leaves nothing behind, and return its error message."""
+    capsys.readouterr()
+    assert restore_command(history, *options) == status
+    assert not (history.archive.parent / "new").exists()
+    out, err = capsys.readouterr()
+    assert not out
+    return err
+
+
+def part(folder: Path, first: int) -> Path:
+    return folder.parent / chains.part_name(folder.name, first)
+
+
+def flip_a_bit(file: Path, offset: int = -12) -> None:
+    data = bytearray(file.read_bytes())
+    data[offset] ^= 1
+    file.write_bytes(data)
+
+
+def random_writes(random: Random) -> Writes:
+    writes = Writes()
+    if random.random() < 0.2:
+        writes.delete_prefix(b"~%d" % random.randrange(10))
+    for _ in range(5):
+        writes.keys[b"~%d" % random.randrange(100)] = random.choice([None, random.randbytes(2000)])
+    return writes
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_any_time_gives_exactly_its_state_or_a_refusal(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whichever file is lost or damaged, no time gives a wrong state, and an intact archive refuses none."""
+    monkeypatch.setattr(backup_file, "CHANGES_BYTES_MAX", 20_000)
+    random = Random(seed)
+    history = History(tmp_path / "archive")
+    times = [0]
+    for _ in range(29):
+        times.append(times[-1] + random.choice([0, 1, 2]))
+        if len(times) < 30 and random.random() < 0.15:
+            history.elect()
+        else:
+            history.change(times[-1], random_writes(random))
+    history.write_chain(0, 1, [4, 8, 12])
+    history.write_chain(times[9] + random.randrange(4), 10, [15, 20])
+    history.write_chain(times[19] + random.randrange(4), 20, [25, 30])
+    if seed % 3:
+        file = random.choice(sorted(history.archive.glob("*/*")))
+        (Path.unlink if seed % 3 == 1 else flip_a_bit)(file)
+    reached = 0
+    for time in range(times[-1]):
+        target = Target(until=START + time)
+        with (
+            suppress(UnusableStorageError),
+            backup_file.open_archive(Folder(history.archive), target) as (backup, _),
+        ):
+            assert dict(backup.data.with_prefix(b"~")) == history.items_at(sum(each <= time for each in times))
+            reached += 1
+    assert reached if seed % 3 else reached == times[-1]
+
+
+@pytest.mark.parametrize(
+    ("options", "index"),
+    [
+        ([], 20),
+        (until(2500), 2),
+        (until(6999), 6),
+        (until(7000), 7),
+        (until(19_999), 19),
+        (["--until-index", "13"], 13),
+    ],
+)
+def test_a_restore_stops_at_its_target_and_is_paused(options: list[str], index: int, history: History) -> None:
+    """[REPAIR-3]"""
+    history.write_chain(2500, 2, [5, 9, 12])
+    history.write_chain(10_500, 10, [15, 20])
+    assert restored(history, *options) == (history.items_at(index), [])
+
+
+def test_the_latest_state_may_be_in_an_older_chain(history: History) -> None:
+    """The old chain grows while the new backup is uploaded, and the leader may die before the new one does."""
+    history.write_chain(2500, 2, [12])
+    history.write_chain(10_500, 10, [])
+    assert restored(history)[0] == history.items_at(12)
+    assert restored(history, *until(11_500))[0] == history.items_at(11)
+
+
+def test_an_idle_period_between_chains_is_not_a_hole(tmp_path: Path) -> None:
+    """The next backup has the same last change, although it was taken much later and after an election."""
+    history = History(tmp_path / "archive")
+    history.change(1000)
+    history.elect()
+    history.change(9000)
+    history.write_chain(0, 1, [2])
+    history.write_chain(8000, 3, [4])
+    assert restored(history, *until(5000))[0] == history.items_at(2)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        (until(2499), "is before the archive begins"),
+        (until(8000), "Use --until-index 8 for the last state before the hole, or --until-index 12 for"),
+        (until(11_999), "is in a hole"),
+        (until(20_000), "the archive has no change after"),
+        (["--until-index", "10"], "entry 10 is not in the archive"),
+        (["--until-index", "21"], "entry 21 is not in the archive"),
+        (["--chain", "other"], "no chain with 'other' in its name"),
+    ],
+)
+def test_a_target_outside_the_archive_is_refused_with_what_there_is(
+    options: list[str], text: str, history: History, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The error includes the table that `casty backup --list` prints."""
+    history.write_chain(2500, 2, [5, 8])
+    history.write_chain(12_500, 12, [20])
+    assert main(["backup", "--list", str(history.archive)]) == 0
+    table = capsys.readouterr().out
+    assert table.splitlines()[2:] == [
+        "  00000002  2027-01-15T08:00:02.500Z  2027-01-15T08:00:07.999Z  2 to 8",
+        "  (hole: the entries between 8 and 12 are missing)",
+        "  0000000c  2027-01-15T08:00:12.000Z  2027-01-15T08:00:19.999Z  12 to 20",
+    ]
+    error = refusal(history, capsys, *options)
+    assert text in error
+    assert error.endswith(table)
+
+
+@pytest.mark.parametrize("first", [3, 6, 10])
+@pytest.mark.parametrize("harm", ["missing", "damaged"])
+def test_a_bad_part_stops_only_the_restores_that_need_it(
+    first: int, harm: str, history: History, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Nothing records that a last part existed, but a time that it covered is refused all the same."""
+    file = part(history.write_chain(2500, 2, [5, 9, 20]), first)
+    (Path.unlink if harm == "missing" else flip_a_bit)(file)
+    error = refusal(history, capsys, *until(15_000))
+    assert restored(history, "--until-index", str(first - 1))[0] == history.items_at(first - 1)
+    if (first, harm) == (10, "missing"):
+        assert "the archive has no change after" in error
+        return
+    assert f"{file.name}: {harm}" in error
+    assert f"can be restored up to --until-index {first - 1} " in refusal(history, capsys)
+    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert f"{file.name}: {harm}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("harm", ["missing", "damaged"])
+def test_an_older_chain_does_not_silently_replace_a_bad_backup(
+    harm: str, history: History, capsys: pytest.CaptureFixture[str]
+) -> None:
+    history.write_chain(2500, 2, [12])
+    file = history.write_chain(10_500, 10, [20]) / chains.BACKUP
+    (Path.unlink if harm == "missing" else flip_a_bit)(file)
+    error = refusal(history, capsys)
+    assert f"{chains.BACKUP}: {harm}" in error
+    assert "Use --until-index 12 " in error
+    assert f"{chains.BACKUP}: {harm}" in refusal(history, capsys, *until(15_000))
+    assert restored(history, "--until-index", "12")[0] == history.items_at(12)
+    assert main(["backup", "--verify", str(history.archive)]) == 78
+
+
+def test_damage_at_the_end_of_a_large_backup_is_found(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The survey reads only the beginning of a backup, so this shows after the restore has begun to write."""
+    history = History(tmp_path / "archive")
+    flip_a_bit(history.write_chain(0, 1, [], Random(0).randbytes(3 << 20)) / chains.BACKUP, -1000)
+    assert main(["backup", "--list", str(history.archive)]) == 0
+    assert f"{chains.BACKUP}: damaged" in refusal(history, capsys)
+    assert main(["backup", "--verify", str(history.archive)]) == 78
+
+
+def test_an_unfinished_upload_does_no_harm(history: History, capsys: pytest.CaptureFixture[str]) -> None:
+    history.write_chain(2500, 2, [12, 20])
+    (history.write_chain(10_500, 10, [20]) / chains.BACKUP).unlink()
+    assert restored(history)[0] == history.items_at(20)
+    assert restored(history, *until(15_000))[0] == history.items_at(15)
+    assert main(["backup", "--verify", str(history.archive)]) == 0
+    assert "The archive is intact: read 1 chain in full." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("cluster", "lineage"), [(2, chains.MAIN), (1, "fork0123abcd")])
+def test_the_operator_chooses_between_histories(
+    cluster: int, lineage: str, history: History, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """This applies before the second history's first chain too, because a copy diverges before that."""
+    history.write_chain(2500, 2, [20])
+    other = History(history.archive, cluster, lineage)
+    other.change(30_000)
+    other.write_chain(30_000, 2, [])
+    for options in ([], until(5000)):
+        error = refusal(history, capsys, *options)
+        assert "the archive has 2 histories" in error
+    first, second = (
+        line.removeprefix("History ") for line in error.splitlines() if line.startswith("History ")
+    )
+    assert restored(history, "--chain", first)[0] == history.items_at(20)
+    assert restored(history, "--chain", second)[0] == other.items_at(2)
+
+
+def test_commands_without_a_time_need_an_index(history: History, capsys: pytest.CaptureFixture[str]) -> None:
+    """[RESTORE-2] Only the batches around a command for the apply callback say when it was committed."""
+    history.command(b"\x01")
+    history.command(b"\x02")
+    history.change(30_000)
+    history.change(31_000)
+    history.write_chain(2500, 2, [21, 24], b"state")
+    assert "from --until-index 20 to --until-index 22" in refusal(history, capsys, *until(25_000))
+    assert restored(history, *until(19_999))[1] == []
+    assert restored(history, "--until-index", "21")[1] == [(21, b"\x01")]
+    assert restored(history, *until(30_000))[1] == [(21, b"\x01"), (22, b"\x02")]
+
+
+def test_a_later_backup_may_hold_later_commands(history: History, capsys: pytest.CaptureFixture[str]) -> None:
+    history.command(b"\x01")
+    history.change(30_000)
+    history.write_chain(2500, 2, [21], b"before")
+    history.write_chain(26_000, 21, [22], b"after")
+    assert "commands for the apply callback have no time" in refusal(history, capsys, *until(25_000))
+    assert restored(history, *until(26_000))[0] == history.items_at(20)
+
+
+@pytest.mark.parametrize("is_readable", [False, True])
+def test_a_batch_that_the_cluster_skipped_must_be_skipped_again(
+    is_readable: bool, history: History, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[COMMIT-5] Applying a readable one would void all later batches, so the restore notices that too."""
+    before = history.revision
+    if is_readable:
+        history.change(21_000)
+    else:
+        history.command(MARK + b"\x01")
+    name = name_of(Index(21), history.entries[-1])
+    history.revision = before
+    history.elect()
+    history.change(23_000)
+    history.write_chain(2500, 2, [23])
+    assert name in refusal(history, capsys)
+    assert "nothing was skipped" in refusal(history, capsys, "--skip-entries", "21:1:00000000")
+    assert restored(history, "--skip-entries", name)[0] == history.items_at(20) | {b"~23": b"value"}
+
+
+def test_a_batch_without_effect_does_not_end_the_restore(history: History) -> None:
+    """[REPLICA-3] Its time says nothing about the batches after it."""
+    history.command(Batch(b"\1" * 16, b"\2" * 16, Millis(START + 99_000), Writes()).encode())
+    history.change(22_000)
+    history.change(23_000)
+    history.write_chain(2500, 2, [23])
+    assert restored(history, *until(22_500))[0] == history.items_at(22)
+
+
+@pytest.mark.parametrize("base", [1, 2])
+@pytest.mark.parametrize("number", [5, 99])
+def test_the_store_format_is_kept_or_refused(
+    base: int, number: int, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[FORMAT-3] The format may have been activated in the backup or in the log."""
+    history = History(tmp_path / "archive")
+    writes = Writes()
+    writes.keys[store_formats.KEY] = store_formats.encode(number)
+    history.change(0, writes)
+    history.change(1000)
+    with monkeypatch.context() as patch:
+        patch.setattr(store_formats, "supported", lambda: (4, number))
+        history.write_chain(0, base, [3])
+    if number == 5:
+        assert restored(history)[0] == history.items_at(3)
+    else:
+        assert "the data has store format 99" in refusal(history, capsys)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("exists", [False, True])
+def test_an_interrupted_restore_leaves_nothing(
+    number: int, exists: bool, history: History, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A directory that existed, such as a mount point, stays and is empty."""
+    history.write_chain(2500, 2, [5, 20])
+    directory = history.archive.parent / "new" / "n1"
+    if exists:
+        directory.mkdir(parents=True)
+    read_log = chains.read_log
+
+    def interrupted(bucket: Folder, chain: str, after: int) -> Iterator[list[Entry]]:
+        yield next(read_log(bucket, chain, after))
+        signal.raise_signal(number)
+
+    monkeypatch.setattr(chains, "read_log", interrupted)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores SIGINT
+    try:
+        assert restore_command(history) == 130
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert list(directory.iterdir()) == [] if exists else not directory.parent.exists()
+
+
+def test_a_node_refuses_a_directory_that_is_half_moved(
+    history: History, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A restore that is killed while it moves its files into place must not leave a part of the state."""
+    for time in range(21_000, 27_000, 1000):
+        writes = Writes()
+        writes.keys[b"~large"] = bytes(3000)
+        history.change(time, writes)
+    history.write_chain(2500, 2, range(20, 27))
+    monkeypatch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(segment_bytes_max=4096, room_bytes=512))
+    directory = history.archive.parent / "new" / "n1"
+    copies: list[Path] = []
+
+    def rename(self: Disk, old: Path, new: Path) -> None:
+        os.rename(old, new)
+        if new.parent == directory and new.name != "lock":
+            copies.append(shutil.copytree(directory, directory.with_name(f"copy{len(copies)}")))
+
+    monkeypatch.setattr(Disk, "rename", rename)
+    assert restore_command(history) == 0
+    assert len(copies) > 3
+    for copy in copies[:-1]:
+        with pytest.raises(UnusableStorageError), closing(FileStorage.open(copy, NodeId("n1"))) as storage:
+            storage.load()
+
+
+def test_the_files_belong_to_the_owner_of_the_directory(history: History) -> None:
+    """Root may restore for a node that runs as another user. Without root, the owner cannot differ."""
+    owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    history.write_chain(2500, 2, [20])
+    directory = history.archive.parent / "new" / "n1"
+    directory.mkdir(parents=True)
+    os.chown(directory, *owner)
+    assert restore_command(history) == 0
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in directory.iterdir()} == {owner}
+
+
+@pytest.mark.parametrize(
+    ("options", "status", "text"),
+    [
+        (["--until", "2026-12-29T14:05"], 64, "needs a time zone"),
+        (["--until", "yesterday"], 64, "--until must be a time such as"),
+        (["--skip-entries", "7"], 64, "INDEX:TERM:CHECKSUM"),
+        ([], 78, "the archive has no complete backup"),
+    ],
+)
+def test_bad_input_gets_a_clear_error(
+    options: list[str], status: int, text: str, history: History, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert text in refusal(history, capsys, *options, status=status)
+
+
+def test_a_time_is_not_ignored_for_a_backup_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "file").touch()
+    assert main(["restore", str(tmp_path / "file"), str(tmp_path / "new"), "--node-id", "n1", *until(0)]) == 64
+    assert "need an archive" in capsys.readouterr().err
