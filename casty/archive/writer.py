@@ -83,7 +83,9 @@ class ChainWriter:
 
         `known` is a position that this member has written or verified, which needs no comparison.
         """
-        cluster = (self._host.cluster.cluster_id or b"").hex()
+        configuration = self._raft.configuration
+        assert configuration is not None, "a member that has led belongs to a cluster"
+        cluster = configuration.cluster_id.hex()
         listed = await self._calls.run(partial(chains.chains_in, self._bucket))
         own = [chain for chain in listed if chain.cluster == cluster]
         heads: dict[Chain, Comparison] = {}
