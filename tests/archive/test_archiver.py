@@ -1,0 +1,435 @@
+"""The archiver in a cluster, in virtual time, with a bucket that can fail."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import casty
+from casty.archive import archiver, chains, decisions
+from casty.archive.archiver import ArchiveStatus
+from casty.archive.bucket import Bucket, Folder
+from casty.base import platform
+from casty.cluster.system import parts_of
+from casty.log.disk.snapshot_files import SnapshotFiles
+from casty.raft.types import Snapshot
+from casty.testing import Cluster
+
+URL = "s3://backups/shop"
+
+
+class Notes(casty.ReplicatedActor[str]):
+    def __init__(self) -> None:
+        self.notes: list[str] = []
+
+    async def receive(self, msg: str, ctx: casty.ReplicatedContext[str]) -> None:
+        self.notes.append(msg)
+        ctx.reply(len(self.notes))
+
+
+def setup_notes(system: casty.DistributedActorSystem) -> None:
+    system.replicate("notes", Notes)
+
+
+class FaultyBucket:
+    """A bucket in memory. `before` is called with each operation and name, and may raise or block."""
+
+    def __init__(self) -> None:
+        self.objects: dict[str, bytes] = {}
+        self.before: Callable[[str, str], object] = lambda operation, name: None
+        self.after_create: Callable[[], None] = lambda: None
+        self.overwrites = False
+
+    def create(self, name: str, data: bytes) -> None:
+        self.before("create", name)
+        if name in self.objects and not self.overwrites:
+            raise FileExistsError(name)
+        self.objects[name] = data
+        self.after_create()
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        self.before("upload", name)
+        self.objects[name] = b"".join(chunks)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        self.before("read", name)
+        if name not in self.objects:
+            raise FileNotFoundError(name)
+        yield self.objects[name]
+
+    def names(self, folder: str = "") -> list[str]:
+        self.before("names", folder)
+        paths = [name.split("/") for name in self.objects]
+        if folder:
+            return sorted(name for parent, name in paths if parent == folder)
+        return sorted({parent for parent, _ in paths})
+
+    def remove(self, folder: str) -> None:
+        self.before("remove", folder)
+        for name in self.names(folder):
+            del self.objects[f"{folder}/{name}"]
+
+    def fail(self, *operations: str) -> None:
+        """Make the given operations fail, or by default, all of them."""
+
+        def before(operation: str, name: str) -> None:
+            if operation in operations or not operations:
+                raise OSError("the bucket is down")
+
+        self.before = before
+
+    def delay(self, seconds: float, *operations: str) -> None:
+        def before(operation: str, name: str) -> None:
+            if operation in operations:
+                platform.current().event().wait(seconds)
+
+        self.before = before
+
+    def heal(self) -> None:
+        self.before = lambda operation, name: None
+
+
+@pytest.fixture
+def bucket(monkeypatch: pytest.MonkeyPatch) -> FaultyBucket:
+    bucket = FaultyBucket()
+    monkeypatch.setattr(platform.Platform, "open_bucket", staticmethod(lambda url: bucket))
+    return bucket
+
+
+def complete_chains(bucket: Bucket) -> list[chains.Chain]:
+    return [chain for chain in chains.chains_in(bucket) if chains.BACKUP in bucket.names(chain.name)]
+
+
+def contents(bucket: Bucket, chain: chains.Chain | None = None) -> bytes:
+    """Return the verified backup and log of a chain, which by default is the one that a restore would take."""
+    name = (chain or complete_chains(bucket)[-1]).name
+    snapshot, data = chains.read_backup(bucket, name)
+    parts = chains.read_log(bucket, name, snapshot.last_included_index)
+    return b"".join([*data, *(entry.data for part in parts for entry in part)])
+
+
+def status_of(system: casty.DistributedActorSystem) -> ArchiveStatus:
+    archiver = parts_of(system).archiver
+    assert archiver is not None
+    return archiver.status()
+
+
+async def leader_status(cluster: Cluster) -> ArchiveStatus:
+    async def status(system: casty.DistributedActorSystem) -> ArchiveStatus:
+        return status_of(system)
+
+    return await cluster.run_on(await cluster.leader(), status)
+
+
+async def write(system: casty.DistributedActorSystem, note: str) -> None:
+    await system.ref("notes/a", Notes).ask(note)
+
+
+async def compact(cluster: Cluster) -> None:
+    await cluster.run_on(await cluster.leader(), lambda system: system.create_snapshot())
+
+
+@pytest.mark.extended
+async def test_one_chain_survives_failovers(cluster: Cluster, bucket: FaultyBucket) -> None:
+    """[ACTOR-124] A new leader continues the chain, even if the cluster is idle and it has no parts."""
+    system = await cluster.start(3, setup_notes, archive=URL)
+    await asyncio.sleep(12)
+    for note in (None, "first note", None, "second note"):
+        stored = set(bucket.objects)
+        if note is not None:
+            await write(system, note)
+        leader = await cluster.leader()
+        await cluster.kill(leader)
+        await asyncio.sleep(5)
+        await cluster.restart(leader)
+        if note is None:
+            assert set(bucket.objects) == stored
+        else:
+            assert note.encode() in contents(bucket)
+    (chain,) = chains.chains_in(bucket)
+    assert await leader_status(cluster) == ArchiveStatus(0.0, chain.name, None, False, 7)
+    leader = await cluster.leader()
+    follower = next(name for name in cluster.systems if name != leader)
+    assert status_of(cluster.systems[follower]) == ArchiveStatus(None, None, None, False, 7)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("lag", [0.0, 0.5, 1.0])
+async def test_cluster_that_stops_at_once_loses_nothing(
+    cluster: Cluster, bucket: FaultyBucket, lag: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-124] The writes that are acknowledged during the shutdown are archived too.
+
+    The followers begin to stop `lag` seconds after the leader, so one of them may lead for a moment.
+    """
+    system = await cluster.start(3, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    bucket.delay(0.2, "create", "read", "names")
+    acknowledged: list[str] = []
+
+    async def keep_writing() -> None:
+        while True:
+            note = f"note {len(acknowledged)}."
+            await write(system, note)
+            acknowledged.append(note)
+            await asyncio.sleep(0.02)
+
+    writer = asyncio.create_task(keep_writing())
+    await asyncio.sleep(0.2)
+    leader = await cluster.leader()
+
+    async def stop(name: str) -> None:
+        await asyncio.sleep(0 if name == leader else lag)
+        await cluster.stop(name)
+
+    await asyncio.gather(*map(stop, list(cluster.systems)))
+    writer.cancel()
+    bucket.heal()
+    assert acknowledged[-1].encode() in contents(bucket)
+    assert "may not be in the archive" not in caplog.text
+
+
+@pytest.mark.parametrize("kept_entries", [5000, 0])
+async def test_outage_is_loud_and_archiving_resumes(
+    cluster: Cluster, bucket: FaultyBucket, kept_entries: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-125] Compaction goes on during the outage. If it leaves a gap, the lineage gets a new chain."""
+    system = await cluster.start(1, setup_notes, archive=URL, kept_entries=kept_entries)
+    await asyncio.sleep(2)
+    bucket.fail()
+    await write(system, "during the outage")
+    await compact(cluster)
+    await cluster.kill(leader := await cluster.leader())
+    await cluster.restart(leader)
+    await write(system, "after the restart")
+    await asyncio.sleep(30)
+    status = await leader_status(cluster)
+    assert status.error == "the bucket is down"
+    assert status.age is not None
+    assert status.age >= 29
+    assert "cannot archive the log: the bucket is down" in caplog.text
+
+    bucket.heal()
+    await asyncio.sleep(4)
+    status = await leader_status(cluster)
+    assert (status.age, status.error) == (0.0, None)
+    assert b"after the restart" in contents(bucket)
+    assert [chain.lineage for chain in chains.chains_in(bucket)] == ["main"] * (1 if kept_entries else 2)
+
+
+@pytest.mark.extended
+async def test_request_that_hangs_is_given_up(cluster: Cluster, bucket: FaultyBucket) -> None:
+    """[ACTOR-125] The age grows while the request hangs, and a later attempt does not wait for it."""
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    bucket.delay(1000, "create")
+    await write(system, "a note")
+    await asyncio.sleep(60)
+    assert ((await leader_status(cluster)).age or 0) >= 59
+    bucket.heal()
+    await asyncio.sleep(80)
+    assert b"a note" in contents(bucket)
+
+
+async def test_shutdown_waits_only_briefly_for_the_archive(
+    cluster: Cluster, bucket: FaultyBucket, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-124]"""
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    bucket.delay(1000, "create")
+    await write(system, "a note")
+    started = asyncio.get_running_loop().time()
+    await cluster.stop(await cluster.leader())
+    assert asyncio.get_running_loop().time() - started < 16
+    assert "its last changes may not be in the archive: no answer" in caplog.text
+
+
+async def test_write_whose_response_is_lost_does_not_break_the_chain(
+    cluster: Cluster, bucket: FaultyBucket
+) -> None:
+    """[ACTOR-126]"""
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+
+    def lose_response() -> None:
+        raise OSError("connection reset")
+
+    bucket.after_create = lose_response
+    for note in ("first note", "second note"):
+        await write(system, note)
+        await asyncio.sleep(14)
+    assert b"second note" in contents(bucket)
+    assert len(chains.chains_in(bucket)) == 1
+
+
+async def test_bucket_that_overwrites_is_not_used(cluster: Cluster, bucket: FaultyBucket) -> None:
+    """[ACTOR-125] Every member reports it, and the cluster works."""
+    bucket.overwrites = True
+    system = await cluster.start(3, setup_notes, archive=URL)
+    await write(system, "a note")
+    for member in cluster.systems.values():
+        assert "ignores conditional writes" in (status_of(member).error or "")
+    assert chains.chains_in(bucket) == []
+
+
+async def test_damaged_snapshot_is_replaced_instead_of_archived(
+    cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-126]"""
+    read = SnapshotFiles.read
+
+    def read_with_bad_bit(files: SnapshotFiles, snapshot: Snapshot, offset: int, size: int) -> bytes:
+        data = read(files, snapshot, offset, size)
+        return data[:-1] + bytes([data[-1] ^ 1])
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SnapshotFiles, "read", read_with_bad_bit)
+        await cluster.start(1, setup_notes, archive=URL)
+        await asyncio.sleep(3)
+        assert "damaged" in ((await leader_status(cluster)).error or "")
+        assert complete_chains(bucket) == []
+    await asyncio.sleep(10)
+    assert (await leader_status(cluster)).error is None
+    assert contents(bucket)
+
+
+async def test_damaged_or_deleted_chain_is_replaced(
+    cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-125] The periodic survey notices both."""
+    monkeypatch.setattr(archiver, "SURVEY_SECONDS", 15.0)
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    await write(system, "a note")
+    await asyncio.sleep(11)
+    bucket.objects[max(name for name in bucket.objects if chains.PART in name)] = b"damaged"
+    await asyncio.sleep(16)
+    assert b"a note" in contents(bucket)
+    bucket.objects.clear()
+    await asyncio.sleep(16)
+    assert b"a note" in contents(bucket)
+
+
+async def test_large_log_begins_a_chain_without_a_hole(
+    cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-124] During a slow upload both chains get parts, so compaction leaves no gap in either."""
+    monkeypatch.setattr(decisions, "LOG_BYTES_MIN", 10_000)
+    system = await cluster.start(1, setup_notes, archive=URL, kept_entries=0)
+    await asyncio.sleep(2)
+    bucket.delay(30, "upload")
+    await system.ref("notes/large", Notes).ask("x" * 20_000)
+    await asyncio.sleep(12)
+    await write(system, "during the upload")
+    await asyncio.sleep(12)
+    await compact(cluster)
+    (old,) = complete_chains(bucket)
+    assert b"during the upload" in contents(bucket, old)
+    await asyncio.sleep(20)
+    assert len(chains.chains_in(bucket)) == len(complete_chains(bucket)) == 2
+    assert b"during the upload" in contents(bucket)
+
+
+@pytest.mark.extended
+async def test_deposed_leader_cancels_its_upload(cluster: Cluster, bucket: FaultyBucket) -> None:
+    """[ACTOR-126] Its chain is never completed, and the successor's chain stays in the same lineage."""
+    bucket.delay(10, "upload")
+    await cluster.start(3, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    leader = await cluster.leader()
+    cluster.partition([leader], cluster.systems.keys() - {leader})
+    await asyncio.sleep(20)
+    cancelled, later = chains.chains_in(bucket)
+    assert complete_chains(bucket) == [later]
+    assert cancelled.lineage == later.lineage
+
+
+@pytest.mark.extended
+async def test_chains_expire_and_an_idle_cluster_keeps_its_last(
+    cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-127] Here a day has 20 seconds. Deleting is forbidden at first, which does not stop archiving."""
+    monkeypatch.setattr(decisions, "DAY_MS", 20_000)
+    monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
+    monkeypatch.setattr(archiver, "SURVEY_SECONDS", 5.0)
+    foreign = chains.new_chain(1, "ab", chains.MAIN, 1)
+    bucket.objects[f"{foreign.name}/{chains.BACKUP}"] = b""
+    bucket.fail("remove")
+    system = await cluster.start(1, setup_notes, archive=URL, archive_days=1)
+    for day in range(3):
+        await asyncio.sleep(2)
+        await write(system, f"day {day}")
+        await asyncio.sleep(20)
+    before = chains.chains_in(bucket)
+    assert len(before) == 5
+    assert "cannot remove expired chains" in caplog.text
+    assert (await leader_status(cluster)).error is None
+    bucket.heal()
+    await asyncio.sleep(45)
+    assert chains.chains_in(bucket) == [foreign, before[-1]]
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+async def test_embedded_node_and_its_copy(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """[ACTOR-124] [ACTOR-126] Even the shortest run is archived, and a copy keeps to a lineage of its own."""
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    bucket = Folder(archive)
+
+    async def run(directory: str, note: str) -> None:
+        async with casty.embedded(tmp_path / directory, setup_notes, archive=archive) as system:
+            await write(system, note)
+
+    await run("data", "shared")
+    assert b"shared" in contents(bucket)
+    shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    for number in (1, 2):
+        await run("data", f"original {number}")
+        await run("copy", f"copied {number}")
+    main, fork = chains.chains_in(bucket)
+    assert (main.is_fork, fork.is_fork) == (False, True)
+    assert b"original 2" in contents(bucket, main)
+    assert b"copied" not in contents(bucket, main)
+    assert b"copied 2" in contents(bucket, fork)
+    assert caplog.text.count("another history") == 1
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+async def test_missing_directory_is_reported_and_not_created(tmp_path: Path) -> None:
+    """[ACTOR-125] It may be a missing mount, which must neither be hidden nor keep the node from starting."""
+    archive = tmp_path / "archive"
+    async with casty.embedded(tmp_path / "data", setup_notes, archive=archive) as system:
+        await write(system, "a note")
+        while (error := status_of(system).error) is None:
+            await asyncio.sleep(0)
+        assert "does not exist; create or mount it" in error
+        archive.mkdir()
+    assert b"a note" in contents(Folder(archive))
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "text"),
+    [
+        ({"archive": ""}, ValueError, "archive must be a path"),
+        ({"archive": 7}, TypeError, "archive must be a path"),
+        ({"archive": "ftp://user:secret@host/shop"}, ValueError, "archive"),
+        ({"archive": Path("s3://backups/shop")}, ValueError, "looks like a URL"),
+        ({"archive": "/data/old", "persistence_dir": "/data"}, ValueError, "inside the data directory"),
+        ({"archive": "/backups", "member": False}, ValueError, "set it on the members"),
+        ({"archive_days": 0}, ValueError, "archive_days"),
+        ({"archive_days": "7"}, TypeError, "archive_days"),
+    ],
+)
+def test_invalid_option_is_refused(options: dict[str, Any], error: type[Exception], text: str) -> None:
+    """[ACTOR-125]"""
+    with pytest.raises(error, match=text) as raised:
+        casty.DistributedActorSystem("127.0.0.1", 0, **options)
+    assert "secret" not in str(raised.value)
