@@ -16,7 +16,14 @@ _SOURCE_HELP = "a file written by `casty backup`, or the directory or URL of an 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse a command line, or print the error and exit with status 64 (spec/launch.md)."""
-    return _parser().parse_args(arguments)
+    parser = _parser()
+    parsed = parser.parse_args(arguments)
+    writes_backup = parsed.command == "backup" and not (parsed.verify or parsed.list)
+    if writes_backup and ("://" in parsed.file or parsed.chain or parsed.skip_entries):
+        parser.exit(
+            EXIT_USAGE, "casty backup: a backup goes to a file; for an archive, add --list or --verify\n"
+        )
+    return parsed
 
 
 class _Parser(argparse.ArgumentParser):

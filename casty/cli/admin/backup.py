@@ -49,8 +49,6 @@ ANSWER_SECONDS = 60.0
 
 async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Save all committed state to a single checksummed file, and return the exit status."""
-    if "://" in arguments.file or arguments.chain or arguments.skip_entries:
-        raise ValueError("a backup is written to a file; to read an archive, add --list or --verify")
     path = absolute(arguments.file, "the file").resolve()  # the file behind a symbolic link
     if path.exists() and not (path.is_file() and await run_in_thread(_may_be_replaced, path)):
         raise ValueError(f"{path}: expected a new file or an older backup; refusing to overwrite it")
