@@ -1,0 +1,65 @@
+"""A bucket in memory, for tests that inject failures or damage its objects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from casty.base import platform
+
+
+class FaultyBucket:
+    """A bucket in memory. `before` is called with each operation and name, and may raise or block."""
+
+    def __init__(self) -> None:
+        self.objects: dict[str, bytes] = {}
+        self.before: Callable[[str, str], object] = lambda operation, name: None
+        self.after_create: Callable[[], None] = lambda: None
+        self.overwrites = False
+
+    def create(self, name: str, data: bytes) -> None:
+        self.before("create", name)
+        if name in self.objects and not self.overwrites:
+            raise FileExistsError(name)
+        self.objects[name] = data
+        self.after_create()
+
+    def upload(self, name: str, chunks: Iterable[bytes]) -> None:
+        self.before("upload", name)
+        self.objects[name] = b"".join(chunks)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        self.before("read", name)
+        if name not in self.objects:
+            raise FileNotFoundError(name)
+        yield self.objects[name]
+
+    def names(self, folder: str = "") -> list[str]:
+        self.before("names", folder)
+        paths = [name.split("/") for name in self.objects]
+        if folder:
+            return sorted(name for parent, name in paths if parent == folder)
+        return sorted({parent for parent, _ in paths})
+
+    def remove(self, folder: str) -> None:
+        self.before("remove", folder)
+        for name in self.names(folder):
+            del self.objects[f"{folder}/{name}"]
+
+    def fail(self, *operations: str) -> None:
+        """Make the given operations fail, or by default, all of them."""
+
+        def before(operation: str, name: str) -> None:
+            if operation in operations or not operations:
+                raise OSError("the bucket is down")
+
+        self.before = before
+
+    def delay(self, seconds: float, *operations: str) -> None:
+        def before(operation: str, name: str) -> None:
+            if operation in operations:
+                platform.current().event().wait(seconds)
+
+        self.before = before
+
+    def heal(self) -> None:
+        self.before = lambda operation, name: None

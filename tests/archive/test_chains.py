@@ -1,0 +1,144 @@
+"""The file formats of an archive, and the reading of damaged or hostile files."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import hashlib
+import tracemalloc
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from casty.archive import chains
+from casty.errors import UnusableStorageError
+from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term
+from casty.storage import snapshots
+from tests.archive.faulty_bucket import FaultyBucket
+
+CHAIN = "1798588800000-ab12-main-0000002a"
+PART = f"{CHAIN}/log-00000000000000000008"
+ANCHOR = f"{CHAIN}/anchor"
+BACKUP = f"{CHAIN}/backup.casty.gz"
+BACKUP_FILE = Path(__file__).parents[1] / "compatibility" / "v0_4.backup"
+ENTRIES = [Entry(Term(3), EntryKind.NOOP, b""), Entry(Term(3), EntryKind.COMMAND, b"hi")]
+ENCODED = bytes.fromhex("0000000000000003 01 00000000 0000000000000003 02 00000002 6869")
+
+
+def framed(name: str, body: bytes, version: int = 1) -> bytes:
+    """Return an anchor or part as the manual describes it, without using the code under test."""
+    return gzip.compress(b"castyarc" + version.to_bytes(4) + hashlib.sha256(name.encode()).digest() + body)
+
+
+def read_backup(bucket: FaultyBucket) -> tuple[Snapshot, bytes]:
+    snapshot, data = chains.read_backup(bucket, CHAIN)
+    return snapshot, b"".join(data)
+
+
+def read_part(bucket: FaultyBucket) -> chains.Part:
+    return chains.read_part(bucket, CHAIN, 8)
+
+
+def read_anchor(bucket: FaultyBucket) -> chains.Anchor:
+    return chains.read_anchor(bucket, CHAIN)
+
+
+@pytest.fixture
+def bucket() -> FaultyBucket:
+    """A chain in archive format 1, which every later release must read."""
+    bucket = FaultyBucket()
+    anchor = (6).to_bytes(8) + (7).to_bytes(8) + (99).to_bytes(8) + hashlib.sha256(ENCODED).digest()
+    bucket.objects[ANCHOR] = framed(ANCHOR, anchor)
+    bucket.objects[BACKUP] = gzip.compress(BACKUP_FILE.read_bytes())
+    bucket.objects[PART] = framed(PART, (5).to_bytes(8) + ENCODED)
+    return bucket
+
+
+def test_format_1_is_as_documented(bucket: FaultyBucket) -> None:
+    """What is written equals what was read, so old archives stay readable and `gunzip` yields a backup."""
+    assert chains.chains_in(bucket) == [chains.Chain(CHAIN, 1798588800000, "ab12", "main")]
+    assert read_part(bucket) == (ENTRIES, 5)
+    assert read_anchor(bucket) == (6, 7, 99, chains.digest_of(ENTRIES))
+    snapshot, data = read_backup(bucket)
+    assert snapshot == snapshots.read_file(BACKUP_FILE)[0]
+
+    written = FaultyBucket()
+    chains.write_anchor(written, CHAIN, read_anchor(bucket))
+    chains.write_backup(written, CHAIN, snapshot, [data])
+    chains.write_part(written, CHAIN, Index(8), ENTRIES, 5)
+    for name, content in bucket.objects.items():
+        assert gzip.decompress(written.objects[name]) == gzip.decompress(content)
+
+
+@pytest.mark.parametrize(("name", "read"), [(ANCHOR, read_anchor), (PART, read_part), (BACKUP, read_backup)])
+def test_damage_is_refused_or_harmless(
+    bucket: FaultyBucket, name: str, read: Callable[[FaultyBucket], object]
+) -> None:
+    """[ACTOR-128] A flipped bit may be in a field of the gzip header that nothing uses."""
+    random = Random(0)
+    original = bucket.objects[name]
+    expected = read(bucket)
+    for _ in range(100):
+        at = random.randrange(len(original))
+        for damaged in (original[:at], original + original[: at + 1]):
+            bucket.objects[name] = damaged
+            with pytest.raises(UnusableStorageError, match=name):
+                read(bucket)
+        flipped = bytearray(original)
+        flipped[at] ^= 1 << random.randrange(8)
+        bucket.objects[name] = bytes(flipped)
+        with contextlib.suppress(UnusableStorageError):
+            assert read(bucket) == expected
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        (framed(PART, bytes(8) + ENCODED, version=2), "upgrade Casty"),
+        (framed(f"{CHAIN}/log-00000000000000000009", bytes(8) + ENCODED), "another name"),
+        (framed(PART, b""), "0 entries"),
+        (framed(PART, bytes(8)), "0 entries"),
+        (framed(PART, bytes(8) + ENCODED[:-1]), "entries end at"),
+        (framed(PART, bytes(16) + b"\x03" + bytes(4)), "unknown kind"),
+        (framed(PART, bytes(16) + b"\x02\xff\xff\xff\xff"), "entries end at"),
+        (gzip.compress(b"something else"), "not a file of a Casty archive"),
+    ],
+    ids=["newer", "renamed", "no body", "no entries", "short", "kind", "huge length", "foreign"],
+)
+def test_part_with_a_valid_checksum_is_still_validated(
+    bucket: FaultyBucket, content: bytes, problem: str
+) -> None:
+    """[ACTOR-128]"""
+    bucket.objects[PART] = content
+    with pytest.raises(UnusableStorageError, match=problem):
+        read_part(bucket)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("name", "read"), [(PART, read_part), (BACKUP, read_backup)])
+def test_decompression_bomb_is_refused_in_bounded_memory(
+    bucket: FaultyBucket, name: str, read: Callable[[FaultyBucket], object]
+) -> None:
+    """The file begins correctly, and continues with a gigabyte of zeros."""
+    compressor = zlib.compressobj(wbits=31)
+    start = compressor.compress(gzip.decompress(bucket.objects[name])) + compressor.flush(zlib.Z_FULL_FLUSH)
+    megabyte = compressor.compress(bytes(1 << 20)) + compressor.flush(zlib.Z_FULL_FLUSH)
+    bucket.objects[name] = start + megabyte * 1024
+    tracemalloc.start()
+    try:
+        with pytest.raises(UnusableStorageError, match=r"expands to more|is longer"):
+            read(bucket)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2 * chains.PART_BYTES_MAX
+
+
+@pytest.mark.parametrize(("after", "problem"), [(5, "missing, but later parts exist"), (8, "already has")])
+def test_parts_must_follow_each_other(bucket: FaultyBucket, after: int, problem: str) -> None:
+    """[ACTOR-128]"""
+    with pytest.raises(UnusableStorageError, match=problem):
+        list(chains.read_log(bucket, CHAIN, after))

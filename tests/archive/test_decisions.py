@@ -1,0 +1,112 @@
+"""The archiver's decisions about lineages, new chains and retention."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from casty.archive import decisions
+from casty.archive.chains import MAIN, Anchor, digest_of, new_chain
+from casty.archive.decisions import DAY_MS, LOG_BYTES_MIN, Position, Verdict
+from casty.raft.types import Entry, EntryKind, Index, Term
+
+FORK = "fork0000000a"
+SAME = Verdict.SAME
+DIFFERENT = Verdict.DIFFERENT
+UNKNOWN = Verdict.UNKNOWN
+
+
+def commands(*values: bytes) -> list[Entry]:
+    return [Entry(Term(1), EntryKind.COMMAND, value) for value in values]
+
+
+@pytest.mark.parametrize(
+    ("commit", "ours", "expected"),
+    [
+        (6, commands(b"a", b"b"), SAME),
+        (6, commands(b"x", b"b"), DIFFERENT),
+        (5, commands(b"a", b"b"), DIFFERENT),
+        (6, commands(b"b"), UNKNOWN),
+        (6, [], UNKNOWN),
+    ],
+)
+def test_chain_is_the_same_only_if_its_end_is_committed_and_equal(
+    commit: Index, ours: list[Entry], expected: Verdict
+) -> None:
+    """[ACTOR-126]"""
+    end = Anchor(Index(5), Index(6), 0, digest_of(commands(b"a", b"b")))
+    assert decisions.verdict_on(end, commit, ours) is expected
+
+
+def test_no_ops_and_empty_anchors_do_not_identify_a_history() -> None:
+    """[ACTOR-126]"""
+    noop = Entry(Term(2), EntryKind.NOOP, b"")
+    assert decisions.up_to_last_command([noop, *commands(b"a"), noop]) == [noop, *commands(b"a")]
+    assert decisions.verdict_on(Anchor(Index(7), Index(6), 0, digest_of([])), Index(6), []) is UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "previous", "expected"),
+    [
+        ({}, None, MAIN),
+        ({}, FORK, FORK),
+        ({MAIN: UNKNOWN}, None, MAIN),
+        ({MAIN: DIFFERENT}, MAIN, None),
+        ({MAIN: DIFFERENT}, FORK, FORK),
+        ({MAIN: UNKNOWN, FORK: SAME}, MAIN, FORK),
+        ({MAIN: DIFFERENT, FORK: UNKNOWN}, None, FORK),
+        ({MAIN: UNKNOWN, FORK: UNKNOWN}, MAIN, MAIN),
+        ({MAIN: UNKNOWN, FORK: UNKNOWN}, None, None),
+    ],
+)
+def test_leader_never_guesses_between_lineages(
+    verdicts: dict[str, Verdict], previous: str | None, expected: str | None
+) -> None:
+    """[ACTOR-126]"""
+    by_chain = {new_chain(1, "ab", lineage, 0): verdict for lineage, verdict in verdicts.items()}
+    assert decisions.lineage_of(by_chain, previous) == expected
+
+
+@pytest.mark.parametrize(
+    ("log_bytes", "backup_bytes", "newest_time", "now", "expected"),
+    [
+        (1, 0, 0, DAY_MS - 1, False),
+        (1, 0, 0, DAY_MS, True),
+        (0, 0, 0, 100 * DAY_MS, False),
+        (0, 0, 1, 0, True),
+        (LOG_BYTES_MIN + 1, 0, 0, 0, True),
+        (LOG_BYTES_MIN + 1, 2 * LOG_BYTES_MIN, 0, 0, False),
+    ],
+    ids=["young", "daily", "idle", "superseded", "large log", "larger backup"],
+)
+def test_when_a_new_chain_begins(
+    log_bytes: int, backup_bytes: int, newest_time: int, now: int, expected: bool
+) -> None:
+    """[ACTOR-124]"""
+    current = Position(new_chain(0, "ab", MAIN, 0), Index(1), log_bytes, backup_bytes)
+    assert decisions.needs_new_chain(current, newest_time, now) is expected
+
+
+def test_retention_keeps_every_restorable_time_and_nothing_older() -> None:
+    """[ACTOR-127] The archives are random, and mix clusters, lineages and unfinished chains."""
+    random = Random(0)
+    now = 10 * DAY_MS
+    for _ in range(300):
+        listed = [
+            new_chain(random.randrange(now), random.choice(["ab", "cd"]), random.choice([MAIN, FORK]), number)
+            for number in range(16)
+        ]
+        complete = {listed[0], *random.sample(listed, 10)}
+        own = sorted(each for each in listed if each[2:] == listed[0][2:])
+        usable = [each for each in own if each in complete]
+        days = random.randint(1, 7)
+
+        removed = decisions.removable(listed, complete, usable[-1], now, days)
+
+        assert set(removed) <= set(own)
+        older = [each for each in usable if each.time <= now - days * DAY_MS]
+        assert [each for each in removed if each in complete] == older[:-1]
+        assert all(each.time <= now - DAY_MS for each in removed)
+        abandoned = {each for each in own if each < usable[-1] and each.time <= now - DAY_MS} - complete
+        assert abandoned <= set(removed)
