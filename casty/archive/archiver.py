@@ -26,6 +26,7 @@ from casty.errors import CastyError, NotExecutedError, UnusableStorageError
 from casty.log.host import RaftHost
 from casty.raft.node import Raft
 from casty.raft.types import Index, Snapshot, Term
+from casty.replicated.store.clock import LogClock
 from casty.replicated.store.state_machine import Store
 
 logger = logger_of(__name__)
@@ -80,11 +81,13 @@ class Archiver:
     _raft: Raft
     _writer: ChainWriter
 
-    def __init__(self, host: RaftHost, store: Store, url: str, days: int) -> None:
+    def __init__(self, host: RaftHost, store: Store, clock: LogClock, url: str, days: int) -> None:
         """Raise ValueError if `url` cannot work. The bucket is not accessed, as it may be down."""
         self._host = host
         self._node = host.node
         self._store = store
+        self._clock = clock
+        """The cluster's clock. If the leader used its own, one wrong clock could expire the whole archive."""
         self._bucket = open_bucket(url)
         self._days = days
         self._calls = BucketCalls()
@@ -279,7 +282,7 @@ class Archiver:
 
     def _is_chain_due(self) -> bool:
         is_allowed = self._node.loop.time() >= self._backup_due
-        return is_allowed and decisions.needs_new_chain(self._current, self._newest_time, _now())
+        return is_allowed and decisions.needs_new_chain(self._current, self._newest_time, self._clock.now())
 
     def _record_failure(self, activity: Activity, error: Exception) -> None:
         if isinstance(error, NotExecutedError) or self._host.raft is None or self._node.is_ending:
@@ -312,7 +315,7 @@ class Archiver:
             self._archived = Index(0)
         elif self._expiry is None or self._expiry.done():
             self._expiry = self._node.create_task(self._expire(survey.chains, self._current.chain))
-        if not decisions.needs_new_chain(self._current, self._newest_time, _now()):
+        if not decisions.needs_new_chain(self._current, self._newest_time, self._clock.now()):
             self._record_success("backup")  # an upload that seemed to fail may have been stored
 
     def _choose_lineage(self, survey: Survey) -> str:
@@ -374,7 +377,7 @@ class Archiver:
 
     async def _expire(self, own: list[Chain], current: Chain) -> None:
         try:
-            await self._writer.expire(own, current, _now(), self._days)
+            await self._writer.expire(own, current, self._clock.now(), self._days)
         except Exception as error:  # the credentials may forbid deleting, on purpose
             text = f"cannot remove expired chains from the archive: {_described(error)}; archiving continues"
             self._log.warning(text, key=("archive expiry",))
@@ -397,7 +400,7 @@ class Archiver:
     async def _new_chain(self, lineage: str) -> None:
         snapshot = await self._snapshot()
         number = platform.current().random.getrandbits(32)
-        time = decisions.time_of_new_chain(_now(), self._store.time, self._newest_time)
+        time = decisions.time_of_new_chain(self._clock.now(), self._store.time, self._newest_time)
         chain = chains.new_chain(time, snapshot.configuration.cluster_id.hex(), lineage, number)
         self._host.snapshots.backups[number] = snapshot
         try:
@@ -434,10 +437,6 @@ class Archiver:
         self._upload = None
         self._part_due = 0.0
         self._survey_due = 0.0
-
-
-def _now() -> int:
-    return int(1000 * platform.current().time())
 
 
 def _described(error: Exception) -> str:

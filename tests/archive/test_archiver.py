@@ -18,6 +18,7 @@ from casty.cluster.system import parts_of
 from casty.log.disk.snapshot_files import SnapshotFiles
 from casty.raft.types import Snapshot
 from casty.testing import Cluster
+from casty.testing.sim.process import Process
 from tests.archive.faulty_bucket import FaultyBucket
 
 URL = "s3://backups/shop"
@@ -315,6 +316,26 @@ async def test_chains_expire_and_an_idle_cluster_keeps_its_last(
     bucket.heal()
     await asyncio.sleep(45)
     assert chains.chains_in(bucket) == [foreign, before[-1]]
+
+
+@pytest.mark.extended
+async def test_wrong_clock_on_the_leader_neither_dates_nor_expires_chains(
+    cluster: Cluster, bucket: FaultyBucket
+) -> None:
+    """[ACTOR-127]"""
+
+    async def set_clock_ahead(system: casty.DistributedActorSystem) -> None:
+        process = platform.current()
+        assert isinstance(process, Process)
+        process.host.wall_clock_offset += 365 * 86_400
+
+    system = await cluster.start(3, setup_notes, archive=URL)
+    await write(system, "a note")
+    await asyncio.sleep(12)
+    before = chains.chains_in(bucket)
+    await cluster.run_on(await cluster.leader(), set_clock_ahead)
+    await asyncio.sleep(3)
+    assert chains.chains_in(bucket) == before
 
 
 @pytest.mark.extended
