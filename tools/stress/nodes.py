@@ -139,3 +139,15 @@ async def retry(call: Callable[[], Awaitable[None]]) -> None:
             if time.monotonic() > deadline:
                 raise CheckError(f"a membership or leadership change kept failing: {error}") from None
             await asyncio.sleep(POLL_SECONDS)
+
+
+async def until_answered[T](call: Callable[[], Awaitable[T]]) -> T:
+    """Retry an idempotent call through failovers, and return its reply."""
+    deadline = time.monotonic() + RETRY_SECONDS
+    while True:
+        try:
+            return await call()
+        except EXPECTED as error:
+            if time.monotonic() > deadline:
+                raise CheckError(f"a call kept failing: {error!r}") from None
+            await asyncio.sleep(POLL_SECONDS)

@@ -16,9 +16,8 @@ import argparse
 import asyncio
 import itertools
 import random
-import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -39,7 +38,7 @@ from stress.indexes.actors import (
     TryDuplicate,
 )
 from stress.indexes.model import check_listing
-from stress.nodes import EXPECTED, POLL_SECONDS, RETRY_SECONDS, CheckError, Nodes, polls, retry
+from stress.nodes import EXPECTED, CheckError, Nodes, polls, retry, until_answered
 
 MEMBERS: Final = ("n1", "n2", "n3")
 LABELS: Final = ("bug", "docs", "feature", "question", "urgent")
@@ -66,18 +65,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         default=100,
         help=f"the number of teams, each with up to {TEAM_SIZE} tickets (default: %(default)s)",
     )
-
-
-async def until_answered[T](call: Callable[[], Awaitable[T]]) -> T:
-    """Retry an idempotent call through failovers, and return its reply."""
-    deadline = time.monotonic() + RETRY_SECONDS
-    while True:
-        try:
-            return await call()
-        except EXPECTED as error:
-            if time.monotonic() > deadline:
-                raise CheckError(f"a call kept failing: {error!r}") from None
-            await asyncio.sleep(POLL_SECONDS)
 
 
 def is_incomplete_index(error: CastyError) -> bool:
