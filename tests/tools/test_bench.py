@@ -311,6 +311,19 @@ def test_a_small_export_gives_each_figure(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_a_small_run_with_an_archive_gives_each_figure(tmp_path: Path) -> None:
+    file = tmp_path / "a.json"
+    command = [*COMMAND, "archive", "--keys=20000", "--rounds=1", "--nodes=1", "--json", str(file)]
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert process.returncode == 0, process.stderr
+    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    assert [each["target"] for each in figures if each["target"] is not None] == [0.9, 15, 300, 300]
+    # The extra memory is a difference, which can be zero or negative.
+    assert all(each["value"] > 0 for each in figures if each["target"] != 300)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_a_small_run_of_distributed_actors_gives_each_figure(tmp_path: Path) -> None:
     file = tmp_path / "a.json"
     command = [*COMMAND, "distributed", "--actors=10000", "--rounds=1", "--json", str(file)]

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench import (
+    archive,
     deploy_wait,
     distributed,
     embedded,
@@ -52,6 +53,7 @@ NAMES: Final = (
     "overload",
     "large",
     "export",
+    "archive",
     "sizes",
 )
 DESCRIPTION: Final = """\
@@ -83,6 +85,9 @@ The remaining groups run only when named, take several minutes, and compare thei
   large        a restore, restarts, replays and a new member with a store that exceeds its memory limit;
                needs 2 GB of memory and 5 GB of disk
   export       the memory and CPU time of `casty export` on a generated backup of 1 GB; needs 3 GB of disk
+  archive      continuous backup to a directory: its cost in throughput, the writes lost with the only disk,
+               and the memory to upload and restore 1 GB, which needs 4 GB of disk; --only takes transfer,
+               loss and memory
   sizes        the memory and disk space of an order, an idempotency key and a tombstone
 
 The systems run in alternating rounds, so that background load affects them equally. Results are medians over
@@ -130,8 +135,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=positive,
         default=large_store.KEYS,
         metavar="N",
-        help="number of keys in the exported backup, and in the large store, whose memory limit scales with it "
-        "(default: %(default)s)",
+        help="number of keys in the exported backup, the archived store, and the large store, whose memory "
+        "limit scales with it (default: %(default)s)",
     )
     add(
         "--entries",
@@ -195,6 +200,7 @@ def workloads(text: str) -> list[str]:
     known["deploy"] = None  # part of the `check` group
     known |= dict.fromkeys(distributed.WORKLOADS)
     known |= dict.fromkeys(indexes.WORKLOADS)
+    known |= dict.fromkeys(archive.WORKLOADS)
     for name in text.split(","):
         if name not in known:
             raise argparse.ArgumentTypeError(
@@ -259,6 +265,8 @@ class Run:
                 await large_store.measure(self.parsed.keys, rounds, partial(self.record, group))
             elif group == "export":
                 await export.measure(self.parsed.keys, partial(self.record, group))
+            elif group == "archive":
+                await self._measure_archive()
             elif group == "sizes":
                 await sizes.measure(partial(self.record, group))
             elif group == "check":
@@ -323,6 +331,17 @@ class Run:
             await indexes.measure_write(options, parsed.rounds, record)
         if "page" in only:
             await indexes.measure_page(parsed.entries, options, parsed.rounds, record)
+
+    async def _measure_archive(self) -> None:
+        parsed = self.parsed
+        only = parsed.only or archive.WORKLOADS
+        record = partial(self.record, "archive")
+        if "transfer" in only:
+            await archive.measure_transfer(parsed.nodes, parsed.rounds, record)
+        if "loss" in only:
+            await archive.measure_loss(record)
+        if "memory" in only:
+            await archive.measure_memory(parsed.keys, record)
 
     def record(self, group: str, figure: Figure) -> None:
         self.figures.setdefault(group, []).append(figure)

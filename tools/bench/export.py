@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import batched, chain
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from bench.internals import engine_of
 from bench.large_store import Archive, row_name, snapshot_of
@@ -65,27 +65,40 @@ async def measure(keys: int, show: Callable[[Figure], None]) -> None:
             show(figure)
 
 
-def run_export(backup: Path, count: int) -> list[Figure]:
-    """Run `casty export`, check that both tables have `count` rows, and return the command's costs."""
-    database = backup.with_name("export.db")
-    command = [sys.executable, "-m", "casty", "export", str(backup), str(database)]
+class Usage(NamedTuple):
+    """The resources that a process has used."""
+
+    cpu_seconds: float
+    peak_bytes: int
+    """The peak RSS. On Linux, this is an upper bound: a child's peak starts at the memory of its parent."""
+
+
+def run_casty(*arguments: str) -> Usage:
+    """Run a `casty` command and return its costs. Raise RuntimeError if it fails."""
+    command = [sys.executable, "-m", "casty", *arguments]
     silence = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
     pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=silence)
     _, status, usage = os.wait4(pid, 0)
     if status:
-        raise RuntimeError(f"`casty export` exited with status {os.waitstatus_to_exitcode(status)}")
+        raise RuntimeError(f"`casty {arguments[0]}` exited with status {os.waitstatus_to_exitcode(status)}")
+    peak_bytes = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    return Usage(usage.ru_utime + usage.ru_stime, peak_bytes)
+
+
+def run_export(backup: Path, count: int) -> list[Figure]:
+    """Run `casty export`, check that both tables have `count` rows, and return the command's costs."""
+    database = backup.with_name("export.db")
+    usage = run_casty("export", str(backup), str(database))
     with closing(sqlite3.connect(database)) as connection:
         for table in ("order", "archive.rows"):
             (found,) = connection.execute(f'SELECT count(*) FROM "{table}"').fetchone()
             if found != count:
                 raise RuntimeError(f"the exported table {table} has {found:,} of {count:,} rows")
-    # On Linux, this is an upper bound: a child's peak starts at the memory of its parent.
-    peak_bytes = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
     return [
         Figure(f"{2 * count:,} actors and rows: size of the backup", backup.stat().st_size / 1e9, None, "GB"),
         Figure("export: size of the database", database.stat().st_size / 1e9, None, "GB"),
-        Figure("export: CPU time", usage.ru_utime + usage.ru_stime, None, "s"),
-        Figure("export: peak RSS", peak_bytes / 2**20, MEMORY_MIB_MAX, "MiB"),
+        Figure("export: CPU time", usage.cpu_seconds, None, "s"),
+        Figure("export: peak RSS", usage.peak_bytes / 2**20, MEMORY_MIB_MAX, "MiB"),
     ]
 
 
