@@ -65,6 +65,7 @@ STEPS: Final = {
         "upgrade",
         "distributed",
         "indexes",
+        "archive",
         "hosts",
         "our_node",
         "javascript_node",
@@ -329,6 +330,12 @@ def distributed(session: Session) -> None:
 def indexes(session: Session) -> None:
     """Add indexes, roll them back and add them again, while leaders are killed."""
     run(session, "python tools/stress indexes")
+
+
+@nox.session
+def archive(session: Session) -> None:
+    """Delete data under traffic, lose every disk, and restore the archive to the second before."""
+    run(session, "python tools/stress archive")
 
 
 @nox.session

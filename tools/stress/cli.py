@@ -6,6 +6,7 @@
     tools/dev run python tools/stress checkouts               another workload: the `shop` example
     tools/dev run python tools/stress distributed             distributed actors on hosts that restart and crash
     tools/dev run python tools/stress indexes                 indexes are added and rolled back as leaders crash
+    tools/dev run python tools/stress archive                 every disk is lost, and the archive is restored
     tools/dev run python tools/stress upgrade [REVISION]      a rolling upgrade of Casty itself, and a rollback
     tools/dev hosts                                           the blocking client in Django, Celery and others
 
@@ -28,6 +29,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from casty.cli.console import program
+from stress.archive import run as archive
 from stress.checkouts import run as checkouts
 from stress.distributed import run as distributed
 from stress.hosts import run as hosts
@@ -42,6 +44,7 @@ WORKLOADS = {
     "checkouts": checkouts,
     "distributed": distributed,
     "indexes": indexes,
+    "archive": archive,
     "upgrade": upgrade,
     "hosts": hosts,
 }
@@ -58,7 +61,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
             name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
         )
         add = own.add_argument
-        if workload not in (distributed, indexes, upgrade, hosts):  # they have no random faults
+        if workload not in (distributed, indexes, archive, upgrade, hosts):  # they have no random faults
             add(
                 "--seconds",
                 type=float,
