@@ -22,7 +22,7 @@ from typing import Any, Final
 from child import Child, read_line, start
 
 from bench import export
-from bench.counters import KEYS, for_each
+from bench.counters import IN_FLIGHT, KEYS, for_each
 from bench.large_store import LIMIT_BYTES, POLL_SECONDS, Archive
 from bench.peers.casty_shop import Account, Audit, Transfer
 from bench.replicated import TIMEOUT_SECONDS, report_of
@@ -38,8 +38,9 @@ THROUGHPUT_RATIO_MIN: Final = 0.9
 LOST_SECONDS_MAX: Final = 15
 EXTRA_MEMORY_MIB_MAX: Final = 300
 
-PAIRS_PER_ROUND: Final = 2
-TRANSFERS_PER_TURN: Final = 500
+PAIRS_PER_ROUND: Final = 4
+TRANSFERS_PER_TURN: Final = 2 * IN_FLIGHT
+"""Turns are short, so that a change in the background load affects both clusters."""
 
 PAUSE_SECONDS: Final = 0.05
 """The pause between two writes of the steady traffic. It is so long that only time triggers an upload."""

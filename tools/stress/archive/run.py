@@ -138,7 +138,7 @@ class Members:
         await self.start(leader)
 
     async def freeze_leader(self) -> None:
-        """Freeze the leader until it has been deposed. It wakes up believing that the archive is its own."""
+        """Freeze the leader until it has been deposed, and its successor has had time to extend the archive."""
         leader = await self.wait_for_leader()
         process = self._nodes.running[leader]
         process.signal(signal.SIGSTOP)
