@@ -218,6 +218,9 @@ async def measure_memory(keys: int, record: Callable[[Figure], None]) -> None:
 
     The store stays on disk, because the peak of loading it into memory could hide that of the upload. Each
     node starts on a freshly restored directory, and both run for the same time.
+
+    On Linux, no peak is lower than this process's own memory, so two small peaks can appear equal. The
+    generated store compresses unusually well, which shortens the durations.
     """
     count = keys // 2
     with tempfile.TemporaryDirectory() as folder:
