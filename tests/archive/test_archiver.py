@@ -242,6 +242,47 @@ async def test_damaged_snapshot_is_replaced_instead_of_archived(
     assert contents(bucket)
 
 
+async def test_apply_callback_needs_snapshot_callbacks(cluster: Cluster, bucket: FaultyBucket) -> None:
+    """[ACTOR-125] Without them no chain can begin, which is reported until the application sets them."""
+
+    async def apply(index: int, command: object) -> None:
+        pass
+
+    async def create() -> bytes:
+        return b"the application's state"
+
+    async def restore(data: bytes) -> None:
+        pass
+
+    async def complete_setup(system: casty.DistributedActorSystem) -> None:
+        system.set_snapshot_callbacks(create, restore)
+
+    await cluster.start(1, lambda system: system.set_apply_callback(apply), archive=URL)
+    leader = await cluster.leader()
+    await cluster.run_on(leader, lambda system: system.append_command("the first"))
+    await asyncio.sleep(3)
+    assert "set_snapshot_callbacks" in ((await leader_status(cluster)).error or "")
+    await cluster.run_on(leader, complete_setup)
+    await asyncio.sleep(10)
+    await cluster.run_on(leader, lambda system: system.append_command("a command"))
+    await cluster.stop(leader)
+    assert b"the application's state" in contents(bucket)
+    assert b"a command" in contents(bucket)
+
+
+@pytest.mark.extended
+async def test_erasure_and_archiving_do_not_block_each_other(cluster: Cluster, bucket: FaultyBucket) -> None:
+    """[ACTOR-125] An erasure compacts entries that are not archived yet, so the lineage gets new chains."""
+    system = await cluster.start(3, setup_notes, archive=URL, erase_every=10)
+    for number in range(15):
+        await write(system, f"note {number}")
+        await asyncio.sleep(2)
+    await asyncio.sleep(11)
+    assert b"note 14" in contents(bucket)
+    assert len(complete_chains(bucket)) > 1
+    assert {chain.lineage for chain in chains.chains_in(bucket)} == {"main"}
+
+
 async def test_damaged_or_deleted_chain_is_replaced(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
