@@ -318,6 +318,8 @@ KEYWORDS: dict[str, Any] = {
     "kept_entries": 0,
     "max_store_size": 1 << 30,
     "erase_every": 86_400,
+    "archive": "s3://backups/shop",
+    "archive_days": 30,
     "replace_lost_disks": True,
     "accept_unreadable": True,
     "skip_entries": ("5:1:9a0b1c2d", "6:1:9a0b1c2d"),
