@@ -53,17 +53,18 @@ def restore(
     """
     replay = Replay.of(bucket, target, on_progress)
     snapshot = replay.base.snapshot
-    term = snapshot.last_included_term
 
     def log() -> Iterator[list[Entry]]:
+        term = snapshot.last_included_term
         for entries in replay.log():
-            yield [entry._replace(term=term) for entry in entries]
+            term = entries[-1].term
+            yield entries
         replay.require_timed_commands()
         pause = batch_of_restore(replay.revision, replay.time)
         if pause is not None:
             yield [Entry(term, EntryKind.COMMAND, pause.encode())]
 
-    begin_new_cluster(directory, node_id, term, snapshot, replay.backup(), log())
+    begin_new_cluster(directory, node_id, snapshot.last_included_term, snapshot, replay.backup(), log())
     return replay.position
 
 

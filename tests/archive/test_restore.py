@@ -233,6 +233,22 @@ def test_a_restore_stops_at_its_target_and_is_paused(options: list[str], index: 
     assert restored(history, *options) == (history.items_at(index), [])
 
 
+def test_restored_entries_keep_their_terms(history: History) -> None:
+    """[ACTOR-128] The apply callback gets a command's term, and may have stored it."""
+    history.elect()
+    history.command(b"\x01")
+    history.elect()
+    history.change(24_000)
+    history.write_chain(19_000, 19, [22, 24])
+    assert restore_command(history) == 0
+    with closing(FileStorage.open(history.archive.parent / "new" / "n1", None)) as storage:
+        found = storage.load()
+        assert found.snapshot is not None
+        log = storage.read_entries(Index(found.snapshot.last_included_index + 1), 1 << 30)
+    assert [entry.term for entry in log] == [1, 2, 2, 3, 3, 3]  # the last entry is the pause
+    assert found.hard_state.term == 3
+
+
 def test_the_latest_state_may_be_in_an_older_chain(history: History) -> None:
     """The old chain grows while the new backup is uploaded, and the leader may die before the new one does."""
     history.write_chain(2500, 2, [12])

@@ -47,7 +47,8 @@ def begin_new_cluster(
 
     The target directory, `directory`, must be empty or absent. `chunks` is the snapshot's data. `log` yields
     the entries after the snapshot (all entries if there is no snapshot), in groups that fit in memory.
-    These entries are committed as soon as the node starts.
+    These entries are committed as soon as the node starts. They keep their terms, and the node starts in
+    `term` or the last entry's term, whichever is later.
 
     Raises UnusableStorageError or StorageError if the directory cannot be written.
     """
@@ -70,7 +71,11 @@ def begin_new_cluster(
         count = 1
         for part in log:
             entries = tuple(as_recovered(Index(at), entry) for at, entry in enumerate(part, old_index + count))
-            store.write([Write(1, first_index=Index(index + count), entries=entries)])
+            hard_state = None
+            if entries and entries[-1].term > term:
+                term = entries[-1].term
+                hard_state = HardState(term)
+            store.write([Write(1, hard_state, first_index=Index(index + count), entries=entries)])
             count += len(part)
     finally:
         store.close()
