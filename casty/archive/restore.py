@@ -7,8 +7,9 @@ Everything here blocks, and holds only one chunk of the backup or one part of th
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from casty.archive import chains
 from casty.archive.bucket import Bucket
@@ -27,7 +28,8 @@ _LEADER_BYTES: Final = 8
 """The length of the prefix of a revision that identifies its leader (spec REPLICA-4)."""
 
 
-class Position(NamedTuple):
+@dataclass(frozen=True)
+class Position:
     """A point in an archived history."""
 
     chain: str

@@ -186,7 +186,7 @@ def random_writes(random: Random) -> Writes:
 def test_any_time_gives_exactly_its_state_or_a_refusal(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whichever file is lost or damaged, no time gives a wrong state, and an intact archive refuses none."""
+    """[ACTOR-128] No lost or damaged file leads to a wrong state, and an intact archive refuses no time."""
     monkeypatch.setattr(backup_file, "CHANGES_BYTES_MAX", 20_000)
     random = Random(seed)
     history = History(tmp_path / "archive")
@@ -283,7 +283,7 @@ def test_an_idle_period_between_chains_is_not_a_hole(tmp_path: Path) -> None:
 def test_a_target_outside_the_archive_is_refused_with_what_there_is(
     options: list[str], text: str, history: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The error includes the table that `casty backup --list` prints."""
+    """[ACTOR-128] The error includes the table that `casty backup --list` prints."""
     history.write_chain(2500, 2, [5, 8])
     history.write_chain(12_500, 12, [20])
     assert main(["backup", "--list", str(history.archive)]) == 0
