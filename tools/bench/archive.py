@@ -107,8 +107,11 @@ class Side:
         self._cpu_at_start = 0.0
 
     async def warm_up(self) -> None:
-        """Create the accounts, and start counting the leader's CPU time."""
+        """Create the accounts."""
         await for_each(range(KEYS), lambda key: transfer(self._client, "first", key, (key + KEYS // 2) % KEYS))
+
+    async def start_counting(self) -> None:
+        """Find the leader, and start counting its CPU time."""
         for each in self._members:
             report = await each.command("report")
             if report["role"] == "the leader":
@@ -130,7 +133,7 @@ class Side:
         return time.perf_counter() - began
 
     async def stop_leader(self) -> float:
-        """Shut the leader down, and return its CPU seconds since the warm-up, including its last upload."""
+        """Shut the leader down, and return the CPU seconds counted, including its last upload."""
         report = await self._leader.command("stop")
         return float(report["cpu"] - self._cpu_at_start)
 
@@ -169,6 +172,8 @@ async def measure_transfer(nodes: int, rounds: int, record: Callable[[Figure], N
             side_in(Path(folder, "plain"), nodes, None) as plain,
         ):
             await wait_for_backup(archive)
+            await archived.start_counting()
+            await plain.start_counting()
             seconds = {archived: 0.0, plain: 0.0}
             for turn in range(turns):
                 for side in (archived, plain) if turn % 2 else (plain, archived):
