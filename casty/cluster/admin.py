@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from casty.actor import Context
+from casty.archive.archiver import Archiver
 from casty.base.stalls import stall_timeout
 from casty.base.text import shown
 from casty.base.version import __version__
@@ -286,7 +287,8 @@ async def status_of(remote: RemoteMessaging, node_id: str | None) -> dict[str, A
 class Operations(Service):
     """The internal `$cluster` actor, which serves administrative requests.
 
-    Any member answers `status` and `snapshot` requests. Only the leader executes `change` and `transfer`.
+    Any member answers `status` and `snapshot` requests. Only the leader executes `change`, `transfer` and
+    `chains`.
     """
 
     def __init__(
@@ -296,8 +298,10 @@ class Operations(Service):
         remote: RemoteMessaging,
         calls: LeaderCalls,
         hosting: Callable[[], object],
+        archiver: Archiver | None,
     ) -> None:
         super().__init__()
+        self._archiver = archiver
         self._hosting = hosting
         self._host = host
         self._remote = remote
@@ -307,7 +311,7 @@ class Operations(Service):
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         if msg.get("op") == "status" and "of" not in msg:
-            ctx.reply(status(self._host, self._replicas) | {"hosting": self._hosting()})
+            ctx.reply(status(self._host, self._replicas, self._archiver) | {"hosting": self._hosting()})
         else:
             self.reply_later(ctx, self._answer(msg))
 
@@ -324,13 +328,25 @@ class Operations(Service):
                     return _answer(Result.REFUSED, text)
                 case {"op": "snapshot"}:
                     return await self._backups.part(request.get("backup"), int(request.get("offset", 0)))
+                case {"op": "chains"}:
+                    return await self._other_chains()
                 case _:
                     return await self._calls.perform(request)
         except Exception as error:
             return _answer(Result.REFUSED, str(error) or repr(error))
 
+    async def _other_chains(self) -> dict[str, Any]:
+        """List the archive's chains that this cluster never removes, so that `casty erase` can name them."""
+        if self._archiver is None:
+            return _answer(Result.REFUSED, "this node has no archive")
+        # Without a chain, this node may not know its lineage, and the other chains may be the only backup.
+        if self._archiver.status().chain is None:
+            return _answer(Result.BUSY, "the leader has no complete chain yet")
+        names = [chain.name for chain in await self._archiver.other_chains()]
+        return _answer(Result.DONE, "") | {"chains": names}
 
-def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
+
+def status(host: RaftHost, replicas: Engine, archiver: Archiver | None) -> dict[str, Any]:
     """Return this node's status, as used by `casty status`, the metrics and the web page."""
     raft = host.raft
     node = host.node
@@ -362,6 +378,7 @@ def status(host: RaftHost, replicas: Engine) -> dict[str, Any]:
         "twins": [list(duplicate) for duplicate in mesh.routes.running_duplicates(node.loop.time())],
         "members": [],
         "outlook": None,
+        "archive": None if archiver is None else archiver.status()._asdict(),
     }
     if raft is not None:
         answer["members"] = [

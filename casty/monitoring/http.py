@@ -28,6 +28,7 @@ from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
 from casty.monitoring.metrics import class_label, collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
 from casty.monitoring.report import (
+    archive_rows,
     conclusions,
     host_rows,
     index_rows,
@@ -302,7 +303,7 @@ class HttpPort:
         sample = collect_node_metrics(self._parts)
         own: dict[str, Any] = {}
         if parts.node.is_running:
-            own = status(parts.raft_host, parts.engine) | {"hosting": parts.hosting()}
+            own = status(parts.raft_host, parts.engine, parts.archiver) | {"hosting": parts.hosting()}
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         mailboxes = [
             {"actor": cell.ref.address, "class": class_label(cell.kind), "messages": cell.queued}
@@ -332,6 +333,7 @@ class HttpPort:
             "exit_status": report.exit_status,
             "table": rows(report),
             "troubles": sorted(report.problems),
+            "archive": archive_rows(report.archive),
             "hosts": host_rows(report.distributed),
             "indexes": index_rows(report.indexes),
             "jobs": job_rows(report.jobs),

@@ -50,6 +50,8 @@ METRICS: Final = {
     "log_size_bytes": Metric("gauge", "Size of the Raft log on disk."),
     "snapshot_size_bytes": Metric("gauge", "Size of the latest snapshot."),
     "snapshot_failures_total": Metric("counter", "Snapshots that could not be taken or saved."),
+    "archive_age_seconds": Metric("gauge", "Age of the oldest write not yet archived; 0 except on the leader."),
+    "archive_failing": Metric("gauge", "1 if this member's last attempt to use the archive failed."),
     "disk_free_bytes": Metric("gauge", "Free space on the disk that holds the data directory."),
     "disk_size_bytes": Metric("gauge", "Capacity of the disk that holds the data directory."),
     "disk_reserve_bytes": Metric("gauge", "Free space that a majority of voters needs to accept new data."),
@@ -191,7 +193,7 @@ def collect_node_metrics(parts: Parts) -> Sample:
     sample = collect_actor_metrics(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
     if not node.is_running:
         return sample
-    now = status(parts.raft_host, parts.engine)
+    now = status(parts.raft_host, parts.engine, parts.archiver)
     labels: tuple[str, ...] = now["node"], now["cluster"], now["version"]
     sample["node_info"] = {labels: 1}
     failures = Counter[tuple[str, ...]]()
@@ -206,6 +208,7 @@ def collect_node_metrics(parts: Parts) -> Sample:
     sample["certificate_warning_timestamp_seconds"] = now.get("warns") or {}
     sample |= _collect_distributed(parts, now)
     sample |= _collect_indexes(now)
+    sample |= _collect_archive(now)
     return sample | _collect_member(parts, now) | _collect_jobs(now.get("jobs", {})) | _collect_disk(parts, now)
 
 
@@ -280,6 +283,14 @@ def _collect_indexes(now: Mapping[str, Any]) -> Sample:
         "index_build_ratio": {name: each.percent / 100 for name, each in indexes.items()},
         "index_build_stuck": {name: each.state is BuildState.STUCK for name, each in indexes.items()},
     }
+
+
+def _collect_archive(now: Mapping[str, Any]) -> Sample:
+    archive = now["archive"]
+    if archive is None:
+        return {}
+    # Followers export the age too, so that an alert can find a leader that lacks their setting.
+    return {"archive_age_seconds": archive["age"] or 0.0, "archive_failing": archive["error"] is not None}
 
 
 def _collect_jobs(classes: Mapping[str, Mapping[str, float]]) -> Sample:

@@ -15,6 +15,7 @@ from casty.monitoring.report import HIDDEN, Report, Status
 PUBLIC_FIELDS: Final = frozenset(
     {
         "address",
+        "archive.chain",
         "check.findings.class",
         "check.findings.kind",
         "check.findings.name",

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from casty.base.text import in_units, printable
 from casty.log.members.disk_quota import SLOW_SECONDS
+from casty.monitoring.archive import ArchiveReport, archive_of
 from casty.monitoring.hosts import DistributedType, overview
 from casty.monitoring.indexes import BuildState, IndexReport, indexes_in
 from casty.raft.quorum import majority
@@ -223,6 +224,17 @@ class Report:
         return indexes_in((self.nodes.get(node_id) or {}).get("indexes"))
 
     @property
+    def archive(self) -> ArchiveReport | None:
+        """The state of the archive, or None if no member that answered has one."""
+        running = {
+            node_id: status
+            for node_id in self.members
+            if (status := self.nodes.get(node_id)) and status["failure"] is None
+        }
+        voters = {member.node_id for member in self.listed if member.role != "learner"}
+        return archive_of(running, voters, self.leader)
+
+    @property
     def paused(self) -> dict[str, str]:
         """A mapping from paused actor types to the reasons for pausing. An empty key means all types."""
         return dict((self.newest or {}).get("paused", {}))
@@ -361,14 +373,15 @@ class Report:
     def exit_status(self) -> int:
         """The exit status of `casty status`.
 
-        It is 0 for a healthy cluster, 1 if a member has a problem, a membership change is in progress or the
-        build of an index is stuck, and 2 if the cluster rejects commands or the nodes belong to several
-        clusters.
+        It is 0 for a healthy cluster, 1 if a member has a problem, a membership change is in progress, the
+        build of an index is stuck or the archive needs attention, and 2 if the cluster rejects commands or the
+        nodes belong to several clusters.
         """
         if self.unavailable_reason is not None or len(self.clusters) > 1:
             return 2
         has_stuck_build = any(index.state is BuildState.STUCK for index in self.indexes.values())
-        return int(self.is_changing or bool(self.problems) or has_stuck_build)
+        has_archive_problem = self.archive is not None and self.archive.needs_attention
+        return int(self.is_changing or bool(self.problems) or has_stuck_build or has_archive_problem)
 
     def can_continue_deploy(self, restarted: str) -> bool:
         """Return whether a rolling upgrade can move on from a restarted member.
@@ -418,6 +431,7 @@ class Report:
         conclusion |= {"outbox": self.outbox, "jobs": self.jobs, "paused": self.paused}
         conclusion["distributed"] = {name: each.as_json() for name, each in self.distributed.items()}
         conclusion["indexes"] = {name: each.as_json() for name, each in self.indexes.items()}
+        conclusion["archive"] = self.archive and self.archive.as_json()
         if len(self.clusters) > 1:
             conclusion = dict.fromkeys(conclusion)
         return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
@@ -552,6 +566,21 @@ def index_rows(indexes: Mapping[str, IndexReport]) -> list[tuple[str, ...]]:
     return lines
 
 
+def archive_rows(archive: ArchiveReport | None) -> list[tuple[str, ...]]:
+    """Return the table of the archive: a header row, then one row if there is an archive."""
+    header = ("STATE", "BEHIND", "RETENTION", "CHAIN")
+    if archive is None:
+        return [header]
+    if archive.needs_attention:
+        state = "needs attention"
+    elif archive.age is None:
+        state = "has no leader"
+    else:
+        state = "ok"
+    age = "-" if archive.age is None else duration(archive.age)
+    return [header, (state, age, f"{archive.days} d", printable(archive.chain or "-"))]
+
+
 def backlog_rows(backlogs: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
     """Return the table of a job class's largest backlogs: a header row, then one row per key."""
     lines = [(printable(each["key"]), _number(each["waiting"]), _number(each["slots"])) for each in backlogs]
@@ -589,6 +618,8 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
                 report, node_id, state, others, options
             )
             yield f"\n{node_id} {state}. {advice}"
+    if archive := report.archive:
+        yield from (f"\n{text}" for text in _archive_warnings(archive, report.leader))
     yield from (f"\n{note}" for note in _notes(report))
     yield from (f"\n{note}" for note in _unmet_format_notes(report))
     yield from (f"\n{note}" for note in _format_notes(report, options))
@@ -650,6 +681,41 @@ def _format_notes(report: Report, options: str) -> Iterator[str]:
     yield f"Store format {active} is active. The members support these formats: {'; '.join(members)}."
     if all(newest in each for each in supported.values()):
         yield f"Once you no longer need to roll back, run:\n  casty activate-format {newest}{options}"
+
+
+def archive_summary(archive: ArchiveReport) -> str:
+    """Describe in one line how far the archive is behind. `conclusions` describes its problems."""
+    if archive.age is None:
+        return "Archive: no leader is writing it."
+    if archive.chain is None:
+        return f"Archive: no complete chain after {duration(archive.age)}."
+    return f"Archive: {duration(archive.age)} behind."
+
+
+def _archive_warnings(archive: ArchiveReport, leader: str | None) -> Iterator[str]:
+    """Describe each problem with the archive, and what to do about it."""
+    if leader in archive.errors:
+        yield (
+            f"The archive is failing. {leader} reports: {printable(archive.errors[leader])}\n"
+            "  Writes continue, and archiving resumes by itself once you have fixed the cause."
+        )
+    elif archive.is_behind:
+        yield f"The archive is falling behind. Check the connection from {leader} to it, and the node's log."
+    for node_id, error in archive.errors.items():
+        if node_id != leader:
+            yield f"{node_id} could not archive if it became the leader. It reports: {printable(error)}"
+    if archive.unconfigured:
+        if leader in archive.unconfigured:
+            effect = f"Nothing is being archived, because {leader} is the leader"
+        else:
+            effect = "Only the leader writes to it"
+        names = ", ".join(archive.unconfigured)
+        yield f"Only some members have an archive. {effect}. Set the same --archive on {names}."
+    if archive.is_fork:
+        yield (
+            "This cluster has found another history with its id in the archive, so a restore needs --chain. "
+            "Check that no copy of a data directory is still running with the same archive."
+        )
 
 
 def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:

@@ -65,7 +65,7 @@ FRAMES: Final[Mapping[int, Role]] = {
 
 OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$actors": {"watch": CLIENT, "group": CLIENT, "hosting": CLIENT},
-    "$cluster": dict.fromkeys(("change", "transfer", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
+    "$cluster": dict.fromkeys(("change", "transfer", "snapshot", "chains"), ADMINISTRATOR) | {"status": CLIENT},
     "$log": {"read": CLIENT},
     "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},

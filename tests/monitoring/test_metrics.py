@@ -219,7 +219,7 @@ async def test_the_metrics_of_a_cluster_follow_its_faults(cluster: Cluster) -> N
         await asyncio.sleep(1)
         leader, follower = [await cluster.run_on(name, scrape_here) for name in ("n1", "n2")]
     absent = {name for name in METRICS if not any(key.startswith(name) for key in leader)}
-    unused_features = ("certificate", "distributed", "index", "job")
+    unused_features = ("archive_", "certificate", "distributed", "index", "job")
     assert absent == {name for name in METRICS if name.startswith(unused_features)}
     assert leader["replicated_failures_total Account exception"] == 1
     assert (leader["raft_role leader"], follower["raft_role leader"]) == (1, 0)

@@ -58,7 +58,7 @@ SERVICES = {
 }
 ADMINISTRATIVE = {
     "$probes": ("spawn",),
-    "$cluster": ("change", "transfer", "snapshot"),
+    "$cluster": ("change", "transfer", "snapshot", "chains"),
     "$raft": ("log", "digest", "snapshot"),
     "$replicas": (
         *("show", "top", "outbox", "jobs", "cancel", "retry", "drop", "count", "delete", "set", "retry_all"),
@@ -479,14 +479,14 @@ async def test_upcoming_certificate_expiry_is_logged_and_shown_in_the_status(
         await meshed(a, b)
         tick(a)
         [said] = logged(caplog)
-        now = status(raft_host_of(a), engine_of(a))
+        now = status(raft_host_of(a), engine_of(a), None)
         assert text in said
         assert text in now["expiring"]
         ends = {"node": NOW + own * DAY, "authority": NOW + signer * DAY}
         assert now["expires"] == {name: int(end.timestamp()) for name, end in ends.items()}
         renew_by_rename(mine, other.issue("n1"))
         tick(a)
-        assert status(raft_host_of(a), engine_of(a))["expiring"] is None
+        assert status(raft_host_of(a), engine_of(a), None)["expiring"] is None
 
 
 @pytest.mark.parametrize(

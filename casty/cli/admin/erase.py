@@ -12,14 +12,20 @@ from casty.base.text import printable
 from casty.cli.admin.progress import ProgressLine, run_scan, snapshot_progress
 from casty.cli.admin.status import fetch_cluster_report, fetch_report
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.errors import CastyError
 from casty.monitoring.report import GONE, Listed, Report, State, counted
+from casty.monitoring.survey import ask_with_retry
+from casty.raft.events import Result
 from casty.replicated.server.admin_service import Message
 
 POLL_SECONDS: Final = 0.5
 
 SNAPSHOTS_MAX: Final = 4
 """How many of a member's snapshots count as progress. Erasure needs two, and others may be under way."""
+
+LISTING_SECONDS: Final = 30.0
+"""How long to wait for the leader to list the archive."""
 
 _PENDING_WORK: Final = {
     "letters": ("dead letter", "Drop or retry them", "outbox"),
@@ -40,7 +46,8 @@ async def erase(system: DistributedActorSystem, arguments: argparse.Namespace) -
     for member, reason in reasons:
         outcome = f"not erased, because {reason}" if reason else "erased"
         print(printable(f"{member.node_id}: {outcome}"))
-    print("".join(f"{note}\n" for note in _notes(report, answer, arguments.options)))
+    notes = [*_notes(report, answer, arguments.options), *await _archive_notes(system, report)]
+    print("".join(f"{note}\n" for note in notes))
     if not is_done:
         print(
             f"Deleted data may still be on a disk after {arguments.timeout:g} s without progress. "
@@ -109,3 +116,32 @@ def _notes(report: Report, answer: Message, options: str) -> Iterator[str]:
     if answer["keys"]:
         keys = counted(answer["keys"], "idempotency key")
         yield f"The names of deleted actors stay in {keys} until these expire."
+
+
+async def _archive_notes(system: DistributedActorSystem, report: Report) -> list[str]:
+    """Say how long deleted data stays in the archive, and name the chains that never expire (ACTOR-127)."""
+    archive = report.archive
+    if archive is None:
+        return []
+    notes = [f"Deleted data stays in the archive for up to {archive.days + 2} days."]
+    if archive.needs_attention:
+        notes.append("It can stay longer, because the archive needs attention; see `casty status`.")
+    return [*notes, *await _other_chain_notes(system, report.leader)]
+
+
+async def _other_chain_notes(system: DistributedActorSystem, leader: str | None) -> list[str]:
+    unknown = "The archive may also have chains of earlier clusters, which never expire. It was not listed"
+    if leader is None:
+        return [f"{unknown}: there is no leader."]
+    try:
+        answer = await ask_with_retry(parts_of(system), leader, {"op": "chains"}, LISTING_SECONDS)
+    except CastyError as error:
+        return [printable(f"{unknown}: {error}")]
+    if answer["result"] != Result.DONE:
+        return [printable(f"{unknown}: {answer['reason']}")]
+    if not answer["chains"]:
+        return []
+    return [
+        "These chains of other clusters or forks never expire. Delete those that you no longer need:",
+        *(f"  {printable(name)}" for name in answer["chains"]),
+    ]

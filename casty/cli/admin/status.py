@@ -13,7 +13,16 @@ from casty.cli.console import is_coloured, is_live
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError
 from casty.monitoring.indexes import BuildState
-from casty.monitoring.report import Report, aligned, conclusions, host_rows, index_rows, several_clusters, table
+from casty.monitoring.report import (
+    Report,
+    aligned,
+    archive_summary,
+    conclusions,
+    host_rows,
+    index_rows,
+    several_clusters,
+    table,
+)
 from casty.monitoring.survey import survey
 
 WATCH_SECONDS = 2.0
@@ -56,6 +65,8 @@ def format_report(report: Report, options: str) -> str:
         lines += [*aligned(host_rows(types)), ""]
     if builds := {name: each for name, each in report.indexes.items() if each.state is not BuildState.COMPLETE}:
         lines += [*aligned(index_rows(builds)), ""]
+    if archive := report.archive:
+        lines += [archive_summary(archive), ""]
     return "\n".join([*lines, *conclusions(report, options)])
 
 

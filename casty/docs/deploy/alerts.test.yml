@@ -64,6 +64,14 @@ tests:
       - {series: 'casty_index_build_stuck{instance="bad",index="user.by_email"}', values: 1x40}
       - {series: 'casty_index_build_stuck{instance="good",index="user.by_email"}', values: 0x18 1x1 0x19} # a quick repair
       - {series: 'casty_index_build_ratio{instance="good",index="user.by_email"}', values: 0.5x40} # a slow build
+      - {series: 'casty_archive_age_seconds{job="casty",instance="bad"}', values: 0+30x40}
+      - {series: 'casty_archive_age_seconds{job="casty",instance="good"}', values: 60x17 90 120 10x20} # a short outage
+      - {series: 'casty_archive_failing{instance="bad"}', values: 1x40}
+      - {series: 'casty_archive_failing{instance="good"}', values: 0x16 1x3 0x19} # a short outage
+      - {series: 'casty_raft_role{job="casty",instance="unset",role="leader"}', values: 1x40}
+      - {series: 'casty_raft_role{job="casty",instance="good",role="leader"}', values: 1x40}
+      - {series: 'casty_raft_role{job="casty",instance="follower",role="leader"}', values: 0x40}
+      - {series: 'casty_raft_role{job="other",instance="other",role="leader"}', values: 1x40} # no member archives
       - {series: 'casty_distributed_unhosted_shards{instance="bad",name="room"}', values: 256x40}
       - {series: 'casty_distributed_unhosted_shards{instance="good",name="room"}', values: 0x18 256x1 0x19} # a restart
       - {series: 'casty_refusals_total{instance="bad",reason="shed"}', values: 0+10x40}
@@ -95,6 +103,9 @@ tests:
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyIndexBuildStuck",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyArchiveBehind",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyArchiveFailing",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyLeaderHasNoArchive",instance="unset"}', value: 1}
           - {labels: '{alertname="CastyShardsUnhosted",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOverloaded",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}

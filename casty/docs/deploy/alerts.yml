@@ -245,6 +245,46 @@ groups:
             deploy a corrected index method. The build then continues by itself. To abandon the index, deploy a
             version without its method.
 
+      - alert: CastyArchiveBehind
+        expr: casty_archive_age_seconds > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is not keeping the archive up to date"
+          reason: >-
+            The leader cannot write to the archive, or uploads too slowly. The cluster keeps accepting writes, but you
+            could not restore them after a bad deploy or the loss of all disks. An idle cluster whose writes are all
+            archived does not trigger this alert.
+          remedy: >-
+            Run `casty status`, which shows the error. Check the bucket, its credentials and the network, or the
+            directory's mount and free space. Archiving then resumes by itself. If the repair takes long, run
+            `casty backup` in the meantime.
+
+      - alert: CastyArchiveFailing
+        expr: casty_archive_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the archive"
+          reason: >-
+            Unless `CastyArchiveBehind` fires too, recent writes are still archived. But either the leader cannot store a
+            new backup, so that restores get slower and deleted data does not expire, or this follower could not
+            archive if it became the leader.
+          remedy: Run `casty status`, which shows the error, and fix its cause. The member keeps retrying.
+
+      - alert: CastyLeaderHasNoArchive
+        expr: >-
+          (casty_raft_role{role="leader"} == 1 unless on (instance) casty_archive_age_seconds)
+          and on (job) casty_archive_age_seconds
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The leader {{ $labels.instance }} has no archive, although other members do"
+          reason: Only the leader writes to the archive, so nothing is being archived.
+          remedy: >-
+            Restart the member with the same `archive` setting as the others. Until then, move the leadership with
+            `casty transfer-leadership`.
+
       - alert: CastyShardsUnhosted
         expr: casty_distributed_unhosted_shards > 0
         for: 1m

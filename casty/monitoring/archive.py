@@ -1,0 +1,63 @@
+"""Diagnoses a cluster's archive from its members' status responses. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+
+BEHIND_SECONDS: Final = 60.0
+"""The archive needs attention once a committed write has waited this long."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveReport:
+    """The state of the archive of a cluster in which at least one member has the `archive` option."""
+
+    age: float | None
+    """Seconds for which a committed write has been waiting, or None if no leader is writing the archive."""
+    chain: str | None
+    """The chain that the leader extends, or None if it has no complete one."""
+    is_fork: bool
+    """Whether the leader has found another history with the cluster's id, and has begun a new lineage."""
+    days: int
+    """The largest `archive_days` of any member, since any of them may lead."""
+    errors: dict[str, str]
+    """Why members cannot use the archive, by node id. Followers only probe it when they start."""
+    unconfigured: list[str]
+    """The voters without an archive. Nothing is archived while one of them leads."""
+
+    @property
+    def is_behind(self) -> bool:
+        return self.age is not None and self.age >= BEHIND_SECONDS
+
+    @property
+    def needs_attention(self) -> bool:
+        return self.is_behind or bool(self.errors) or bool(self.unconfigured)
+
+    def as_json(self) -> dict[str, Any]:
+        return {**asdict(self), "needs_attention": self.needs_attention}
+
+
+def archive_of(
+    members: Mapping[str, Mapping[str, Any]], voters: Collection[str], leader: str | None
+) -> ArchiveReport | None:
+    """Return the state of the archive, or None if no member has one.
+
+    Args:
+        members: The status of each running member, by node id. That of Casty 0.4 has no `archive` field.
+        voters: The ids of the members that can become the leader.
+        leader: The id of the leader, if there is one.
+    """
+    views = {node_id: status["archive"] for node_id, status in members.items() if status.get("archive")}
+    if not views:
+        return None
+    leader_view: Mapping[str, Any] = views.get(leader or "", {})
+    return ArchiveReport(
+        age=leader_view.get("age"),
+        chain=leader_view.get("chain"),
+        is_fork=leader_view.get("is_fork", False),
+        days=max(view["days"] for view in views.values()),
+        errors={node_id: view["error"] for node_id, view in views.items() if view["error"]},
+        unconfigured=[node_id for node_id in members if node_id in voters and node_id not in views],
+    )
