@@ -18,10 +18,13 @@ import tempfile
 import time
 from collections import defaultdict
 from contextlib import AsyncExitStack, chdir, closing
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import patch
 
-from casty import TLS, connect
+from casty import TLS, Client, connect
+from casty.archive.bucket import open_bucket
+from casty.archive.coverage import millis_of, survey
 from casty.cli.arguments import parse
 from casty.cli.node.settings import settings_from
 from tests.cli.commands import PAUSE_SECONDS, casty
@@ -33,7 +36,7 @@ FOLDER = DOCS / "operations"
 PAGES = [FOLDER / name for name in re.findall(r"^- \[.*?\]\((.*?)\)", (FOLDER / "index.md").read_text(), re.M)]
 
 STEP = re.compile(
-    r"(?:<!-- test: (?P<event>\w+) (?P<machines>[\w ]+) -->\n)?```console\n(?P<commands>.*?)```", re.DOTALL
+    r"(?:<!-- test: (?P<event>\w+) (?P<machines>[\w ]*)-->\n)?```console\n(?P<commands>.*?)```", re.DOTALL
 )
 COMMAND = re.compile(r"^(?P<machine>n\d)?\$ (?P<line>.*)\n(?P<output>(?:(?!(?:n\d)?\$ ).*\n)*)", re.MULTILINE)
 QUESTION = re.compile(r"( to continue: )(\w*\n)?")
@@ -45,7 +48,9 @@ class Cart(ReplicatedActor[str]):
     def __init__(self):
         self.items = 0
 
-    async def receive(self, msg, ctx): ...
+    async def receive(self, msg, ctx):
+        if msg == "delete":
+            ctx.stop()
 
 def setup(system):
     system.replicate("cart", Cart)
@@ -54,6 +59,10 @@ def setup(system):
 
 EVENTS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM, "fill": signal.SIGTERM}
 """The signal that each event on a page sends to its nodes. For `fill`, a client first stores two carts."""
+ARCHIVE = "s3://backups/shop"
+"""The archive on the pages. A directory stands in for it."""
+BEFORE_DELETION = "2026-12-29T14:04:59Z"
+"""The time to which the pages restore. The moment before the event `delete` stands in for it."""
 SECONDS = 240.0
 """A generous timeout for running all the pages."""
 NEW_SECONDS = 6.0
@@ -75,6 +84,8 @@ async def _run_page(page: str, machines: Machines) -> str:
     for step in STEP.finditer(page):
         if step["event"] == "fill":
             await machines.fill()
+        if step["event"] == "delete":
+            await machines.delete_cart()
         for machine in (step["machines"] or "").split():
             await machines.signal(machine, EVENTS[step["event"]])
         written += page[end : step.start("commands")]
@@ -99,14 +110,31 @@ class Machines:
         self._tls_variables = defaultdict[str, dict[str, str]](dict)
         self._names = {f"10.0.0.{number}:8001": f"127.0.0.1:{free_port()}" for number in range(1, 6)}
         self._names["monday.casty"] = str(folder / "monday.casty")
+        self._names[ARCHIVE] = str(folder / "archive")
+        (folder / "archive").mkdir()
 
-    async def fill(self) -> None:
-        """Store two carts, using the administrator's certificate."""
+    def _connect(self) -> Client:
+        """Return a client with the administrator's certificate."""
         variables = self._tls_variables[""]
         tls = TLS(variables["CASTY_TLS_CERT"], variables["CASTY_TLS_KEY"], variables["CASTY_TLS_CA"])
-        async with connect(os.environ["CASTY_SEEDS"].split(","), tls=tls) as client:
+        return connect(os.environ["CASTY_SEEDS"].split(","), tls=tls)
+
+    async def fill(self) -> None:
+        """Store two carts."""
+        async with self._connect() as client:
             for key in ("ann", "bob"):
                 await client.ref(f"cart/{key}").ask("create", timeout=BOUND)
+
+    async def delete_cart(self) -> None:
+        """Delete Bob's cart a second after `BEFORE_DELETION`, and wait until the archive has the deletion."""
+        before = datetime.now(UTC)
+        self._names[BEFORE_DELETION] = before.isoformat()
+        await asyncio.sleep(1)  # the margin that the page recommends
+        async with self._connect() as client:
+            await client.ref("cart/bob").ask("delete", timeout=BOUND)
+        async with asyncio.timeout(BOUND):
+            while not any(span.covers(millis_of(before)) for span in survey(open_bucket(self._names[ARCHIVE]))):
+                await asyncio.sleep(PAUSE_SECONDS)
 
     async def signal(self, machine: str, number: signal.Signals) -> None:
         """Send a signal to the node on `machine`, and wait for it to exit."""
@@ -115,7 +143,7 @@ class Machines:
 
     async def run(self, machine: str, line: str, expected: str) -> str:
         """Run a command line on a machine, and return its output with the page's addresses and paths."""
-        names = {**self._names, "data": str(self._folder / machine / "data")}
+        names = self._names | {name: str(self._folder / machine / name) for name in ("data.old", "data")}
         words = [_replaced(word, names) for word in shlex.split(line)]
         match words:
             case ["export", *assignments]:
@@ -127,6 +155,8 @@ class Machines:
                         os.environ[name] = value
             case ["rm", "-r", directory]:
                 shutil.rmtree(directory)
+            case ["mv", source, destination]:
+                shutil.move(source, destination)
             case ["sqlite3", "-header", database, query]:
                 return _query(database, query)
             case ["casty", "node", *options]:
@@ -173,9 +203,11 @@ class Machines:
             arguments = ["status"]  # Poll the status rather than repeat a change, which prints the same report.
 
 
-def _query(database: str, query: str) -> str:
-    """Run a query, and format its result as `sqlite3 -header` does."""
+def _query(database: str, script: str) -> str:
+    """Run SQL statements, and format the result of the last one as `sqlite3 -header` does."""
+    preparation, _, query = script.rpartition(";")
     with closing(sqlite3.connect(database)) as connection:
+        connection.executescript(preparation)
         cursor = connection.execute(query)
         rows = [[column[0] for column in cursor.description], *cursor]
     return "".join("|".join(map(str, row)) + "\n" for row in rows)
@@ -189,8 +221,14 @@ def _replaced(text: str, names: dict[str, str]) -> str:
 
 
 def normalize_output(text: str) -> str:
-    """Mask what differs from run to run: the leader, the length of the log, disk use, versions and dates."""
+    """Mask what differs from run to run: the leader, the log, disk use, versions, times and chains."""
     text = re.sub(r"until \d{4}-\d\d-\d\d", "until DATE", text)
+    text = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z", "TIME", text)
+    text = re.sub(r"Archive: (\d+ s behind|no complete chain after \d+ s)", "Archive: N s behind", text)
+    text = re.sub(r"(\d{13}-)?[0-9a-f]{32}-main(-[0-9a-f]{8})?", "CHAIN", text)
+    text = re.sub(r"(?m)(^  [0-9a-f]{8}  TIME .*\n)+", "CHAINS\n", text)
+    text = re.sub(r", version \d+\.\d+", ", version N", text)
+    text = re.sub(r"read \d+ chains? in full", "read N chains in full", text)
     text = re.sub(r" leader | voter  ", " voter ", text)
     text = re.sub(r"(?<= )…?[\d,]+(?=  )|(?<=entry )[\d,]+", "N", text)
     text = re.sub(r"\d+% +\d\S*", "DISK VERSION", text)

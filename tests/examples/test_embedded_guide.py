@@ -17,8 +17,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.extended]
 
 PAGE = (DOCS / "guides" / "embedded.md").read_text()
 LIKES, WEB, WITH_PORT, AS_CLIENT = re.findall(r"```python\n(.*?)\n```", PAGE, re.DOTALL)
-SERVE, CURL, BACKUP, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", PAGE, re.DOTALL)
-WITHOUT_PORT = 'casty.embedded("data", setup)'
+START, CURL, EXPORT, RESTORE, RESUME, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", PAGE, re.DOTALL)
+MAKE_DIRECTORY, SERVE = START.splitlines()
+WITHOUT_PORT = 'casty.embedded("data", setup, archive="backups")'
 
 # The embedded node logs the port that it was given.
 ENABLE_LOG = "\nimport logging\nlogging.basicConfig(level=logging.INFO)\n"
@@ -69,6 +70,7 @@ async def test_fastapi_application_survives_a_kill_and_grows_to_three_nodes(tmp_
     (tmp_path / "likes.py").write_text(LIKES)
     async with AsyncExitStack() as stack:
         reader = Reader(tmp_path, stack)
+        await reader.run(MAKE_DIRECTORY)
         server = await reader.start_server(WITHOUT_PORT)
         assert await reader.like() == 1
 
@@ -81,7 +83,6 @@ async def test_fastapi_application_survives_a_kill_and_grows_to_three_nodes(tmp_
 
         server = await reader.start_server(WITH_PORT)
         assert await reader.like() == 2
-        await reader.run(BACKUP)
         for command in JOIN.splitlines():
             await reader.start_node(command)
         assert "3 of 3 voters" in await reader.run(ADD)
@@ -94,3 +95,25 @@ async def test_fastapi_application_survives_a_kill_and_grows_to_three_nodes(tmp_
         assert await reader.like() == 4
         first_node.process.kill()
         assert await reader.like() == 5
+
+
+@pytest.mark.slow
+async def test_application_without_a_port_is_exported_and_restored_from_its_archive(tmp_path: Path) -> None:
+    """[ACTOR-124]"""
+    (tmp_path / "likes.py").write_text(LIKES)
+    async with AsyncExitStack() as stack:
+        reader = Reader(tmp_path, stack)
+        await reader.run(MAKE_DIRECTORY)
+        server = await reader.start_server(WITHOUT_PORT)
+        await server.wait_for_line("began the chain")
+        await reader.run(EXPORT)
+        assert (tmp_path / "likes.db").exists()
+        assert await reader.like() == 1
+        server.process.terminate()
+        await server.wait_for_line("Application shutdown complete")
+
+        for command in RESTORE.splitlines():
+            await reader.run(command)
+        await reader.start_server(WITH_PORT)
+        assert "Nothing is paused now" in await reader.run(RESUME)
+        assert await reader.like() == 2

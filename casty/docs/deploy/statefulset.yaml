@@ -75,6 +75,9 @@ spec:
             - {name: CASTY_TLS_CERT, value: /etc/casty/node.pem}
             - {name: CASTY_TLS_KEY, value: /etc/casty/node.key}
             - {name: CASTY_TLS_CA, value: /etc/casty/ca.pem}
+          # CASTY_ARCHIVE and the bucket's credentials. Without this Secret, nothing is backed up.
+          envFrom:
+            - secretRef: {name: casty-archive, optional: true}
           ports:
             - {name: cluster, containerPort: 8001}
             - {name: http, containerPort: 9400}
