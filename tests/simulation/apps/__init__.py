@@ -20,11 +20,15 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
 - Secondary indexes: `articles` has the indexed actors and their model, `article_clients` edits and repairs
   them, and `article_events` drops and rebuilds their indexes. About one seed in ten is devoted to them
   (`--only-with articles`).
+- Continuous backup: `bucket` is unreliable object storage, and `archive_model` checks every write and deletion
+  against the committed logs in `histories`. `archive_events` has outages, failovers, erasures and passing days,
+  and runs a `copied_cluster` beside the original. After each event, `archive_restores` restores to random times
+  and indexes. About one seed in ten is devoted to the archive (`--only-with archive`).
 - `application` has the apply callback, a singleton and ordinary actors.
 
-Every seed has members and non-member nodes. Even seeds without rooms or articles also have clients made by
-`casty.connect`, which are called light clients here. `casty.testing.history` checks messages, commands and
-reads, as it does for `run_with_faults`.
+Every seed has members and non-member nodes. Even seeds without rooms, articles or an archive also have
+clients made by `casty.connect`, which are called light clients here. `casty.testing.history` checks messages,
+commands and reads, as it does for `run_with_faults`.
 
 Three kinds of loss are allowed. A restore loses everything after its backup, including client leases.
 An in-memory cluster loses everything when all members stop, and its fencing tokens restart. A client

@@ -18,6 +18,7 @@ from casty import ActorNotFoundError, CastyError, NotExecutedError
 from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
 from tests.simulation.apps import (
+    archive_events,
     article_events,
     bank_events,
     delivery_events,
@@ -504,6 +505,7 @@ EVENTS: dict[str, Callable[[World], None]] = {
         ),
         *room_events.EVENTS,
         *article_events.EVENTS,
+        *archive_events.EVENTS,
         *(paging.outgrow, paging.torn_snapshots, paging.bad_index, paging.bad_block),
         *(delivery_events.backlog, delivery_events.interruptions),
         *(delivery_events.new_limits, delivery_events.held_slots),

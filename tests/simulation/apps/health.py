@@ -31,6 +31,8 @@ SLACK = 4
 
 TABLES = (dict, list, set, deque, PendingRequests, OrderedSet, WeakValueDictionary)
 
+UNARCHIVED = "its last changes may not be in the archive"
+"""Part of the error of a member that stops before it could archive its last entries."""
 
 EXPECTED_ERRORS = (
     *(
@@ -52,6 +54,9 @@ EXPECTED_ERRORS = (
     "RoomError",
     "failed in receive of Edit",
     "to the index article.",
+    "the simulated bucket",
+    "cannot archive the backup: the snapshot up to entry",
+    UNARCHIVED,
 )
 """Substrings of the error messages that the application and the events provoke on purpose."""
 
@@ -72,6 +77,8 @@ class LogChecker(TraceHandler):
     def inspect(self, record: logging.LogRecord, host: Host) -> None:
         world = self._world
         text = f"{world.name_of(host)}: {record.getMessage()}"
+        if host in world.copied_hosts:
+            return  # it runs only part of the application, so it cannot handle the accounts' timers
         if "\nINFO forged" in logging.Formatter().format(record):
             world.violate("a client cannot forge a log line", repr(text))
         elif "repeatedly crashed the process" in text:
@@ -80,6 +87,9 @@ class LogChecker(TraceHandler):
                 world.violate("no harmless message is quarantined", text)
         elif "exceeded the stop_timeout" in text and _was_frozen(world, host):
             world.counts["on_stop timed out in a frozen process"] += 1
+        elif "the archive has another history" in text:
+            if not world.copied_hosts:
+                world.violate("only a copied directory causes a fork", text)
         elif record.levelno >= logging.ERROR:
             has_bad_disk = host.disk.has_failed or host is world.damaged
             if not has_bad_disk and not any(part in text for part in EXPECTED_ERRORS):

@@ -52,7 +52,7 @@ def restore(world: World) -> None:
     for is_sibling in (False, True)[: world.rng.choice((1, 1, 2))]:
         repeat_orders()
         world.wait(world.rng.uniform(0, 3))
-        _lose_all_members(world)
+        lose_all_members(world)
         world.go_back(snapshot.last_included_index, revision)
         world.deliveries.record_restore()
         _start_new_cluster(
@@ -104,9 +104,9 @@ async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
 def recover(world: World) -> None:
     """Lose all disks but one, and recover a new cluster from the survivor."""
     world.wait(world.rng.uniform(0, 3))
-    _lose_all_members(world)
+    lose_all_members(world)
     host = world.rng.choice(world.members)
-    initial = _, snapshot, data, log = world.run_offline(host, lambda: asyncio.to_thread(_read_directory))
+    initial = _, snapshot, data, log = world.run_offline(host, lambda: asyncio.to_thread(read_directory))
     base = base_after(snapshot).index
     terms = {index: at.term for index, (at, _) in world.positions.items()}
     kept = [index for index, entry in enumerate(log, base + 1) if terms.get(index) == entry.term]
@@ -118,7 +118,7 @@ def recover(world: World) -> None:
     _start_new_cluster(world, host, initial)
 
 
-def _read_directory() -> InitialState:
+def read_directory() -> InitialState:
     """Read the data directory of a stopped member, as `casty recover` does."""
     store = FileStorage.open(DIRECTORY, None)
     try:
@@ -131,7 +131,7 @@ def _read_directory() -> InitialState:
         store.close()
 
 
-def _lose_all_members(world: World) -> None:
+def lose_all_members(world: World) -> None:
     """Kill all members while calls are in flight. One client may freeze until the next cluster is running."""
     for client in world.running(world.clients):
         client.start_user(burst, "burst")
@@ -152,6 +152,12 @@ def _start_new_cluster(world: World, first: Host, initial: InitialState) -> None
     world.run_offline(
         first, lambda: asyncio.to_thread(begin_new_cluster, DIRECTORY, name, term, snapshot, [data], parts)
     )
+    world.archive.begin_history(data)
+    grow_new_cluster(world, first)
+
+
+def grow_new_cluster(world: World, first: Host) -> None:
+    """Start the members, of which only `first` has a data directory, and add the others to its cluster."""
     world.joiners = [host for host in world.members if host is not first]
     world.bring_up()
     names = [world.name_of(host) for host in world.joiners]
@@ -164,7 +170,7 @@ def _start_new_cluster(world: World, first: Host, initial: InitialState) -> None
 def restart_all(world: World) -> None:
     """Kill all members of an in-memory cluster, and let a new cluster form at the same addresses."""
     world.wait(world.rng.uniform(0, 3))
-    _lose_all_members(world)
+    lose_all_members(world)
     world.go_back(0, b"")
     world.holders.clear()
     world.bring_up()

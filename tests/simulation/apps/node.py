@@ -18,6 +18,7 @@ from tests.cluster.inside import node_parts
 from tests.simulation.apps import bank_clients, room_clients, workloads
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
+from tests.simulation.apps.archive_model import URL, MemberBucket
 from tests.simulation.apps.articles import add_articles
 from tests.simulation.apps.crowd import add_crowd
 from tests.simulation.apps.deliveries import add_deliveries, add_delivery_worker
@@ -107,6 +108,11 @@ class Node(Program):
         world = self.world
         plan = self.world.plan
         must_fit_in_memory = plan.paging is None and self.host in world.store_limits
+        bucket = None
+        archive_options: dict[str, Any] = {}
+        if plan.archive is not None and self.is_member:
+            bucket = MemberBucket(world, self.process, world.archive.current)
+            archive_options = {"archive": URL, "archive_days": plan.archive.days}
         system = DistributedActorSystem(
             self.host.address,
             PORT,
@@ -124,7 +130,10 @@ class Node(Program):
             max_store_size=world.store_limits.get(self.host),
             trusted_modules=[],  # so that it knows only the types of its version
             on_dead_letter=world.rooms.record_dead_letter,
+            **archive_options,
         )
+        if bucket is not None:
+            bucket.watch(system)
         parts = node_parts(system)
         options = parts.node.options
         limits = {"log_memory_bytes": plan.log_memory_bytes, "chunk_bytes_max": plan.chunk_bytes}

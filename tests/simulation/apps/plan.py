@@ -40,14 +40,27 @@ ARTICLE_EVENTS = ("index activation", "index rollback", "index migration", "inde
 AROUND_ARTICLES = ("restore", "restore", "full disks", "full disks", "recover", "power cuts", "fall behind")
 """The other events that a seed with articles can draw."""
 
+ARCHIVE_SEEDS = (32, 33, 37, 39)
+"""The seeds with these remainders modulo `ARCHIVE_PERIOD` simulate continuous backup, and little else."""
+ARCHIVE_PERIOD = 42
+ARCHIVE_EVENTS_WITH_FAULTS = ("archiver failovers", "erasure", "archive restore")
+ARCHIVE_EVENTS_WITHOUT_FAULTS = ("bucket outage", "clean stop", "passing days")
+ARCHIVE_EVENTS = (*ARCHIVE_EVENTS_WITH_FAULTS, *ARCHIVE_EVENTS_WITHOUT_FAULTS, "copied directory")
+AROUND_ARCHIVE = ("restore", "recover", "power cuts", "fall behind", "deaf leader", "reshuffle")
+"""The other events that a seed with an archive can draw."""
+KEPT_FOR_COPIES = 1000
+"""A cluster and its copy can tell their chains apart only if they keep the entries to compare (ACTOR-126)."""
+
 HARMLESS = (
     *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "frozen holder"),
     "overload",
+    "bucket outage",
     *HOSTILE,
 )
 """The events during which a cluster without faults must stay healthy and keep its leases."""
 FAULT_FREE = (
     *ROOM_EVENTS_WITHOUT_FAULTS,
+    *ARCHIVE_EVENTS_WITHOUT_FAULTS,
     "observed index",
     "flood",
     "overload",
@@ -107,6 +120,7 @@ NONFATAL_FAULTS = ("pause", "pause the leader", "split", "isolate the leader", "
 EVENTS = (
     *ROOM_EVENTS,
     *ARTICLE_EVENTS,
+    *ARCHIVE_EVENTS,
     *ANY_CLUSTER,
     *WITH_DISKS,
     *WITHOUT_DISKS,
@@ -121,7 +135,7 @@ EVENTS = (
     *HOSTILE,
     *HOSTILE_WITH_DISKS,
 )
-SETUPS = ("light clients", "firewalls", "late callback", "paging")
+SETUPS = ("light clients", "firewalls", "late callback", "paging", "archive")
 PARTS = tuple(dict.fromkeys((*USERS, "rooms", "articles", *CALLS, *EVENTS, *FAULTS, *SETUPS)))
 """The names that `--without` and `--only-with` accept."""
 
@@ -144,6 +158,14 @@ class Paging(NamedTuple):
     """The size of the changes at which a member takes a snapshot."""
     block_bytes: int
     cache_bytes: int
+
+
+class Archive(NamedTuple):
+    """The settings of continuous backup."""
+
+    days: int
+    part_seconds: float
+    """The longest time that a committed entry waits for its upload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +204,7 @@ class Plan:
     room_hosts: tuple[int, ...] = ()
     """The positions in `World.nodes` of the machines that host rooms at first."""
     room_lease_seconds: float = 2.0
+    archive: Archive | None = None
 
     @property
     def has_deliveries(self) -> bool:
@@ -202,6 +225,7 @@ class Plan:
             "light clients": self.light_clients,
             "firewalls": self.has_firewalls,
             "late callback": not self.has_callback,
+            "archive": self.archive,
         }
         found = {name for name, is_set in flags.items() if is_set}
         if self.paging is not None:
@@ -300,6 +324,18 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rng.shuffle(rounds)
         if rng.random() < 0.3:
             rounds.insert(0, Round("index activation", ()))
+    if seed % ARCHIVE_PERIOD in ARCHIVE_SEEDS and "archive" not in without:
+        has_disks = True
+        plan = _with_archive(rng, plan)
+        plan = replace(plan, work=some(("accounts",), 1.0) + some(("commands", "transactions"), 0.6))
+        rounds = [draw_round([event]) for event in rng.sample(ARCHIVE_EVENTS_WITHOUT_FAULTS, 2)]
+        rounds += [draw_round([event]) for event in rng.sample(ARCHIVE_EVENTS_WITH_FAULTS, 2)]
+        if rng.random() < 0.35:
+            rounds.append(Round("copied directory", ()))
+            plan = replace(plan, kept_entries=KEPT_FOR_COPIES)
+        elif rng.random() < 0.6:
+            rounds.append(draw_round(AROUND_ARCHIVE))
+        rng.shuffle(rounds)
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))
 
 
@@ -321,6 +357,22 @@ def _with_articles(rng: Random, plan: Plan, without: Collection[str]) -> Plan:
         chunk_bytes=1 << 20,
         light_clients=(),
         paging=paging if is_paged else None,
+    )
+
+
+def _with_archive(rng: Random, plan: Plan) -> Plan:
+    """Return the plan with an archive, and a cluster that suits every event of such a seed."""
+    return replace(
+        plan,
+        size=rng.choice((1, 3, 3)),
+        clients=1,
+        has_disks=True,
+        has_callback=True,
+        has_firewalls=False,
+        kept_entries=rng.choice((0, 0, 20)),
+        light_clients=(),
+        paging=None,
+        archive=Archive(days=rng.choice((1, 2)), part_seconds=rng.choice((0.5, 2.0))),
     )
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from casty.testing.sim.faults import Faults
-from tests.simulation.apps import article_events, bank_events, health, paging, room_events
+from tests.simulation.apps import archive_events, article_events, bank_events, health, paging, room_events
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
 from tests.simulation.apps.plan import HARMLESS, PAGING_EVENTS, Round, draw_plan
@@ -29,7 +29,11 @@ def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
     """Simulate one seed. A violation is returned in the outcome rather than raised."""
     world = World(draw_plan(seed, without))
     world.note(str(world.plan))
-    with health.LogChecker(world), paging.tiny_sizes(world.plan.paging):
+    with (
+        health.LogChecker(world),
+        paging.tiny_sizes(world.plan.paging),
+        archive_events.short_intervals(world.plan.archive),
+    ):
         try:
             with contextlib.suppress(ViolationError):
                 _simulate(world)
@@ -74,6 +78,8 @@ def _simulate(world: World) -> None:
     health.require_one_connection(world)
     health.require_no_leaks(world, sizes)
     health.require_clean_shutdown(world)
+    if world.plan.archive is not None:
+        archive_events.require_nothing_lost(world)
 
 
 def _run_round(world: World, round_: Round, number: int) -> None:
@@ -93,6 +99,8 @@ def _run_round(world: World, round_: Round, number: int) -> None:
         world.faults.counts = world.counts
         world.faults.start()
         world.wait(world.rng.uniform(0, 3))
+    if world.plan.archive is not None:
+        archive_events.disturb_bucket(world)
     world.note(f"=== {event}")
     world.counts[f"event: {event}"] += 1
     EVENTS[event](world)
@@ -101,5 +109,7 @@ def _run_round(world: World, round_: Round, number: int) -> None:
         room_events.require_service(world)
     if "articles" in world.plan.work:
         article_events.require_service(world)
+    if world.plan.archive is not None:
+        archive_events.require_service(world)
     world.slow_until = min(world.slow_until, world.clock.now)
     world.loses_sessions_until = min(world.loses_sessions_until, world.clock.now)

@@ -62,6 +62,17 @@ def test_readable_indexes_match_their_actors() -> None:
     assert outcome.counts["articles that stopped a build"] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_restores_from_the_archive_are_exact() -> None:
+    """[ACTOR-124, ACTOR-125, ACTOR-126, ACTOR-127, ACTOR-128]"""
+    outcome = run_seed(32)
+    assert outcome.failure is None
+    assert outcome.counts["restores to a time"] > 0
+    assert outcome.counts["chains expired"] > 0
+    assert outcome.counts["event: copied directory"] > 0
+
+
 @pytest.fixture
 def idle_world() -> Iterator[World]:
     """A running cluster with one member, one client and no workload."""

@@ -25,6 +25,7 @@ from casty.testing.sim.network import Network
 from casty.testing.sim.process import Host, Process
 from casty.types import Lease, LogPosition
 from tests.simulation.apps.accounts import Order
+from tests.simulation.apps.archive_model import ArchiveModel
 from tests.simulation.apps.bank_model import BankModel
 from tests.simulation.apps.deliveries import Deliveries
 from tests.simulation.apps.feed_readers import FeedCopy
@@ -58,6 +59,8 @@ class World(Computers[Node]):
     def __init__(self, plan: Plan) -> None:
         network = Network(Clock(), plan.seed, plan.quality)
         self.plan = plan
+        self.epoch = EPOCH
+        """The difference between the true Unix time and the simulation's clock."""
         self.members = [self._new_host(network, f"10.0.0.{number + 1}") for number in range(plan.size)]
         others = [self._new_host(network, f"10.0.1.{number + 1}") for number in range(plan.clients)]
         self.light_clients = [
@@ -71,6 +74,8 @@ class World(Computers[Node]):
         """The machine for operator commands and temporary clients, which faults never affect."""
         self.intruder = self._new_host(network, "10.0.2.2")
         """The machine for a hostile client."""
+        self.copied_hosts: list[Host] = []
+        """The machines that run copies of the members' data directories, which faults never affect."""
         super().__init__(network, self.members + self.clients)
         self.restarts_after = lambda: RESTART_SECONDS
         self.seeds = [f"{host.address}:{PORT}" for host in self.members]
@@ -135,6 +140,7 @@ class World(Computers[Node]):
         self.bank = BankModel(self.history)
         self.deliveries = Deliveries(self)
         self.rooms = Rooms(self)
+        self.archive = ArchiveModel(self)
         if not plan.begins_with_format_4:  # a host's first lease would be the first batch
             self.rooms.hosts += [self.nodes[position] for position in plan.room_hosts]
         self.stores = {b"": SortedMap()}
@@ -159,14 +165,19 @@ class World(Computers[Node]):
 
     def _new_host(self, network: Network, address: str) -> Host:
         host = Host(network.clock, network, address, self.plan.seed, SYNC_SECONDS)
-        host.wall_clock_offset = EPOCH
+        host.wall_clock_offset = self.epoch
+        return host
+
+    def add_copied_host(self) -> Host:
+        host = self._new_host(self.network, f"10.0.4.{len(self.copied_hosts) + 1}")
+        self.copied_hosts.append(host)
         return host
 
     # ------------------------------------------------------------------------------------------------- programs
 
     def name_of(self, host: Host) -> str:
         _, _, kind, number = host.address.split(".")
-        return "test" if host is self.foreign_host else f"{'ncol'[int(kind)]}{number}"
+        return "test" if host is self.foreign_host else f"{'ncolk'[int(kind)]}{number}"
 
     def new_program(self, process: Process) -> Node:
         process.loop.set_exception_handler(
@@ -190,7 +201,8 @@ class World(Computers[Node]):
         left = [str(task.get_coro()) for task in process.loop.tasks()]
         left += [f"a connection with {end.there}" for end in node.host.interface.ends]
         left += [f"port {port}" for port in node.host.interface.listening]
-        left += [f"thread {thread.name}" for thread in process.threads.all]
+        waiting = self.archive.storage.waiting  # a request to the bucket cannot be interrupted
+        left += [f"thread {thread.name}" for thread in process.threads.all if thread not in waiting]
         if process.files.open_files:
             left.append(f"{process.files.open_files} open files")
         if left:
@@ -258,6 +270,18 @@ class World(Computers[Node]):
             self.faults = None
 
     # ----------------------------------------------------------------------------------------------------- time
+
+    @property
+    def true_time(self) -> float:
+        """The Unix time that a correct wall clock shows."""
+        return self.clock.now + self.epoch
+
+    def skip_time(self, seconds: float) -> None:
+        """Move the true time and every wall clock forward, without simulating the time in between."""
+        self.epoch += seconds
+        for host in (*self.hosts, *self.copied_hosts, self.spare):
+            host.wall_clock_offset += seconds
+        self.note(f"{seconds:.0f} s pass")
 
     @property
     def violation(self) -> str | None:

@@ -1,0 +1,113 @@
+"""The committed log of each cluster in a simulation, and the state that every prefix of it produces."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from casty.log.apply.snapshot_format import read_chunks, read_contents
+from casty.log.entries import is_batch, value_of
+from casty.raft.types import Entry, EntryKind, Index
+from casty.replicated.store.pauses import batch_of_restore
+from casty.replicated.store.state_machine import Batch, Store
+
+
+class State(NamedTuple):
+    """What a member holds after it has applied a snapshot and a log."""
+
+    revision: bytes
+    time: int
+    pairs: tuple[tuple[bytes, bytes], ...]
+    command_count: int
+    """The number of commands that the apply callback has received."""
+    last_command: int
+    """The index that the apply callback received with the last of them."""
+
+    def __str__(self) -> str:
+        store = f"revision {self.revision.hex()} at {self.time} with {len(self.pairs)} keys"
+        return f"{store}, and {self.command_count} commands up to {self.last_command}"
+
+
+def replay(snapshot_data: bytes, log: Iterable[tuple[int, Entry]], *, pauses: bool = False) -> State:
+    """Return the state after a snapshot and the indexed entries in `log`. `pauses` adds a restore's pause."""
+
+    def read(offset: int, size: int) -> bytes:
+        return snapshot_data[offset : offset + size]
+
+    store = Store()
+    count = 0
+    last = 0
+    if snapshot_data:
+        contents = read_contents(read, len(snapshot_data))
+        store.load(read_chunks(read, *contents.store))()
+        if contents.callback is not None and contents.callback.size:
+            last, numbers = json.loads(read(*contents.callback))
+            count = len(numbers)
+    for index, entry in log:
+        if is_batch(entry):
+            store.apply(entry.data)
+        elif entry.kind is EntryKind.COMMAND:
+            last, _ = value_of(Index(index), entry)
+            count += 1
+    if pauses and (pause := batch_of_restore(store.revision, store.time)) is not None:
+        store.apply(pause.encode())
+    return State(store.revision, store.time, tuple(store.data.items(b"", b"\xff")), count, last)
+
+
+class CommittedHistory:
+    """The entries that one cluster has committed. A restore or a copied data directory begins another one."""
+
+    def __init__(self, name: str, snapshot_data: bytes = b"") -> None:
+        self.name = name
+        self.entries: dict[int, Entry] = {}
+        self._snapshot_data = snapshot_data
+
+    def copy(self, name: str) -> CommittedHistory:
+        """Return a history that has the same past as this one, and its own future."""
+        other = CommittedHistory(name, self._snapshot_data)
+        other.entries = dict(self.entries)
+        return other
+
+    @property
+    def last_index(self) -> int:
+        return max(self.entries, default=0)
+
+    @property
+    def last_command(self) -> int:
+        """The index of the last batch or command for the apply callback."""
+        return max((at for at, entry in self.entries.items() if entry.kind is EntryKind.COMMAND), default=0)
+
+    def agrees_with(self, other: CommittedHistory, last: int) -> bool:
+        """Return whether both histories have the same entries up to index `last`."""
+        if other is self:
+            return True
+        own = {index: entry for index, entry in self.entries.items() if index <= last}
+        return last in own and own == {index: entry for index, entry in other.entries.items() if index <= last}
+
+    def change_times(self) -> dict[int, int]:
+        """Return the Unix milliseconds of each batch that took effect, by log index and in log order."""
+        revision = replay(self._snapshot_data, ()).revision
+        times: dict[int, int] = {}
+        for index, entry in sorted(self.entries.items()):
+            if is_batch(entry) and (batch := Batch.decode(entry.data)).previous == revision:
+                revision = batch.revision
+                times[index] = batch.time
+        return times
+
+    def has_undated_commands(self, time: int, after: int = 0) -> bool:
+        """Return whether a command beyond index `after` lies between the two changes that surround `time`."""
+        last = self.index_at(time)
+        start = max([after, *(index for index in self.change_times() if index <= last)])
+        between = (entry for index, entry in self.entries.items() if start < index <= last)
+        return any(entry.kind is EntryKind.COMMAND and not is_batch(entry) for entry in between)
+
+    def index_at(self, time: int) -> int:
+        """Return the index before the first change that is later than `time`, or else the last index."""
+        later = (index for index, batch_time in self.change_times().items() if batch_time > time)
+        return min(later, default=self.last_index + 1) - 1
+
+    def restored_state(self, last: int) -> State:
+        """Return the state that a restore of the entries up to index `last` must produce."""
+        log = sorted((index, entry) for index, entry in self.entries.items() if index <= last)
+        return replay(self._snapshot_data, log, pauses=True)
