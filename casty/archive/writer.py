@@ -153,6 +153,13 @@ class ChainWriter:
             self._warn_of_gap(position, "a log entry is too large for a part")
             return None
         name = position.chain.name
+        try:
+            # Writing a part succeeds even if the rest of the chain is gone, as when a mount is lost.
+            await self._calls.run(partial(chains.read_anchor, self._bucket, name))
+        except (FileNotFoundError, UnusableStorageError):
+            text = f"the archive's chain {name} has been deleted or damaged, or its disk is no longer mounted"
+            self._log.error(f"{text}; a new chain is needed", key=("archive lost",))
+            return None
         await self._calls.run(
             partial(chains.write_part, self._bucket, name, first, entries, position.log_bytes)
         )

@@ -300,6 +300,26 @@ async def test_damaged_or_deleted_chain_is_replaced(
     assert b"a note" in contents(bucket)
 
 
+@pytest.mark.parametrize("stops", [False, True])
+async def test_emptied_archive_is_noticed_at_the_next_part(
+    cluster: Cluster, bucket: FaultyBucket, stops: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-124] [ACTOR-125] Parts without their backup cannot be restored, so they archive nothing."""
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await write(system, "first note")
+    await asyncio.sleep(12)
+    bucket.objects.clear()
+    await write(system, "second note")
+    if stops:
+        await cluster.stop(await cluster.leader())
+    else:
+        await asyncio.sleep(12)
+    (chain,) = chains.chains_in(bucket)
+    assert b"first note" in contents(bucket, chain)
+    assert b"second note" in contents(bucket, chain)
+    assert "has been deleted or damaged" in caplog.text
+
+
 async def test_large_log_begins_a_chain_without_a_hole(
     cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
