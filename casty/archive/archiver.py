@@ -46,7 +46,7 @@ BACKUP_RETRY_SECONDS_MAX: Final = 60.0
 """The longest backoff after a failed backup. Each attempt takes a snapshot."""
 
 STOP_BACKUP_SECONDS: Final = 10.0
-"""How long a graceful shutdown waits for a new chain's backup."""
+"""How long a graceful shutdown waits for a new chain's backup, and for the removal of expired chains."""
 STOP_PARTS_SECONDS: Final = 5.0
 """How long a graceful shutdown waits for the last parts."""
 
@@ -149,7 +149,7 @@ class Archiver:
         self._task = self._node.create_task(self._run())
 
     async def complete_chain(self) -> None:
-        """Before a graceful shutdown, give a leader a short time to store the backup of a new chain.
+        """Before a graceful shutdown, give a leader a short time to store a new chain and remove expired ones.
 
         This needs Raft to be running. Repeated calls share one deadline.
         """
@@ -168,6 +168,8 @@ class Archiver:
                     if self._upload is not None:
                         await asyncio.wait([self._upload])
                 await self._try_step()
+                if self._expiry is not None:  # otherwise a program that always runs briefly never removes any
+                    await asyncio.wait([self._expiry])
 
     async def end(self) -> None:
         """Write the last parts, after Raft has stopped and before the storage is closed.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -377,6 +378,25 @@ async def test_chains_expire_and_an_idle_cluster_keeps_its_last(
     bucket.heal()
     await asyncio.sleep(45)
     assert chains.chains_in(bucket) == [foreign, before[-1]]
+
+
+@pytest.mark.extended
+async def test_chains_expire_even_if_every_run_is_short(
+    cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-127] Here a day has 20 seconds, and a program stops before the bucket has listed its chains."""
+    monkeypatch.setattr(decisions, "DAY_MS", 20_000)
+    monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
+    bucket.delay(0.1, "names", "remove")
+    await cluster.start(1, setup_notes, archive=URL, archive_days=5)
+    name = await cluster.leader()
+    for day in range(12):
+        await cluster.run_on(name, partial(write, note=f"day {day}"))
+        await cluster.stop(name)
+        await asyncio.sleep(21)
+        await cluster.restart(name)
+    bucket.heal()
+    assert 5 < len(chains.chains_in(bucket)) <= 5 + 2
 
 
 @pytest.mark.extended
