@@ -443,5 +443,9 @@ class Archiver:
 
 def _described(error: Exception) -> str:
     """Return one line about an error. Buckets keep credentials out of their errors."""
-    is_expected = isinstance(error, OSError | CastyError | RuntimeError)
-    return printable(text_of(error, str if is_expected else repr)[:_ERROR_LENGTH_MAX])
+    if isinstance(error, OSError) and error.strerror:
+        text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    else:
+        is_expected = isinstance(error, OSError | CastyError | RuntimeError)
+        text = text_of(error, str if is_expected else repr)
+    return printable(text[:_ERROR_LENGTH_MAX])

@@ -454,7 +454,7 @@ async def test_missing_directory_is_reported_and_not_created(tmp_path: Path) -> 
         await write(system, "a note")
         while (error := status_of(system).error) is None:
             await asyncio.sleep(0)
-        assert "does not exist; create or mount it" in error
+        assert error == f"the archive directory {archive} does not exist; create or mount it"
         archive.mkdir()
     assert b"a note" in contents(Folder(archive))
 
