@@ -110,6 +110,17 @@ def chains_in(bucket: Bucket) -> list[Chain]:
     return sorted(Chain(match[0], int(match[1]), match[2], match[3]) for match in matches if match)
 
 
+def refuse_inside_of_archive(location: str) -> None:
+    """Raise ValueError if a path or URL names a chain or its compressed backup, rather than the archive."""
+    chain = location.removesuffix(f"/{BACKUP}").rstrip("/").rpartition("/")[2]
+    if _CHAIN_NAME.fullmatch(chain):
+        # The location is not shown, because a URL has not been checked for credentials yet.
+        raise ValueError(
+            f"{chain} is a chain in an archive; name the directory or URL that contains it, "
+            f"and select the chain with --chain {chain[-8:]}"
+        )
+
+
 def part_name(chain: str, first: int) -> str:
     """Return the name of the object that holds a chain's entries from index `first` on."""
     return f"{chain}/{PART}{first:020}"

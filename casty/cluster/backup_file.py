@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple, NoReturn, Protocol
 
-from casty.archive import coverage
+from casty.archive import chains, coverage
 from casty.archive.bucket import Bucket
 from casty.archive.restore import Position, Replay
 from casty.base.sorted_map import OrderedMap, SortedMap
@@ -84,8 +84,10 @@ def open_backup(path: Path, on_progress: OnProgress = _ignore_progress) -> Backu
 def is_archive(source: str, target: coverage.Target) -> bool:
     """Return whether a path or URL names an archive rather than a backup file.
 
-    Raises ValueError if it is a file, but `target` selects something that only an archive has.
+    Raises ValueError if it is a file, but `target` selects something that only an archive has, or if it is
+    one of an archive's chains or their files.
     """
+    chains.refuse_inside_of_archive(source)
     path = os.path.expanduser(source)
     if "://" in source or os.path.isdir(path):
         return True

@@ -89,6 +89,15 @@ def test_export_and_check_backup_apply_the_log(has_time: bool, accident: Acciden
     assert counts["actors"] == len(expected)
 
 
+@pytest.mark.parametrize("suffix", ["", "/", "/backup.casty.gz"])
+def test_a_chain_is_not_mistaken_for_an_empty_archive_or_a_damaged_backup(
+    suffix: str, accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    chain = min(accident.archive.glob("*-main-*"))
+    assert main(["restore", f"{chain}{suffix}", str(tmp_path), "--node-id", "n1"]) == 64
+    assert f"select the chain with --chain {chain.name[-8:]}" in capsys.readouterr().err
+
+
 def test_export_and_check_backup_refuse_what_a_restore_refuses(
     accident: Accident, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
