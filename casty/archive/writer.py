@@ -158,7 +158,7 @@ class ChainWriter:
             await self._calls.run(partial(chains.read_anchor, self._bucket, name))
         except (FileNotFoundError, UnusableStorageError):
             text = f"the archive's chain {name} has been deleted or damaged, or its disk is no longer mounted"
-            self._log.error(f"{text}; a new chain is needed", key=("archive lost",))
+            self._log.error(f"{text}; the leader will begin a new chain", key=("archive lost",))
             return None
         await self._calls.run(
             partial(chains.write_part, self._bucket, name, first, entries, position.log_bytes)
@@ -168,7 +168,7 @@ class ChainWriter:
 
     def _warn_of_gap(self, position: Position, reason: str) -> None:
         text = f"the archive's chain {position.chain.name} ends at entry {position.last:,}: {reason}"
-        self._log.warning(f"{text}; a new chain is needed", key=("archive gap",))
+        self._log.warning(f"{text}; the leader will begin a new chain", key=("archive gap",))
 
     async def write_anchor(self, chain: Chain, snapshot: Snapshot) -> Position:
         """Create a chain that will begin with `snapshot`, and return the position of its first part."""
