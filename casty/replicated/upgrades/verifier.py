@@ -189,8 +189,7 @@ class StoreVerifier:
 
     @property
     def _storage_id(self) -> bytes:
-        assert self._host.raft is not None, "the check starts after Raft"
-        return self._host.raft.me.store_id
+        return self._node.server.store_id  # a round may finish during a shutdown, after Raft has stopped
 
     def _save(self) -> None:
         assert self._fingerprints is not None, "a round has run"
