@@ -102,7 +102,7 @@ def bucket_outage(world: World) -> None:
             world.fail(
                 "compaction never waits for the archive", f"{node.name} has no snapshot after {archived}"
             )
-    world.archive.damages_next_backup = world.rng.random() < 0.5
+    world.archive.damages_next_backup = world.rng.random() < 0.8
     world.wait(1.0)
 
 

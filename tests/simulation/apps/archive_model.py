@@ -176,8 +176,10 @@ class MemberBucket(RemoteBucket):
                 file.cached = content
 
     def store(self, name: str, data: bytes, *, is_exclusive: bool) -> None:
-        if not is_exclusive and self._contents.objects.get(name, data) != data:
-            self._world.violate("an archived object never changes", f"{self._history.name} replaces {name}")
+        if not is_exclusive and name in self._contents.objects:
+            if self._contents.objects[name] != data:
+                self._world.violate("an archived object never changes", f"{self._history.name} replaces {name}")
+            return
         super().store(name, data, is_exclusive=is_exclusive)
         chain, _, leaf = name.partition("/")
         if leaf == chains.BACKUP:
