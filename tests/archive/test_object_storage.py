@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Final
 
 import pytest
 
+import casty
 from casty.archive import object_storage
 from casty.archive.bucket import Bucket, open_bucket
 from tests.archive.stub_server import CREDENTIALS, URL, StubServer, stub_server
@@ -176,3 +179,16 @@ def test_upload_reads_only_a_bounded_distance_ahead_of_the_server(server: StubSe
             yield chunk
 
     open_bucket(URL).upload("a/b", chunks())
+
+
+@pytest.mark.extended
+async def test_node_archives_nothing_in_a_server_that_ignores_conditional_writes(
+    server: StubServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Two writers could overwrite each other's parts there, so the node reports it and begins no chain."""
+    async with casty.embedded(tmp_path, lambda system: None, archive=URL), asyncio.timeout(30):
+        while "conditional writes" not in caplog.text:
+            await asyncio.sleep(0.02)
+    written = [request for request in server.requests if request.startswith("PUT") or "upload" in request]
+    assert written
+    assert all("probe" in request for request in written)

@@ -1,0 +1,203 @@
+"""Archiving and restoring, end to end, against a real S3 server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+import casty
+from casty.archive import archiver
+from tests.archive.s3.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedFS
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+WAIT_SECONDS: Final = 120
+WRONG_KEY: Final = "wrong-key-that-no-log-may-show"
+
+
+@dataclass(frozen=True)
+class Deposit(casty.Request[tuple[int, float]]):
+    """Adds to the balance. The reply has the new balance and the cluster's time."""
+
+    amount: int
+
+
+class Account(casty.ReplicatedActor[Deposit]):
+    def __init__(self) -> None:
+        self.balance = 0
+
+    async def receive(self, msg: Deposit, ctx: casty.ReplicatedContext[Deposit]) -> None:
+        self.balance += msg.amount
+        ctx.reply((self.balance, ctx.time), to=msg)
+
+
+def setup_bank(system: casty.DistributedActorSystem) -> None:
+    system.replicate("account", Account)
+
+
+async def deposit(system: casty.DistributedActorSystem, amount: int) -> tuple[int, float]:
+    return await system.ref("account/savings", Account).ask(Deposit(amount))
+
+
+def assert_no_secret(text: str) -> None:
+    for secret in (ACCESS_KEY, SECRET_KEY, WRONG_KEY):
+        assert secret not in text
+
+
+@pytest.fixture(autouse=True)
+def frequent_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archiver, "PART_SECONDS", 0.2)
+
+
+@pytest.fixture(autouse=True)
+def no_secret_in_the_log(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Fail the test if a log record of any level, or its traceback, contains a credential."""
+    caplog.set_level(logging.DEBUG, "casty")
+    yield
+    records = caplog.get_records("call")
+    assert_no_secret("\n".join(map(logging.Formatter().format, records)))
+
+
+async def wait_until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(WAIT_SECONDS):
+        while not condition():
+            await asyncio.sleep(0.05)
+
+
+async def run_casty(*arguments: str | Path) -> tuple[int | None, str]:
+    """Run the `casty` command, check that it prints no credential, and return its exit status and output."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "casty", *arguments),
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    output = (await process.communicate())[0].decode()
+    assert_no_secret(output)
+    assert "Traceback" not in output, output
+    return process.returncode, output
+
+
+async def read_status(system: casty.DistributedActorSystem) -> dict[str, object]:
+    """Return what `casty status --json` says about the archive."""
+    _, output = await run_casty("status", "--json", "--seeds", str(system.listen))
+    return dict(json.loads(output)["nodes"]["n1"]["archive"])
+
+
+async def restore_balance(url: str, directory: Path, *options: str) -> int:
+    """Restore an archive into a new directory, and return the account's balance there."""
+    status, output = await run_casty("restore", url, directory, "--node-id", "n1", *options)
+    assert status == 0, output
+    async with casty.embedded(directory, setup_bank) as system:
+        balance, _ = await deposit(system, 0)
+    return balance
+
+
+async def test_restore_to_a_time_and_to_the_end(
+    url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The archive continues across a restart, and a graceful shutdown loses nothing."""
+    history: list[tuple[int, float]] = []
+    async with casty.embedded(tmp_path / "data", setup_bank, archive=url) as system:
+        await wait_until(lambda: "began the chain" in caplog.text)
+        began = time.time()
+        while not history or history[-1][1] <= began:
+            history.append(await deposit(system, 1))
+    async with casty.embedded(tmp_path / "data", setup_bank, archive=url) as system:
+        for _ in range(200):
+            history.append(await deposit(system, 1))
+
+    until = history[-100][1]
+    expected = max(balance for balance, moment in history if moment <= until)
+    assert expected < len(history)
+    option = f"--until={datetime.fromtimestamp(until, UTC).isoformat()}"
+    assert await restore_balance(url, tmp_path / "earlier", option) == expected
+    assert await restore_balance(url, tmp_path / "latest") == len(history)
+
+
+async def test_outage_is_reported_and_archiving_resumes(
+    url: str, seaweedfs: SeaweedFS, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Writes succeed while the server is down, and reach the archive once it is back."""
+    async with casty.embedded(tmp_path / "data", setup_bank, archive=url, port=0) as system:
+        await wait_until(lambda: "began the chain" in caplog.text)
+        await deposit(system, 1)
+
+        seaweedfs.kill()
+        try:
+            await deposit(system, 10)
+            await wait_until(lambda: "the server refused the connection" in caplog.text)
+            await deposit(system, 100)
+            assert (await read_status(system))["error"]
+        finally:
+            await asyncio.to_thread(seaweedfs.start)
+
+        async with asyncio.timeout(WAIT_SECONDS):
+            while (status := await read_status(system))["error"] or status["age"]:
+                await asyncio.sleep(0.2)
+        # The node is still running, so its shutdown has not archived anything.
+        assert await restore_balance(url, tmp_path / "restored") == 111
+
+
+@pytest.mark.parametrize(
+    ("variable", "advice"),
+    [
+        ("AWS_ACCESS_KEY_ID", "the credentials were rejected"),
+        ("AWS_SECRET_ACCESS_KEY", "the credentials were rejected"),
+        (None, "the bucket does not exist"),
+    ],
+)
+async def test_wrong_credentials_or_bucket_are_explained_and_stop_no_write(
+    url: str,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    variable: str | None,
+    advice: str,
+) -> None:
+    if variable is None:
+        url = "s3://missing/shop"
+    else:
+        monkeypatch.setenv(variable, WRONG_KEY)
+
+    async with casty.embedded(tmp_path / "data", setup_bank, archive=url, port=0) as system:
+        await wait_until(lambda: "cannot archive" in caplog.text)
+        assert advice in caplog.text
+        balance, _ = await deposit(system, 1)
+        assert balance == 1
+        assert advice in str((await read_status(system))["error"])
+
+    status, output = await run_casty("restore", url, tmp_path / "restored", "--node-id", "n1")
+    assert status != 0
+    assert advice in output
+    assert not (tmp_path / "restored").exists()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "node --persistence-dir {directory} --archive {url}",
+        "restore {url} {directory} --node-id n1",
+        "backup --verify {url}",
+        "backup --list {url}",
+        "export {url} {directory}",
+    ],
+)
+async def test_commands_refuse_a_url_with_credentials_without_repeating_it(
+    command: str, tmp_path: Path
+) -> None:
+    url = f"s3://{ACCESS_KEY}:{SECRET_KEY}@backups/shop"
+    status, output = await run_casty(
+        *(word.format(url=url, directory=tmp_path / "new") for word in command.split())
+    )
+    assert status != 0
+    assert "must not contain credentials" in output
