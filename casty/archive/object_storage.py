@@ -176,8 +176,8 @@ class ObjectStorage:
 
     def names(self, folder: str = "") -> list[str]:
         """Return the sorted names of the objects and folders in a folder."""
-        list_folder = self._store.list_with_delimiter  # pyright: ignore[reportUnknownMemberType]  # needs Arrow
-        found = self._request("list", folder, lambda: list_folder(folder or None))
+        # One overload of this method returns a type from arro3, which is not installed.
+        found = self._request("list", folder, lambda: self._store.list_with_delimiter(folder or None))  # pyright: ignore[reportUnknownMemberType]
         paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
         return sorted(path.rpartition("/")[2] for path in paths)
 
