@@ -49,7 +49,7 @@ class SeaweedFS:
         return f"http://127.0.0.1:{self._ports['s3.port']}"
 
     def start(self) -> None:
-        """Start the server, and wait until it can store objects."""
+        """Start the server. Call this in the main thread, because the server dies with the calling thread."""
         # An administrator's first write would create a missing bucket, which S3 itself never does.
         user = {
             "name": "casty",
@@ -72,7 +72,6 @@ class SeaweedFS:
             self._process = subprocess.Popen(
                 command, cwd=self._directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
-        self._wait_until_ready(self._process)
 
     def kill(self) -> None:
         """Kill the server, if it is running."""
@@ -90,9 +89,11 @@ class SeaweedFS:
         listing = json.loads(self._ask_filer("GET", f"buckets/{BUCKET}/.uploads/"))
         return [entry["FullPath"] for entry in listing["Entries"] or []]
 
-    def _wait_until_ready(self, process: subprocess.Popen[bytes]) -> None:
+    def wait_until_ready(self) -> None:
+        """Wait until the server can store objects. Raise RuntimeError if it exits or takes too long."""
+        assert self._process is not None
         deadline = time.monotonic() + START_SECONDS
-        while process.poll() is None and time.monotonic() < deadline:
+        while self._process.poll() is None and time.monotonic() < deadline:
             try:
                 # Writing through the filer creates the bucket, and shows that a volume is available.
                 self._ask_filer("PUT", f"buckets/{BUCKET}/ready", bytes(4096))

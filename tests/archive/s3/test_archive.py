@@ -139,7 +139,8 @@ async def test_outage_is_reported_and_archiving_resumes(
             await deposit(system, 100)
             assert (await read_status(system))["error"]
         finally:
-            await asyncio.to_thread(seaweedfs.start)
+            seaweedfs.start()
+            await asyncio.to_thread(seaweedfs.wait_until_ready)
 
         async with asyncio.timeout(WAIT_SECONDS):
             while (status := await read_status(system))["error"] or status["age"]:
