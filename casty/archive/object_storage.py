@@ -44,7 +44,8 @@ _REFUSED_SCHEMES: Final = {
 # In the following advice, {0} stands for the prefix of the provider's environment variables.
 _NO_BUCKET: Final = "the bucket does not exist; create it, or correct the URL"
 _BAD_CREDENTIALS: Final = "the credentials were rejected; check the {0}_* environment variables"
-_DENIED: Final = "access was denied; check the credentials in the {0}_* environment variables, and their rights"
+# Some servers deny a write to a missing bucket, instead of saying that it is missing.
+_DENIED: Final = "access was denied; check that the bucket exists, and that the {0}_* credentials may use it"
 _NO_CREDENTIALS: Final = (
     "there are no credentials in the {0}_* environment variables, and the machine's metadata service gave none"
 )

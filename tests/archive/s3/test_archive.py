@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -154,7 +155,7 @@ async def test_outage_is_reported_and_archiving_resumes(
     [
         ("AWS_ACCESS_KEY_ID", "the credentials were rejected"),
         ("AWS_SECRET_ACCESS_KEY", "the credentials were rejected"),
-        (None, "the bucket does not exist"),
+        (None, "the bucket does not exist|check that the bucket exists"),
     ],
 )
 async def test_wrong_credentials_or_bucket_are_explained_and_stop_no_write(
@@ -172,14 +173,14 @@ async def test_wrong_credentials_or_bucket_are_explained_and_stop_no_write(
 
     async with casty.embedded(tmp_path / "data", setup_bank, archive=url, port=0) as system:
         await wait_until(lambda: "cannot archive" in caplog.text)
-        assert advice in caplog.text
+        assert re.search(advice, caplog.text)
         balance, _ = await deposit(system, 1)
         assert balance == 1
-        assert advice in str((await read_status(system))["error"])
+        assert re.search(advice, str((await read_status(system))["error"]))
 
     status, output = await run_casty("restore", url, tmp_path / "restored", "--node-id", "n1")
     assert status != 0
-    assert advice in output
+    assert re.search(advice, output)
     assert not (tmp_path / "restored").exists()
 
 
