@@ -114,8 +114,7 @@ async def test_restore_to_a_time_and_to_the_end(
         while not history or history[-1][1] <= began:
             history.append(await deposit(system, 1))
     async with casty.embedded(tmp_path / "data", setup_bank, archive=url) as system:
-        for _ in range(200):
-            history.append(await deposit(system, 1))
+        history += [await deposit(system, 1) for _ in range(200)]
 
     until = history[-100][1]
     expected = max(balance for balance, moment in history if moment <= until)
