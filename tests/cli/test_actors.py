@@ -157,7 +157,8 @@ async def test_the_commands_print_what_the_page_says(system: DistributedActorSys
     await asyncio.sleep(300)
     await tell(system, "event/2027-opera", Hold("ann", 2), Hold("bob"), Pay(1), Pay(2))
     await asyncio.sleep(310)
-    page = (DOCS / "operations" / "outbox.md").read_text()
+    # test_repairs.py runs the rest of the page.
+    page, _ = (DOCS / "operations" / "repair.md").read_text().split("\n## Repair actors\n")
     commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
     assert len(commands) == 4
     (letter,) = (await outbox(system))["letters"]

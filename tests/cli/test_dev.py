@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import shlex
 import signal
 import subprocess
@@ -23,9 +22,10 @@ from casty.cli.supervisor import STOP_SECONDS
 from casty.node.address import parse_address
 from tests.conformance.nodes import Mark, leaked_processes, marked, until
 from tests.monitoring.test_http import get
+from tests.project.test_docs import blocks
 from tests.support import DOCS
 
-[SHOP] = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / "application.md").read_text(), re.DOTALL)
+SHOP = blocks((DOCS / "guides" / "application.md").read_text())["application"][0]
 ASK = """
 import casty, os, shop, sys
 with casty.connect_blocking(os.environ["CASTY_SEEDS"].split(",")) as client:

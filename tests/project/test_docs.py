@@ -31,7 +31,6 @@ from tests.support import DOCS, ROOT, run
 README = (ROOT / "README.md").read_text()
 PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
 TESTED_SEPARATELY = (
-    "application.md",  # tests/cli/test_dev.py
     "clients.md",  # test_clients_page.py
     "embedded.md",  # tests/examples/test_embedded_guide.py
 )

@@ -42,6 +42,7 @@ CODE_OF_ROWS = "migrate", "split"
 """The blocks that `test_deploys_page.py` tests by inserting them into the shop example."""
 
 ELSEWHERE = {
+    "application": "cli/test_dev.py",
     "batches": "project/test_deploys_page.py",
     "debugging": "cli/test_debugging.py",
     "spans": "test_otel.py",
