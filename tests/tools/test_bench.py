@@ -19,7 +19,7 @@ import pytest
 from bench import compare, counters, publish, shop, systems, targets
 from bench.chart import chart_of
 from bench.cli import main, parse
-from bench.results import Quartiles, Result
+from bench.results import Figure, Quartiles, Result
 from bench.table import factor, format_duration, table_of
 from bench.worker import Request, Roles, Sample
 from tests.support import ROOT
@@ -110,6 +110,28 @@ def test_the_chart_shows_the_fastest_first() -> None:
         "100/s · p99 20 ms",
         "a < b",
     ]
+
+
+def test_the_chart_shows_higher_and_lower_cpu_time_on_one_scale() -> None:
+    """Four times a peer's CPU time and a quarter of it are equally long bars on opposite sides of the axis."""
+    figures = [Figure("a page: against a & b", 4, None, "×"), Figure("a write: against a & b", 0.25, None, "×")]
+    root = ElementTree.fromstring(chart_of({"embedded": publish.section_of([], figures, [])}))
+    texts = [text.text for text in root.iterfind("{*}text")]
+    assert texts[1:] == ["a page", "a write", "against a & b", "4× more", "4× less"]
+    (axis,) = root.iterfind("{*}line")
+    more, less = root.iterfind("{*}rect")
+    assert more.attrib["width"] == less.attrib["width"]
+    assert less.attrib["x"] == axis.attrib["x1"]
+    assert float(more.attrib["x"]) < float(axis.attrib["x1"])
+    assert [more.attrib["class"], less.attrib["class"]] == ["worse", "ours"]
+
+
+@pytest.mark.parametrize(("rate", "styles"), [(50, ["", "worse"]), (200, ["ours", ""])])
+def test_the_chart_marks_casty_where_a_peer_is_faster(rate: int, styles: list[str]) -> None:
+    """Casty's throughput bar has the warning color only if a peer's bar is longer."""
+    result = Result("client", "transfer", 64, {"Casty": [sample(rate)], "PostgreSQL": [sample(100)]})
+    root = ElementTree.fromstring(chart_of({"client": publish.section_of([result], [], [])}))
+    assert [bar.attrib["class"] for bar in root.iterfind("{*}rect")] == styles
 
 
 def test_the_chart_and_the_limits_are_written_from_the_results(tmp_path: Path) -> None:
