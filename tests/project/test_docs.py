@@ -84,6 +84,7 @@ def test_every_link_leads_somewhere() -> None:
         *(ROOT / "spec").glob("*.md"),
         *DOCS.rglob("*.md"),
         ROOT / "CONTRIBUTING.md",
+        ROOT / "CHANGELOG.md",
         ROOT / "conformance" / "TUTORIAL.md",
         ROOT / "conformance" / "LIBRARIES.md",
     ]:
