@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
 from casty import __version__
@@ -12,6 +12,35 @@ from casty.cli.exit_status import EXIT_USAGE
 from casty.cli.node.settings import LOG_LEVELS, SETTINGS, TLS_FILES, Setting
 
 _SOURCE_HELP = "a file written by `casty backup`, or the directory or URL of an archive"
+
+# Each command's summary, under its heading in `casty --help`. The summaries fit an 80-column terminal.
+_COMMAND_GROUPS = {
+    "try and develop": {
+        "demo": "watch a cluster survive failures without losing data",
+        "dev": "run your application on a local development cluster",
+    },
+    "run in production": {
+        "node": "run one node of your application or of a key-value store",
+        "worker": "run your application's jobs in a separate process",
+        "certificates": "create or renew mTLS certificates",
+    },
+    "inspect and repair": {
+        "status": "show the cluster's nodes and diagnose problems",
+        "actors": "inspect and repair replicated actors, jobs and leases",
+        "erase": "remove deleted data from the disks of all members",
+    },
+    "change the cluster": {
+        "members": "add, remove or replace the members of a cluster",
+        "transfer-leadership": "make another voter the leader",
+        "activate-format": "switch to a newer store format after a rolling upgrade",
+    },
+    "back up and restore": {
+        "backup": "take or verify a backup, or inspect an archive",
+        "restore": "create a new cluster from a backup or an archive",
+        "recover": "rebuild from one node's data after permanent quorum loss",
+        "export": "write the actors of a backup to a new SQLite file",
+    },
+}
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
@@ -35,19 +64,45 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = _Parser(prog="casty", description="Actors and a replicated log across machines")
+    parser = _Parser(
+        prog="casty",
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        description="Run and operate a Casty cluster.",
+        epilog=_command_list(),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--version", action="version", version=f"casty {__version__}")
-    commands = parser.add_subparsers(dest="command", required=True)
-    _add_node(commands.add_parser("node", help="run one node of your application, or of a key-value store"))
-    _add_worker(commands.add_parser("worker", help="run your application's jobs in a separate process"))
-    _add_dev(commands.add_parser("dev", help="run your application on a local development cluster"))
-    _add_demo(commands.add_parser("demo", help="watch a cluster survive failures without losing data"))
-    _add_operations(commands.add_parser)
-    _add_actors(commands.add_parser("actors", help="inspect and repair replicated actors, jobs and leases"))
-    _add_disaster_recovery(commands.add_parser)
-    _add_export(commands.add_parser("export", help="write the actors of a backup to a new SQLite file"))
-    _add_certificates(commands.add_parser("certificates", help="create or renew mTLS certificates"))
+    # argparse cannot group subcommands, so the epilog replaces its list.
+    subparsers = parser.add_subparsers(
+        prog="casty", dest="command", metavar="COMMAND", required=True, help=argparse.SUPPRESS
+    )
+    commands = {
+        name: subparsers.add_parser(name, help=summary)
+        for group in _COMMAND_GROUPS.values()
+        for name, summary in group.items()
+    }
+    _add_node(commands["node"])
+    _add_worker(commands["worker"])
+    _add_dev(commands["dev"])
+    _add_demo(commands["demo"])
+    _add_operations(commands)
+    _add_actors(commands["actors"])
+    _add_disaster_recovery(commands)
+    _add_export(commands["export"])
+    _add_certificates(commands["certificates"])
     return parser
+
+
+def _command_list() -> str:
+    """Return the grouped list of commands that `casty --help` prints."""
+    width = max(len(name) for group in _COMMAND_GROUPS.values() for name in group)
+    lines: list[str] = []
+    for heading, group in _COMMAND_GROUPS.items():
+        lines.append(f"{heading}:")
+        lines.extend(f"  {name:{width}}  {summary}" for name, summary in group.items())
+        lines.append("")
+    lines.append("Run `casty COMMAND --help` for a command's options.")
+    return "\n".join(lines)
 
 
 def _add_dev(dev: argparse.ArgumentParser) -> None:
@@ -143,9 +198,9 @@ class _Join(argparse.Action):
         setattr(namespace, self.dest, f"{before},{values}" if before else values)
 
 
-def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
+def _add_operations(commands: Mapping[str, argparse.ArgumentParser]) -> None:
     """Add the commands that operate on a running cluster."""
-    status = command("status", help="show the cluster's nodes and diagnose problems")
+    status = commands["status"]
     status.add_argument(
         "address", nargs="*", metavar="HOST:PORT", help="a node of the cluster, instead of --seeds"
     )
@@ -157,7 +212,7 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
         metavar="NODE",
         help="wait for a restarted member and its indexes; exit with 0 if the deploy can continue, else 1",
     )
-    members = command("members", help="add, remove or replace the members of a cluster")
+    members = commands["members"]
     changes = members.add_subparsers(dest="change", required=True)
     add = changes.add_parser("add", help="add running nodes, which become voters once they catch up")
     add.add_argument("--learner", action="store_true", help="add them as non-voting replicas")
@@ -171,9 +226,9 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
         parser.add_argument("node", nargs="+", help="a node id")
     for parser in (remove, demote):
         parser.add_argument("--yes", action="store_true", help="do not prompt before reducing fault tolerance")
-    transfer = command("transfer-leadership", help="make another voter the leader")
+    transfer = commands["transfer-leadership"]
     transfer.add_argument("to", nargs="?", help="id of the new leader (default: the most up-to-date voter)")
-    backup = command("backup", help="save the state of a running cluster in a file")
+    backup = commands["backup"]
     backup.add_argument("file", help="the backup file; with --verify or --list, also an archive")
     inspect = backup.add_mutually_exclusive_group()
     inspect.add_argument(
@@ -182,9 +237,9 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     inspect.add_argument("--list", action="store_true", help="list the times that an archive covers")
     _add_chain_options(backup)
     backup.set_defaults(until=None, until_index=None)
-    erase = command("erase", help="remove deleted data from the disks of all members")
+    erase = commands["erase"]
     erase.add_argument("--timeout", type=float, default=300.0, help="seconds to wait without progress (300)")
-    activate = command("activate-format", help="switch to a newer store format after upgrading every member")
+    activate = commands["activate-format"]
     activate.add_argument("format", type=int, help="number of the format, as shown by `casty status`")
     activate.add_argument("--yes", action="store_true", help="do not prompt before ruling out a rollback")
     for parser in (add, replace, remove, promote, demote, transfer, activate):
@@ -292,19 +347,18 @@ def _add_chain_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> None:
+def _add_disaster_recovery(commands: Mapping[str, argparse.ArgumentParser]) -> None:
     """Add the commands that create a new cluster from a backup or a surviving data directory."""
-    restore = command("restore", help="create a new cluster from a backup or an archive")
+    restore = commands["restore"]
     restore.add_argument("file", help=_SOURCE_HELP)
     restore.add_argument("directory", help="the data directory of the new cluster's first node")
     restore.add_argument("--node-id", required=True, help="the id of that node")
     _add_target(restore)
-    recover = command(
-        "recover",
-        help="create a new cluster from one node's data after a permanent loss of quorum",
-        description="As a last resort, turn one stopped node into a new cluster. Writes that only the other "
+    recover = commands["recover"]
+    recover.description = (
+        "As a last resort, turn one stopped node into a new cluster. Writes that only the other "
         "nodes had are lost. Choose the node with the highest COMMIT in `casty status`. Never start the others "
-        "with their old directories again. The old directory is kept.",
+        "with their old directories again. The old directory is kept."
     )
     recover.add_argument("directory", help="the data directory of a stopped node")
     recover.add_argument("--new-cluster", action="store_true", required=True, help="abandon the old cluster")
