@@ -316,7 +316,7 @@ def deploys(session: Session) -> None:
 
 @nox.session
 def upgrade(session: Session) -> None:
-    """Upgrade and roll back Casty itself under traffic."""
+    """Upgrade and roll back Casty itself under traffic, and activate its newest store format."""
     run(session, "python tools/stress upgrade")
 
 

@@ -3,30 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import pickle
-import time
-from collections.abc import AsyncIterator, Callable, Mapping, Set
-from contextlib import asynccontextmanager
+from collections.abc import Mapping, Set
 from dataclasses import astuple
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from stress.nodes import CheckError, Nodes
-from stress.transfers.accounts import Statement
 from stress.upgrade import process
 from stress.upgrade.ledger import Ledger, Reply
+from stress.upgrade.processes import CommandError, Processes
 
 MEMBERS: Final = ("n1", "n2", "n3")
 CLIENTS: Final = {"old-client": "old", "new-client": "new"}
-
-TOOLS: Final = Path(__file__).resolve().parents[2]
-
-WAIT_SECONDS: Final = 90.0
-"""The time limit for one command or condition. It is generous, because the machine may be busy."""
-
-POLL_SECONDS: Final = 0.2
 
 PROGRESS: Final = 5
 """The number of transfers and of jobs that each client must complete to show progress."""
@@ -35,27 +23,29 @@ REPLAYS: Final = 10
 """Roughly how many earlier transfers each client resends in a check."""
 
 
-class Cluster:
+class Cluster(Processes):
     """Three members and two clients. `trees` maps "old" and "new" to directories with a `casty` package."""
 
     def __init__(self, nodes: Nodes, trees: Mapping[str, Path]) -> None:
-        self.versions: dict[str, str] = {}
-        """Whether each process is "old" or "new"."""
+        super().__init__(nodes, trees)
         self.ledger = Ledger(nodes.folder)
-        self._nodes = nodes
-        self._trees = trees
+        self._has_features = False
 
-    async def form(self) -> None:
-        """Start all members on the old version, and a client on each version."""
+    async def form(self, store_format: int) -> None:
+        """Start all members on the old version with this store format, and a client on each version."""
         for name in MEMBERS:
             await self._start_member(name, "old")
         for name in MEMBERS:
             await self._wait_until_ready(name)
         # A snapshot includes the callback's state, and so the signature, only after the first command.
         await self._call(MEMBERS[0], "append", 1)
+        # That command keeps the cluster from choosing the newest format by itself.
+        await self.activate(store_format, "old")
         for index, (name, version) in enumerate(CLIENTS.items()):
             files = str(self._nodes.folder / name)
-            await self._start(name, version, "client", files=files, first_number=index * 1_000_000)
+            await self._start(
+                name, version, "client", files=files, first_number=index * 1_000_000, **self._contact()
+            )
 
     async def switch(self, name: str, version: str, *, kill: bool = False) -> None:
         """Restart a member on another version, with a snapshot and later log entries in its data directory."""
@@ -81,6 +71,40 @@ class Cluster:
         await self._wait_for_restore(name, {self._signature(sender) for sender in senders})
         await self._wait_until_ready(name)
 
+    async def activate(self, store_format: int, version: str) -> None:
+        """Activate a store format with a version's `casty` command. Raise CommandError if it fails."""
+        options = ["--cluster", self._nodes.folder.name, "--seeds", ",".join(self._seeds())]
+        await self._casty(version, "activate-format", str(store_format), "--yes", *options)
+
+    async def activate_too_early(self, store_format: int) -> None:
+        """Check that the leader refuses to activate a store format while a member runs the old version."""
+        try:
+            await self.activate(store_format, "new")
+        except CommandError as error:
+            if "every member must be running a release that supports it" not in str(error):
+                raise
+        else:
+            raise CheckError(f"store format {store_format} was activated although a member does not support it")
+
+    async def roll_back_too_late(self, name: str, store_format: int, *, snapshot: bool) -> None:
+        """Check that the old version refuses a member's data, and restart the member on the new version.
+
+        With `snapshot`, the activation is in the member's snapshot. Otherwise it is only in the log.
+        """
+        if snapshot:
+            await self._call(name, "snapshot")
+        settings = self._member_settings(name, "old")
+        await self._check_refusal(name, self._nodes.folder / name, store_format, "member", **settings)
+        await self._start_member(name, "new")
+        await self._wait_until_ready(name)
+
+    async def deploy_features(self) -> None:
+        """Restart each member with an index and a distributed actor, and use both."""
+        self._has_features = True
+        for name in MEMBERS:
+            await self.switch(name, "new")
+        await self._check_features(MEMBERS)
+
     async def check(self, leader: str) -> None:
         """Check progress and idempotency keys under this leader, and audit all transfers so far."""
         # A busy machine can cause an election. The checks count only if the intended member still leads.
@@ -91,6 +115,8 @@ class Cluster:
             if await self._call(leader, "is_leader"):
                 break
         await self._audit()
+        if self._has_features:
+            await self._check_features(MEMBERS)
 
     async def finish(self) -> None:
         """Stop the traffic, audit the last transfers, and shut down every process."""
@@ -104,52 +130,24 @@ class Cluster:
         return f"{name} ({self.versions[name]})"
 
     async def _start_member(self, name: str, version: str) -> None:
-        directory = str(self._nodes.folder / name)
-        signature = f"{name} ({version})"
-        await self._start(name, version, "member", signature=signature, node_id=name, persistence_dir=directory)
+        await self._start(name, version, "member", **self._member_settings(name, version))
 
-    async def _start(self, name: str, version: str, role: str, **settings: object) -> None:
-        self.versions[name] = version
-        settings["cluster"] = self._nodes.folder.name
-        settings["seeds"] = [node.listen for other, node in self._nodes.running.items() if other in MEMBERS]
-        variables = {"PYTHONPATH": f"{self._trees[version]}{os.pathsep}{TOOLS}"}
-        async with _time_limit(f"{name} did not start"):
-            await self._nodes.start_script(name, Path(process.__file__), [role, settings], variables)
-        await self._check_imports(name)
+    def _member_settings(self, name: str, version: str) -> dict[str, object]:
+        return {
+            "signature": f"{name} ({version})",
+            "has_features": self._has_features,
+            "node_id": name,
+            "persistence_dir": str(self._nodes.folder / name),
+            **self._contact(without=name),
+        }
 
-    async def _stop(self, name: str, *, kill: bool = False) -> None:
-        await self._check_imports(name)  # Some modules are imported only when they are needed.
-        async with _time_limit(f"{name} did not shut down"):
-            child = self._nodes.running[name]
-            try:
-                await self._nodes.end([name], gracefully=not kill)
-            except asyncio.CancelledError:
-                await child.kill()
-                raise
+    def _contact(self, without: str | None = None) -> dict[str, object]:
+        """Return the options with which a process finds the cluster."""
+        return {"cluster": self._nodes.folder.name, "seeds": self._seeds(without)}
 
-    async def _check_imports(self, name: str) -> None:
-        tree = self._trees[self.versions[name]]
-        foreign = await self._call(name, "foreign_modules", str(tree))
-        if foreign:
-            raise CheckError(f"{name} must import Casty from {tree}, but imported {', '.join(foreign)}")
-
-    async def _call(self, name: str, method: str, *arguments: object) -> Any:
-        """Call a method of `process.Member` or `process.Customer`, and return its result."""
-        async with _time_limit(f"{name} did not answer the command {method!r}"):
-            try:
-                return await self._nodes.running[name].command(json.dumps([method, *arguments]))
-            except json.JSONDecodeError:
-                raise CheckError(f"{name} exited unexpectedly; {name}.log says why") from None
-
-    async def _polls(self, failure: Callable[[], str]) -> AsyncIterator[None]:
-        """Yield until the caller leaves its loop. Raise CheckError if time runs out or a process exits."""
-        deadline = time.monotonic() + WAIT_SECONDS
-        while time.monotonic() < deadline:
-            yield
-            await asyncio.sleep(POLL_SECONDS)
-            for name in self._nodes.running:
-                await self._call(name, "ping")
-        raise CheckError(failure())
+    def _seeds(self, without: str | None = None) -> list[str]:
+        running = self._nodes.running
+        return [running[name].listen for name in MEMBERS if name in running and name != without]
 
     async def _wait_until_ready(self, name: str) -> None:
         async for _ in self._polls(lambda: f"{name} did not become ready; {name}.log says why"):
@@ -198,18 +196,3 @@ class Cluster:
                 found[:] = [f"{name}: {text}" for text in self.ledger.differences(numbers, statements)]
                 if not found:
                     break
-
-    async def _statements(self, name: str) -> list[Statement]:
-        path = self._nodes.folder / f"{name}.statements"
-        await self._call(name, "save_statements", str(path))
-        statements: list[Statement] = pickle.loads(path.read_bytes())
-        return statements
-
-
-@asynccontextmanager
-async def _time_limit(failure: str) -> AsyncIterator[None]:
-    try:
-        async with asyncio.timeout(WAIT_SECONDS):
-            yield
-    except TimeoutError:
-        raise CheckError(f"{failure} within {WAIT_SECONDS:.0f} s; see its log") from None

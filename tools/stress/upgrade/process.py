@@ -1,8 +1,9 @@
-"""The program of every member and client in the upgrade test.
+"""The program of every member, client and embedded node in the upgrade test.
 
-It runs on both versions of Casty, so it and its imports may use only the public API that they share. Each line
-of standard input is a JSON list of a method name and its arguments, and is answered with the result. The
-process shuts down gracefully when its input is closed, and exits at once after an unexpected error.
+It runs on both versions of Casty, so it and its imports may use only the public API that they share. The
+exception is `features`, which it imports on demand. Each line of standard input is a JSON list of a method name
+and its arguments, and is answered with the result. The process shuts down gracefully when its input is closed,
+and exits at once after an unexpected error.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ import pickle
 import random
 import sys
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import astuple
 from functools import partial
 from pathlib import Path
@@ -25,7 +26,8 @@ from typing import Any, Final
 
 from child import read_line
 
-from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect
+from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect, embedded
+from casty.errors import StorageError
 from stress.nodes import EXPECTED, POLL_SECONDS, retry
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
 
@@ -85,6 +87,17 @@ class Process:
         files = sorted(str(module.__file__) for module in modules)
         return [file for file in files if not Path(file).is_relative_to(package)][:3]
 
+    async def submit(self, fields: tuple[int, int, int, int, float]) -> object:
+        """Send a transfer with its idempotency key until it is answered, and return the reply."""
+        transfer = Transfer(*fields)
+        teller = self._connection.ref("teller/main")
+        while True:
+            try:
+                return await teller.ask(transfer, idempotency_key=str(transfer.number))
+            except EXPECTED as error:
+                print(f"retrying transfer {transfer.number}: {error!r}", file=sys.stderr)
+                await asyncio.sleep(POLL_SECONDS)
+
     async def save_statements(self, path: str) -> None:
         """Pickle the accounts' statements, which are too long for a reply. A member reads its own replica."""
         accounts = [self._connection.ref(f"account/{number}") for number in range(ACCOUNTS)]
@@ -92,15 +105,36 @@ class Process:
         await asyncio.to_thread(Path(path).write_bytes, pickle.dumps(statements))
 
 
-class Member(Process):
+class Node(Process):
+    """The commands that both members and embedded nodes accept."""
+
+    def __init__(self, system: DistributedActorSystem) -> None:
+        super().__init__(system)
+        self._system = system
+
+    async def inspect_index(self) -> tuple[bool, object]:
+        """Ask `features.Inspector` once, and return the outcome as `attempt` does."""
+        return await attempt(self._system.ref("inspector/main").ask(ACCOUNTS))
+
+    async def visit(self, room: int) -> tuple[bool, object]:
+        """Ask a `features.Room` once, and return the outcome as `attempt` does."""
+        from stress.upgrade.features import Room
+
+        return await attempt(self._system.ref(f"room/{room}", Room).ask(None))
+
+    async def last_applied(self) -> int:
+        return self._system.last_applied
+
+    async def snapshot(self) -> None:
+        await self._system.create_snapshot()
+
+
+class Member(Node):
     """A member that signs its snapshots, so that the test can see whose snapshots another member restores."""
 
     def __init__(self, system: DistributedActorSystem, signature: str) -> None:
         super().__init__(system)
-        self._system = system
         self._restored: list[str] = []
-        system.replicate("teller", Teller)
-        system.replicate("account", account_class(0))
         system.set_apply_callback(lambda _: None)
         system.set_snapshot_callbacks(signature.encode, self._restore)
 
@@ -133,9 +167,6 @@ class Member(Process):
             if not all(results):
                 await self.lead()
 
-    async def snapshot(self) -> None:
-        await self._system.create_snapshot()
-
 
 class Customer(Process):
     """A client that makes transfers and runs a job worker.
@@ -150,17 +181,6 @@ class Customer(Process):
         self._is_stopping = False
         client.worker(Charge, partial(charge, Path(f"{files}.charges")), concurrency=2)
         self._lanes = [asyncio.create_task(self._run_lane()) for _ in range(LANES)]
-
-    async def submit(self, fields: tuple[int, int, int, int, float]) -> object:
-        """Send a transfer with its idempotency key until it is answered, and return the reply."""
-        transfer = Transfer(*fields)
-        teller = self._connection.ref("teller/main")
-        while True:
-            try:
-                return await teller.ask(transfer, idempotency_key=str(transfer.number))
-            except EXPECTED as error:
-                print(f"retrying transfer {transfer.number}: {error!r}", file=sys.stderr)
-                await asyncio.sleep(POLL_SECONDS)
 
     async def finish(self) -> None:
         """Stop making transfers, and wait for those in flight. The worker keeps running."""
@@ -179,6 +199,14 @@ class Customer(Process):
                 await asyncio.sleep(random.uniform(0, PAUSE_SECONDS_MAX))
 
 
+async def attempt(call: Awaitable[object]) -> tuple[bool, object]:
+    """Return True and a call's reply, or False and its error if a retry may succeed."""
+    try:
+        return True, await call
+    except EXPECTED as error:
+        return False, repr(error)
+
+
 @contextmanager
 def exit_on_error() -> Iterator[None]:
     """Exit if the block raises. A normal exit would wait for the thread that reads standard input."""
@@ -189,10 +217,56 @@ def exit_on_error() -> Iterator[None]:
         os._exit(1)
 
 
-async def run_member(signature: str, **options: Any) -> None:
+def declare(system: DistributedActorSystem, *, has_features: bool) -> None:
+    """Declare the application's actors, with or without those that need store format 5."""
+    system.replicate("teller", Teller)
+    if has_features:
+        from stress.upgrade import features
+
+        features.declare(system)
+    else:
+        system.replicate("account", account_class(0))
+
+
+def create_member(
+    signature: str, *, has_features: bool, **options: Any
+) -> tuple[DistributedActorSystem, Member]:
     # The handler time limit is off, because a busy machine can exceed it.
     system = DistributedActorSystem("127.0.0.1", 0, kept_entries=KEPT_ENTRIES, transaction_timeout=0, **options)
-    member = Member(system, signature)
+    declare(system, has_features=has_features)
+    return system, Member(system, signature)
+
+
+def open_embedded(
+    directory: str, *, has_features: bool = False, **options: Any
+) -> AbstractAsyncContextManager[DistributedActorSystem]:
+    setup = partial(declare, has_features=has_features)
+    return embedded(directory, setup, port=0, transaction_timeout=0, **options)
+
+
+async def run_embedded(**settings: Any) -> None:
+    async with open_embedded(**settings) as system:
+        print(system.listen, flush=True)
+        await Node(system).serve_commands()
+
+
+async def run_refusal(role: str, **settings: Any) -> None:
+    """Run a member or an embedded node that must refuse its data directory, and print its error."""
+    try:
+        if role == "member":
+            system, _ = create_member(**settings)
+            await system.serve()
+        else:
+            async with open_embedded(**settings):
+                pass
+    except StorageError as error:
+        print(repr(error), flush=True)
+    else:
+        print("no error", flush=True)
+
+
+async def run_member(**settings: Any) -> None:
+    system, member = create_member(**settings)
     async with system:
         print(system.listen, flush=True)
         await member.serve_commands()
@@ -208,10 +282,15 @@ async def run_client(files: str, first_number: int, **options: Any) -> None:
 def main() -> None:
     logging.basicConfig(level="INFO", format="%(created).3f %(levelname)s %(message)s")
     role, settings = json.loads(sys.argv[1])
-    if role == "member":
-        asyncio.run(run_member(**settings))
-    else:
-        asyncio.run(run_client(**settings))
+    match role:
+        case "member":
+            asyncio.run(run_member(**settings))
+        case "embedded":
+            asyncio.run(run_embedded(**settings))
+        case "refusal":
+            asyncio.run(run_refusal(**settings))
+        case _:
+            asyncio.run(run_client(**settings))
 
 
 if __name__ == "__main__":

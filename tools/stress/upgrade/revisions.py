@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 import subprocess
+import sys
 import tarfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -59,6 +60,13 @@ def version_in(tree: Path) -> Version:
     if version is None:
         raise RevisionError(f'{tree / VERSION_FILE} must contain a line such as __version__ = "0.4.0"')
     return version
+
+
+def newest_format(tree: Path) -> int:
+    """Return the newest store format that the `casty` package in a directory supports."""
+    program = "from casty.wire.store_formats import supported; print(max(supported()))"
+    # `python -c` looks in the working directory first.
+    return int(subprocess.check_output([sys.executable, "-c", program], cwd=tree))
 
 
 def resolve(repository: Path, name: str) -> Revision:

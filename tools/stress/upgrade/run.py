@@ -1,4 +1,4 @@
-"""Upgrade a cluster from a git revision to the checkout, one member at a time, and roll it back.
+"""Upgrade a cluster from a git revision to the checkout, roll it back, and upgrade it for good.
 
 The compatibility policy must cover the revision: 0.4.0 or later, with the same minor version as the checkout
 or an adjacent one. The cluster starts on the revision, unless the checkout has the lower version. The checkout
@@ -7,16 +7,25 @@ includes uncommitted changes.
 Clients and job workers of both versions run throughout. Each transfer has an idempotency key and is a
 transaction between two actors that writes to a table, sends a message, starts a timer and enqueues a job.
 Each version leads a mixed cluster, opens the other's data directories and installs the other's snapshot.
-One leader is killed with SIGKILL. The test fails if, in any phase,
+One leader is killed with SIGKILL.
+
+If the new version has a store format that the old one lacks, the test activates it after the second upgrade,
+and tries to roll back two members. It then deploys an index and a distributed actor. Finally, an embedded node
+goes through the same steps, and the new version restores a backup of the old one.
+
+The test fails if, in any phase,
 
 - a client or worker makes no progress, or a call fails with an error that a restart does not explain;
 - a member or client sees balances that do not match the transfers;
 - a transfer, message, timer or job result is lost or duplicated, or a timer fires early;
 - a transfer that either client resends with its idempotency key gets a different reply;
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
+- the leader activates a format that a member lacks;
+- the old version accepts data in the newer format, or changes a snapshot or a committed entry of that data;
+- the index differs from the accounts, or two members reach different instances of a distributed actor;
 - a process imports any module of Casty from the wrong tree.
 
-A run takes about a minute.
+A run takes two to three minutes.
 """
 
 from __future__ import annotations
@@ -29,7 +38,9 @@ from typing import Final, NamedTuple
 
 from stress.nodes import Nodes
 from stress.upgrade import revisions
-from stress.upgrade.cluster import MEMBERS, TOOLS, Cluster
+from stress.upgrade.cluster import MEMBERS, Cluster
+from stress.upgrade.embedded import Embedded
+from stress.upgrade.processes import TOOLS
 
 CHECKOUT: Final = TOOLS.parent
 
@@ -42,8 +53,7 @@ class Phase(NamedTuple):
     action: Callable[[Cluster], Awaitable[None]]
 
 
-PHASES: Final = (
-    Phase("start the old version", "n2", Cluster.form),
+UPGRADE_AND_ROLLBACK: Final = (
     Phase("upgrade n1", "n1", lambda cluster: cluster.switch("n1", "new")),
     Phase("send n1 a snapshot of the old version", "n2", lambda cluster: cluster.send_snapshot("n2", "n1")),
     Phase("upgrade the leader n2", "n3", lambda cluster: cluster.switch("n2", "new")),
@@ -57,12 +67,56 @@ PHASES: Final = (
 )
 
 
+def phases(old_format: int, newer_format: int | None) -> list[Phase]:
+    """Return the phases of a run. `newer_format` is the new version's store format, if the old one lacks it."""
+    result = [
+        Phase("start the old version", "n2", lambda cluster: cluster.form(old_format)),
+        *UPGRADE_AND_ROLLBACK,
+        Phase("upgrade the leader n1 again", "n2", lambda cluster: cluster.switch("n1", "new")),
+        Phase("upgrade the leader n2 again", "n1", lambda cluster: cluster.switch("n2", "new")),
+    ]
+    last_upgrade = Phase("upgrade n3 again", "n1", lambda cluster: cluster.switch("n3", "new"))
+    if newer_format is None:
+        result.append(last_upgrade)
+    else:
+        result += [
+            Phase(
+                f"try to activate format {newer_format} while n3 is old",
+                "n3",
+                lambda cluster: cluster.activate_too_early(newer_format),
+            ),
+            last_upgrade,
+            Phase(
+                f"activate format {newer_format}", "n1", lambda cluster: cluster.activate(newer_format, "new")
+            ),
+            Phase(
+                "try to roll back n3, which has the activation in its log",
+                "n3",
+                lambda cluster: cluster.roll_back_too_late("n3", newer_format, snapshot=False),
+            ),
+            Phase(
+                "try to roll back n2, which has the activation in its snapshot",
+                "n2",
+                lambda cluster: cluster.roll_back_too_late("n2", newer_format, snapshot=True),
+            ),
+        ]
+    result.append(Phase("deploy an index and a distributed actor", "n3", Cluster.deploy_features))
+    return result
+
+
 async def run(folder: Path, old: Path, new: Path) -> None:
-    """Upgrade from the `casty` package in `old` to the one in `new`, and roll back."""
+    """Upgrade from the `casty` package in `old` to the one in `new`: first a cluster, then an embedded node."""
+    trees = {"old": old, "new": new}
+    old_format = revisions.newest_format(old)
+    new_format = revisions.newest_format(new)
+    newer_format = new_format if new_format > old_format else None
+    if newer_format is None:
+        print(f"the new version has no format after {old_format}, so this run tests no activation or refusal")
+    plan = phases(old_format, newer_format)
     async with Nodes("upgrade", folder) as nodes:
-        cluster = Cluster(nodes, {"old": old, "new": new})
-        for number, phase in enumerate(PHASES, 1):
-            print(f"phase {number} of {len(PHASES)}: {phase.title}", flush=True)
+        cluster = Cluster(nodes, trees)
+        for number, phase in enumerate(plan, 1):
+            print(f"phase {number} of {len(plan)}: {phase.title}", flush=True)
             began = time.monotonic()
             before = cluster.ledger.completed.copy()
             await phase.action(cluster)
@@ -77,7 +131,9 @@ async def run(folder: Path, old: Path, new: Path) -> None:
                 flush=True,
             )
         await cluster.finish()
-    print(f"{len(cluster.ledger.transfers):,} transfers were audited on every member and client")
+        print(f"{len(cluster.ledger.transfers):,} transfers were audited on every member and client")
+        print("embedded node: open the old version's directory and its backup", flush=True)
+        await Embedded(nodes, trees).run(newer_format)
 
 
 def _revision(name: str) -> revisions.Revision:

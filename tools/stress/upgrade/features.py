@@ -1,0 +1,55 @@
+"""An index and a distributed actor, which need store format 5.
+
+Casty 0.4 cannot import this module, so `process` imports it only when a node uses these features.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import casty
+from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
+from casty.types import Lease
+from stress.transfers.accounts import Audit, account_class
+
+
+class IndexedAccount(account_class(0)):  # type: ignore[misc] # mypy cannot follow a computed base class
+    """An account with an index, which Casty must build from the records that the old version wrote."""
+
+    @casty.index
+    def by_balance(self) -> list[tuple[int]]:
+        return [(self.balance_0,)]
+
+
+class Inspector(ReplicatedActor[int]):
+    """An actor that reads the index and the accounts in one transaction. Its message is the number of accounts.
+
+    It replies with two sorted lists of balances and keys: the index's entries, and what they should be.
+    """
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        entries = ctx.index("account", IndexedAccount.by_balance).page(msg + 1)
+        expected: list[tuple[int, str]] = []
+        for number in range(msg):
+            balance, _ = await ctx.ref(f"account/{number}").ask(Audit())
+            expected.append((balance, str(number)))
+        ctx.reply([sorted(entries), sorted(expected)])
+
+
+class Room(Actor[None]):
+    """A distributed actor that replies with its host's name and the number of visits so far."""
+
+    def __init__(self, system: DistributedActorSystem, key: str, lease: Lease) -> None:
+        self._host = system.node_id
+        self._visits = 0
+
+    async def receive(self, msg: None, ctx: Context[None]) -> None:
+        self._visits += 1
+        ctx.reply([self._host, self._visits])
+
+
+def declare(system: DistributedActorSystem) -> None:
+    """Declare the indexed accounts, their inspector and the rooms."""
+    system.replicate("account", IndexedAccount)
+    system.replicate("inspector", Inspector)
+    system.distribute("room", partial(Room, system))
