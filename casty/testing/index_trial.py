@@ -10,8 +10,8 @@ from typing import Final
 
 from casty.base.sorted_map import OrderedMap
 from casty.replicated.execution.index_entries import DeclaredIndex
-from casty.replicated.indexes.evaluator import Evaluator, Outcome
-from casty.replicated.indexes.plan import Obstacle
+from casty.replicated.indexes.evaluator import Evaluator
+from casty.replicated.indexes.plan import Obstacle, Outcome
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS
 from casty.replicated.store.pending import View
