@@ -195,12 +195,13 @@ def _restore(arguments: argparse.Namespace) -> int:
     node_id = checked_node_id(arguments.node_id)
     target = target_of(arguments.file, arguments)
     data_dir = absolute(arguments.directory, "the directory")
-    with interrupt_on_sigterm(), new_data_directory(data_dir) as unfinished, ProgressLine() as line:
+    with interrupt_on_sigterm(), ProgressLine() as line:
         if target is None:
-            index, is_paused = _restore_file(absolute(arguments.file, "the file"), unfinished, node_id, line)
+            index, is_paused = _restore_file(absolute(arguments.file, "the file"), data_dir, node_id, line)
             details = []
         else:
-            position = restore(open_bucket(arguments.file), unfinished, node_id, target, line.show)
+            with new_data_directory(data_dir) as unfinished:
+                position = restore(open_bucket(arguments.file), unfinished, node_id, target, line.show)
             index = position.index
             is_paused = bool(position.revision)
             details = [describe_position(position, target)]
@@ -214,7 +215,9 @@ def _restore_file(file: Path, data_dir: Path, node_id: NodeId, line: ProgressLin
     snapshot, chunks = _read_file(file)
     is_paused, log = log_of_restore(snapshot, snapshots.data_reader(file))
     chunks = line.track("restoring", chunks, snapshot.size)
-    begin_new_cluster(data_dir, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ())
+    parts = [log] if log else []
+    with new_data_directory(data_dir) as unfinished:
+        begin_new_cluster(unfinished, node_id, snapshot.last_included_term, snapshot, chunks, parts)
     return snapshot.last_included_index, is_paused
 
 
