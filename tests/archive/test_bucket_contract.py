@@ -23,84 +23,87 @@ def read(bucket: Bucket, name: str) -> bytes:
     return b"".join(bucket.read(name))
 
 
-class BucketContract:
-    """Tests of a `Bucket`. Subclasses provide the fixtures `bucket`, which is empty, and `missing_bucket`."""
-
-    def test_create_refuses_a_taken_name(self, bucket: Bucket) -> None:
-        bucket.create("chain/part", b"first")
-        with pytest.raises(FileExistsError):
-            bucket.create("chain/part", b"second")
-        assert read(bucket, "chain/part") == b"first"
-
-    def test_exactly_one_of_several_concurrent_creates_succeeds(self, bucket: Bucket) -> None:
-        def try_to_create(data: bytes) -> bool:
-            try:
-                bucket.create("chain/part", data)
-            except FileExistsError:
-                return False
-            return True
-
-        candidates = [bytes([number]) * 1000 for number in range(8)]
-        with ThreadPoolExecutor(len(candidates)) as pool:
-            outcomes = list(pool.map(try_to_create, candidates))
-        assert outcomes.count(True) == 1
-        assert read(bucket, "chain/part") == candidates[outcomes.index(True)]
-
-    @pytest.mark.parametrize("size", [0, 1, LARGE_MIB * MIB + 1])
-    def test_upload_is_read_back_in_bounded_chunks(self, bucket: Bucket, size: int) -> None:
-        data = random.Random(size).randbytes(size)
-        step = MIB - 1
-        bucket.upload("chain/backup", (data[start : start + step] for start in range(0, size, step)))
-        chunks = list(bucket.read("chain/backup"))
-        is_intact = b"".join(chunks) == data  # pytest would take minutes to print a difference
-        assert is_intact
-        assert all(len(chunk) <= 8 * MIB for chunk in chunks)
-
-    def test_unfinished_upload_is_invisible_and_its_failure_stores_nothing(self, bucket: Bucket) -> None:
-        failure = ValueError("the snapshot is damaged")
-
-        def chunks() -> Iterator[bytes]:
-            yield from [bytes(MIB)] * LARGE_MIB
-            with ThreadPoolExecutor(1) as reader:
-                assert reader.submit(bucket.names, "chain").result() == []
-            raise failure
-
-        with pytest.raises(ValueError, match="damaged") as raised:
-            bucket.upload("chain/backup", chunks())
-        assert raised.value is failure
-        assert bucket.names("chain") == []
-        with pytest.raises(FileNotFoundError):
-            read(bucket, "chain/backup")
-
-    def test_names_are_sorted_and_belong_to_one_folder(self, bucket: Bucket) -> None:
-        assert bucket.names() == []
-        for name in ("b/2", "b/10", "a/3", "b-longer/4"):
-            bucket.create(name, b"")
-        assert bucket.names() == ["a", "b", "b-longer"]
-        assert bucket.names("b") == ["10", "2"]
-        assert bucket.names("c") == []
-
-    def test_remove_deletes_one_folder_and_can_be_repeated(self, bucket: Bucket) -> None:
-        for name in ("b/1", "b/2", "b/3", "b-longer/1"):
-            bucket.create(name, b"data")
-        for _ in range(2):
-            bucket.remove("b")
-            assert bucket.names("b") == []
-        assert read(bucket, "b-longer/1") == b"data"
-
-    def test_missing_bucket_is_neither_empty_nor_created(self, missing_bucket: Bucket) -> None:
-        with pytest.raises(OSError, match="missing") as raised:
-            missing_bucket.create("chain/part", b"data")
-        assert not isinstance(raised.value, FileExistsError)
-        with pytest.raises(FileNotFoundError, match="does not exist; create"):
-            missing_bucket.names()
+@pytest.fixture
+def bucket(tmp_path: Path) -> Bucket:
+    return open_bucket(str(tmp_path))
 
 
-class TestDirectory(BucketContract):
-    @pytest.fixture
-    def bucket(self, tmp_path: Path) -> Bucket:
-        return open_bucket(str(tmp_path))
+@pytest.fixture
+def missing_bucket(tmp_path: Path) -> Bucket:
+    return open_bucket(str(tmp_path / "missing"))
 
-    @pytest.fixture
-    def missing_bucket(self, tmp_path: Path) -> Bucket:
-        return open_bucket(str(tmp_path / "missing"))
+
+def test_create_refuses_a_taken_name(bucket: Bucket) -> None:
+    bucket.create("chain/part", b"first")
+    with pytest.raises(FileExistsError):
+        bucket.create("chain/part", b"second")
+    assert read(bucket, "chain/part") == b"first"
+
+
+def test_exactly_one_of_several_concurrent_creates_succeeds(bucket: Bucket) -> None:
+    def try_to_create(data: bytes) -> bool:
+        try:
+            bucket.create("chain/part", data)
+        except FileExistsError:
+            return False
+        return True
+
+    candidates = [bytes([number]) * 1000 for number in range(8)]
+    with ThreadPoolExecutor(len(candidates)) as pool:
+        outcomes = list(pool.map(try_to_create, candidates))
+    assert outcomes.count(True) == 1
+    assert read(bucket, "chain/part") == candidates[outcomes.index(True)]
+
+
+@pytest.mark.parametrize("size", [0, 1, LARGE_MIB * MIB + 1])
+def test_upload_is_read_back_in_bounded_chunks(bucket: Bucket, size: int) -> None:
+    data = random.Random(size).randbytes(size)
+    step = MIB - 1
+    bucket.upload("chain/backup", (data[start : start + step] for start in range(0, size, step)))
+    chunks = list(bucket.read("chain/backup"))
+    is_intact = b"".join(chunks) == data  # pytest would take minutes to print a difference
+    assert is_intact
+    assert all(len(chunk) <= 8 * MIB for chunk in chunks)
+
+
+def test_unfinished_upload_is_invisible_and_its_failure_stores_nothing(bucket: Bucket) -> None:
+    failure = ValueError("the snapshot is damaged")
+
+    def chunks() -> Iterator[bytes]:
+        yield from [bytes(MIB)] * LARGE_MIB
+        with ThreadPoolExecutor(1) as reader:
+            assert reader.submit(bucket.names, "chain").result() == []
+        raise failure
+
+    with pytest.raises(ValueError, match="damaged") as raised:
+        bucket.upload("chain/backup", chunks())
+    assert raised.value is failure
+    assert bucket.names("chain") == []
+    with pytest.raises(FileNotFoundError):
+        read(bucket, "chain/backup")
+
+
+def test_names_are_sorted_and_belong_to_one_folder(bucket: Bucket) -> None:
+    assert bucket.names() == []
+    for name in ("b/2", "b/10", "a/3", "b-longer/4"):
+        bucket.create(name, b"")
+    assert bucket.names() == ["a", "b", "b-longer"]
+    assert bucket.names("b") == ["10", "2"]
+    assert bucket.names("c") == []
+
+
+def test_remove_deletes_one_folder_and_can_be_repeated(bucket: Bucket) -> None:
+    for name in ("b/1", "b/2", "b/3", "b-longer/1"):
+        bucket.create(name, b"data")
+    for _ in range(2):
+        bucket.remove("b")
+        assert bucket.names("b") == []
+    assert read(bucket, "b-longer/1") == b"data"
+
+
+def test_missing_bucket_is_neither_empty_nor_created(missing_bucket: Bucket) -> None:
+    with pytest.raises(OSError, match="missing") as raised:
+        missing_bucket.create("chain/part", b"data")
+    assert not isinstance(raised.value, FileExistsError)
+    with pytest.raises(FileNotFoundError, match="does not exist; create"):
+        missing_bucket.names()

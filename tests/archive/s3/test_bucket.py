@@ -9,19 +9,39 @@ import pytest
 
 from casty.archive.bucket import Bucket, open_bucket
 from tests.archive.s3.seaweedfs import SeaweedFS
-from tests.archive.test_bucket_contract import MIB, BucketContract
+from tests.archive.test_bucket_contract import (
+    MIB,
+    test_create_refuses_a_taken_name,
+    test_exactly_one_of_several_concurrent_creates_succeeds,
+    test_missing_bucket_is_neither_empty_nor_created,
+    test_names_are_sorted_and_belong_to_one_folder,
+    test_remove_deletes_one_folder_and_can_be_repeated,
+    test_unfinished_upload_is_invisible_and_its_failure_stores_nothing,
+    test_upload_is_read_back_in_bounded_chunks,
+)
+
+# Pytest collects the imported tests here too, with the fixtures below.
+__all__ = [
+    "test_create_refuses_a_taken_name",
+    "test_exactly_one_of_several_concurrent_creates_succeeds",
+    "test_missing_bucket_is_neither_empty_nor_created",
+    "test_names_are_sorted_and_belong_to_one_folder",
+    "test_remove_deletes_one_folder_and_can_be_repeated",
+    "test_unfinished_upload_is_invisible_and_its_failure_stores_nothing",
+    "test_upload_is_read_back_in_bounded_chunks",
+]
 
 pytestmark = [pytest.mark.real_time, pytest.mark.slow]
 
 
-class TestS3(BucketContract):
-    @pytest.fixture
-    def bucket(self, url: str) -> Bucket:
-        return open_bucket(url)
+@pytest.fixture
+def bucket(url: str) -> Bucket:
+    return open_bucket(url)
 
-    @pytest.fixture
-    def missing_bucket(self, url: str) -> Bucket:
-        return open_bucket("s3://missing/shop")
+
+@pytest.fixture
+def missing_bucket(url: str) -> Bucket:
+    return open_bucket("s3://missing/shop")
 
 
 def test_failed_upload_leaves_no_parts_on_the_server(url: str, seaweedfs: SeaweedFS) -> None:
