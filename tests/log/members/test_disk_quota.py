@@ -89,7 +89,7 @@ class Machines(dict[str, Numbers]):
 
 def report(cluster: Cluster) -> Report:
     parts = {name: node_parts(system) for name, system in cluster.systems.items()}
-    return Report({name: status(each.raft_host, each.engine) for name, each in parts.items()})
+    return Report({name: status(each.raft_host, each.engine, each.archiver) for name, each in parts.items()})
 
 
 def leave_free(cluster: Cluster, name: str, free: int) -> None:
