@@ -150,6 +150,9 @@ class Node(Program):
             add_articles(system, self)
             if plan.begins_with_format_4:  # declaring an index would otherwise activate format 5 at once
                 parts.engine.pipeline.first_format.number = 4
+        elif plan.begins_with_format_4 and self.host.boots == 1:
+            # Under pytest, the name collisions of other tests' classes would be a first write, and activate 5.
+            parts.engine.pipeline.first_format.number = 4
         if self.host in world.rooms.hosts:
             room_clients.distribute(self, system)
         self.engine = EngineHooks(self, parts)
