@@ -40,7 +40,9 @@ def name_of(path: Path) -> str:
 @pytest.mark.slow
 @for_each("path", SUITE, ids=name_of)
 def test_nothing_of_the_library_is_imported(path: Path) -> None:
-    assert "casty" not in imported(path) or name_of(path) == "conformance/adapters/casty.py"  # It tests Casty.
+    """Only the adapters that put Casty itself under test may import it."""
+    adapters_of_casty = ("conformance/adapters/casty.py", "conformance/adapters/libraries/casty_core.py")
+    assert "casty" not in imported(path) or name_of(path) in adapters_of_casty
 
 
 @pytest.mark.extended
