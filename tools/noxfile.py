@@ -36,6 +36,8 @@ CONSTRAINTS: Final = ROOT / "tools" / "constraints.txt"
 JAVASCRIPT_NODE: Final = shlex.join(["node", str(ROOT / "conformance" / "javascript" / "node.mjs")])
 CLEANUP_SECONDS: Final = 30
 """How long a command may take to stop its nodes after Ctrl-C."""
+PREVIOUS_MINOR_RELEASE: Final = "4f6b1dad"
+"""The last commit of the previous minor version, which must be able to share a cluster with the checkout."""
 
 STEPS: Final = {
     "run": [
@@ -316,7 +318,8 @@ def deploys(session: Session) -> None:
 
 @nox.session
 def upgrade(session: Session) -> None:
-    """Upgrade and roll back Casty itself under traffic, and activate its newest store format."""
+    """Upgrade and roll back Casty under traffic, from the previous minor version and from the last release."""
+    run(session, "python tools/stress upgrade", PREVIOUS_MINOR_RELEASE)
     run(session, "python tools/stress upgrade")
 
 
