@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
-from zipfile import ZipFile
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
 import casty
 from casty.base import platform
@@ -14,6 +15,9 @@ FOLDER = Path(__file__).parent
 
 DATA = Path("/data")
 """The data directory on a simulated disk."""
+
+MAPPED_FILES = ("checked", "running")
+"""The files that a node maps into memory. On a simulated disk, only `Disk.map` can reach them."""
 
 
 class Release(NamedTuple):
@@ -40,18 +44,21 @@ class Release(NamedTuple):
         return self.backup.with_suffix(".jobs.json")
 
     @property
+    def archive(self) -> Path:
+        """The zipped archive of a continuous backup. Releases before 0.5 have none."""
+        return self.backup.with_suffix(".archive.zip")
+
+    @property
     def files(self) -> list[Path]:
-        return [self.backup, self.directory, self.job_ids]
+        files = [self.backup, self.directory, self.job_ids]
+        if self >= Release(0, 5):
+            files.append(self.archive)
+        return files
 
     def unpack_directory(self) -> None:
         """Copy the release's data directory to the simulated disk."""
-        disk = _simulated_disk()
-        disk.make_directory(DATA)
         with ZipFile(self.directory) as archive:
-            for name in archive.namelist():
-                fd = disk.create(DATA / name)
-                disk.write(fd, archive.read(name), 0)
-                disk.close(fd)
+            write_directory(DATA, {name: archive.read(name) for name in archive.namelist()})
 
 
 CURRENT = Release(*map(int, casty.__version__.split(".")[:2]))
@@ -62,6 +69,26 @@ def read_directory() -> dict[str, bytes]:
     """Return the contents of the simulated data directory, by file name."""
     disk = _simulated_disk()
     return {name: disk.read(DATA / name) for name in disk.names(DATA)}
+
+
+def write_directory(directory: Path, files: Mapping[str, bytes]) -> None:
+    """Create a directory on the simulated disk, given its contents by file name."""
+    disk = _simulated_disk()
+    disk.make_directory(directory)
+    for name, data in files.items():
+        if name in MAPPED_FILES:
+            disk.map(directory / name, len(data))[:] = data
+        else:
+            fd = disk.create(directory / name)
+            disk.write(fd, data, 0)
+            disk.close(fd)
+
+
+def write_zip(path: Path, files: Mapping[str, bytes]) -> None:
+    """Create a zip file on the real disk, given its contents by file name."""
+    with ZipFile(path, "w") as archive:
+        for name, data in files.items():
+            archive.writestr(ZipInfo(name), data, ZIP_DEFLATED)
 
 
 def _simulated_disk() -> Disk:

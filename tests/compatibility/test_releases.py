@@ -6,9 +6,11 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, asynccontextmanager
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
+from zipfile import ZipFile
 
 import pytest
 
@@ -16,14 +18,28 @@ import casty
 from casty import DistributedActorSystem
 from casty.cli.admin.backup import log_of_restore
 from casty.cli.main import main
+from casty.cluster.backup_file import open_backup
+from casty.cluster.system import parts_of
 from casty.log.disk.restore import begin_new_cluster
 from casty.raft.types import NodeId
+from casty.replicated.indexes.status import describe_indexes
 from casty.replicated.store.keys import SESSIONS
 from casty.storage import snapshots
 from casty.testing import check_backup
+from casty.wire import store_formats
+from tests.compatibility import catalog
+from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Find, Product, Publish, Till
 from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release
 from tests.compatibility.shop import BACKUP_TIME, TEA, Charge, Get, Print, Ship, Size, cli, setup
+from tests.distributed.inside import host_leases_of, tables_of
 from tests.replicated.inside import store_of
+
+
+def declare(release: Release, system: DistributedActorSystem, product: type[Product] = Product) -> list[str]:
+    """Declare the application that `release` ran, and return the apply callback's state."""
+    if release >= Release(0, 5):
+        catalog.setup(system, product)
+    return setup(system)
 
 
 class Saved(NamedTuple):
@@ -36,7 +52,9 @@ class Saved(NamedTuple):
         return f"{self.release}-{self.form}"
 
     @asynccontextmanager
-    async def start(self, after: float = 1) -> AsyncGenerator[DistributedActorSystem]:
+    async def start(
+        self, after: float = 1, product: type[Product] = Product
+    ) -> AsyncGenerator[DistributedActorSystem]:
         """Put the data on the simulated disk, `after` seconds after it was saved, and start a node."""
         await asyncio.sleep(BACKUP_TIME + after)
         if self.form == "backup":
@@ -46,7 +64,7 @@ class Saved(NamedTuple):
         else:
             self.release.unpack_directory()
         system = DistributedActorSystem("127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=DATA)
-        callback_state = setup(system)
+        callback_state = declare(self.release, system, product)
         async with system:
             await system.wait_ready()
             assert callback_state == [f"written by {self.release}"]
@@ -83,6 +101,12 @@ async def read_feed(system: DistributedActorSystem, cursor: str | None) -> tuple
         return seen, change.cursor
 
 
+class SharedBarcodeProduct(Product):
+    """A version without the unique index whose duplicate `check_backup` would report."""
+
+    by_barcode: Any = None
+
+
 def report_attempt(job: Charge | Ship, ctx: casty.JobContext) -> str:
     return f"{job.label}, attempt {ctx.attempt}"
 
@@ -91,7 +115,7 @@ def report_attempt(job: Charge | Ship, ctx: casty.JobContext) -> str:
 def test_the_offline_tools_accept_the_backup(release: Release, tmp_path: Path) -> None:
     assert main(["backup", "--verify", str(release.backup)]) == 0
     assert main(["restore", str(release.backup), str(tmp_path / "data"), "--node-id", "new"]) == 0
-    assert all(check_backup(release.backup, setup).values())
+    assert all(check_backup(release.backup, partial(declare, release, product=SharedBarcodeProduct)).values())
 
 
 async def test_attributes_and_tables_can_be_read_and_rewritten(saved: Saved) -> None:
@@ -251,6 +275,135 @@ async def test_a_running_job_keeps_its_progress_and_its_key(saved: Saved) -> Non
         assert await events(system, "cart/printing") == []
         await asyncio.sleep(60)
         assert await events(system, "cart/printing") == ["done: first from 7", "done: second from None"]
+
+
+since_0_5 = pytest.mark.parametrize("saved", since(Release(0, 5)), ids=str, indirect=True)
+
+
+async def find(system: DistributedActorSystem, index: str, *prefix: object) -> Any:
+    """Return the entries of an index of the products that begin with the values in `prefix`."""
+    return await system.ref("product/a").ask(Find(index, prefix))
+
+
+async def test_the_store_format_stays_as_it_was(saved: Saved) -> None:
+    expected = {Release(0, 3): 4, Release(0, 4): 4, Release(0, 5): 5}
+    async with saved.start() as system:
+        await system.ref("cart/new").ask("add")
+        assert store_formats.active_in(store_of(system).data) == expected[saved.release]
+
+
+@since_0_5
+async def test_index_entries_of_every_type_can_be_found_and_removed(saved: Saved) -> None:
+    async with saved.start() as system:
+        products = [("apple", "a"), ("bread", "b")]
+        entries = [(value, *product) for value in VALUES for product in products]
+        # Unlike `==`, this tells True from 1, and one time zone from another.
+        assert repr(await find(system, "by_value")) == repr(entries)
+        for value in VALUES:
+            assert await find(system, "by_value", value) == products
+            assert await find(system, "by_value", value, "bread") == [("b",)]
+        await system.ref("product/b").ask(Describe("bread", 2))
+        assert await find(system, "by_value") == [(value, "apple", "a") for value in VALUES]
+
+
+@since_0_5
+async def test_a_unique_index_refuses_a_duplicate_until_the_entry_is_removed(saved: Saved) -> None:
+    async with saved.start() as system:
+        with pytest.raises(casty.DuplicateError):
+            await system.ref("product/e").ask(Describe("apple", 5))
+        await system.ref("product/a").ask(Describe("apricot", 1))
+        await system.ref("product/e").ask(Describe("apple", 5))
+        names = [("apple", "e"), ("apricot", "a"), ("bread", "b"), ("cheese", "c"), ("dates", "d")]
+        assert await find(system, "by_name") == names
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if each >= Release(0, 5)], ids=str)
+def test_the_states_of_the_indexes_are_read_as_they_were_written(release: Release) -> None:
+    """No node runs here, because a leader would hide a misread state by building the index again."""
+    indexes = describe_indexes(open_backup(release.backup).data, declared=[])
+    assert [(each.name, each.is_unique, each.state, each.done, each.actor) for each in indexes] == [
+        ("by_barcode", True, "stuck", 2, "product/c"),
+        ("by_name", True, "complete", 4, ""),
+        ("by_value", False, "complete", 4, ""),
+    ]
+    assert "same entry as product/a" in indexes[0].reason
+    with pytest.raises(AssertionError, match="product/c has the same entry as product/a"):
+        check_backup(release.backup, partial(declare, release))
+
+
+@since_0_5
+async def test_a_stuck_build_continues_once_the_duplicate_is_removed(saved: Saved) -> None:
+    async with saved.start() as system:
+        await asyncio.sleep(2)
+        with pytest.raises(casty.NotExecutedError, match="stuck"):
+            await find(system, "by_barcode")
+        await system.ref("product/c").ask(Describe("cheese", 3))
+        await asyncio.sleep(2)
+        assert await find(system, "by_barcode") == [(1, "a"), (2, "b"), (3, "c"), (4, "d")]
+
+
+@since_0_5
+async def test_a_host_keeps_its_shards_until_its_lease_expires(saved: Saved) -> None:
+    async with saved.start() as system:
+        [old_token] = await events(system, "cart/shard-token")
+        table = tables_of(system)["till"]
+        assert table.hosts == {"test": host_leases_of(system)["$host/till/test"]}
+        assert table.leaving == ()
+        assert table.owners == ("test",) * 256
+        assert table.tokens == (int(old_token),) * 256
+
+        loop = asyncio.get_running_loop()
+        started = loop.time()
+        system.distribute("till", Till)
+        token = await system.ref("till/1", Till).ask("token", timeout=60)
+        assert loop.time() - started > 25
+        assert token > int(old_token)
+
+
+@since_0_5
+async def test_a_new_job_waits_for_the_stored_jobs_with_the_same_long_key(saved: Saved) -> None:
+    started: list[str] = []
+
+    async def publish(job: Publish, ctx: casty.JobContext) -> None:
+        started.append(job.label)
+
+    async with saved.start() as system:
+        system.worker(Publish, publish)
+        await saved.resume(system)
+        await system.ref("product/a").ask(Publish("third", LONG_KEY))
+        await system.ref("product/a").ask(Publish("other key", LONG_KEY + "x"))
+        await asyncio.sleep(2)
+        assert started == ["other key"]
+        await asyncio.sleep(120)
+        assert started == ["other key", "first", "second", "third"]
+
+
+class IncompatibleProduct(Product):
+    """A version that can load none of the stored products."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.price = 0
+
+    @staticmethod
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        raise ValueError("the product has no price")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("product", "unreadable"), [(Product, 0), (IncompatibleProduct, 4)])
+@pytest.mark.parametrize("release", [each for each in RELEASES if each >= Release(0, 5)], ids=str)
+async def test_a_checkpoint_of_the_compatibility_check_neither_hides_nor_invents_unreadable_records(
+    release: Release, product: type[Product], unreadable: int, virtual_time: None
+) -> None:
+    """[ACTOR-96] A later release may ignore the checkpoint, but must not trust it for other classes."""
+    with ZipFile(release.directory) as files:
+        assert b"catalog:Describe" in files.read("checked"), "the fixture has no checkpoint"
+    async with Saved(release, "directory").start(product=product) as system:
+        await asyncio.sleep(5)
+        status = parts_of(system).engine.check.status()
+        assert status["is_done"]
+        assert status["unreadable"] == unreadable
 
 
 def test_the_current_release_has_fixtures() -> None:

@@ -1,0 +1,114 @@
+"""The part of the fixtures' application that uses the features added in 0.5.
+
+The fixtures refer to this module, its classes, their fields and their indexes by name, so do not rename them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import date, datetime, timedelta, timezone
+from typing import Any
+from uuid import UUID
+
+import casty
+from casty.types import Lease
+
+VALUES: tuple[Any, ...] = (
+    None,
+    b"",
+    b"\0\xff",
+    date(2020, 2, 29),
+    -300,
+    0,
+    True,
+    2**70,
+    datetime(2020, 2, 29, 1, 2, 3, 4),
+    datetime(2020, 2, 29, 1, 2, 3, 4, timezone(timedelta(hours=-3))),
+    "",
+    "té\0",
+    UUID(int=2**100 + 7),
+)
+"""Values of every type that an index can hold, in the order of the index."""
+
+LONG_KEY = "x" + "é" * 200
+"""A job key that is stored with a digest, and cut in the middle of a character."""
+
+
+@dataclass(frozen=True)
+class Describe:
+    """Replaces a product's state."""
+
+    name: str
+    barcode: int
+    values: tuple[Any, ...] = ()
+
+
+@dataclass(frozen=True)
+class Find(casty.Query[list[Any]]):
+    """Asks for the entries of an index that begin with the given values."""
+
+    index: str
+    prefix: tuple[Any, ...] = ()
+
+
+@dataclass(frozen=True)
+class Publish(casty.Job[None]):
+    """A job that a product enqueues under `key` when it receives one."""
+
+    label: str
+    key: str
+    timeout = 100.0
+    concurrency_per_key = 1
+
+
+type Message = Describe | Find | Publish
+
+
+class Product(casty.ReplicatedActor[Message]):
+    """An actor with one ordinary and two unique indexes."""
+
+    def __init__(self) -> None:
+        self.name = ""
+        self.barcode = 0
+        self.values: tuple[Any, ...] = ()
+
+    @casty.index
+    def by_value(self) -> list[tuple[Any, str]]:
+        return [(value, self.name) for value in self.values]
+
+    @casty.unique_index
+    def by_name(self) -> list[tuple[str]]:
+        return [(self.name,)]
+
+    @casty.unique_index
+    def by_barcode(self) -> list[tuple[int]]:
+        return [(self.barcode,)]
+
+    async def receive(self, msg: Message, ctx: casty.ReplicatedContext[Message]) -> None:
+        match msg:
+            case Describe():
+                self.name = msg.name
+                self.barcode = msg.barcode
+                self.values = msg.values
+            case Find():
+                entries: Any = ctx.index("product", getattr(Product, msg.index))
+                for value in msg.prefix:
+                    entries = entries.where(value)
+                ctx.reply(entries.page(100))
+            case Publish():
+                ctx.enqueue(msg, key=msg.key)
+
+
+class Till(casty.Actor[str]):
+    """A distributed actor that answers every message with its fencing token."""
+
+    def __init__(self, key: str, lease: Lease) -> None:
+        self.lease = lease
+
+    async def receive(self, msg: str, ctx: casty.Context[str]) -> None:
+        ctx.reply(self.lease.token)
+
+
+def setup(system: casty.DistributedActorSystem, product: type[Product] = Product) -> None:
+    """Declare the replicated actors of this module, optionally with another version of `Product`."""
+    system.replicate("product", product)

@@ -1,0 +1,139 @@
+"""The archive of each release since 0.5 can still be listed, verified, exported and restored."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+from zipfile import ZipFile
+
+import pytest
+
+from casty import DistributedActorSystem
+from casty.cli.main import main
+from casty.testing import check_backup, run
+from casty.wire import store_formats
+from tests.compatibility import catalog, shop
+from tests.compatibility.catalog import Find
+from tests.compatibility.releases import DATA, RELEASES, Release, write_directory
+from tests.compatibility.shop import Get
+from tests.replicated.inside import store_of
+
+
+class State(NamedTuple):
+    """What a lineage of the archive holds at one time."""
+
+    lineage: str
+    second: int | None
+    """The time in seconds since 1970, or None for the end of the lineage."""
+    cart_count: int
+    product: str | None
+    """The name of the only product, or None before the activation of the newest store format."""
+    commands: list[str]
+
+    def __str__(self) -> str:
+        return f"{self.lineage}-{self.second or 'end'}"
+
+    @property
+    def until(self) -> datetime | None:
+        return None if self.second is None else datetime.fromtimestamp(self.second, UTC)
+
+    def history_in(self, archive: Path) -> str:
+        """Return the name of the lineage's history, which is the middle of the names of its chains."""
+        _, cluster, lineage, _ = min(archive.glob(f"*-{self.lineage}*")).name.split("-")
+        return f"{cluster}-{lineage}"
+
+    def options(self, archive: Path) -> list[str]:
+        """Return the command-line options that select this state."""
+        options = ["--chain", self.history_in(archive)]
+        if self.until is not None:
+            options += ["--until", self.until.isoformat()]
+        return options
+
+
+STATES = [
+    State("main", 20, 1, None, ["first"]),
+    State("main", 30, 1, "apple", ["first"]),
+    State("main", 40, 2, "apple", ["first"]),
+    State("main", 80, 4, "apple", ["first"]),
+    State("main", None, 5, "apricot", ["first", "second"]),
+    State("fork", None, 4, "avocado", ["first"]),
+]
+
+
+@pytest.fixture(params=[release for release in RELEASES if release >= Release(0, 5)], ids=str)
+def archive(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """Unpack a release's archive, and return its directory."""
+    with ZipFile(request.param.archive) as files:
+        files.extractall(tmp_path / "archive")
+    return tmp_path / "archive"
+
+
+def setup(system: DistributedActorSystem) -> list[str]:
+    catalog.setup(system)
+    return shop.setup(system)
+
+
+def test_every_chain_is_listed_under_its_history(archive: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["backup", "--list", str(archive)]) == 0
+    output = capsys.readouterr().out
+    assert output.count("History ") == 2
+    assert "hole" not in output
+    chains = list(archive.glob("*-*"))
+    assert len(chains) == 3
+    for chain in chains:
+        assert chain.name[-8:] in output
+
+
+def test_verification_passes_until_a_part_is_lost(archive: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["backup", "--verify", str(archive)]) == 0
+    assert "read 3 chains in full" in capsys.readouterr().out
+    min(archive.glob("*-main-*/log-*")).unlink()
+    assert main(["backup", "--verify", str(archive)]) == 78
+
+
+def test_a_restore_does_not_guess_between_the_lineages(
+    archive: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["restore", str(archive), str(tmp_path / "data"), "--node-id", "n1"]) != 0
+    assert "--chain" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("state", STATES, ids=str)
+def test_export_and_check_backup_see_the_selected_state(state: State, archive: Path, tmp_path: Path) -> None:
+    assert main(["export", str(archive), str(tmp_path / "db"), *state.options(archive)]) == 0
+    with closing(sqlite3.connect(tmp_path / "db")) as database:
+        assert database.execute('SELECT "count" FROM cart').fetchall() == [(state.cart_count,)]
+        if state.product is not None:
+            assert database.execute("SELECT name FROM product").fetchall() == [(state.product,)]
+    counts = check_backup(archive, setup, until=state.until, chain=state.history_in(archive))
+    assert counts["actors"] == (1 if state.product is None else 2)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("state", STATES, ids=str)
+def test_a_node_starts_from_the_selected_state(state: State, archive: Path, tmp_path: Path) -> None:
+    directory = tmp_path / "data"
+    assert main(["restore", str(archive), str(directory), "--node-id", "n1", *state.options(archive)]) == 0
+    files = {file.name: file.read_bytes() for file in directory.iterdir()}
+
+    async def check() -> None:
+        await asyncio.sleep(200)  # The node's clock must not be behind the data.
+        write_directory(DATA, files)
+        system = DistributedActorSystem("127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=DATA)
+        commands = setup(system)
+        async with system:
+            await system.wait_ready()
+            assert commands == state.commands
+            assert await system.ref("cart/counted").ask(Get("count")) == state.cart_count
+            active_format = store_formats.active_in(store_of(system).data)
+            if state.product is None:
+                assert active_format == 4
+            else:
+                assert active_format >= 5
+                assert await system.ref("product/a").ask(Find("by_name")) == [(state.product, "a")]
+
+    run(check)

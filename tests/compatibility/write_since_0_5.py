@@ -1,0 +1,122 @@
+"""The steps of `write.py` that need Casty 0.5 or later."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+from casty import DistributedActorSystem, JobContext
+from casty.archive import decisions
+from casty.base import platform
+from casty.cluster.system import parts_of
+from casty.testing.sim.files import SimulatedDisk
+from casty.wire import store_formats
+from tests.archive.faulty_bucket import FaultyBucket
+from tests.compatibility import catalog, shop
+from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Publish, Till
+from tests.compatibility.releases import CURRENT, DATA, MAPPED_FILES, read_directory, write_directory, write_zip
+from tests.compatibility.shop import cli
+
+
+def setup(system: DistributedActorSystem) -> None:
+    shop.setup(system)
+    catalog.setup(system)
+
+
+async def write_first_product(system: DistributedActorSystem) -> None:
+    """Write the index entries that belong in the data directory's snapshot."""
+    await system.ref("product/a").ask(Describe("apple", 1, VALUES))
+
+
+async def write_other_products(system: DistributedActorSystem) -> None:
+    """Write index entries to the log, and leave the build of `by_barcode` stuck at the third of four actors."""
+    await system.ref("product/b").ask(Describe("bread", 2, VALUES))
+    await system.ref("product/c").ask(Describe("cheese", 3))
+    await system.ref("product/d").ask(Describe("dates", 4))
+    await cli(system, "actors", "set", "product/c", "barcode", "1")
+
+
+async def write_long_job_key(system: DistributedActorSystem) -> None:
+    """Leave one job running under a long key, and another waiting for that key."""
+
+    async def publish(job: Publish, ctx: JobContext) -> None:
+        await asyncio.Future[None]()
+
+    system.worker(Publish, publish, stop_timeout=0)
+    await system.ref("product/a").ask(Publish("first", LONG_KEY))
+    await system.ref("product/a").ask(Publish("second", LONG_KEY))
+
+
+async def write_host(system: DistributedActorSystem) -> None:
+    """Make `system` the owner of every shard, and store the fencing token that its actors get."""
+    system.distribute("till", Till, duration=30)
+    token = await system.ref("till/1", Till).ask("token")
+    await system.ref("cart/shard-token").ask(str(token))
+
+
+def read_mapped_files() -> dict[str, bytes]:
+    """Return the node's checkpoint and crash marker, which the simulated disk does not list."""
+    disk = platform.current().disk
+    assert isinstance(disk, SimulatedDisk), "this function must run in virtual time"
+    return {name: bytes(disk.mapped[name]) for name in MAPPED_FILES}
+
+
+async def write_archive() -> None:
+    """Record an archive with two chains in the main lineage, and one in a fork.
+
+    The cluster starts with the oldest store format, so the log of the first chain includes an activation.
+    `test_archives.py` lists what the archive holds at each time.
+    """
+    loop = asyncio.get_running_loop()
+    started = loop.time()
+
+    async def sleep_until(second: int) -> None:
+        await asyncio.sleep(started + second - loop.time())
+
+    bucket = FaultyBucket()
+    with (
+        patch.object(platform.Platform, "open_bucket", staticmethod(lambda url: bucket)),
+        patch.object(decisions, "CHAIN_MS", 60_000),
+    ):
+        async with archiving_node(DATA) as system:
+            await system.append_command("first")
+            await sleep_until(15)
+            await system.ref("cart/counted").ask("add")
+            await sleep_until(25)
+            await cli(system, "activate-format", str(max(store_formats.supported())), "--yes")
+            await system.ref("product/a").ask(Describe("apple", 1, VALUES))
+            await sleep_until(35)
+            await system.ref("cart/counted").ask("add")
+            await sleep_until(45)
+            await system.ref("cart/counted").ask("add")
+            await sleep_until(75)
+            await system.ref("cart/counted").ask("add")
+            copy = read_directory()
+            await sleep_until(95)
+            await system.ref("product/a").ask(Describe("apricot", 1))
+            await system.append_command("second")
+            await system.ref("cart/counted").ask("add")
+
+        # A node that runs on a stale copy of the directory finds another history in the archive, and forks.
+        await sleep_until(105)
+        write_directory(Path("/copy"), copy)
+        async with archiving_node(Path("/copy")) as system:
+            await sleep_until(115)
+            await system.ref("product/a").ask(Describe("avocado", 1))
+    write_zip(CURRENT.archive, bucket.objects)
+
+
+@asynccontextmanager
+async def archiving_node(directory: Path) -> AsyncGenerator[DistributedActorSystem]:
+    """Run the only member of a cluster that has an archive."""
+    system = DistributedActorSystem(
+        "127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=directory, archive="s3://backups/shop"
+    )
+    parts_of(system).engine.pipeline.first_format.number = min(store_formats.supported())
+    setup(system)
+    async with system:
+        await system.wait_ready()
+        yield system
