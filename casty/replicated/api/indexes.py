@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from functools import cached_property
 from itertools import islice
-from types import NoneType
-from typing import Any, Final, NamedTuple, Protocol, cast, final
+from types import EllipsisType, NoneType
+from typing import Any, Final, NamedTuple, Protocol, TypeAliasType, Unpack, cast, final, get_args, get_origin
 from uuid import UUID
 
-from casty.base.annotations import signature_of
+from casty.base.annotations import hints_of, signature_of, value_of
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import LAST
 from casty.replicated.store.index_keys import END_OF_VALUES
+from casty.values.field_types import Check, check_of
 
 _VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
+
+_COLLECTIONS: Final = (list, set, frozenset, Collection, Generator, Iterable, Iterator, Sequence)
 
 _TIME_KINDS: Final = {b"d": "a date", b"l": "a naive datetime", b"m": "an aware datetime"}
 """The kinds of time that cannot be compared with each other, by the first byte of their `sort_key`."""
@@ -33,8 +37,30 @@ class Index[*V]:
         self.method = method
         self.is_unique = is_unique
 
+    @cached_property
+    def entry_check(self) -> Check:
+        """The check of an entry against the method's return annotation, which is resolved on first use."""
+        return check_of(_entry_hint(hints_of(self.method).get("return")))
+
 
 type AnyIndex = Index[*tuple[Any, ...]]
+
+
+def _entry_hint(returned: object) -> object:
+    """Return the type of one entry, given an index method's return type, or `Any` if that does not tell."""
+    if isinstance(returned, TypeAliasType):
+        returned = value_of(returned)
+    match get_args(returned):
+        case (entry, *_) if get_origin(returned) in _COLLECTIONS:
+            pass
+        case (entry, EllipsisType()):
+            pass
+        case _:
+            return Any
+    for value in get_args(entry):
+        if get_origin(value) is Unpack or getattr(value, "__unpacked__", False):
+            return Any  # `check_of` would count it as one value
+    return entry
 
 
 def _check_method(method: object) -> None:
@@ -130,6 +156,8 @@ def encode_value(value: object) -> bytes:
 class EntrySource(Protocol):
     """The stored entries of an index, as one transaction sees them."""
 
+    index: AnyIndex
+
     def read(self, start: bytes, stop: bytes) -> OrderedMap:
         """Return a map that is up to date within the given range of store keys."""
         ...
@@ -144,13 +172,13 @@ class Selection(NamedTuple):
 
     prefix: bytes
     """The common prefix, which includes the values that `where` has fixed."""
-    fixed_values: int
+    fixed_values: tuple[object, ...]
     start: bytes
     stop: bytes
 
     @classmethod
     def of_prefix(cls, prefix: bytes) -> Selection:
-        return cls(prefix, 0, prefix, prefix + LAST)
+        return cls(prefix, (), prefix, prefix + LAST)
 
     def within(self, start: bytes, stop: bytes) -> Selection:
         return self._replace(start=max(start, self.start), stop=min(stop, self.stop))
@@ -185,7 +213,7 @@ class Entries[*V]:
         """
         selection = self._selection
         prefix = selection.prefix + encode_value(value)
-        selection = selection._replace(prefix=prefix, fixed_values=selection.fixed_values + 1)
+        selection = selection._replace(prefix=prefix, fixed_values=(*selection.fixed_values, value))
         return Entries(self._source, selection.within(prefix, prefix + LAST))
 
     def range[A, *R](self: Entries[A, *R], start: A | None = None, stop: A | None = None) -> Entries[A, *R]:
@@ -208,26 +236,23 @@ class Entries[*V]:
         prefix = self._selection.prefix
         first = b"" if start is None else encode_value(start)
         last = LAST if stop is None else encode_value(stop)
-        self._require_comparable(first)
-        self._require_comparable(last)
+        self._require_comparable("the bound of range()", prefix, first)
+        self._require_comparable("the bound of range()", prefix, last)
         return Entries(self._source, self._selection.within(prefix + first, prefix + last))
 
-    def _require_comparable(self, bound: bytes) -> None:
-        """Reject an encoded time that would select all entries or none, whatever its value.
+    def _require_comparable(self, subject: str, prefix: bytes, bound: bytes) -> None:
+        """Reject an encoded time that sorts before or after all the entries with `prefix`, whatever its value.
 
         Type checkers cannot tell a naive datetime from an aware one, and accept either as a date.
         """
         tag = bound[:1]
-        if tag not in _TIME_KINDS or self._has_values_tagged(tag):
+        if tag not in _TIME_KINDS or self._has_entries(prefix + tag):
             return
         for other, kind in _TIME_KINDS.items():
-            if self._has_values_tagged(other):
-                raise TypeError(
-                    f"the bound of range() is {_TIME_KINDS[tag]}, but must be {kind} like the entries"
-                )
+            if self._has_entries(prefix + other):
+                raise TypeError(f"{subject} is {_TIME_KINDS[tag]}, but must be {kind} like the entries")
 
-    def _has_values_tagged(self, tag: bytes) -> bool:
-        prefix = self._selection.prefix + tag
+    def _has_entries(self, prefix: bytes) -> bool:
         return self._source.read(prefix, end_of(prefix)).first(prefix) is not None
 
     def __len__(self) -> int:
@@ -244,21 +269,23 @@ class Entries[*V]:
         Args:
             limit: The maximum number of entries to return.
             offset: The number of entries to skip first. Skipped entries are not decoded.
-            after: The last row of the previous page, to continue from there. The entry need not exist any more.
+            after: The last row of the previous page, to continue from there. It is only a position in the sort
+                order, so the entry need not exist any more, or lie within this selection.
             reverse: Whether to go from the highest entry to the lowest.
 
         Returns:
             Up to `limit` rows.
 
         Raises:
-            TypeError: `limit` or `offset` is not an integer, or `after` is not a row.
+            TypeError: `limit` or `offset` is not an integer, or `after` is not a row of this selection's
+                type, according to the return annotation of the index method.
             ValueError: `limit` or `offset` is negative.
         """
         _check_count("limit", limit)
         _check_count("offset", offset)
         selection = self._selection
         if after is not None:
-            cursor = selection.prefix + _encode_row(after)
+            cursor = self._position_of(after)
             if reverse:
                 selection = selection.within(selection.start, cursor)
             else:
@@ -276,8 +303,30 @@ class Entries[*V]:
             else:
                 start = data.key_at(start, offset)
         items = islice(data.items(start, stop, reverse=reverse), limit)
-        rows = [tuple(self._source.decode(row)[fixed_values:]) for _, row in items]
+        rows = [tuple(self._source.decode(row)[len(fixed_values) :]) for _, row in items]
         return cast("list[tuple[*V, str]]", rows)
+
+    def _position_of(self, row: object) -> bytes:
+        """Return the store key of a cursor. Raise TypeError if `page` cannot have returned such a row."""
+        items = cast("Sequence[object]", row) if isinstance(row, tuple | list) else ()
+        if not items or not isinstance(actor_key := items[-1], str):
+            raise TypeError("`after` must be a row that page() has returned, which ends with an actor's key")
+        values = items[:-1]
+        position = self._selection.prefix
+        for value in values:
+            encoded = encode_value(value)
+            self._require_comparable("a value of `after`", position, encoded)
+            position += encoded
+        index = self._source.index
+        fixed_values = self._selection.fixed_values
+        if not index.entry_check.fits((*fixed_values, *values)):
+            types = ", ".join(type(item).__qualname__ for item in items)
+            raise TypeError(
+                f"`after` has the types ({types}), which do not match the return annotation of "
+                f"{index.method.__qualname__} after {len(fixed_values)} where() calls; "
+                "pass a row that page() has returned for the same index and selection"
+            )
+        return position + END_OF_VALUES + actor_key.encode(errors="surrogatepass")
 
 
 def _check_count(name: str, number: object) -> None:
@@ -285,11 +334,3 @@ def _check_count(name: str, number: object) -> None:
         raise TypeError(f"{name} must be an integer, not a {type(number).__qualname__}")
     if number < 0:
         raise ValueError(f"{name} must not be negative, but is {number}")
-
-
-def _encode_row(row: object) -> bytes:
-    """Return the end of the store key of a row that `page` has returned."""
-    items = cast("Sequence[object]", row) if isinstance(row, tuple | list) else ()
-    if not items or not isinstance(actor_key := items[-1], str):
-        raise TypeError("`after` must be a row that page() has returned, which ends with an actor's key")
-    return b"".join(map(encode_value, items[:-1])) + END_OF_VALUES + actor_key.encode(errors="surrogatepass")

@@ -89,12 +89,13 @@ def _require_unique(current: IndexChanges, keys: IndexKeys, key: str, entries: M
 
 
 class _TransactionEntries:
-    """The `EntrySource` for the indexes that one invocation reads."""
+    """The `EntrySource` for an index that one invocation reads."""
 
-    __slots__ = ("_invocation",)
+    __slots__ = ("_invocation", "index")
 
-    def __init__(self, invocation: Invocation) -> None:
+    def __init__(self, invocation: Invocation, index: AnyIndex) -> None:
         self._invocation = invocation
+        self.index = index
 
     def read(self, start: bytes, stop: bytes) -> OrderedMap:
         self._invocation.require_running()
@@ -120,7 +121,7 @@ def open_index[*V](invocation: Invocation, actor_type: str, index: Index[*V]) ->
         state = None  # the leader runs another version
     if state is None or not state.is_complete:
         raise transaction.abort(_incomplete(data, keys, state, invocation.address))
-    return Entries(_TransactionEntries(invocation), Selection.of_prefix(keys.entries))
+    return Entries(_TransactionEntries(invocation, index), Selection.of_prefix(keys.entries))
 
 
 def _keys_of(invocation: Invocation, actor_type: str, index: AnyIndex) -> IndexKeys:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from enum import Enum
 from typing import Any
@@ -208,6 +209,52 @@ async def test_a_bound_of_another_kind_of_time_is_rejected(cluster: Cluster) -> 
             entries.range(stop=NOON.date())
 
     await run(system, select)
+
+
+class Dated(UniquePerson):
+    @casty.index
+    def by_time(self) -> Iterator[tuple[str, datetime | None]]:
+        yield (self.email, NOON)
+
+    @casty.index
+    def by_path(self) -> list[tuple[str, ...]]:
+        return [tuple(self.email.split("/"))]
+
+
+async def test_a_cursor_of_another_type_is_rejected(cluster: Cluster) -> None:
+    """[ACTOR-121] Such a cursor would silently restart the list, or end it."""
+    system = await cluster.start(1, App(Dated))
+    await update(system, 1, "secret", "tag")
+
+    async def read(ctx: Any) -> None:
+        by_email = ctx.index("person", Dated.by_email)
+        by_tag = ctx.index("person", Dated.by_tag)
+        by_time = ctx.index("person", Dated.by_time)
+        selections = [by_email.where("secret"), by_email, by_tag, by_time, by_time.where("secret")]
+        for source, target in itertools.permutations(selections, 2):
+            with pytest.raises(TypeError, match="do not match the return annotation of") as raised:
+                target.page(1, after=source.page(1)[0])
+            assert "secret" not in str(raised.value)
+        with pytest.raises(TypeError, match="`after` is a naive datetime, but must be an aware datetime"):
+            by_time.page(1, after=("secret", NOON.replace(tzinfo=None), "1"))
+
+    await run(system, read)
+
+
+async def test_a_cursor_need_not_be_an_entry_of_the_selection(cluster: Cluster) -> None:
+    """[ACTOR-117] Its entry may be gone, lie outside the range, or have been the only one of its shape."""
+    system = await cluster.start(1, App(Dated))
+    await update(system, 1, "a")
+    await update(system, 2, "c")
+
+    async def read(ctx: Any) -> None:
+        by_email = ctx.index("person", Dated.by_email)
+        assert by_email.page(5, after=["b", "gone"]) == [("c", "2")]
+        assert by_email.range("b").page(5, after=("", "gone")) == [("c", "2")]
+        assert ctx.index("person", Dated.by_time).where("a").page(5, after=(None, "gone")) == [(NOON, "1")]
+        assert ctx.index("person", Dated.by_path).page(5, after=("a", "b", "gone")) == [("c", "2")]
+
+    await run(system, read)
 
 
 async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
