@@ -9,10 +9,11 @@ import inspect
 import traceback
 from collections.abc import Collection, Iterable
 from itertools import islice
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple, NoReturn, cast
 
 from casty.base.sorted_map import OrderedMap
 from casty.errors import SerializationError, StorageError
+from casty.replicated.api.actor import ReplicatedContext
 from casty.replicated.api.indexes import AnyIndex, Index, encode_value
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.store.index_keys import ActorEntries, IndexKeys
@@ -27,6 +28,24 @@ ENTRY_BYTES_MAX: Final = 2048
 
 class InvalidIndexError(Exception):
     """An index method raised an exception, or returned something that an index cannot hold."""
+
+
+class _ContextUsedError(RuntimeError):
+    """An index method used a member of its context other than `key`. The argument is the member's name."""
+
+
+class _IndexContext:
+    """The value of `self.context` in an index method, which has nothing that differs between transactions."""
+
+    __slots__ = ("key",)
+
+    def __init__(self, key: str) -> None:
+        self.key = key
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if not hasattr(ReplicatedContext, name):
+            raise AttributeError(name)
+        raise _ContextUsedError(name)
 
 
 class DeclaredIndex(NamedTuple):
@@ -64,7 +83,7 @@ def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: Val
         UnreadableError: The method used a part of the actor's state that this version cannot decode.
     """
     entries: dict[bytes, bytes] = {}
-    for entry in _call_method(declared, actor):
+    for entry in _call_method(declared, actor, key):
         if not isinstance(entry, tuple):
             raise _invalid(
                 declared,
@@ -89,15 +108,25 @@ def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: Val
     return entries
 
 
-def _call_method(declared: DeclaredIndex, actor: object) -> list[object]:
+def _call_method(declared: DeclaredIndex, actor: object, key: str) -> list[object]:
+    context = object.__getattribute__(actor, "context")
+    object.__setattr__(actor, "context", _IndexContext(key))
     try:
         result = cast("object", declared.definition.method(actor))
         is_iterable = hasattr(result, "__iter__")
         entries = list(islice(cast("Iterable[object]", result), ENTRIES_MAX + 1)) if is_iterable else None
     except (UnreadableError, StorageError):
         raise
+    except _ContextUsedError as error:
+        raise _invalid(
+            declared,
+            f"used self.context.{error}, but may depend only on the actor's state and self.context.key; "
+            "store the value in an attribute in `receive`, and index that",
+        ) from None
     except Exception as error:
         raise _invalid(declared, f"raised {describe_without_values(error)}") from None
+    finally:
+        object.__setattr__(actor, "context", context)
     if entries is None:
         raise _invalid(
             declared, f"returned {type(result).__qualname__}; return a list of tuples, which may be empty"

@@ -147,6 +147,9 @@ RESULTS: dict[str, Any] = {
     "raises": lambda self: dict[str, str]()["secret"],
     "typo": lambda self: [(self.emial,)],
     "context": lambda self: self.context.index("person", type(self).by_email),
+    "time": lambda self: [(int(self.context.time),)],
+    "is_new": lambda self: ((self.context.is_new,) for _ in range(1)),
+    "key": lambda self: [(self.context.key,)],
     "utc": lambda self: [(NOON, True)],
     "east": lambda self: [(NOON.astimezone(timezone(timedelta(hours=2))), True)],
 }
@@ -174,13 +177,17 @@ async def test_an_invalid_result_fails_the_message_without_showing_values(
         "endless": "more than 1,000 entries",
         "raises": "raised KeyError at .*test_transactions.py",
         "typo": "raised AttributeError at .*test_transactions.py",
-        "context": "raised RuntimeError at .*test_transactions.py",
+        "context": "used self.context.index, but may depend only on the actor's state",
+        "time": "used self.context.time",
+        "is_new": "used self.context.is_new",
     }.items():
         with pytest.raises(casty.ActorFailedError, match=f"index method person.by_email .*{text}") as raised:
             await update(system, 1, email)
         assert "secret" not in str(raised.value)
     assert "secret" not in caplog.text
     assert await emails(system) == [(NOON, True, "1")]
+    await update(system, 1, "key")
+    assert await emails(system) == [("1", "1")]
 
 
 async def test_a_row_changes_even_if_it_sorts_the_same(cluster: Cluster) -> None:
