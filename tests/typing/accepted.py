@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
@@ -449,6 +449,7 @@ class Article(ReplicatedActor[str]):
 
 
 def indexes(ctx: ReplicatedContext[str], now: datetime) -> None:
+    assert_type(Article().by_tag(), Iterable[tuple[str, datetime]])
     entries = ctx.index("article", Article.by_tag)
     assert_type(entries, Entries[str, datetime])
     assert_type(entries.page(1), list[tuple[str, datetime, str]])

@@ -9,8 +9,21 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from itertools import islice
-from types import EllipsisType, NoneType
-from typing import Any, Final, NamedTuple, Protocol, TypeAliasType, Unpack, cast, final, get_args, get_origin
+from types import EllipsisType, MethodType, NoneType
+from typing import (
+    Any,
+    Final,
+    NamedTuple,
+    Protocol,
+    Self,
+    TypeAliasType,
+    Unpack,
+    cast,
+    final,
+    get_args,
+    get_origin,
+    overload,
+)
 from uuid import UUID
 
 from casty.base.annotations import hints_of, signature_of, value_of
@@ -30,12 +43,26 @@ _TIME_KINDS: Final = {b"d": "a date", b"l": "a naive datetime", b"m": "an aware 
 
 @final
 class Index[*V]:
-    """A method that `index` or `unique_index` has decorated. Pass it to `ctx.index` to read the entries."""
+    """A method that `index` or `unique_index` has decorated.
+
+    Pass the class attribute to `ctx.index` to read the entries. On an instance, it is an ordinary method.
+    """
 
     def __init__(self, method: Callable[[Any], Iterable[tuple[*V]]], *, is_unique: bool) -> None:
         _check_method(method)
         self.method = method
         self.is_unique = is_unique
+
+    @overload
+    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+
+    @overload
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[[], Iterable[tuple[*V]]]: ...
+
+    def __get__(self, instance: object, owner: type | None = None) -> Self | Callable[[], Iterable[tuple[*V]]]:
+        if instance is None:
+            return self
+        return MethodType(self.method, instance)
 
     @cached_property
     def entry_check(self) -> Check:
@@ -96,7 +123,7 @@ def index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
             not in the index.
 
     Returns:
-        The index, to be passed to `ctx.index`.
+        The index, to be passed to `ctx.index`. On an instance, it can still be called as a method.
 
     Raises:
         TypeError: `method` is not a plain, synchronous method that takes only `self`.
@@ -129,7 +156,7 @@ def unique_index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
             return no entry for an actor that has no value.
 
     Returns:
-        The index, to be passed to `ctx.index`.
+        The index, to be passed to `ctx.index`. On an instance, it can still be called as a method.
 
     Raises:
         TypeError: `method` is not a plain, synchronous method that takes only `self`.
@@ -156,7 +183,9 @@ def encode_value(value: object) -> bytes:
 class EntrySource(Protocol):
     """The stored entries of an index, as one transaction sees them."""
 
-    index: AnyIndex
+    def definition(self) -> AnyIndex:
+        """Return the index that the entries belong to."""
+        ...
 
     def read(self, start: bytes, stop: bytes) -> OrderedMap:
         """Return a map that is up to date within the given range of store keys."""
@@ -317,7 +346,7 @@ class Entries[*V]:
             encoded = encode_value(value)
             self._require_comparable("a value of `after`", position, encoded)
             position += encoded
-        index = self._source.index
+        index = self._source.definition()
         fixed_values = self._selection.fixed_values
         if not index.entry_check.fits((*fixed_values, *values)):
             types = ", ".join(type(item).__qualname__ for item in items)

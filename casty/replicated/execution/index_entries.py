@@ -9,7 +9,7 @@ import inspect
 import traceback
 from collections.abc import Collection, Iterable
 from itertools import islice
-from typing import Final, NamedTuple, NoReturn, cast
+from typing import Final, NoReturn, cast
 
 from casty.base.sorted_map import OrderedMap
 from casty.errors import SerializationError, StorageError
@@ -48,11 +48,13 @@ class _IndexContext:
         raise _ContextUsedError(name)
 
 
-class DeclaredIndex(NamedTuple):
+class DeclaredIndex:
     """An index that this application version declares, and its location in the store."""
 
-    definition: AnyIndex
-    keys: IndexKeys
+    def __init__(self, definition: AnyIndex, keys: IndexKeys) -> None:
+        # Type checkers would apply `Index.__get__` to a field that is declared in the class body.
+        self.definition = definition
+        self.keys = keys
 
 
 def declared_indexes(actor_type: str, kind: type, attributes: Collection[str]) -> list[DeclaredIndex]:

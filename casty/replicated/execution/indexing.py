@@ -91,11 +91,14 @@ def _require_unique(current: IndexChanges, keys: IndexKeys, key: str, entries: M
 class _TransactionEntries:
     """The `EntrySource` for an index that one invocation reads."""
 
-    __slots__ = ("_invocation", "index")
+    __slots__ = ("_index", "_invocation")
 
     def __init__(self, invocation: Invocation, index: AnyIndex) -> None:
         self._invocation = invocation
-        self.index = index
+        self._index = index
+
+    def definition(self) -> AnyIndex:
+        return self._index
 
     def read(self, start: bytes, stop: bytes) -> OrderedMap:
         self._invocation.require_running()
@@ -127,7 +130,8 @@ def open_index[*V](invocation: Invocation, actor_type: str, index: Index[*V]) ->
 def _keys_of(invocation: Invocation, actor_type: str, index: AnyIndex) -> IndexKeys:
     if not isinstance(cast("object", index), Index):
         raise TypeError(
-            f"expected a method decorated with @casty.index or @casty.unique_index, not {shown_value(index)}"
+            "expected a method decorated with @casty.index or @casty.unique_index and taken from its class, "
+            f"such as User.by_email, not {shown_value(index)}"
         )
     actor_class = invocation.environment.classes.get(actor_type)
     if actor_class is None:

@@ -238,7 +238,8 @@ class Indexes(PipelineObserver):
             self._write_state(keys, stuck)
 
     def _finish(self, builds: Builds) -> None:
-        for (_, keys), state in builds.items():
+        for declared, state in builds.items():
+            keys = declared.keys
             self._write_state(keys, IndexState(state.is_unique, COMPLETE))
             self._failures.pop(keys.state, None)
             logger.info("built the index %s", keys)

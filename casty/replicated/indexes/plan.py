@@ -59,7 +59,9 @@ def reconcile(
         elif keys.actor_type in actor_types:
             keys.drop_in(result.writes)
             result.dropped.append(keys)
-    for index, keys in missing.values():
+    for each in missing.values():
+        keys = each.keys
+        index = each.definition
         has_actors = next_actor(data, keys.actor_type, NOT_STARTED) is not None
         state = IndexState(index.is_unique, NOT_STARTED if has_actors else COMPLETE)
         result.writes.keys[keys.state] = state.encode(new_revision())

@@ -42,7 +42,9 @@ class IndexStatus(NamedTuple):
 def describe_indexes(data: OrderedMap, declared: Iterable[DeclaredIndex]) -> list[IndexStatus]:
     """Describe the indexes that are stored in `data` or declared, sorted by actor type and name."""
     found = {keys.state: _describe_stored(data, keys, state) for keys, state in stored_indexes(data)}
-    for index, keys in declared:
+    for each in declared:
+        keys = each.keys
+        index = each.definition
         stored = found.get(keys.state)
         if stored is None or stored.is_unique != index.is_unique:
             found[keys.state] = _describe_missing(data, keys, is_unique=index.is_unique)

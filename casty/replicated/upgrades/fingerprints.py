@@ -163,7 +163,9 @@ def _describe_indexes(actor_class: ActorClass) -> object:
     """
     if not actor_class.indexes:
         return None
-    indexes = [(keys.name, index.is_unique, index.method) for index, keys in actor_class.indexes]
+    indexes = [
+        (each.keys.name, each.definition.is_unique, each.definition.method) for each in actor_class.indexes
+    ]
     return _describe(indexes), _module_source(actor_class.kind)
 
 

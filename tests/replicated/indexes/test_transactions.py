@@ -264,6 +264,12 @@ async def test_a_cursor_need_not_be_an_entry_of_the_selection(cluster: Cluster) 
     await run(system, read)
 
 
+def test_an_index_method_can_be_called_on_an_instance() -> None:
+    person = UniquePerson()
+    person.email = "a"
+    assert person.by_email() == [("a",)]
+
+
 async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
     """[ACTOR-121]"""
     system = await cluster.start(1, App(UniquePerson))
@@ -278,6 +284,8 @@ async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
             ctx.index("person", SharingPerson.by_email)
         with pytest.raises(TypeError, match="decorated with"):
             ctx.index("person", "by_email")
+        with pytest.raises(TypeError, match="taken from its class"):
+            ctx.index("person", UniquePerson().by_email)
         with pytest.raises(TypeError, match="type float"):
             entries.where(1.5)
         with pytest.raises(TypeError, match="must be a row"):
