@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+import shlex
+import sys
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from textwrap import fill
 from typing import Final
@@ -18,6 +22,8 @@ STORE_PASS: Final = (
     "A pass means that the histories observed in these runs were linearizable. It does not prove "
     "that the store follows every rule of Raft, or that it is safe under other faults."
 )
+
+_user_directory: Final = ContextVar("user_directory", default=Path())
 
 
 def explanation(case: Case, width: int = WIDTH) -> str:
@@ -158,7 +164,8 @@ def _artifacts(outcome: Outcome, width: int) -> Iterator[str]:
     if outcome.artifacts:
         folder = nearby(outcome.artifacts)
         yield _paragraph("kept", folder, width)
-        yield _paragraph("again", f"{program()} replay {folder}", width)
+        # A command that is wrapped cannot be pasted into a shell.
+        yield _paragraph("again", f"{program()} replay {shlex.quote(folder)}", sys.maxsize)
 
 
 def program() -> str:
@@ -171,9 +178,19 @@ def seed_of(outcome: Outcome) -> str:
     return outcome.seed.partition("/")[0]
 
 
+@contextmanager
+def paths_relative_to(directory: Path) -> Generator[None]:
+    """Make `nearby` start from the directory of the user's shell, after this process has left it."""
+    token = _user_directory.set(directory)
+    try:
+        yield
+    finally:
+        _user_directory.reset(token)
+
+
 def nearby(path: str | Path) -> str:
-    """Return `path` relative to the current directory if that is shorter, and unchanged otherwise."""
-    relative = os.path.relpath(path)
+    """Return `path` relative to the user's directory if that is shorter, and unchanged otherwise."""
+    relative = os.path.relpath(path, _user_directory.get())
     return relative if len(relative) < len(str(path)) else str(path)
 
 

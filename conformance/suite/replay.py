@@ -29,6 +29,7 @@ from conformance.harness.node.contract import Launch
 from conformance.harness.node.node import Node
 from conformance.harness.replayer import Pairing, Step, decoded, differences, replay
 from conformance.model.search import PLAN_FILE
+from conformance.report.text import paths_relative_to
 from conformance.run_result import Exit
 from conformance.suite.run import RunOptions, run_suite, say
 from conformance.trace.record import Marked, Opened, Raw, Record, Sent
@@ -38,6 +39,14 @@ from conformance.wire.frame import Frame
 
 ANSWER_SECONDS: Final = 2.0
 """How long a replay waits for each response on a typical machine, in seconds."""
+
+
+def default_output(folder: Path) -> Path:
+    """Return the directory for the results of replaying `folder`, which may itself come from a replay."""
+    out = Path("conformance-replay")
+    if folder.resolve().is_relative_to(out.resolve()):
+        return Path("conformance-replay-2")
+    return out
 
 
 def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
@@ -64,6 +73,7 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
         )
     stored = (folder if folder.is_dir() else folder.parent) / PLAN_FILE
     plan = stored.read_text(encoding="utf-8") if stored.exists() else ""
+    start = Path.cwd()
     if not command:
         _enter(kept.directory)
     settings = replace(
@@ -77,7 +87,8 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
         command=command or kept.settings.command,
         preload=kept.settings.preload if command in ((), kept.settings.command) else (),
     )
-    status, run = run_suite(settings, [catalogue[kept.case]], RunOptions(is_verbose=True))
+    with paths_relative_to(start):
+        status, run = run_suite(settings, [catalogue[kept.case]], RunOptions(is_verbose=True))
     if run is not None and run.outcomes and kept.outcome is not None:
         state = run.outcomes[0].state
         before = kept.outcome["state"]

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 import xml.etree.ElementTree as ET
@@ -251,6 +252,25 @@ def test_saved_case_is_replayed_with_its_seed(folder: Path, tmp_path: Path) -> N
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert (other.returncode, "E-06 is PASS; it was FAIL before" in other.stderr) == (0, True), other.stderr
+
+
+@pytest.mark.slow
+def test_a_failed_replay_prints_a_command_that_works(folder: Path, tmp_path: Path) -> None:
+    """The command works in the user's directory, which need not be that of the original run."""
+    arguments = ["replay", str(folder / "cases" / "E-06")]
+    for _ in range(3):
+        done = subprocess.run(suite(*arguments), capture_output=True, text=True, check=False, cwd=tmp_path)
+        assert "E-06 is FAIL, as before" in done.stderr
+        [printed] = re.findall(r"^  again .* (replay .*)$", done.stdout, re.MULTILINE)
+        arguments = shlex.split(printed)
+
+
+def test_the_replay_command_is_quoted_and_stays_on_one_line() -> None:
+    artifacts = "my results/" * 12 + "E-06"
+    outcome = Outcome("E-06", State.FAIL, 0.0, "5eed", 0)
+    outcome.artifacts = artifacts
+    last_line = failure(load()["E-06"], outcome).splitlines()[-1]
+    assert shlex.split(last_line)[-2:] == ["replay", artifacts]
 
 
 def test_recorded_input_can_be_replayed_to_another_node(folder: Path, capsys: Any) -> None:
