@@ -411,6 +411,21 @@ class Connection:
             self.inbox.put(received)
 
 
+async def stop_listening(server: asyncio.Server) -> None:
+    """Close a server, after the connections that it has already accepted have reached their protocols.
+
+    asyncio sets up an accepted socket over the next two iterations of the event loop, and leaks it if
+    `Server.close` is called before the first. A TLS connection can still finish its handshake later.
+    """
+    for listening in server.sockets:
+        server.get_loop().remove_reader(listening.fileno())
+    try:
+        await asyncio.sleep(0)  # creates the transports
+        await asyncio.sleep(0)  # calls `connection_made`
+    finally:
+        server.close()
+
+
 def field_range(frame: Frame, path: str) -> tuple[int, int]:
     """Return the start and end byte offsets of the field at `path` in a frame, or (0, 0) if it is absent."""
     for line in tree(frame):

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import socket
 from random import Random
 
 import pytest
 
+from conformance.harness.connection import split_address
 from conformance.harness.peer.peer import Peer
+from conformance.harness.proxy.relay import Relay
 from conformance.trace.store import Trace
 from conformance.wire.message import message
 
@@ -50,3 +55,25 @@ async def test_responses_that_arrive_before_a_pong_can_still_be_received() -> No
     finally:
         await client.close()
         await node.close()
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("kind", ["peer", "relay"])
+@pytest.mark.parametrize("iterations", range(6))
+async def test_closing_a_listener_closes_a_connection_that_is_being_accepted(
+    kind: str, iterations: int
+) -> None:
+    """A node may dial just as its case ends, and asyncio takes several loop iterations to accept."""
+    listener: Peer | Relay
+    if kind == "peer":
+        listener = Peer("n2", size=3, trace=Trace(), rng=Random(1), timeout=20)
+        address = await listener.listen()
+    else:
+        listener = Relay(Trace(), "n2")
+        address = await listener.start()
+    with socket.create_connection(split_address(address), timeout=5) as dialed:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await listener.close()
+        with contextlib.suppress(ConnectionResetError):
+            assert dialed.recv(1) == b""  # This blocks the loop, so nothing can close the socket later.

@@ -14,6 +14,7 @@ from conformance.cases.common.steps import (
     start_n1,
     start_with_client,
 )
+from conformance.harness.connection import stop_listening
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
@@ -328,7 +329,7 @@ async def _start_self_connection_server(env: CaseEnv, lanes: list[str]) -> str:
         writer.close()
 
     server = await asyncio.start_server(answer, "127.0.0.1", 0)
-    env.closing.callback(server.close)
+    env.closing.push_async_callback(stop_listening, server)
     host, port = server.sockets[0].getsockname()
     return f"{host}:{port}"
 
@@ -379,7 +380,7 @@ async def redial_uses_backoff(env: CaseEnv) -> None:
         writer.close()
 
     server = await asyncio.start_server(close, "127.0.0.1", 0)
-    env.closing.callback(server.close)
+    env.closing.push_async_callback(stop_listening, server)
     host, port = server.sockets[0].getsockname()
     scripted = await env.scripted(launch=env.launch(seeds=[f"{host}:{port}"]))
     before = attempts

@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
-from conformance.harness.connection import Connection, Inbox, Received
+from conformance.harness.connection import Connection, Inbox, Received, stop_listening
 from conformance.harness.peer.credentials import Credentials
 from conformance.harness.setup import HANDSHAKE, Setup
 from conformance.harness.timeout import input_timeout
@@ -74,6 +74,7 @@ class Peer:
         self._trace = trace
         self._rng = rng
         self._server: asyncio.Server | None = None
+        self._is_listening = False
         self._raft: Connection | None = None
         self._seq = 0
         self._dialled = {"raft": asyncio.Event(), "any": asyncio.Event()}
@@ -91,6 +92,7 @@ class Peer:
 
     async def listen(self, sock: socket.socket | None = None) -> str:
         """Start accepting connections on a free port, or on the bound socket `sock`, and return the address."""
+        self._is_listening = True
         if sock is None:
             tls = None if self.credentials is None else self.credentials.listening()
             self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0, limit=2**20, ssl=tls)
@@ -294,11 +296,15 @@ class Peer:
     async def close(self) -> None:
         """Close all of the peer's connections, and stop listening."""
         if self._server is not None:
-            self._server.close()
+            await stop_listening(self._server)
+        self._is_listening = False
         for connection in self.connections:
             await connection.close()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if not self._is_listening:  # the TLS handshake finished after `close`
+            writer.transport.abort()
+            return
         connection = Connection(
             reader, writer, peer=self.node_id, node=None, trace=self._trace, timeout=self.timeout
         )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from conformance.harness.connection import dial_arguments, split_address
+from conformance.harness.connection import dial_arguments, split_address, stop_listening
 from conformance.harness.proxy.endpoint import Endpoint
 from conformance.harness.proxy.faults import Faults
 from conformance.harness.proxy.relayed_connection import Recorder, RelayedConnection
@@ -45,7 +45,7 @@ class Relay:
     async def close(self) -> None:
         """Stop listening, reset all connections, and wait until their sockets are closed."""
         if self._server is not None:
-            self._server.close()
+            await stop_listening(self._server)
         left = list(self.connections)
         for connection in left:
             connection.reset()
