@@ -63,7 +63,11 @@ def build_timeline(
 def _rows_between(
     items: Iterable[_Item], since: float | None, until: float | None, roles: dict[str, Role]
 ) -> Iterator[_Item]:
-    """Yield the rows from `since` to `until`, and add the role changes of earlier rows to `roles`."""
+    """Yield the diagram rows whose time is between `since` and `until`, inclusive. None means no bound.
+
+    Rows before `since` are skipped, but update `roles`, which ends up with the Raft role that each node had
+    at the start of the diagram.
+    """
     for item in items:
         if until is not None and item.row.time > until:
             return
@@ -75,9 +79,10 @@ def _rows_between(
 
 @dataclass(slots=True)
 class _Item:
-    """A diagram row before routine messages are merged.
+    """One row of a sequence diagram, with the information that decides whether it is drawn separately.
 
-    `routine` is the name under which a merged row counts this message, or empty if it needs its own row.
+    Repetitive messages, such as heartbeats, are later collapsed into one row that counts them by label.
+    `routine` is that label, or empty for an event that always gets its own row.
     """
 
     row: Row

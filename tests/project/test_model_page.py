@@ -31,12 +31,12 @@ BLOCKS = "unique", "lists", "join", "cascade", "bulk"
 
 @pytest.fixture
 def blog() -> SimpleNamespace:
-    """The names that the guide's code defines."""
+    """Run the code blocks of `guides/model.md`, and return its actor and message classes as attributes."""
     return SimpleNamespace(**namespace("".join(blocks(PAGE)[name][0] for name in BLOCKS)))
 
 
 def declare(blog: SimpleNamespace, system: DistributedActorSystem) -> None:
-    """Declare each of the guide's actor classes under its name in lowercase."""
+    """Register the guide's actor classes on a member, so that `user/ann` addresses a `User`, and so on."""
     for name in "User", "Login", "Article", "Tags", "Home", "Cleanup", "Importer":
         system.replicate(name.lower(), getattr(blog, name))
 

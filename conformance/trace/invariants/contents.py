@@ -1,4 +1,8 @@
-"""Checks W11 and W12: states at the same index are equal, and frames match their schema."""
+"""Two checks of the traffic that a conformance case has recorded.
+
+`SameStates` (invariant W11) checks that nodes which have applied the same log entries have the same state.
+`Frames` (invariant W12) checks that each network frame is encoded as the protocol specifies.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,7 @@ class SameStates:
     """Invariant W11: at each log index, all nodes have the same state and all snapshots have the same term.
 
     Snapshot bytes are not compared, because the same state can be serialized in different ways. Instead, the
-    suite
-    asks each node for a digest of its state (KV-3), and adds it to the trace as
+    suite asks each node for a digest of its state (KV-3), and adds it to the trace as
     `Marked(event="digest", text="applied=12 sha256=…")`.
     """
 

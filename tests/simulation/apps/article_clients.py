@@ -77,7 +77,11 @@ def start_call(node: Node, rng: Random) -> None:
 
 
 def draw_edit(rng: Random, keys: tuple[str, ...] = HOT_KEYS) -> Edit:
-    """Return a random edit of one of `keys`, whose nested edits never return to an article that is running."""
+    """Return a random message that changes or deletes one of the articles in `keys`.
+
+    The message may contain further edits, which that article sends to others in the same transaction. They
+    never target an article that is waiting for their reply, because that would be a cycle of calls.
+    """
     key = rng.choice(keys)
     others = tuple(each for each in keys if each != key)
     count = rng.choice((0, 0, 0, 1, 2)) if len(others) > len(HOT_KEYS) - 3 else 0
