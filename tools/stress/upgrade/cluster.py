@@ -41,6 +41,7 @@ class Cluster(Processes):
         await self._call(MEMBERS[0], "append", 1)
         # That command keeps the cluster from choosing the newest format by itself.
         await self.activate(store_format, "old")
+        await self._call(MEMBERS[0], "issue_cards")
         for index, (name, version) in enumerate(CLIENTS.items()):
             files = str(self._nodes.folder / name)
             await self._start(
@@ -76,12 +77,12 @@ class Cluster(Processes):
         options = ["--cluster", self._nodes.folder.name, "--seeds", ",".join(self._seeds())]
         await self._casty(version, "activate-format", str(store_format), "--yes", *options)
 
-    async def activate_too_early(self, store_format: int) -> None:
+    async def activate_too_early(self, store_format: int, old_member: str) -> None:
         """Check that the leader refuses to activate a store format while a member runs the old version."""
         try:
             await self.activate(store_format, "new")
         except CommandError as error:
-            if "every member must be running a release that supports it" not in str(error):
+            if f"{old_member} does not support it" not in str(error):
                 raise
         else:
             raise CheckError(f"store format {store_format} was activated although a member does not support it")
@@ -99,7 +100,7 @@ class Cluster(Processes):
         await self._wait_until_ready(name)
 
     async def deploy_features(self) -> None:
-        """Restart each member with an index and a distributed actor, and use both."""
+        """Restart each member with indexes and a distributed actor, and use them."""
         self._has_features = True
         for name in MEMBERS:
             await self.switch(name, "new")

@@ -24,6 +24,7 @@ class Embedded(Processes):
         """Upgrade, roll back, activate `newer_format` if there is one, and restore the old version's backup."""
         replies: dict[Transfer, Reply] = {}
         await self._open("old", "data")
+        await self._call(NAME, "issue_cards")
         await self._transfer(replies)
         await self._call(NAME, "snapshot")
         statements = await self._transfer(replies)
@@ -39,6 +40,7 @@ class Embedded(Processes):
             await self._stop(NAME)
 
         await self._open("new", "data", store_format=newer_format, has_features=True)
+        await self._check_features([NAME])  # before the transfers, which would supply missing entries
         statements = await self._verify(replies, statements)
         await self._check_features([NAME])
         if newer_format is not None:

@@ -1,4 +1,4 @@
-"""An index and a distributed actor, which need store format 5.
+"""Two indexes and a distributed actor, which need store format 5.
 
 Casty 0.4 cannot import this module, so `process` imports it only when a node uses these features.
 """
@@ -11,20 +11,30 @@ import casty
 from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.types import Lease
 from stress.transfers.accounts import Audit, account_class
+from stress.upgrade.cards import CARDS, Card
 
 
 class IndexedAccount(account_class(0)):  # type: ignore[misc] # mypy cannot follow a computed base class
-    """An account with an index, which Casty must build from the records that the old version wrote."""
+    """An account with an index, which Casty must build and maintain while transfers change the balance."""
 
     @casty.index
     def by_balance(self) -> list[tuple[int]]:
         return [(self.balance_0,)]
 
 
-class Inspector(ReplicatedActor[int]):
-    """An actor that reads the index and the accounts in one transaction. Its message is the number of accounts.
+class UniqueCard(Card):
+    """A card with a unique index, which Casty must build from the records that the old version wrote."""
 
-    It replies with two sorted lists of balances and keys: the index's entries, and what they should be.
+    @casty.unique_index
+    def by_number(self) -> list[tuple[int]]:
+        return [(self.number,)]
+
+
+class Inspector(ReplicatedActor[int]):
+    """An actor that reads both indexes and the accounts in one transaction.
+
+    Its message is the number of accounts. It replies with two lists of rows: the entries of the indexes, and
+    what they should be.
     """
 
     async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
@@ -33,7 +43,9 @@ class Inspector(ReplicatedActor[int]):
         for number in range(msg):
             balance, _ = await ctx.ref(f"account/{number}").ask(Audit())
             expected.append((balance, str(number)))
-        ctx.reply([sorted(entries), sorted(expected)])
+        cards = ctx.index("card", UniqueCard.by_number).page(CARDS + 1)
+        expected_cards = [(number, str(number)) for number in range(CARDS)]
+        ctx.reply([[*entries, *cards], [*sorted(expected), *expected_cards]])
 
 
 class Room(Actor[None]):
@@ -48,8 +60,18 @@ class Room(Actor[None]):
         ctx.reply([self._host, self._visits])
 
 
+async def refuses_duplicate(system: DistributedActorSystem) -> bool:
+    """Return whether a new card is refused the number of one that the old version wrote."""
+    try:
+        await system.ref("card/duplicate", UniqueCard).ask(CARDS - 1)
+    except casty.DuplicateError:
+        return True
+    return False
+
+
 def declare(system: DistributedActorSystem) -> None:
-    """Declare the indexed accounts, their inspector and the rooms."""
+    """Declare the indexed accounts and cards, their inspector and the rooms."""
     system.replicate("account", IndexedAccount)
+    system.replicate("card", UniqueCard)
     system.replicate("inspector", Inspector)
     system.distribute("room", partial(Room, system))

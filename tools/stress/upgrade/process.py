@@ -28,8 +28,9 @@ from child import read_line
 
 from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect, embedded
 from casty.errors import StorageError
-from stress.nodes import EXPECTED, POLL_SECONDS, retry
+from stress.nodes import EXPECTED, POLL_SECONDS, retry, until_answered
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
+from stress.upgrade.cards import CARDS, Card
 
 ACCOUNTS: Final = 20
 
@@ -111,6 +112,17 @@ class Node(Process):
     def __init__(self, system: DistributedActorSystem) -> None:
         super().__init__(system)
         self._system = system
+
+    async def issue_cards(self) -> None:
+        """Give each card its number."""
+        for number in range(CARDS):
+            await until_answered(partial(self._system.ref(f"card/{number}", Card).ask, number))
+
+    async def refuses_duplicate(self) -> tuple[bool, object]:
+        """Call `features.refuses_duplicate` once, and return the outcome as `attempt` does."""
+        from stress.upgrade import features
+
+        return await attempt(features.refuses_duplicate(self._system))
 
     async def inspect_index(self) -> tuple[bool, object]:
         """Ask `features.Inspector` once, and return the outcome as `attempt` does."""
@@ -226,6 +238,7 @@ def declare(system: DistributedActorSystem, *, has_features: bool) -> None:
         features.declare(system)
     else:
         system.replicate("account", account_class(0))
+        system.replicate("card", Card)
 
 
 def create_member(

@@ -132,9 +132,10 @@ class Processes:
             raise CheckError(f"{name} (old) refused its data, but changed {', '.join(changed[:20])}")
 
     async def _check_features(self, names: Sequence[str]) -> None:
-        """Wait until the index matches the accounts, and these nodes reach the same instance of each room."""
+        """Wait until the indexes match their actors, and these nodes reach the same instance of each room."""
         for name in names:
             await self._check_index(name)
+            await self._check_uniqueness(name)
         for room in range(ROOMS):
             await self._check_room(room, names)
 
@@ -147,6 +148,16 @@ class Processes:
                 entries, expected = result
                 if entries != expected:
                     raise CheckError(f"{name} read the index entries {entries}; expected {expected}")
+                return
+
+    async def _check_uniqueness(self, name: str) -> None:
+        reply: list[Any] = []
+        async for _ in self._polls(lambda: f"{name} cannot write a card: {reply}"):
+            reply[:] = await self._call(name, "refuses_duplicate")
+            is_answered, is_refused = reply
+            if is_answered:
+                if not is_refused:
+                    raise CheckError(f"{name} accepted a card with the number of another card")
                 return
 
     async def _check_room(self, room: int, names: Sequence[str]) -> None:

@@ -10,7 +10,7 @@ Each version leads a mixed cluster, opens the other's data directories and insta
 One leader is killed with SIGKILL.
 
 If the new version has a store format that the old one lacks, the test activates it after the second upgrade,
-and tries to roll back two members. It then deploys an index and a distributed actor. Finally, an embedded node
+and tries to roll back two members. It then deploys indexes and a distributed actor. Finally, an embedded node
 goes through the same steps, and the new version restores a backup of the old one.
 
 The test fails if, in any phase,
@@ -22,7 +22,8 @@ The test fails if, in any phase,
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
 - the leader activates a format that a member lacks;
 - the old version accepts data in the newer format, or changes a snapshot or a committed entry of that data;
-- the index differs from the accounts, or two members reach different instances of a distributed actor;
+- an index differs from its actors, or a unique index accepts a value that the old version stored;
+- two members reach different instances of a distributed actor;
 - a process imports any module of Casty from the wrong tree.
 
 A run takes two to three minutes.
@@ -83,7 +84,7 @@ def phases(old_format: int, newer_format: int | None) -> list[Phase]:
             Phase(
                 f"try to activate format {newer_format} while n3 is old",
                 "n3",
-                lambda cluster: cluster.activate_too_early(newer_format),
+                lambda cluster: cluster.activate_too_early(newer_format, "n3"),
             ),
             last_upgrade,
             Phase(
