@@ -148,12 +148,16 @@ class Replay:
         else:
             first = self._last_change[0]
             is_backup_late = False
-        if self._has_commands or is_backup_late:
-            raise UnusableStorageError(
-                f"commands for the apply callback have no time, and some may be on either side of "
-                f"{shown_time(until)}; choose the last entry to keep, from --until-index {first} "
-                f"to --until-index {self.index}"
-            )
+        if not self._has_commands and not is_backup_late:
+            return
+        if first == self.index:
+            advice = f"use --until-index {first} to keep all of them"
+        else:
+            advice = f"choose the last entry to keep, from --until-index {first} to --until-index {self.index}"
+        raise UnusableStorageError(
+            f"commands for the apply callback have no time, and some may be on either side of "
+            f"{shown_time(until)}; {advice}"
+        )
 
     def _next_part(self, parts: Iterator[list[Entry]]) -> list[Entry]:
         try:

@@ -389,7 +389,9 @@ def test_a_later_backup_may_hold_later_commands(history: History, capsys: pytest
     history.change(30_000)
     history.write_chain(2500, 2, [21], b"before")
     history.write_chain(26_000, 21, [22], b"after")
-    assert "commands for the apply callback have no time" in refusal(history, capsys, *until(25_000))
+    error = refusal(history, capsys, *until(25_000))
+    assert "commands for the apply callback have no time" in error
+    assert "use --until-index 21 to keep all of them" in error
     assert restored(history, *until(26_000))[0] == history.items_at(20)
 
 
