@@ -633,7 +633,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
         if findings := " ".join(job_warnings(name, statistics)):
             yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
     yield from (f"\n{text}" for text in _index_warnings(report.indexes, options))
-    yield from (f"\n{text}" for text in _unhosted_warnings(report.distributed))
+    yield from (f"\n{text}" for text in _unhosted_warnings(report))
     if report.spare >= 0:
         for node_id in others:
             yield f"\n{node_id} is not a member. Stop it, or add it:\n  casty members add {node_id}{options}"
@@ -669,10 +669,16 @@ def _unmet_format_notes(report: Report) -> Iterator[str]:
         yield f"{store_formats.advice(feature, number)}."
 
 
+def _active_format(report: Report) -> int:
+    """Return the highest store format that a member reports as active."""
+    statuses = [report.nodes[node_id] or {} for node_id in report.members]
+    return max(int(status.get("format", store_formats.INITIAL)) for status in statuses)
+
+
 def _format_notes(report: Report, options: str) -> Iterator[str]:
     """Describe the active store format and those of each member, if any member supports a newer one."""
     statuses = {node_id: report.nodes[node_id] or {} for node_id in report.members}
-    active = max(status.get("format", store_formats.INITIAL) for status in statuses.values())
+    active = _active_format(report)
     supported: dict[str, list[int]] = {node_id: each.get("formats", []) for node_id, each in statuses.items()}
     newest = max(chain([active], *supported.values()))
     if newest == active:
@@ -759,8 +765,11 @@ def _stuck_build(name: str, index: IndexReport, options: str) -> str:
     )
 
 
-def _unhosted_warnings(types: Mapping[str, DistributedType]) -> Iterator[str]:
-    for name, each in types.items():
+def _unhosted_warnings(report: Report) -> Iterator[str]:
+    """Describe each distributed actor type that lacks hosts, unless the store format is the reason."""
+    if _active_format(report) < store_formats.DISTRIBUTED_ACTORS:
+        return
+    for name, each in report.distributed.items():
         if each.unhosted:
             yield (
                 f"Distributed actors of type {name!r} have no host for {each.unhosted} of {SHARDS} shards, so "

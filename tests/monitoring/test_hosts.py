@@ -65,6 +65,14 @@ async def room_status(system: DistributedActorSystem) -> dict[str, Any]:
     return status
 
 
+async def test_status_asks_for_the_format_rather_than_a_host_before_the_activation(cluster: Cluster) -> None:
+    system = await cluster.start(1, host_rooms, store_format=4)
+    await asyncio.sleep(1)
+    text = format_report(await fetch_report(system), "")
+    assert "casty activate-format 5" in text
+    assert "Start a node" not in text
+
+
 async def test_status_and_metrics_count_the_actors_of_members_and_non_members(cluster: Cluster) -> None:
     system = await cluster.start(1, host_rooms)
     await cluster.add_node(host_rooms)
