@@ -13,7 +13,7 @@ from bench.systems import CASTY
 WIDTH: Final = 800
 COLUMNS: Final = 2
 GAP: Final = 40
-NAMES: Final = 84
+NAMES: Final = 96
 """The width in pixels of the system names to the left of the bars."""
 VALUES: Final = 165
 """The width in pixels reserved for the label to the right of the longest bar."""

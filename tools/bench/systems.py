@@ -86,7 +86,13 @@ DBOS: Final = System(
 )
 PEERS: Final = (
     System("Pykka", "pykka", ("local",), "pykka", note="runs each actor in a thread"),
-    System("casty 0.30", "casty_0_30", ("local", "remote"), "casty==0.30.*", note="another project, in Rust"),
+    System(
+        "Rust casty",
+        "casty_0_30",
+        ("local", "remote"),
+        "casty==0.30.*",
+        note="the unrelated package named casty on PyPI, which has a Rust core",
+    ),
     ETCD,
     POSTGRES,
     FUNCTION,
