@@ -76,10 +76,13 @@ class Reading:
         """Return whether this program version still has the class `number` that the version `writer` used.
 
         Clear `is_promised` if the class was renamed, or was moved while another class has its name, because the
-        manual does not guarantee that such data stays readable.
+        manual does not guarantee that such data stays readable. Nor can a member expect a class that only the
+        messages of a later version name (ACTOR-108).
         """
         if number not in self.reader.classes:
             return False
+        if self.kind == "message":
+            self.is_promised &= self.reader.accepts_from_clients(number)
         theirs, mine = (
             program.other[number] if number in dict(program.old_names()) else program.classes[number]
             for program in (writer, self.reader)
@@ -103,8 +106,10 @@ class Reading:
         if self.kind != "reply" and any(stored[number] != theirs[number].default for number in unknown):
             return self._unreadable()  # a client stores nothing, so it may ignore fields
         for number in stored.keys() - mine.keys():  # `migrate` gets the value of a removed field, too
-            if stored[number] != theirs[number].default:
-                (removed := Reading(self.reader, self.kind)).read(Written(writer, stored[number]))
+            # Only the store can skip a field at its default. A client sends it like any other.
+            if self.kind == "message" or stored[number] != theirs[number].default:
+                removed = Reading(self.reader, self.kind)
+                removed.read(Written(writer, stored[number]))
                 self.is_promised &= removed.is_promised
         fields: dict[int, object] = {}
         for number, part in sorted(mine.items()):

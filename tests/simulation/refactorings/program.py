@@ -132,9 +132,21 @@ class Program:
         for number in sorted(self.remedied & self.classes.keys() & self.other.keys()):
             yield number, f"{self.other[number].module}:{self.other[number].name}"
 
+    def formerly_declared(self) -> list[int]:
+        """Return the classes that need `register_type` because only the other version's messages name them."""
+        sent = _classes_in_messages(self.other) & self.classes.keys()
+        aliased = dict(self.old_names()).keys()
+        return sorted(sent - _classes_in_messages(self.classes) - aliased)
+
+    def accepts_from_clients(self, number: int) -> bool:
+        """Return whether this version's messages name a class, or did so in the version that it replaces."""
+        return number in _classes_in_messages(self.classes) | _classes_in_messages(self.other)
+
     def source(self) -> list[str]:
         lines = [f"{each.module:<13}| {line}" for n, each in self.classes.items() for line in self._lines(n)]
-        return lines + [f"register_type({self._hint(number)}, {name!r})" for number, name in self.old_names()]
+        lines += [f"register_type({self._hint(number)}, {name!r})" for number, name in self.old_names()]
+        lines += [f"register_type({self._hint(number)})" for number in self.formerly_declared()]
+        return lines
 
     # ------------------------------------------------------------------------------ abstract values and objects
 
@@ -261,3 +273,17 @@ class Program:
             )
             yield from ("@staticmethod", "def migrate(stored):")
             yield from (f"    {line}" for line in [*lines, f"return {result}"])
+
+
+def _classes_in_messages(classes: dict[int, Class]) -> set[int]:
+    """Return the numbers of the message and job classes, and of all classes that their fields can contain."""
+    found: set[int] = set()
+    hints: list[Hint] = [number for number, each in classes.items() if each.role in ("message", "job")]
+    while hints:
+        hint = hints.pop()
+        if isinstance(hint, tuple):
+            hints += hint[1:]
+        elif isinstance(hint, int) and hint in classes:
+            found.add(hint)
+            hints += [part.hint for part in classes[hint].parts.values()]
+    return found

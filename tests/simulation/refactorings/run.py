@@ -130,6 +130,8 @@ class World:
         program = self.member
         for number, name in program.old_names():
             system.register_type(program.types[number], name)
+        for number in program.formerly_declared():
+            system.register_type(program.types[number])
         for role in ("state", "inbox"):
             system.replicate(role, program.types[program.number_of(role)])
         system.worker(program.types[program.number_of("job")], self.work, concurrency=10)
