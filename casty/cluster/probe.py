@@ -41,7 +41,8 @@ class Probe:
         raft = self._host.raft
         if raft is None or raft.leader is None:
             return
-        if self._commits or raft.log.term_at(raft.commit_index) == raft.term:
+        has_caught_up = raft.knows_leader_commit and raft.log.term_at(raft.commit_index) == raft.term
+        if self._commits or has_caught_up:
             self._commits.append(raft.leader_commit)
 
     def health(self) -> NodeHealth:

@@ -44,6 +44,7 @@ def lift_barrier(state: State, key: Hashable) -> None:
 def record_leader_commit(state: State, request: AppendEntriesRequest, via: object) -> None:
     """Record the commit index reported by the leader of the current term."""
     state.leader_commit = max(state.leader_commit, request.leader_commit)
+    state.leader_commit_term = request.term
     for barrier in state.barriers.values():
         if barrier.target is None and via in barrier.vias:
             barrier.target = request.leader_commit, request.term

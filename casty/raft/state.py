@@ -194,6 +194,8 @@ class State:
     leader_contact: Millis | None = None
     leader_commit: Index = Index(0)
     """The highest commit index reported by any leader. It may exceed `commit_index`."""
+    leader_commit_term: Term | None = None
+    """The last term whose leader has reported its commit index."""
     election_deadline: Millis | None = None
     """When the election timer fires. None for leaders and for servers that cannot campaign."""
     seq: int = 0

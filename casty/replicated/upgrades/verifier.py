@@ -259,6 +259,8 @@ class StoreVerifier:
         if raft is None or raft.leader is None or self._fingerprints is None:
             return
         self._follow_leader()
+        if self.caught_up_index is None and not raft.knows_leader_commit:
+            return  # it would stop at the snapshot, and become ready without checking the entries after it
         is_idle = self._task is None or self._task.done()
         if is_idle and (self.caught_up_index is None or self._is_round_due() or self._is_pass_due()):
             self._task = self._node.create_task(self._run())

@@ -521,6 +521,36 @@ async def test_restart_waits_for_the_only_reader_to_connect(cluster: Cluster) ->
     assert "and n3 can" in cluster.systems["n1"].health().reason
 
 
+@pytest.mark.parametrize("filler_count", [30, 35])
+async def test_member_that_needs_a_snapshot_also_checks_the_entries_after_it(
+    cluster: Cluster, filler_count: int
+) -> None:
+    """[ACTOR-96], CHECK-2: A snapshot does not say how much more the leader has committed.
+
+    The counts differ by half of `snapshot_every`, so in at least one run the cart follows the last snapshot.
+    """
+
+    def version(cart: type[Cart]) -> Setup:
+        def setup(system: DistributedActorSystem) -> None:
+            system.replicate("cart", cart)
+            system.replicate("filler", Commented)
+
+        return setup
+
+    deploy = Deploy(cluster, version(Cart))
+    await deploy.start(snapshot_every=10, kept_entries=2, replace_lost_disks=True)
+    await deploy.roll(version(Renamed), "n3")
+    await deploy.system.transfer_leadership("n3")
+    await cluster.kill("n1")
+    for _ in range(filler_count):
+        await deploy.ask("filler/only")
+    await deploy.ask("cart/new")
+    cluster.computers.hosts[cluster.computers.names.index("n1")].disk.replace()
+    await cluster.restart("n1")
+    await asyncio.sleep(10)
+    assert "and n3 can" in cluster.systems["n1"].health().reason
+
+
 async def test_rollback_waits_for_a_reader_that_lacks_the_record_so_far(cluster: Cluster) -> None:
     """[ACTOR-96], CHECK-1"""
     deploy = await Deploy(cluster, Cart).start()
