@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import subprocess
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Coroutine
 from contextvars import ContextVar
+from typing import Any
 
 import pytest
 
@@ -381,3 +383,24 @@ async def test_leader_is_found_after_a_member_was_replaced(cluster: Cluster) -> 
     await system.change_members(remove=["n1"])
     await cluster.stop("n1")
     assert await cluster.leader() == "n2"
+
+
+async def test_kill_also_closes_the_tasks_that_cleanup_code_starts(cluster: Cluster) -> None:
+    """Otherwise the garbage collector would warn about a coroutine that was never awaited, in a later test."""
+    tasks: list[asyncio.Task[None]] = []
+    cleanups: list[Coroutine[Any, Any, None]] = []
+
+    async def work(loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            await asyncio.Future[None]()
+        finally:
+            cleanups.append(asyncio.sleep(0))
+            tasks.append(asyncio.Task(cleanups[0], loop=loop))
+
+    async def start_work(system: DistributedActorSystem) -> None:
+        tasks.append(asyncio.create_task(work(asyncio.get_running_loop())))
+
+    await cluster.start(1)
+    await cluster.run_on("n1", start_work)
+    await cluster.kill("n1")
+    assert [inspect.getcoroutinestate(each) for each in cleanups] == [inspect.CORO_CLOSED]

@@ -155,9 +155,14 @@ class Process(Platform):
         tasks = self.loop.tasks()
         self.loop.close()
         self.threads.kill()
-        for task in tasks:
-            task._log_destroy_pending = False  # type: ignore[attr-defined]
-            _close(task.get_coro())
+        closed: set[asyncio.Task[Any]] = set()
+        while tasks:
+            for task in tasks:
+                task._log_destroy_pending = False  # type: ignore[attr-defined]
+                _close(task.get_coro())
+            closed.update(tasks)
+            # Closing a task runs its `finally` blocks, which may have created other tasks.
+            tasks = [task for task in self.loop.tasks() if task not in closed]
 
     # -------------------------------------------------------------------------------------- Platform interface
 
