@@ -364,9 +364,11 @@ class TypeRegistry:
         found: dict[str, type] = {}
         packages = packages - {"casty"}
         for name in modules:
+            if not self._is_trusted(f"{_name_to_import(name)}:", packages):
+                continue
             module = sys.modules.get(name)
             size = len(_namespace(module))
-            if size and self._is_trusted(f"{_name_to_import(name)}:", packages):
+            if size:
                 found |= _types_of(module, name, size)
         return found
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from zlib import crc32
 
 from casty.errors import ProtocolError
@@ -49,10 +50,16 @@ class SchemaGossip(MeshObserver):
             self._schemas.learn(connection.server, schema, crc32(commands or b""))
 
 
+# Every connection brings a copy of its member's schema, but a cluster runs only a few versions at a time.
+@lru_cache(maxsize=4)
+def _decode_schema(commands: bytes) -> Schema:
+    return Schema.decode(commands)
+
+
 def _schema_in(commands: bytes, sender: NodeId) -> Schema:
     """Decode a peer's schema, raising ProtocolError if it is invalid or from an incompatible release."""
     try:
-        schema = Schema.decode(commands)
+        schema = _decode_schema(commands)
     except ValueError as error:
         raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
     if schema.machines & INCOMPATIBLE_MACHINES:
