@@ -79,7 +79,7 @@ async def test_a_slow_snapshot_delays_writes(
     assert not (await survey(node_parts(system))).problems
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [True, False])
 async def test_failing_snapshots_make_the_store_full(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, leads: bool
