@@ -9,7 +9,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from itertools import islice
-from types import EllipsisType, MethodType, NoneType
+from types import EllipsisType, GenericAlias, MethodType, NoneType, UnionType
 from typing import (
     Any,
     Final,
@@ -17,6 +17,7 @@ from typing import (
     Protocol,
     Self,
     TypeAliasType,
+    Union,  # pyright: ignore[reportDeprecated]
     Unpack,
     cast,
     final,
@@ -32,6 +33,7 @@ from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import LAST
 from casty.replicated.store.index_keys import END_OF_VALUES
 from casty.values.field_types import Check, check_of
+from casty.values.records import is_named_tuple
 
 _VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
 
@@ -67,7 +69,7 @@ class Index[*V]:
     @cached_property
     def entry_check(self) -> Check:
         """The check of an entry against the method's return annotation, which is resolved on first use."""
-        return check_of(_entry_hint(hints_of(self.method).get("return")))
+        return _row_check(_entry_hint(hints_of(self.method).get("return")))
 
 
 type AnyIndex = Index[*tuple[Any, ...]]
@@ -79,15 +81,29 @@ def _entry_hint(returned: object) -> object:
         returned = value_of(returned)
     match get_args(returned):
         case (entry, *_) if get_origin(returned) in _COLLECTIONS:
-            pass
+            return entry
         case (entry, EllipsisType()):
-            pass
+            return entry
         case _:
             return Any
-    for value in get_args(entry):
-        if get_origin(value) is Unpack or getattr(value, "__unpacked__", False):
-            return Any  # `check_of` would count it as one value
-    return entry
+
+
+def _row_check(entry: object) -> Check:
+    """Build the check for entries of type `entry` in their stored form, which is always a plain tuple."""
+    origin = get_origin(entry) or entry
+    arguments = get_args(entry)
+    if isinstance(origin, TypeAliasType):
+        return _row_check(value_of(origin) or Any)
+    if origin in (Union, UnionType):  # pyright: ignore[reportDeprecated]
+        options = [_row_check(option) for option in arguments]
+        return Check(lambda row: any(option.fits(row) for option in options), is_deep=True)
+    if isinstance(origin, type) and is_named_tuple(origin):
+        hints = hints_of(origin)
+        fields: tuple[str, ...] = cast("Any", origin)._fields
+        return check_of(GenericAlias(tuple, tuple(hints.get(name, Any) for name in fields)))
+    if any(get_origin(value) is Unpack or getattr(value, "__unpacked__", False) for value in arguments):
+        return check_of(Any)  # `check_of` would count the unpacked values as one
+    return check_of(entry)
 
 
 def _check_method(method: object) -> None:

@@ -9,7 +9,7 @@ import random
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 import pytest
@@ -268,6 +268,45 @@ def test_an_index_method_can_be_called_on_an_instance() -> None:
     person = UniquePerson()
     person.email = "a"
     assert person.by_email() == [("a",)]
+
+
+class Ranking(NamedTuple):
+    email: str
+    rank: int
+
+
+type Scores = tuple[str, *tuple[int, ...]]
+
+
+class Ranked(UniquePerson):
+    @casty.index
+    def by_rank(self) -> list[Ranking]:
+        return [Ranking(self.email, 1)]
+
+    @casty.index
+    def by_rank_or_tag(self) -> list[Ranking | tuple[str, str]]:
+        return [Ranking(self.email, 1)]
+
+    @casty.index
+    def by_scores(self) -> list[Scores]:
+        return [(self.email, 1, 2)]
+
+
+async def test_a_row_is_a_valid_cursor_however_the_entries_are_annotated(cluster: Cluster) -> None:
+    """[ACTOR-121] Rows are plain tuples, even if the index method returns named tuples."""
+    system = await cluster.start(1, App(Ranked))
+    await update(system, 1, "a")
+    await update(system, 2, "b")
+
+    async def read(ctx: Any) -> None:
+        for index in (Ranked.by_rank, Ranked.by_rank_or_tag, Ranked.by_scores):
+            entries = ctx.index("person", index)
+            first, second = entries.page(2)
+            assert entries.page(2, after=first) == [second]
+        with pytest.raises(TypeError, match="do not match the return annotation of"):
+            ctx.index("person", Ranked.by_rank).page(1, after=("a", "first", "1"))
+
+    await run(system, read)
 
 
 async def test_misuse_of_an_index_is_explained(cluster: Cluster) -> None:
