@@ -305,14 +305,23 @@ def test_a_short_run_measures_everything(
     assert [each["value"] is not None for each in report["figures"]] == [sys.platform == "linux"]
 
 
+def measure(folder: Path, *arguments: str, may_log: bool = False) -> Any:
+    """Run `tools/bench` and return its figures. Unless `may_log`, it must print no unexpected errors."""
+    file = folder / "a.json"
+    command = [*COMMAND, *arguments, "--json", str(file)]
+    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert process.returncode == 0, process.stderr
+    if not may_log:
+        assert unexpected_errors(process.stderr) == ""
+    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    assert all(each["title"] in process.stdout for each in figures)
+    return figures
+
+
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path: Path) -> None:
-    file = tmp_path / "a.json"
-    command = [*COMMAND, "large", "sizes", "--keys=20000", "--rounds=1", "--json", str(file)]
-    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert process.returncode == 0, process.stderr
-    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    figures = measure(tmp_path, "large", "sizes", "--keys=20000", "--rounds=1", may_log=True)
     assert [each["target"] for each in figures if each["target"]] == [2, 0.1, 1.1, 0.5, 3, 204]
     # Unlike the timings, the number of records that each restart decodes does not depend on the machine.
     assert [each["value"] for each in figures if each["target"] == 0] == [0, 0, 0]
@@ -322,11 +331,7 @@ def test_a_small_run_of_the_large_store_and_the_sizes_gives_each_figure(tmp_path
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_small_export_gives_each_figure(tmp_path: Path) -> None:
-    file = tmp_path / "a.json"
-    command = [*COMMAND, "export", "--keys=20000", "--json", str(file)]
-    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert process.returncode == 0, process.stderr
-    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    figures = measure(tmp_path, "export", "--keys=20000", may_log=True)
     assert [each["target"] for each in figures] == [None, None, None, 200]
     assert all(each["value"] > 0 for each in figures)
 
@@ -334,11 +339,7 @@ def test_a_small_export_gives_each_figure(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_small_run_with_an_archive_gives_each_figure(tmp_path: Path) -> None:
-    file = tmp_path / "a.json"
-    command = [*COMMAND, "archive", "--keys=20000", "--rounds=1", "--nodes=1", "--json", str(file)]
-    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert process.returncode == 0, process.stderr
-    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    figures = measure(tmp_path, "archive", "--keys=20000", "--rounds=1", "--nodes=1", may_log=True)
     assert [each["target"] for each in figures if each["target"] is not None] == [0.9, 15, 300, 300]
     # The extra memory is a difference, which can be zero or negative.
     assert all(each["value"] > 0 for each in figures if each["target"] != 300)
@@ -347,11 +348,7 @@ def test_a_small_run_with_an_archive_gives_each_figure(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_small_run_of_distributed_actors_gives_each_figure(tmp_path: Path) -> None:
-    file = tmp_path / "a.json"
-    command = [*COMMAND, "distributed", "--actors=10000", "--rounds=1", "--json", str(file)]
-    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert (process.returncode, unexpected_errors(process.stderr)) == (0, "")
-    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    figures = measure(tmp_path, "distributed", "--actors=10000", "--rounds=1")
     assert [each["target"] for each in figures] == [3, 2, 2, 0, 0, 5, 200, 1.5]
     # Unlike the timings, the number of log entries does not depend on the machine.
     assert [each["value"] for each in figures if each["target"] == 0] == [0, 0]
@@ -361,11 +358,7 @@ def test_a_small_run_of_distributed_actors_gives_each_figure(tmp_path: Path) -> 
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_small_run_of_indexes_gives_each_figure(tmp_path: Path) -> None:
-    file = tmp_path / "a.json"
-    command = [*COMMAND, "indexes", "--entries=3000", "--rounds=1", f"--baseline={ROOT}", "--json", str(file)]
-    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert (process.returncode, unexpected_errors(process.stderr)) == (0, "")
-    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    figures = measure(tmp_path, "indexes", "--entries=3000", "--rounds=1", f"--baseline={ROOT}")
     assert [each["target"] for each in figures] == [1.03, None, 2.1, None, 2]
     assert all(each["value"] > 0 for each in figures)
 
@@ -374,11 +367,7 @@ def test_a_small_run_of_indexes_gives_each_figure(tmp_path: Path) -> None:
 @pytest.mark.processes
 def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> None:
     """The `replicated`, `jobs` and `check` groups print and save a positive value for every figure."""
-    file = tmp_path / "a.json"
-    command = [*COMMAND, "replicated", "jobs", "check", "--actors=1500", "--rounds=1", "--json", str(file)]
-    process = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert (process.returncode, unexpected_errors(process.stderr)) == (0, "")
-    figures = json.loads(file.read_text(encoding="utf-8"))["figures"]
+    figures = measure(tmp_path, "replicated", "jobs", "check", "--actors=1500", "--rounds=1")
     units = [
         "MB",
         "MB",
@@ -399,7 +388,7 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
         "s",
     ]
     assert [each["unit"] for each in figures] == units
-    assert all(each["value"] > 0 and each["title"] in process.stdout for each in figures)
+    assert all(each["value"] > 0 for each in figures)
 
 
 @pytest.mark.slow
