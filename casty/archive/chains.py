@@ -36,7 +36,7 @@ BACKUP: Final = "backup.casty.gz"
 PART: Final = "log-"
 
 FORMAT: Final = 1
-"""The version of the anchor and part formats."""
+"""The format version in the header of an archive's `anchor` and `log-INDEX` files."""
 
 MAIN: Final = "main"
 """The lineage of a cluster's original history."""

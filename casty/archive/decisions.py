@@ -32,7 +32,7 @@ class Position(NamedTuple):
 
 
 class Verdict(Enum):
-    """How the end of a chain compares with a member's log."""
+    """Whether the last entries in an archived log match the same entries in a member's log."""
 
     SAME = auto()
     DIFFERENT = auto()

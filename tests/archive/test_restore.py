@@ -110,7 +110,7 @@ def _no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def history(tmp_path: Path) -> History:
-    """A history in which entry N, from 2 to 20, is a change at second N."""
+    """Return a log whose entries 2 to 20 each write one key. Entry N is dated N seconds after `START`."""
     made = History(tmp_path / "archive")
     for index in range(2, 21):
         made.change(1000 * index)

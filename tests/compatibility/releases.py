@@ -45,7 +45,7 @@ class Release(NamedTuple):
 
     @property
     def archive(self) -> Path:
-        """The zipped archive of a continuous backup. Releases before 0.5 have none."""
+        """The path of a ZIP file with the continuous backup that the release wrote. It exists from 0.5 on."""
         return self.backup.with_suffix(".archive.zip")
 
     @property

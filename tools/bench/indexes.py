@@ -1,4 +1,4 @@
-"""The `indexes` group, which measures what secondary indexes cost in CPU time.
+"""Measures the CPU time that secondary indexes cost. Run it with `python tools/bench indexes`.
 
 Each figure is the median ratio of two measurements that are taken one right after the other, so that
 background load affects both.

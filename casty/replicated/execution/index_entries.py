@@ -35,7 +35,11 @@ class _ContextUsedError(RuntimeError):
 
 
 class _IndexContext:
-    """The value of `self.context` in an index method, which has nothing that differs between transactions."""
+    """Stands in for an actor's `self.context` while one of its index methods runs, and offers only `key`.
+
+    An index entry may depend only on the actor's key and state (ACTOR-121), so reading anything else, such as
+    `time`, raises an error.
+    """
 
     __slots__ = ("key",)
 

@@ -46,7 +46,7 @@ def _set_conditions(world: World, conditions: bucket.Conditions) -> None:
 
 
 def disturb_bucket(world: World) -> None:
-    """Choose how the bucket behaves during the next event."""
+    """Make the archive's simulated object storage healthy, slow or flaky, chosen at random."""
     world.archive.damages_next_backup = False
     _set_conditions(world, world.rng.choice((bucket.HEALTHY, bucket.SLOW, bucket.FLAKY, bucket.FLAKY)))
 

@@ -152,7 +152,7 @@ class Members:
         return max(indexes)
 
     async def wait_until_archived(self, index: int) -> None:
-        """Wait until the archive has a part that starts after the log entry `index`."""
+        """Wait until the leader has uploaded a log file whose first entry comes after `index`."""
         async for _ in polls(lambda: f"the archive has no part after entry {index}; see the members' logs"):
             if any(first > index for first in first_indexes(self._archive)):
                 return
@@ -165,7 +165,7 @@ class Members:
 
 
 def first_indexes(archive: Path) -> list[int]:
-    """Return the index of the first log entry in each part of an archive."""
+    """Return the index of the first log entry in each of an archive's log files."""
     return [int(part.name.removeprefix("log-")) for part in archive.glob("*/log-*")]
 
 
