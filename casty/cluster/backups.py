@@ -76,7 +76,8 @@ class Backups:
         while applier.last_applied < index:  # Without an apply callback, being ready does not imply this.
             if applier.missing is not None or loop.time() >= end:
                 why = f": {applier.missing}" if applier.missing is not None else ""
-                raise RuntimeError(f"the node has applied {applier.last_applied:,} of {index:,} entries{why}")
+                text = f"the node has applied {applier.last_applied:,} of {index:,} entries{why}"
+                raise RuntimeError(applier.monitor.explain(text))
             applied = applier.last_applied
             await asyncio.sleep(PAUSE_SECONDS)
             if applier.last_applied > applied:

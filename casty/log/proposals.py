@@ -145,7 +145,7 @@ class Proposals:
             return False
         except DeadlineExceededError:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be applied"
-            raise CommitUncertainError(text) from None
+            raise CommitUncertainError(self._applier.monitor.explain(text)) from None
         return True
 
     async def _append(self, data: bytes, deadline: float | None) -> None:

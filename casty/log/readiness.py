@@ -172,7 +172,8 @@ class Readiness(MeshObserver):
         applier = self._applier
         if index is not None:
             needs = f"; {applier.missing}" if applier.missing is not None else ""
-            return f"{known}; {applier.last_applied:,} of {index:,} entries are applied here{needs}"
+            progress = f"{applier.last_applied:,} of {index:,} entries are applied here"
+            return applier.monitor.explain(f"{known}; {progress}{needs}")
         if raft.awaits_replacement:
             return f"{known}; the cluster has not replaced this node's lost storage"
         if raft.commit_index < raft.leader_commit:

@@ -92,7 +92,9 @@ class Bench:
         self.map = Store()
         sources = Sources(read or self.read, self.read_chunk, decode, Skips(skips))
         schedule = SnapshotSchedule(snapshot_every, random)
-        self.applier = Applier(self.map, sources, schedule, self.save, self.fatal.append)
+        self.applier = Applier(
+            self.map, sources, schedule, self.save, self.fatal.append, asyncio.get_running_loop().time
+        )
 
     async def read(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
         """Read a single entry from the fake disk, as if each entry filled `bytes_max`."""

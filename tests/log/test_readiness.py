@@ -120,8 +120,9 @@ async def test_wait_ready_waits_for_a_slow_apply_callback_until_its_timeout(tmp_
             assert str(raised.value).startswith(
                 f"this node was not ready within 1 s: leader {leader.node_id} is"
             )
-            assert str(raised.value).endswith(
-                f" is known; 17 of {leader.commit_index} entries are applied here"
+            assert (
+                f" is known; 17 of {leader.commit_index} entries are applied here; the apply callback"
+                in str(raised.value)
             )
             assert not any(task.done() for task in waiting)
             for _ in range(20):

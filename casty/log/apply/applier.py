@@ -17,6 +17,7 @@ from casty.base.threads import run_in_thread
 from casty.errors import ApplyError, CastyError, NotExecutedError, StorageError, UnusableStorageError
 from casty.log.apply.backlog import AppliedIndex, Backlog, Item, Proposal, is_small, last_index_of, proposal_at
 from casty.log.apply.callback_applier import YIELD_SECONDS, CallbackApplier, Sources, StoreCopy
+from casty.log.apply.callback_monitor import CallbackMonitor
 from casty.log.apply.callbacks import ApplyCallback, Callbacks, CreateSnapshot, RestoreSnapshot
 from casty.log.apply.reentrancy import ReentrancyGuard
 from casty.log.apply.skips import name_of, unreadable
@@ -74,6 +75,7 @@ class Applier:
 
     `save` persists a snapshot taken at a given index and compacts the log. `fatal` stops Raft on this node.
     It is called when a snapshot or command is unreadable, because continuing would corrupt the state.
+    `clock` returns the event loop's time.
     """
 
     def __init__(
@@ -83,9 +85,11 @@ class Applier:
         schedule: SnapshotSchedule,
         save: Callable[[Index, SnapshotData], Awaitable[bool]],
         fatal: Callable[[StorageError], None],
+        clock: Callable[[], float],
     ) -> None:
         self.in_store = AppliedIndex()
-        self.callbacks = Callbacks()
+        self.monitor = CallbackMonitor(clock)
+        self.callbacks = Callbacks(self.monitor)
         self.calls = ReentrancyGuard()
         self.is_active = False
         """Whether the application keeps replicated state on this node. If not, commands are only stored."""

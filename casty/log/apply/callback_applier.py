@@ -166,7 +166,8 @@ class CallbackApplier:
         wait = ahead * self._apply_time.seconds
         if ahead > AHEAD_MAX or self.backlog.bytes > backlog.MEMORY_BYTES_MAX:
             text = f"{ahead:,} commands (including {self.backlog.bytes:,} bytes of committed commands)"
-            raise OverloadedError(f"{text} are not applied yet; nothing was appended")
+            text = self._callbacks.monitor.explain(f"{text} are not applied yet")
+            raise OverloadedError(f"{text}; nothing was appended")
         if wait and seconds is not None and wait + self._apply_time.seconds > seconds * WAIT_SHARE:
             text = (
                 f"{ahead:,} commands are waiting for the apply callback, which will take an estimated "
@@ -260,7 +261,8 @@ class CallbackApplier:
         try:
             result = apply(command, LogPosition(value_index, entry.term))
             if result is not None and inspect.isawaitable(result):
-                await self._calls.run_callback(result)
+                with self._callbacks.monitor.running("apply", result, index):
+                    await self._calls.run_callback(result)
         except BaseException as raised:
             error = safe_exception(raised)
             if self._calls.ends_task(error):
@@ -313,13 +315,13 @@ class CallbackApplier:
     async def _take_snapshot(self, store: StoreCopy) -> None:
         """Take a snapshot. The callback must have applied exactly the commands up to `store.last_index`."""
         self._store_copy = None
-        await self._snapshotter.take(store.last_index, partial(self._data_with, store.state))
+        await self._snapshotter.take(store.last_index, partial(self._data_with, store.last_index, store.state))
 
-    async def _data_with(self, store: Iterator[bytes] | None) -> SnapshotData:
+    async def _data_with(self, index: Index, store: Iterator[bytes] | None) -> SnapshotData:
         # Omit unused callback state, so that a later version without the callback can restore the snapshot.
         is_needed = self._has_state or (store is None and self._callbacks.apply is not None)
         if is_needed:
-            return SnapshotData(store, await self._callbacks.create())
+            return await self._callbacks.create(index, store)
         return SnapshotData(store, None)
 
     async def _restore(self, snapshot: Snapshot) -> None:
@@ -339,7 +341,7 @@ class CallbackApplier:
                 if self._has_ended:
                     return
                 self._has_state = True
-                await self._callbacks.restore(read, state)
+                await self._callbacks.restore(index, read, state)
         except BaseException as raised:
             error = safe_exception(raised)
             if self._calls.ends_task(error):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Any, Final, cast
 
@@ -12,7 +13,18 @@ from casty.base.annotations import signature_of
 from casty.base.arguments import checked_callable
 from casty.base.exceptions import safe_exception
 from casty.base.threads import run_in_thread
-from casty.log.apply.snapshot_format import Chunks, Extent, Read, State, as_bytes, as_failure, read_chunks
+from casty.log.apply.callback_monitor import CallbackMonitor
+from casty.log.apply.snapshot_format import (
+    Chunks,
+    Extent,
+    Read,
+    SnapshotData,
+    State,
+    as_bytes,
+    as_failure,
+    read_chunks,
+)
+from casty.raft.types import Index
 
 type ApplyCallback = Callable[[Any], object] | Callable[[Any, LogPosition], object]
 """A sync or async function called with each committed command in log order.
@@ -48,7 +60,8 @@ class _SnapshotCallbacks:
 class Callbacks:
     """The registered callbacks. Each can be set only once, since a replacement would miss earlier commands."""
 
-    def __init__(self) -> None:
+    def __init__(self, monitor: CallbackMonitor) -> None:
+        self.monitor = monitor
         self.apply: Callable[[Any, LogPosition], object] | None = None
         self._given: ApplyCallback | None = None
         self._snapshots: _SnapshotCallbacks | None = None
@@ -91,27 +104,35 @@ class Callbacks:
         """Whether the snapshot callbacks are registered."""
         return self._snapshots is not None
 
-    async def create(self) -> State:
-        """Call the user's `create` callback, and return state that another thread can write out."""
-        assert self._snapshots is not None, "callers check `has_snapshots` first"
-        made = self._snapshots.create()
-        if inspect.isawaitable(made):
-            return _capture(await made)
-        return _capture(made)
+    async def create(self, index: Index, store: Iterator[bytes] | None) -> SnapshotData:
+        """Call the user's `create` callback, and return the snapshot at `index` for another thread to write.
 
-    async def restore(self, read: Read, state: Extent) -> None:
-        """Pass the state in a snapshot to the user's `restore` callback."""
+        `store` is the replicated store's part of the snapshot, if it has one.
+        """
+        assert self._snapshots is not None, "callers check `has_snapshots` first"
+        create = self._snapshots.create
+        state = create()
+        if inspect.isawaitable(state):
+            with self.monitor.running("snapshot", state, index):
+                state = await state
+        monitored = partial(self.monitor.running, "snapshot", create, index, in_background=True)
+        return SnapshotData(store, _capture(state), monitored)
+
+    async def restore(self, index: Index, read: Read, state: Extent) -> None:
+        """Pass the state in the snapshot at `index` to the user's `restore` callback."""
         assert self._snapshots is not None, "callers check `has_snapshots` first"
         restore = self._snapshots.restore
         if self._snapshots.takes_chunks:
-            await run_in_thread(_restore_chunks, restore, read_chunks(read, *state))
+            with self.monitor.running("restore", restore, index):
+                await run_in_thread(_restore_chunks, restore, read_chunks(read, *state))
             return
         if state.size:
             done = restore(await run_in_thread(read, *state))
         else:
             done = restore(b"")
         if inspect.isawaitable(done):
-            await done
+            with self.monitor.running("restore", done, index):
+                await done
 
 
 def _second_call(setter: str, old: tuple[object, ...], new: tuple[object, ...]) -> RuntimeError:

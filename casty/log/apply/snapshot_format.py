@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final, NamedTuple
 
 from casty.base.exceptions import safe_exception, text_of
@@ -36,19 +37,28 @@ class SnapshotData:
     """A stream of snapshot bytes that a worker thread can read once.
 
     The snapshot combines the store's state with the apply callback's state. Either may be None.
+    `monitored` returns a context manager that is entered whenever the application's code produces data.
     """
 
-    def __init__(self, store: Iterator[bytes] | None, callback: State | None) -> None:
+    def __init__(
+        self,
+        store: Iterator[bytes] | None,
+        callback: State | None,
+        monitored: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
         self.size = 0
         """Number of bytes yielded so far."""
         self._store = store
         self._callback = callback
+        self._monitored = monitored
         self._store_size = 0
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the chunks, converting exceptions from the snapshot callback with `as_failure`."""
         try:
-            for chunk in self._chunks(_chunks_of(self._callback)):
+            with self._monitored():
+                callback = _chunks_of(self._callback)
+            for chunk in self._chunks(self._monitor(callback)):
                 self.size += len(chunk)
                 yield chunk
         except GeneratorExit:
@@ -81,6 +91,14 @@ class SnapshotData:
                 yield chunk
         yield head
         yield from callback
+
+    def _monitor(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        while True:
+            with self._monitored():
+                chunk = next(chunks, None)
+            if chunk is None:
+                return
+            yield chunk
 
     def _header(self) -> bytes:
         return MARK + self._store_size.to_bytes(8) + bytes([self._callback is not None])

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from casty.log.apply import snapshot_format
+from casty.log.apply.callback_monitor import CallbackMonitor
 from casty.log.apply.callbacks import Callbacks
 from casty.log.apply.snapshot_format import SnapshotData, read_contents
 from casty.log.entries import as_recovered, is_batch, value_of
@@ -87,7 +88,7 @@ def test_callback_with_a_wrong_signature_is_refused_when_it_is_set() -> None:
 
     async def restore(data: object) -> None: ...
 
-    callbacks = Callbacks()
+    callbacks = Callbacks(CallbackMonitor(lambda: 0.0))
     wrong: Any
     for wrong in lambda: None, lambda command, at, more: None, lambda *, command: None:
         with pytest.raises(TypeError, match=r"cannot be called with \(command"):
@@ -117,7 +118,7 @@ def test_a_callback_gets_the_position_if_it_has_a_second_parameter(
     """An apply callback receives the log position in its second parameter, unless that parameter has a
     default.
     """
-    callbacks = Callbacks()
+    callbacks = Callbacks(CallbackMonitor(lambda: 0.0))
     callbacks.set_apply(callback)
     assert callbacks.apply is not None
     at = LogPosition(9, 2)

@@ -1,0 +1,116 @@
+"""Tracks the apply and snapshot callbacks that are running, so that warnings and timeouts can name them.
+
+A callback that blocks the event loop itself is reported by `casty.cluster.loop_watchdog` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from types import CoroutineType
+from typing import Final
+
+from casty.base.logs import logger_of
+from casty.base.text import text_of
+from casty.raft.types import Index
+
+logger = logger_of(__name__)
+
+WARN_SECONDS: Final = 5.0
+"""A callback that has not returned after this many seconds is reported in a warning."""
+
+WARN_BACKOFF_FACTOR: Final = 4
+"""The warning is repeated whenever the callback's running time has grown by this factor."""
+
+
+@dataclass(eq=False, slots=True)
+class _Call:
+    """A call of a user's callback, as a context manager that lists it in `calls` until it returns.
+
+    `contextlib.contextmanager` would not do, because it modifies the callback's exception, which may be frozen.
+    """
+
+    calls: list[_Call]
+    role: str
+    source: object
+    index: Index
+    started: float
+    warn_after_seconds: float = WARN_SECONDS
+
+    def __enter__(self) -> None:
+        self.calls.append(self)
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.calls.remove(self)
+
+    def describe(self, now: float) -> str:
+        seconds = now - self.started
+        text = f"the {self.role} callback {_name_of(self.source)} has been running for {seconds:.1f} s"
+        text += f" at entry {self.index}"
+        location = _location_of(self.source)
+        if location is not None:
+            text += f", and is waiting at {location}"
+        return text
+
+
+class CallbackMonitor:
+    """Records which callbacks are running and since when. `clock` returns the event loop's time."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._blocking: list[_Call] = []
+        """The call that later commands wait for, if any."""
+        self._background: list[_Call] = []
+        """The calls that produce a snapshot in a worker thread, while commands are still being applied."""
+
+    def running(
+        self, role: str, source: object, index: Index, *, in_background: bool = False
+    ) -> AbstractContextManager[None]:
+        """Return a context manager that marks a block, in any thread, which waits for a callback.
+
+        Args:
+            role: Which callback it is: "apply", "snapshot" or "restore".
+            source: The callback, or the coroutine that it returned.
+            index: The log index of the command or snapshot.
+            in_background: Whether commands continue to be applied meanwhile.
+        """
+        calls = self._background if in_background else self._blocking
+        return _Call(calls, role, source, index, self._clock())
+
+    def explain(self, problem: str) -> str:
+        """Extend an error message by the callback that is holding up the log, if there is one."""
+        if not self._blocking:
+            return problem
+        return f"{problem}; {self._blocking[0].describe(self._clock())}"
+
+    def warn_of_slow_calls(self, node: str) -> None:
+        """Log a warning for each callback that has been running for too long. Call this periodically."""
+        for call in self._blocking:
+            self._warn_if_due(node, call, "this node applies no further commands until it returns")
+        for call in self._background.copy():  # a worker thread may change the list
+            self._warn_if_due(node, call, "this node cannot compact its log until it returns")
+
+    def _warn_if_due(self, node: str, call: _Call, consequence: str) -> None:
+        now = self._clock()
+        seconds = now - call.started
+        if seconds >= call.warn_after_seconds:
+            call.warn_after_seconds = seconds * WARN_BACKOFF_FACTOR
+            logger.warning("%s: %s; %s", node, call.describe(now), consequence)
+
+
+def _name_of(source: object) -> str:
+    name = getattr(source, "__qualname__", None)
+    if isinstance(name, str):
+        return name
+    return text_of(source, repr)
+
+
+def _location_of(source: object) -> str | None:
+    """Return the file and line at which a coroutine is suspended, or None if `source` is anything else."""
+    if not isinstance(source, CoroutineType):
+        return None
+    frame = source.cr_frame
+    if frame is None:
+        return None
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
