@@ -35,7 +35,7 @@ Exit status: 0 success;
 skipped input is reported on standard error;
 {EXIT_USAGE} invalid command line; {EXIT_NO_INPUT} the input cannot be opened;
 {EXIT_UNAVAILABLE} cannot connect or listen (live, replay);
-{EXIT_IO} reading or writing failed.
+{EXIT_IO} reading or writing failed; {EXIT_INTERRUPTED} Ctrl-C stopped the reading of the input.
 """
 
 

@@ -150,11 +150,11 @@ def test_unreadable_files_are_reported(tmp_path: Path) -> None:
     names the cause.
     """
     (tmp_path / "a.zst").write_bytes(b"\x28\xb5\x2f\xfd" + bytes(30))
-    with pytest.raises(SourceError, match="zstd"):
-        open_source(str(tmp_path / "a.zst"))
+    with pytest.raises(SourceError, match="zstd"), open_source(str(tmp_path / "a.zst")):
+        pass
     for path in (tmp_path, tmp_path / "none"):
-        with pytest.raises(SourceError, match=str(path)):
-            open_source(str(path))
+        with pytest.raises(SourceError, match=str(path)), open_source(str(path)):
+            pass
 
 
 def test_names_come_from_hellos_and_from_the_command_line() -> None:

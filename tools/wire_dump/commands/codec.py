@@ -18,7 +18,7 @@ from wire_dump.json_frames import frame_of
 from wire_dump.output import writer
 from wire_dump.read.events import Event, FrameEvent
 from wire_dump.read.input import Input
-from wire_dump.read.sources import Kind, open_source, source_of
+from wire_dump.read.sources import Kind, Source, open_source, source_of
 from wire_dump.select.actors import ActorTracker
 from wire_dump.select.redaction import parse_redactions, redacted
 from wire_dump.select.selection import InputCounter
@@ -32,9 +32,13 @@ def decode(parsed: argparse.Namespace) -> int:
         The exit status: 2 if there are unreadable bytes or no frames, 1 if a frame is invalid, and 0 otherwise.
     """
     if parsed.hex == ["-"]:
-        source = open_source("-")
-    else:
-        source = source_of(Input(io.BytesIO(" ".join(parsed.hex).encode())), kind=Kind.HEX)
+        with open_source("-") as source:
+            return _decode(source, parsed)
+    text = " ".join(parsed.hex).encode()
+    return _decode(source_of(Input(io.BytesIO(text)), kind=Kind.HEX), parsed)
+
+
+def _decode(source: Source, parsed: argparse.Namespace) -> int:
     counter = InputCounter(source)
     broken = list[int]()
     events = _watched(ActorTracker().label_all(counter.over(source.events)), broken)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from wire_dump.read.input import Input
+from wire_dump.read.pipe import Tick
 
 PACKET_BYTES_MAX: Final = 1 << 24
 """The largest plausible packet. A greater length means that the file is corrupt."""
@@ -88,7 +89,7 @@ _LINK_BITS: Final = 0x03FFFFFF
 """The mask for the link type in a pcap header. The remaining bits describe each packet's checksum."""
 
 
-def read_pcap(file: Input) -> Iterator[Packet | Corruption]:
+def read_pcap(file: Input) -> Iterator[Packet | Corruption | Tick]:
     """Yield the packets of a pcap file in order. If the file is corrupt, yield a `Corruption` and stop."""
     head = file.read(24)
     if len(head) >= 4 and head[:4] not in _ORDERS:
@@ -100,7 +101,11 @@ def read_pcap(file: Input) -> Iterator[Packet | Corruption]:
     order, tick, head_size = _ORDERS[head[:4]]
     link = struct.unpack(order + "I", head[20:24])[0] & _LINK_BITS
     unpack = struct.Struct(order + "IIII").unpack_from
-    while header := file.read(head_size):
+    while True:
+        yield from file.wait_for(head_size)
+        header = file.read(head_size)
+        if not header:
+            return
         at = file.offset - len(header)
         if len(header) < head_size:
             yield truncation(at, header, head_size, "the header of a packet")
@@ -110,6 +115,7 @@ def read_pcap(file: Input) -> Iterator[Packet | Corruption]:
             expected = f"a packet of at most {PACKET_BYTES_MAX:,} bytes"
             yield Corruption(at, expected, f"a length of {captured:,}", header, 8, 12)
             return
+        yield from file.wait_for(captured)
         data = file.read(captured)
         size = original if original > captured else captured
         yield Packet(seconds * 1_000_000_000 + ticks * tick, link, data, size)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -13,6 +13,7 @@ from wire_dump.read.capture import Corruption, Packet, SkipCounter
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.links import SkippedPacketError
 from wire_dump.read.packet import ACK, RST, SYN, PacketParser, Segment, address
+from wire_dump.read.pipe import TICK_SECONDS, Tick
 from wire_dump.read.reassembly import Piece, Stream
 from wire_dump.read.stream import BadRegion, FoundFrame, FrameSplitter
 
@@ -26,6 +27,11 @@ BUFFERED_BYTES_MAX: Final = 64 << 20
 
 Beyond it, the connection that buffers the most bytes loses its incomplete frames.
 """
+HOLD_TICKS: Final = round(0.5 / TICK_SECONDS)
+"""How long data from a pipe may wait for a missing segment or for further headers.
+
+Half a second leaves time for a retransmission, which Linux sends after about 0.2 s on a local network.
+"""
 
 
 class _Direction:
@@ -36,6 +42,8 @@ class _Direction:
         self.target = target
         self.stream = Stream()
         self.splitter: FrameSplitter | None = None
+        self.received_at_ticks: deque[int] = deque([0] * HOLD_TICKS, maxlen=HOLD_TICKS)
+        """The value of `stream.received` at each of the latest ticks, oldest first."""
         self.closed = False
         self.detail = ""
         """The `detail` of this direction's frames: "scripted" if the conformance suite sends them."""
@@ -71,13 +79,20 @@ class ConnectionTracker:
         """The time of the first packet, in nanoseconds since 1970."""
         return self._began
 
-    def events(self, packets: Iterable[Packet | Corruption]) -> Iterator[Event]:
-        """Yield the events in a sequence of packets, with times in seconds since the first packet."""
+    def events(self, packets: Iterable[Packet | Corruption | Tick]) -> Iterator[Event | Tick]:
+        """Yield the events in a sequence of packets, with times in seconds since the first packet.
+
+        Each tick is passed on, after the events that it has released.
+        """
         time = 0.0
         unread = self._unread
         find = self._packets.segment
         count = unread.packets = 0
         for packet in packets:
+            if isinstance(packet, Tick):
+                yield from self._release_overdue(time)
+                yield packet
+                continue
             if isinstance(packet, Corruption):
                 yield BadBytes(time, 0, None, None, *packet, next="the rest of the file is not read")
                 break
@@ -102,6 +117,20 @@ class ConnectionTracker:
         fragments = self._packets.fragments
         if lost := fragments.lost + fragments.waiting:
             unread.add("IP fragments of incomplete packets", lost)
+
+    def _release_overdue(self, time: float) -> Iterator[Event]:
+        """Handle a tick by yielding the events in data that has been held for `HOLD_TICKS`."""
+        for connection in self._open.values():
+            for half in connection.halves.values():
+                if half.closed:
+                    continue
+                half.received_at_ticks.append(half.stream.received)
+                if not half.buffered:
+                    continue
+                overdue = half.received_at_ticks[0]
+                yield from self._pieces(connection, half, half.stream.flush(overdue), time)
+                if half.splitter:
+                    yield from self._to_events(connection, half, half.splitter.flush(overdue), time)
 
     def _annotation(self, annotation: Annotation, time: float) -> Iterator[Event]:
         """Apply an annotation in a capture of the conformance suite, and yield its mark if it has one."""

@@ -114,6 +114,10 @@ class FrameSearch:
         found = self._scan(at_eof=True)
         if found is not None:
             return self._take_from(found)
+        return self.take_short_chain()
+
+    def take_short_chain(self) -> bytes | None:
+        """Return the bytes of a chain of any length that ends exactly where the data ends, or None."""
         ends = [begin for begin, next, _ in self._candidates if next == len(self._data)]
         return self._take_from(min(ends)) if ends else None
 

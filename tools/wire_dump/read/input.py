@@ -7,8 +7,10 @@ import gzip
 import io
 import lzma
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol, cast
+
+from wire_dump.read.pipe import Pipe, Tick
 
 CHUNK_BYTES = 1 << 20
 PEEK_BYTES = 4096
@@ -30,6 +32,8 @@ class Input:
 
     def __init__(self, file: Readable) -> None:
         self._file = file
+        self.pipe = file if isinstance(file, Pipe) else None
+        """The pipe that is read directly, or None for any other input."""
         self._buffer = b""
         self._at = 0
         self._start = 0
@@ -53,6 +57,14 @@ class Input:
         part = self._buffer[self._at : self._at + size]
         self._at += len(part)
         return part
+
+    def wait_for(self, size: int) -> Iterator[Tick]:
+        """Yield ticks until `read(size)` would not block. Only a pipe yields any."""
+        while self.pipe and not self._ended and (buffered := len(self._buffer) - self._at) < size:
+            if self.pipe.wait():
+                self._fill(buffered + 1)
+            else:
+                yield Tick()
 
     def read_available(self) -> bytes:
         """Read whatever is available, waiting for at least one byte. Return no bytes at the end of

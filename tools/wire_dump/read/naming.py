@@ -12,6 +12,7 @@ from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
 from wire_dump.read.events import BadBytes, Event, FrameEvent
+from wire_dump.read.pipe import Tick
 
 KNOWN_MAX: Final = 8192
 """The maximum number of addresses to remember. Beyond it, the oldest is forgotten."""
@@ -94,11 +95,17 @@ class NodeNames:
             self._known.popitem(last=False)
 
 
-def named(events: Iterable[Event], names: NodeNames) -> Iterator[Event]:
-    """Yield the events in order, replacing addresses with node ids where a bounded lookahead reveals them."""
+def named(events: Iterable[Event | Tick], names: NodeNames) -> Iterator[Event]:
+    """Yield the events in order, replacing addresses with node ids where a bounded lookahead reveals them.
+
+    The lookahead also ends at each tick.
+    """
     naming = NamingQueue(names)
     for event in events:
-        yield from naming.push(event)
+        if isinstance(event, Tick):
+            yield from naming.flush()
+        else:
+            yield from naming.push(event)
     yield from naming.flush()
 
 

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from wire_dump.read.capture import PACKET_BYTES_MAX, Corruption, Packet, SkipCounter, truncation
 from wire_dump.read.input import Input
+from wire_dump.read.pipe import Tick
 
 _INTERFACE: Final = 1
 _OLD_PACKET: Final = 2
@@ -29,7 +30,7 @@ class _Interface(NamedTuple):
     offset_seconds: int
 
 
-def read_pcapng(file: Input, unread: SkipCounter) -> Iterator[Packet | Corruption]:
+def read_pcapng(file: Input, unread: SkipCounter) -> Iterator[Packet | Corruption | Tick]:
     """Yield the packets of a pcapng file in order. If the file is corrupt, yield a `Corruption` and stop.
 
     Blocks of unknown types are counted in `unread`, because they might contain packets.
@@ -37,6 +38,7 @@ def read_pcapng(file: Input, unread: SkipCounter) -> Iterator[Packet | Corruptio
     reader = _Reader(file, unread)
     while True:
         at = file.offset
+        yield from file.wait_for(8)
         head = file.read(8)
         if not head:
             return
@@ -63,7 +65,7 @@ class _Reader:
         self._interfaces: list[_Interface] = []
         self._last = 0
 
-    def block(self, at: int, head: bytes) -> Iterator[Packet]:
+    def block(self, at: int, head: bytes) -> Iterator[Packet | Tick]:
         """Read the block at offset `at`, whose first eight bytes are `head`, and yield its packet if it has
         one.
 
@@ -85,6 +87,7 @@ class _Reader:
             expected = f"a block of 12 to {PACKET_BYTES_MAX:,} bytes"
             raise _CorruptionError(Corruption(at, expected, f"a length of {size:,}", head, 4, 8))
         padded = (size + 3) & ~3
+        yield from self._file.wait_for(min(padded - 8, PACKET_BYTES_MAX))
         if not kept:
             there = self._file.skip(padded - 8)
             body = b""

@@ -78,6 +78,14 @@ class Stream:
         """The number of out-of-order bytes that are buffered."""
         return self._waiting_bytes
 
+    @property
+    def received(self) -> int:
+        """The offset after the last segment received, counting those that wait behind missing bytes."""
+        if not self._waiting:
+            return self.next
+        last = self._waiting[-1]
+        return last.start + len(last.data) + last.missing
+
     def is_new_connection(self, segment: Segment) -> bool:
         """Return whether the segment is the SYN of a new connection that reuses the same ports."""
         if not segment.flags & SYN or self._base is None:
@@ -142,6 +150,11 @@ class Stream:
         if not self._waiting or nanoseconds - self._waiting_since < WAITING_NANOSECONDS_MAX:
             return
         if self._offset(segment.acknowledged) >= self._waiting[0].start:
+            yield from self._skip_gap()
+
+    def flush(self, offset: int) -> Iterator[Piece]:
+        """Stop waiting for missing bytes before `offset`: yield gaps for them, and the data that follows."""
+        while self._waiting and self._waiting[0].start < offset:
             yield from self._skip_gap()
 
     def finish(self) -> Iterator[Piece]:

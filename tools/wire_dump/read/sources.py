@@ -5,7 +5,8 @@ from __future__ import annotations
 import io
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
@@ -20,6 +21,7 @@ from wire_dump.read.hex_text import NotHex, read_hex
 from wire_dump.read.input import PEEK_BYTES, Input, compression_of, decompress
 from wire_dump.read.naming import NodeNames, named
 from wire_dump.read.pcapng import read_pcapng
+from wire_dump.read.pipe import Pipe, Tick, is_pipe
 from wire_dump.read.stream import BadRegion, FoundFrame, FrameSplitter
 from wire_dump.read.traces import Clock, from_trace
 
@@ -72,10 +74,27 @@ class Source:
         return self.clock.began
 
 
+@contextmanager
 def open_source(
     path: str, *, kind: Kind | None = None, resync: bool = False, names: Mapping[str, str] | None = None
-) -> Source:
-    """Open a file, or standard input for "-", as a source of events. Raise SourceError if that fails."""
+) -> Generator[Source]:
+    """Open a file, or standard input for "-", as a source of events, and close it on exit.
+
+    Raises:
+        SourceError: The input cannot be opened.
+        KeyboardInterrupt: Ctrl-C ended the events of a pipe. It is raised on exit, so that the caller can first
+            print the remaining events and its summary.
+    """
+    data = _open_input(path)
+    try:
+        yield source_of(data, kind=kind, resync=resync, names=names, path=path)
+    finally:
+        data.close()
+    if data.pipe and data.pipe.is_interrupted:
+        raise KeyboardInterrupt
+
+
+def _open_input(path: str) -> Input:
     try:
         if path == "-":
             file: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
@@ -83,12 +102,7 @@ def open_source(
             file = io.FileIO(path)
     except OSError as error:
         raise SourceError(f"{path}: {error.strerror}") from None
-    data = Input(file)
-    try:
-        return source_of(data, kind=kind, resync=resync, names=names, path=path)
-    except SourceError:
-        data.close()
-        raise
+    return Input(Pipe(file) if is_pipe(file) else file)
 
 
 def source_of(
@@ -105,10 +119,10 @@ def source_of(
         SourceError: The input cannot be read or decompressed.
     """
     try:
-        start = data.peek(PEEK_BYTES)
+        start = _first_bytes(data)
         if (compression := None if kind is Kind.RAW else compression_of(start)) is not None:
             inner = decompress(data, compression)
-            if inner is None or compression_of(start := inner.peek(PEEK_BYTES)) is not None:
+            if inner is None or compression_of(start := _first_bytes(inner)) is not None:
                 raise SourceError(
                     f"{path} is compressed ({compression}): decompress it and pipe the result to `wire-dump -`"
                 )
@@ -121,16 +135,23 @@ def source_of(
     clock = Clock()
     unread = SkipCounter()
     if kind in (Kind.PCAP, Kind.PCAPNG):
-        events = _from_capture(data, resync, clock, unread, kind)
+        events = named(_from_capture(data, resync, clock, unread, kind), NodeNames(names))
+        events = _with_failure(events, data)
     else:
         read = _from_guessed if guessed and kind is Kind.RAW else _EVENTS[kind]
-        events = read(data, resync, clock)
-    events = _with_failure(events, data)
-    if kind in (Kind.PCAP, Kind.PCAPNG):
-        events = named(events, NodeNames(names))
-    elif kind is not Kind.TRACE:
-        events = named(_from_sender(events), NodeNames(names))
+        events = _with_failure(read(data, resync, clock), data)
+        if kind is not Kind.TRACE:
+            events = named(_from_sender(events), NodeNames(names))
     return Source(kind, _numbered(events), clock, data, unread)
+
+
+def _first_bytes(data: Input) -> bytes:
+    """Peek at enough of an input to detect its format.
+
+    A capture needs only its magic number. Waiting for more would delay the first packets of a live capture.
+    """
+    magic = data.peek(len(_PCAPNG))
+    return magic if magic in (*MAGICS, _PCAPNG) else data.peek(PEEK_BYTES)
 
 
 def _with_failure(events: Iterable[Event], data: Input) -> Iterator[Event]:
@@ -153,7 +174,9 @@ def _numbered(events: Iterable[Event]) -> Iterator[Event]:
         yield event
 
 
-def _from_capture(data: Input, resync: bool, clock: Clock, unread: SkipCounter, kind: Kind) -> Iterator[Event]:
+def _from_capture(
+    data: Input, resync: bool, clock: Clock, unread: SkipCounter, kind: Kind
+) -> Iterator[Event | Tick]:
     connections = ConnectionTracker(unread, resync=resync)
     packets = read_pcapng(data, unread) if kind is Kind.PCAPNG else read_pcap(data)
     for event in connections.events(packets):

@@ -122,6 +122,14 @@ class FrameSplitter:
             yield BadRegion(self._fed, f"{self._skipping:,} more bytes of a frame", "the end")
         self._reader = self._search = None
 
+    def flush(self, offset: int) -> Iterator[FoundFrame | BadRegion]:
+        """Stop waiting for more headers if the search for a boundary started before `offset`.
+
+        The search continues unless it has found frames that `finish` would accept.
+        """
+        if self._search and self._base < offset:
+            yield from self._resume_at(self._search.take_short_chain())
+
     def abandon(self, why: str) -> Iterator[BadRegion]:
         """Report and discard the incomplete frame, and ignore the rest of the stream."""
         at = self._fed - self.buffered

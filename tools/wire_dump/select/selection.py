@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import io
 import sys
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
@@ -74,26 +75,28 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
     redactions = parse_redactions(arguments.redact)
     kind = Kind(arguments.input) if arguments.input else None
     names = parse_names(arguments.names)
-    source = open_source(arguments.file, kind=kind, resync=arguments.resync, names=names)
-    counter = InputCounter(source)
-    events = counter.over(source.events)
-    if needs_actors(arguments.filter, getattr(arguments, "output", "")):
-        events = ActorTracker().label_all(events)
-    events = within(events, arguments.since, arguments.until)
-    if wanted is not None:
-        events = filtered(events, wanted)
-    if redactions:
-        events = redacted(events, redactions)
-    if arguments.count is not None:
-        events = first(events, arguments.count)
-    source.events = events
-    try:
-        yield source, counter
-    finally:
-        source.data.close()
-        if not isinstance(sys.exception(), BrokenPipeError) and (remark := counter.remark()):
-            sys.stdout.flush()  # so that the remark comes last
-            complain(f"wire-dump: {arguments.file}: {remark}")
+    with open_source(arguments.file, kind=kind, resync=arguments.resync, names=names) as source:
+        if source.data.pipe and isinstance(sys.stdout, io.TextIOWrapper):
+            # The input may be live, and so may the reader of the output, as in `wire-dump - | grep ASK`.
+            sys.stdout.reconfigure(line_buffering=True)
+        counter = InputCounter(source)
+        events = counter.over(source.events)
+        if needs_actors(arguments.filter, getattr(arguments, "output", "")):
+            events = ActorTracker().label_all(events)
+        events = within(events, arguments.since, arguments.until)
+        if wanted is not None:
+            events = filtered(events, wanted)
+        if redactions:
+            events = redacted(events, redactions)
+        if arguments.count is not None:
+            events = first(events, arguments.count)
+        source.events = events
+        try:
+            yield source, counter
+        finally:
+            if not isinstance(sys.exception(), BrokenPipeError) and (remark := counter.remark()):
+                sys.stdout.flush()  # so that the remark comes last
+                complain(f"wire-dump: {arguments.file}: {remark}")
 
 
 def within(events: Iterable[Event], since: float | None, until: float | None) -> Iterator[Event]:
