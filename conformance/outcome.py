@@ -22,7 +22,9 @@ class State(StrEnum):
     UNSUPPORTED = "UNSUPPORTED"
     """The node does not declare the capability, or the suite cannot observe what the node does."""
     SKIP = "SKIP"
-    """This machine lacks a program or a privilege that the case needs."""
+    """The case does not apply: it needs `--reference`, or a behavior that the specification leaves optional."""
+    INCOMPLETE = "INCOMPLETE"
+    """This machine lacks a program or a privilege, so the case did not run, or ran without some faults."""
     XFAIL = "XFAIL"
     """The case failed, and the baseline (`--expect`) lists it as an expected failure."""
     XPASS = "XPASS"
@@ -139,6 +141,10 @@ def _without_middle(text: str) -> str:
 
 
 class Skip(Exception):
+    """The case does not apply to this node or to the options of this run. The message says why."""
+
+
+class Incomplete(Exception):
     """This machine lacks something that the case needs. The message says what."""
 
 
@@ -170,7 +176,7 @@ class Outcome:
     expected: str = ""
     got: str = ""
     reason: str = ""
-    """Why the case was skipped, was inconclusive or ended with a harness error."""
+    """Why the case was skipped, was incomplete or inconclusive, or ended with a harness error."""
     hexdump: str = ""
     """A hex dump of the offending frame, with carets under the offending bytes."""
     frame: str = ""
@@ -205,6 +211,13 @@ class Outcome:
     """The blamed rules and invariants that were broken only in a way that Raft allows, each with the reason."""
     setup_step: str = ""
     """The name of the setup step that failed; empty if the case got past its setup."""
+    partial: bool = False
+    """Whether an INCOMPLETE case ran to its end, without the faults that this machine cannot inject."""
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the case tested the node, at least in part."""
+        return self.partial or self.state not in (State.SKIP, State.UNSUPPORTED, State.INCOMPLETE)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields as JSON values, for `results.json` and for reports from workers."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from conformance.outcome import Outcome, State
 
-_UNPLAYED: Final = (State.SKIP, State.UNSUPPORTED)
+_SKIPPED: Final = (State.SKIP, State.UNSUPPORTED)
 
 
 class Exit(IntEnum):
@@ -40,23 +40,21 @@ class Run:
     trouble: list[str] = field(default_factory=list[str])
     """Messages about errors outside any case, such as a crashed worker process."""
 
-    def unplayed(self, may_skip: Collection[str] | None) -> list[Outcome]:
-        """Return the outcomes of skipped or unsupported cases that were required to run.
+    def unexpected_skips(self, expected_skips: Collection[str]) -> list[Outcome]:
+        """Return the SKIP and UNSUPPORTED outcomes of the cases whose ids are not in `expected_skips`."""
+        return [each for each in self.outcomes if each.state in _SKIPPED and each.case not in expected_skips]
 
-        Args:
-            may_skip: The ids of the cases that need not run, or None if any case may be skipped.
-        """
-        if may_skip is None:
-            return []
-        return [each for each in self.outcomes if each.state in _UNPLAYED and each.case not in may_skip]
-
-    def status(self, selected: int, *, strict: bool, may_skip: Collection[str] | None = None) -> Exit:
+    def status(
+        self, selected: int, *, strict: bool, expected_skips: Collection[str] = (), forbids_skips: bool = False
+    ) -> Exit:
         """Return the exit status of the run, which its worst outcome determines.
 
         Args:
             selected: The number of outcomes expected. A missing outcome is a harness error.
             strict: Whether a broken SHOULD rule fails the run.
-            may_skip: The ids of the cases that need not run, or None if any case may be skipped.
+            expected_skips: The ids of the cases that the baseline lists under `[skip]`. Only these may be
+                INCOMPLETE.
+            forbids_skips: Whether `expected_skips` must also list the cases that are SKIP or UNSUPPORTED.
         """
         states = {outcome.state for outcome in self.outcomes}
         if self.interrupted:
@@ -66,6 +64,10 @@ class Run:
             return Exit.HARNESS_ERROR
         if states & failing(strict=strict):
             return Exit.FAILED
-        if State.INCONCLUSIVE in states or self.unplayed(may_skip) or states <= set(_UNPLAYED):
+        if State.INCONCLUSIVE in states or not any(outcome.has_run for outcome in self.outcomes):
+            return Exit.INCONCLUSIVE
+        if any(each.state is State.INCOMPLETE and each.case not in expected_skips for each in self.outcomes):
+            return Exit.INCONCLUSIVE
+        if forbids_skips and self.unexpected_skips(expected_skips):
             return Exit.INCONCLUSIVE
         return Exit.CONFORMS

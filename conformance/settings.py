@@ -33,6 +33,8 @@ class Settings:
     """The number of the first repetition. Each repetition derives its random seed from its number."""
     expected_failures: dict[str, str]
     """The baseline: ids of cases that are expected to fail, with the reasons."""
+    expected_skips: frozenset[str] = frozenset()
+    """The baseline: ids of cases that need not run, or need not run in full."""
     reference: tuple[str, ...] = ()
     """The command of another implementation, for mixed clusters."""
     preload: tuple[str, ...] = ()
@@ -62,6 +64,7 @@ class Settings:
         """Return the settings as a dict of JSON values."""
         plain = {"command": [*self.command], "reference": [*self.reference], "caps": sorted(self.caps)}
         plain |= {"preload": [*self.preload], "selection": [*self.selection]}
+        plain |= {"expected_skips": sorted(self.expected_skips)}
         return asdict(self) | plain | {"out": str(self.out)}
 
     @classmethod
@@ -77,6 +80,7 @@ class Settings:
             "command": tuple(given["command"]),
             "reference": tuple(given["reference"]),
             "caps": frozenset(given["caps"]),
+            "expected_skips": frozenset(given.get("expected_skips", ())),
             "preload": tuple(given.get("preload", ())),
             "selection": tuple(given.get("selection", ())),
             "out": Path(given["out"]),

@@ -18,7 +18,7 @@ from conformance.model.cluster_history import large_entries
 from conformance.model.plan import Choices, Plan, Weights, draw, shrink, with_power_cut
 from conformance.model.steps import KINDS, REQUIRED_EVENTS, following
 from conformance.model.trial import Transcript, Trial, TrialAbandoned
-from conformance.outcome import ExpectationFailed, Inconclusive, Stalled
+from conformance.outcome import ExpectationFailed, Incomplete, Inconclusive, Stalled
 from conformance.trace.excerpt import folded
 from conformance.trace.invariants import Checker
 from conformance.trace.store import Trace
@@ -85,11 +85,13 @@ class Search:
 
         Raises:
             ExpectationFailed: A trial failed. The exception describes the smallest failing plan that was found.
+            Incomplete: The saved plan needs strace, which is unavailable.
             Inconclusive: The time limit expired before the search was complete.
         """
         env = self._env
         settings = self._env.settings
         env.lag.stop()  # each trial has its own meter, since a stall cannot affect the nodes of later trials
+        missing_tool = missing(frozenset({"strace"}))
         if settings.model_plan:
             plan = Plan.from_json(settings.model_plan)
             unknown = sorted({step.kind for step in plan.steps} - KINDS.keys())
@@ -98,12 +100,13 @@ class Search:
                     f"the saved plan has unknown kinds of step: {', '.join(unknown)};"
                     " replay it with the version of the suite that wrote it"
                 )
+            if plan.is_traced and missing_tool:
+                raise Incomplete(missing_tool)
             for _ in range(REPLAYS):
                 self._report(await self._run_with_retry(plan))
             return
         allowed = {name for name, kind in KINDS.items() if settings.caps.issuperset(kind.needs)}
         phases = [({kind: weights[kind] for kind in weights if kind in allowed}, n) for weights, n in phases]
-        missing_tool = missing(frozenset({"strace"}))
         cuts = () if missing_tool else [kind for kind in cuts if kind in allowed]
         budget = round(pace * settings.model_seconds)
         unreached = {kind for weights, _ in phases for kind in weights} | {*cuts}

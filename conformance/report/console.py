@@ -14,7 +14,7 @@ from conformance.case import GROUPS, Case
 from conformance.console import is_coloured, is_live
 from conformance.outcome import Outcome, State
 from conformance.report.deviations import EXPLANATION, SOURCE, Deviation
-from conformance.report.safety import NOT_TESTED, Assessment, assess, find_deviations
+from conformance.report.safety import INCOMPLETE, NOT_TESTED, Assessment, assess, find_deviations
 from conformance.report.text import (
     WIDTH,
     counted,
@@ -28,6 +28,7 @@ from conformance.report.text import (
 _COLORS: Final = {
     State.PASS: "32", State.FAIL: "1;31", State.NONSTRICT: "33", State.UNSUPPORTED: "2", State.SKIP: "2",
     State.XFAIL: "33", State.XPASS: "1;31", State.INCONCLUSIVE: "1;33", State.HARNESS_ERROR: "1;35",
+    State.INCOMPLETE: "1;33",
 }  # fmt: skip
 _SHOWN_IN_FULL: Final = (State.FAIL, State.NONSTRICT, State.XPASS, State.INCONCLUSIVE, State.HARNESS_ERROR)
 _LABELS: Final = (
@@ -82,6 +83,31 @@ class Console:
         self._print(f"{printable(impl)}: {cases}, {counted(workers, 'worker')}, seed {seed}")
         forked = f"  (--preload {','.join(preload)})" if preload else ""
         self._print(f"  {printable(' '.join(command) + forked)}\n")
+
+    def show_missing(self, missing: Mapping[str, Sequence[str]]) -> None:
+        """Print what to install or set, given the ids of the cases that need each thing this machine lacks."""
+        if not missing:
+            return
+        cases = counted(len({id for ids in missing.values() for id in ids}), "case")
+        heading = f"This run will be incomplete, because this machine cannot run {cases} in full:"
+        self._print(self._colorize(heading, _COLORS[State.INCOMPLETE]))
+        for reason, ids in missing.items():
+            # The reason is not wrapped, because it may contain a command to paste.
+            self._print(f"  {printable(reason)}")
+            needed_by = f"needed by {' '.join(ids)}"
+            indent = " " * 4
+            self._print(
+                fill(
+                    needed_by,
+                    self._width(),
+                    initial_indent=indent,
+                    subsequent_indent=indent,
+                    break_on_hyphens=False,
+                )
+            )
+        self._print(
+            "Such a case gives exit status 2, unless the baseline (--expect FILE) lists it under [skip].\n"
+        )
 
     def started(self, case_id: str) -> None:
         """Add a case that has just started to the progress line."""
@@ -147,14 +173,12 @@ class Console:
         if outcomes:
             self._print_totals(outcomes)
         for outcome in sorted(outcomes, key=lambda outcome: outcome.case):
-            if self._cases[outcome.case].group in _SEARCHES and outcome.state is State.PASS and outcome.notes:
+            has_finished = outcome.state is State.PASS or outcome.partial
+            if self._cases[outcome.case].group in _SEARCHES and has_finished and outcome.notes:
                 self._print(f"{outcome.case}: {outcome.notes[0]}")
-        total = Counter(outcome.state for outcome in outcomes)
-        ran = len(outcomes) - total[State.UNSUPPORTED] - total[State.SKIP]
+        ran = sum(outcome.has_run for outcome in outcomes)
         self._print(f"\n{ran} ran of {self._selected} selected, {len(self._cases)} in all, in {seconds:.1f} s")
-        reasons = Counter(
-            f"{o.state}: {o.reason}" for o in outcomes if o.state in (State.SKIP, State.UNSUPPORTED)
-        )
+        reasons = Counter(f"{o.state}: {o.reason}" for o in outcomes if o.partial or not o.has_run)
         for reason, count in reasons.most_common():
             self._print(f"  {count} × {printable(reason)}")
         self._print(self._colorize(printable(verdict), "1"))
@@ -183,11 +207,14 @@ class Console:
                 details += f", broken in {_format_case_ids(assessment.broken)}"
             elif assessment.suspected:
                 details += f", possibly broken in {_format_case_ids(assessment.suspected)}"
+            elif assessment.incomplete:
+                details += f", could not complete {_format_case_ids(assessment.incomplete)}"
+            state = State.INCOMPLETE if assessment.verdict == INCOMPLETE else State(assessment.verdict)
             verdict = f"{assessment.verdict:<14}"
             indent = len(name + verdict)
             details = fill(details, self._width() - indent, break_on_hyphens=False)
             details = details.replace("\n", "\n" + " " * indent)
-            self._print(name + self._colorize(verdict, _COLORS[State(assessment.verdict)]) + details)
+            self._print(name + self._colorize(verdict, _COLORS[state]) + details)
         self._print("")
 
     def _print_deviations(self, deviations: Sequence[Deviation]) -> None:

@@ -12,16 +12,18 @@ from conformance.report.text import printable
 TONES: Final[dict[str, str]] = {
     State.PASS: "good", State.FAIL: "bad", State.XPASS: "bad", State.NONSTRICT: "warn", State.XFAIL: "warn",
     State.INCONCLUSIVE: "odd", State.HARNESS_ERROR: "odd", State.SKIP: "none", State.UNSUPPORTED: "none",
+    State.INCOMPLETE: "warn",
 }  # fmt: skip
 """The CSS class that sets each state's color."""
 SIGNS: Final[dict[str, str]] = {
     State.PASS: "✓", State.FAIL: "✗", State.XPASS: "✗", State.NONSTRICT: "!", State.XFAIL: "!",
     State.INCONCLUSIVE: "?", State.HARNESS_ERROR: "?", State.SKIP: "–", State.UNSUPPORTED: "–",
+    State.INCOMPLETE: "…",
 }  # fmt: skip
 """The symbol of each state, so that the report does not rely on color alone."""
 WORST: Final = (
-    State.HARNESS_ERROR, State.FAIL, State.XPASS, State.INCONCLUSIVE, State.NONSTRICT, State.XFAIL, State.PASS,
-    State.SKIP, State.UNSUPPORTED,
+    State.HARNESS_ERROR, State.FAIL, State.XPASS, State.INCONCLUSIVE, State.NONSTRICT, State.XFAIL,
+    State.INCOMPLETE, State.PASS, State.SKIP, State.UNSUPPORTED,
 )  # fmt: skip
 """All states, from worst to best. A repeated case is shown with its worst state."""
 _FOLDER: Final = Path(__file__).parent

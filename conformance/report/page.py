@@ -12,7 +12,7 @@ from conformance.outcome import Outcome, State
 from conformance.report.deviations import EXPLANATION
 from conformance.report.evidence import Evidence
 from conformance.report.html import SIGNS, TONES, document, pill, text, worst
-from conformance.report.safety import NOT_TESTED
+from conformance.report.safety import INCOMPLETE, NOT_TESTED
 from conformance.report.text import STORE_PASS, counted, group_setup_failures, is_setup_failure, shortened
 
 type Json = Mapping[str, Any]
@@ -47,10 +47,12 @@ def _header(results: Json) -> Iterator[str]:
     total = sum(results["summary"].values())
     yield '<header><p class="kicker">Conformance report</p>'
     yield f"<h1>{text(results['impl'])}</h1>"
-    yield f'<p class="sentence {_TONE_OF_STATUS[results["status"]]}">{text(_verdict_sentence(results))}</p>'
+    tone = TONES[State.INCOMPLETE] if results["verdict"] == INCOMPLETE else _TONE_OF_STATUS[results["status"]]
+    yield f'<p class="sentence {tone}">{text(_verdict_sentence(results))}</p>'
     if any(case["group"] == "store" for case in results["cases"].values()):
         yield f"<p>{STORE_PASS}</p>"
     yield from _safety(results.get("safety", []))
+    yield from _incomplete_cases(results["outcomes"])
     yield from _deviations(results.get("deviations", []))
     selected = f"{results['selected']} selected{_selection_phrase(results)}"
     facts = {
@@ -89,7 +91,26 @@ def _safety(assessments: list[Json]) -> Iterator[str]:
             details += f", broken in {_links(each['broken'])}"
         elif each["suspected"]:
             details += f", possibly broken in {_links(each['suspected'])}"
-        yield f"<td>{pill(each['verdict'])}</td><td>{details}</td></tr>"
+        if each["verdict"] == INCOMPLETE:
+            details += f", could not complete {_links(each['incomplete'])}"
+            label = f'<span class="pill {TONES[State.INCOMPLETE]}">{INCOMPLETE}</span>'
+        else:
+            label = pill(each["verdict"])
+        yield f"<td>{label}</td><td>{details}</td></tr>"
+    yield "</tbody></table>"
+
+
+def _incomplete_cases(outcomes: list[Json]) -> Iterator[str]:
+    """Yield a table of what the machine lacked, with the cases that needed it."""
+    by_reason: dict[str, set[str]] = {}
+    for outcome in outcomes:
+        if outcome["state"] == State.INCOMPLETE:
+            by_reason.setdefault(outcome["reason"], set()).add(outcome["case"])
+    if not by_reason:
+        return
+    yield '<table class="safety"><caption>Incomplete cases</caption><tbody>'
+    for reason, ids in by_reason.items():
+        yield f"<tr><td>{text(reason)}</td><td>{_links(sorted(ids))}</td></tr>"
     yield "</tbody></table>"
 
 
@@ -152,6 +173,9 @@ def _selection_phrase(results: Json) -> str:
 def _verdict_sentence(results: Json) -> str:
     counts = results["summary"]
     failed = counts.get(State.FAIL, 0) + counts.get(State.XPASS, 0)
+    if results["verdict"] == INCOMPLETE:
+        cases = counted(counts[State.INCOMPLETE], "case")
+        return f"Incomplete: no failure was found, but this machine could not run {cases} in full."
     match results["status"]:
         case 0:
             part = " in the cases that ran" if results.get("selection") else ""

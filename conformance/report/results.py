@@ -15,7 +15,7 @@ from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import GROUPS, Case
 from conformance.outcome import State
 from conformance.report.deviations import SOURCE
-from conformance.report.safety import Assessment, assess, find_deviations
+from conformance.report.safety import INCOMPLETE, Assessment, assess, find_deviations
 from conformance.run_result import Exit, Run
 from conformance.settings import Settings
 
@@ -27,7 +27,13 @@ VERDICTS: Final = {
     3: "harness error",
     130: "interrupted",
 }
-"""The verdict for each exit status of a run."""
+"""The verdict for each exit status of a run, unless the run is incomplete."""
+_BADGE_COLORS: Final = {
+    VERDICTS[Exit.CONFORMS]: "brightgreen",
+    VERDICTS[Exit.FAILED]: "red",
+    VERDICTS[Exit.INCONCLUSIVE]: "yellow",
+    INCOMPLETE: "yellow",
+}
 
 
 def results(
@@ -59,7 +65,7 @@ def results(
         "ended": datetime.now(UTC).isoformat(timespec="seconds"),
         "system": f"{platform.system()} {platform.machine()}, Python {platform.python_version()}",
         "status": int(status),
-        "verdict": VERDICTS[int(status)],
+        "verdict": _verdict(run, status),
         "safety": [_describe_assessment(each) for each in assess(cases, run.outcomes)],
         "deviations": [
             {"case": each.case, "rules": [*each.rules], "source": SOURCE, "reason": each.reason}
@@ -76,6 +82,15 @@ def results(
     }
 
 
+def _verdict(run: Run, status: Exit) -> str:
+    """Return the verdict of a run. A baseline can give an incomplete run the status 0, but not "conforms"."""
+    states = {outcome.state for outcome in run.outcomes}
+    has_no_findings = status in (Exit.CONFORMS, Exit.INCONCLUSIVE) and State.INCONCLUSIVE not in states
+    if has_no_findings and State.INCOMPLETE in states:
+        return INCOMPLETE
+    return VERDICTS[int(status)]
+
+
 def _describe_assessment(assessment: Assessment) -> dict[str, Any]:
     return {
         "name": assessment.subject.name,
@@ -87,6 +102,7 @@ def _describe_assessment(assessment: Assessment) -> dict[str, Any]:
         "passed": assessment.passed,
         "broken": assessment.broken,
         "suspected": assessment.suspected,
+        "incomplete": assessment.incomplete,
     }
 
 
@@ -112,10 +128,10 @@ def describe(case: Case) -> dict[str, Any]:
 def badge(results: Mapping[str, Any]) -> dict[str, Any]:
     """Summarize the contents of `results.json` as a badge in the JSON endpoint format of shields.io."""
     counts = results["summary"]
-    ran = sum(counts.values()) - counts.get(State.UNSUPPORTED, 0) - counts.get(State.SKIP, 0)
-    color = {0: "brightgreen", 1: "red", 2: "yellow"}.get(results["status"], "lightgrey")
-    message = f"{counts.get(State.PASS, 0)} of {ran}" + (" selected" if results.get("selection") else "")
-    if results["status"] not in (0, 1):
+    applicable = sum(counts.values()) - counts.get(State.UNSUPPORTED, 0) - counts.get(State.SKIP, 0)
+    color = _BADGE_COLORS.get(results["verdict"], "lightgrey")
+    message = f"{counts.get(State.PASS, 0)} of {applicable}" + (" selected" if results.get("selection") else "")
+    if results["verdict"] not in (VERDICTS[Exit.CONFORMS], VERDICTS[Exit.FAILED]):
         message += f", {results['verdict']}"
     return {"schemaVersion": 1, "label": "casty conformance", "message": message, "color": color}
 

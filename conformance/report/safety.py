@@ -16,6 +16,7 @@ from conformance.outcome import Outcome, State
 from conformance.report.deviations import STRICTER_CASES, Deviation, harmless_checks
 from conformance.trace.invariants import INVARIANTS
 
+INCOMPLETE: Final = "incomplete"
 NOT_TESTED: Final = "not tested"
 _PASSED: Final = (State.PASS, State.XPASS)
 _FAILED: Final = (State.FAIL, State.XFAIL, State.NONSTRICT)
@@ -84,6 +85,8 @@ class Assessment:
     """The ids of the cases that proved the property broken, whatever they were meant to test."""
     suspected: list[str]
     """The ids of the failed cases in which one of the property's rules is a possible but unproven cause."""
+    incomplete: list[str]
+    """The ids of the cases that would have tested the property, but that this machine could not run in full."""
 
     @property
     def tested(self) -> int:
@@ -92,11 +95,13 @@ class Assessment:
 
     @property
     def verdict(self) -> str:
-        """The property's overall result: FAIL, INCONCLUSIVE, PASS or "not tested"."""
+        """The property's overall result: FAIL, INCONCLUSIVE, "incomplete", PASS or "not tested"."""
         if self.broken:
             return State.FAIL
         if self.suspected:
             return State.INCONCLUSIVE
+        if self.incomplete:
+            return INCOMPLETE
         if self.passed:
             return State.PASS
         return NOT_TESTED
@@ -138,16 +143,22 @@ def _assess(subject: SafetyProperty, cases: Mapping[str, Case], outcomes: Sequen
     passed: set[str] = set()
     broken: set[str] = set()
     suspected: set[str] = set()
+    incomplete: set[str] = set()
     for outcome in outcomes:
         if outcome.state in _PASSED and _tests(subject, cases[outcome.case]):
             passed.add(outcome.case)
+        elif outcome.state is State.INCOMPLETE and _would_test(subject, cases[outcome.case]):
+            incomplete.add(outcome.case)
         elif outcome.state in _FAILED:
             if _breaks(subject, outcome):
                 broken.add(outcome.case)
             elif _may_break(subject, outcome):
                 suspected.add(outcome.case)
     # A repeated case counts once, with its worst result.
-    return Assessment(subject, sorted(passed - suspected - broken), sorted(broken), sorted(suspected - broken))
+    suspected -= broken
+    incomplete -= broken | suspected
+    passed -= broken | suspected | incomplete
+    return Assessment(subject, sorted(passed), sorted(broken), sorted(suspected), sorted(incomplete))
 
 
 def _tests(subject: SafetyProperty, case: Case) -> bool:
@@ -158,6 +169,14 @@ def _tests(subject: SafetyProperty, case: Case) -> bool:
     if case.id in STRICTER_CASES:
         return False
     return case.harm in (Harm.SAFETY, Harm.DURABILITY) and not set(subject.rules).isdisjoint(case.rules)
+
+
+def _would_test(subject: SafetyProperty, case: Case) -> bool:
+    """Return whether the property lacks evidence if this machine cannot run a case in full.
+
+    The power cuts of every `model` case test persistence (PERSIST-2), whichever rules the case cites.
+    """
+    return _tests(subject, case) or (case.group == "model" and "PERSIST-2" in subject.rules)
 
 
 def _breaks(subject: SafetyProperty, outcome: Outcome) -> bool:

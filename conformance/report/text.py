@@ -223,5 +223,5 @@ def _paragraph(name: str, text: str, width: int) -> str:
 
 
 def _requirements(case: Case) -> str:
-    needs = sorted(case.capabilities) + sorted(case.tools) + sorted(case.tags)
+    needs = sorted(case.capabilities) + sorted(case.tools | case.fault_tools) + sorted(case.tags)
     return f"; needs {', '.join(needs)}" if needs else ""

@@ -15,7 +15,7 @@ from conformance.store.adapter import AdapterClient, Greeting
 def greeting_of(command: Sequence[str], scale: float) -> Greeting:
     """Start an adapter's client without a network, and return its greeting.
 
-    If this machine has no namespaces, return a placeholder, because all cases will be skipped anyway.
+    If this machine has no namespaces, return a placeholder, because all cases will be INCOMPLETE anyway.
 
     Raises:
         AdapterError: The greeting is invalid or does not arrive in time.

@@ -37,7 +37,7 @@ CLEANUP_SECONDS: Final = 30.0
 
 _SETTINGS: Final = pytest.StashKey[Settings]()
 _FORK_SERVER: Final = pytest.StashKey[ForkServer | None]()
-_FAILED: Final = (State.FAIL, State.XPASS, State.INCONCLUSIVE, State.HARNESS_ERROR)
+_FAILED: Final = (State.FAIL, State.XPASS, State.INCOMPLETE, State.INCONCLUSIVE, State.HARNESS_ERROR)
 """The states reported to pytest as failures, so that JUnit tools never show a run without a verdict
 as green.
 """
@@ -155,7 +155,8 @@ class CaseItem(pytest.Item):
             outcome.notes = [f"{each.filename}:{each.lineno} in {each.name}" for each in place[-6:]]
         self.outcome = outcome
         self.user_properties.append((PROPERTY, json.dumps(outcome.as_dict())))
-        if outcome.state in _SKIPPED:
+        is_accepted = outcome.state is State.INCOMPLETE and outcome.case in settings.expected_skips
+        if outcome.state in _SKIPPED or is_accepted:
             pytest.skip(f"{outcome.state}: {outcome.reason}")
         if outcome.state in _FAILED:
             raise NotPassed(outcome)

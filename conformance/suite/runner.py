@@ -23,6 +23,7 @@ from conformance.harness.node.prerequisites import missing
 from conformance.outcome import (
     ExpectationFailed,
     HarnessError,
+    Incomplete,
     Inconclusive,
     Outcome,
     Skip,
@@ -76,12 +77,27 @@ def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServ
         outcome.reason = f"not declared: {', '.join(sorted(undeclared))}"
         return outcome
     if reason := missing(case.tools):
-        outcome.state = State.SKIP
+        outcome.state = State.INCOMPLETE
         outcome.reason = reason
         return outcome
     if case.profile == "store":
         return run_in_sandbox(settings, outcome)
     return run_here(case, settings, repeat, fork_server)
+
+
+def missing_prerequisites(cases: Sequence[Case], settings: Settings) -> dict[str, list[str]]:
+    """Return a description of each thing that this machine lacks, with the ids of the cases that need it.
+
+    Cases that need a capability that the node does not declare are left out, because they would not run anyway.
+    """
+    found: dict[str, list[str]] = {}
+    for case in cases:
+        if not case.capabilities <= settings.caps:
+            continue
+        for tool in sorted(case.tools | _fault_tools(case, settings)):
+            if reason := missing(frozenset({tool})):
+                found.setdefault(reason, []).append(case.id)
+    return found
 
 
 def new_outcome(case: Case, settings: Settings, repeat: int) -> Outcome:
@@ -105,6 +121,7 @@ def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServe
         env = CaseEnv(settings, trace, folder, outcome.seed, fork_server if may_fork(case) else None)
         interruption.run(_play(case, env, outcome, mark))
         outcome.seconds = time.monotonic() - began
+        _apply_missing_faults(case, settings, outcome)
         _apply_level_and_baseline(case, settings, outcome)
         if settings.keep or outcome.state.has_evidence:
             outcome.artifacts = str(folder)
@@ -155,6 +172,9 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         _fail(case, outcome, env, failure)
     except Skip as reason:
         outcome.state = State.SKIP
+        outcome.reason = str(reason)
+    except Incomplete as reason:
+        outcome.state = State.INCOMPLETE
         outcome.reason = str(reason)
     except Unsupported as reason:
         outcome.state = State.UNSUPPORTED
@@ -236,7 +256,7 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     if is_open and broken and set(broken[0].rules).isdisjoint(outcome.rules):
         outcome.rules += broken[0].rules
         outcome.candidates = [id for id in outcome.candidates if id not in outcome.rules]
-    if outcome.state in (State.PASS, State.INCONCLUSIVE) and broken:
+    if outcome.state in (State.PASS, State.INCOMPLETE, State.INCONCLUSIVE) and broken:
         first = broken[0]
         record = env.trace[first.records[-1]] if first.records else None
         frame = record.frame if isinstance(record, Sent) else None
@@ -282,6 +302,19 @@ def _harmless_violations(violations: Sequence[Violation], proven: Sequence[str])
         else:
             unsafe.update(ids)
     return {id: reason for id, reason in harmless.items() if id not in unsafe}
+
+
+def _apply_missing_faults(case: Case, settings: Settings, outcome: Outcome) -> None:
+    """Turn a pass into INCOMPLETE if this machine could not inject all of the case's faults."""
+    if outcome.state is State.PASS and (reason := missing(_fault_tools(case, settings))):
+        outcome.state = State.INCOMPLETE
+        outcome.partial = True
+        outcome.reason = f"some faults were not injected: {reason}"
+
+
+def _fault_tools(case: Case, settings: Settings) -> frozenset[str]:
+    """Return the tools that a case's random faults need. The replay of a saved `model` trial draws none."""
+    return frozenset() if settings.model_plan else case.fault_tools
 
 
 def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -257,20 +256,7 @@ def test_a_run_without_its_packages_says_what_to_install(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "status"), [((), 0), (("--no-unexpected-skips",), 2)], ids=["", "forbidden"]
-)
-def test_a_missing_tool_is_a_reason_to_skip(tmp_path: Path, options: tuple[str, ...], status: int) -> None:
-    bare = tmp_path / "bin"
-    bare.mkdir()
-    for program in ("env", "sh"):
-        found = shutil.which(program)
-        assert found is not None
-        (bare / program).symlink_to(found)
-    ended = conformance_run(tmp_path, ["E-01", "P-06"], fake_node("always_grants"), *options, PATH=str(bare))
-    assert ended.status == status
-    assert "1 × SKIP: strace is not installed" in ended.out
-    console_report = (
-        "conformance: P-06 did not run, but the baseline requires it: SKIP: strace is not installed"
-    )
-    assert (console_report in ended.err) is bool(options)
+def test_no_unexpected_skips_names_a_case_that_did_not_run(tmp_path: Path) -> None:
+    ended = conformance_run(tmp_path, ["E-01", "R-14"], fake_node("always_grants"), "--no-unexpected-skips")
+    assert ended.status == 2
+    assert "conformance: R-14 did not run, but the baseline requires it: UNSUPPORTED" in ended.err

@@ -15,7 +15,7 @@ from conformance.cases import load
 from conformance.cli import main
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
-from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State
+from conformance.outcome import ExpectationFailed, HarnessError, Incomplete, Inconclusive, Outcome, Skip, State
 from conformance.run_result import Exit, Run
 from conformance.settings import Settings
 from conformance.suite.run import lock_output, verdict
@@ -69,6 +69,8 @@ def test_an_outcome_round_trips() -> None:
         ([State.PASS, State.XPASS], False, Exit.FAILED),
         ([State.PASS, State.INCONCLUSIVE], False, Exit.INCONCLUSIVE),
         ([State.SKIP, State.UNSUPPORTED], False, Exit.INCONCLUSIVE),
+        ([State.PASS, State.INCOMPLETE], False, Exit.INCONCLUSIVE),
+        ([State.FAIL, State.INCOMPLETE], False, Exit.FAILED),
         ([State.FAIL, State.INCONCLUSIVE], False, Exit.FAILED),
         ([State.FAIL, State.HARNESS_ERROR], False, Exit.HARNESS_ERROR),
         ([State.PASS], False, Exit.HARNESS_ERROR),  # Two cases were selected, and one never finished.
@@ -82,14 +84,21 @@ def test_exit_status_reflects_the_worst_case_outcome(states: list[State], strict
 @pytest.mark.parametrize("state", [State.SKIP, State.UNSUPPORTED])
 def test_skipped_case_is_reported_unless_expected(state: State) -> None:
     run = Run(
-        [Outcome("E-01", State.PASS, 0.1, "s"), Outcome("E-02", state, 0.1, "s", reason="a tool is missing")]
+        [Outcome("E-01", State.PASS, 0.1, "s"), Outcome("E-02", state, 0.1, "s", reason="it does not apply")]
     )
     assert run.status(2, strict=True) is Exit.CONFORMS
-    assert run.status(2, strict=True, may_skip={"E-02"}) is Exit.CONFORMS
-    assert run.status(2, strict=True, may_skip={"E-01"}) is Exit.INCONCLUSIVE
-    assert [each.case for each in run.unplayed({"E-01"})] == ["E-02"]
+    assert run.status(2, strict=True, forbids_skips=True, expected_skips={"E-02"}) is Exit.CONFORMS
+    assert run.status(2, strict=True, forbids_skips=True, expected_skips={"E-01"}) is Exit.INCONCLUSIVE
+    assert [each.case for each in run.unexpected_skips({"E-01"})] == ["E-02"]
     told = verdict("node", run, Exit.INCONCLUSIVE)
     assert told == f"no failure was found, but some cases have no result: {state} E-02"
+
+
+@pytest.mark.parametrize(("partial", "status"), [(True, Exit.CONFORMS), (False, Exit.INCONCLUSIVE)])
+def test_baseline_allows_an_incomplete_run_only_if_some_case_ran(partial: bool, status: Exit) -> None:
+    run = Run([Outcome("Z-01", State.INCOMPLETE, 0.1, "s", partial=partial)])
+    assert run.status(1, strict=False, expected_skips={"Z-01"}) is status
+    assert run.status(1, strict=False, expected_skips={"Z-02"}) is Exit.INCONCLUSIVE
 
 
 def test_suite_errors_and_interrupts_take_precedence_over_case_results() -> None:
@@ -116,7 +125,8 @@ def test_verdict_lists_the_cases_that_decided_it() -> None:
     [
         (None, State.PASS, ""),
         (ExpectationFailed("yes", "no"), State.FAIL, ""),
-        (Skip("no disk"), State.SKIP, "no disk"),
+        (Skip("optional"), State.SKIP, "optional"),
+        (Incomplete("no disk"), State.INCOMPLETE, "no disk"),
         (Inconclusive("10 s"), State.INCONCLUSIVE, "10 s"),
         (HarnessError("no pipe"), State.HARNESS_ERROR, "no pipe"),
         (ZeroDivisionError("1/0"), State.HARNESS_ERROR, "ZeroDivisionError: 1/0 (test_front.py:"),

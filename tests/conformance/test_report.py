@@ -94,12 +94,43 @@ def test_junit_holds_each_case_and_the_text_of_each_failure(folder: Path) -> Non
     assert skipped is not None and "not declared" in (skipped.get("message") or "")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("listed", "status", "junit"), [("P-07", 2, "failure"), ("P-06", 0, "skipped")])
+def test_a_missing_tool_makes_every_report_incomplete(
+    listed: str, status: int, junit: str, tmp_path: Path
+) -> None:
+    baseline = tmp_path / "baseline.toml"
+    baseline.write_text(f'[skip]\n{listed} = "our CI has no strace"\n')
+    out = tmp_path / "out"
+    node = fake_node("always_grants")
+    ended = conformance_run(out, ["E-01", "P-06"], node, f"--expect={baseline}", PATH=str(tmp_path))
+    assert (ended.status, ended.err) == (status, "")
+    assert re.match(
+        r"This run will be incomplete.*\n  strace is not installed.*\n    needed by P-06\n",
+        ended.out.split("\n\n")[1],
+    )
+    assert re.search(r"persistence +incomplete .*could not complete P-06", ended.out)
+    assert "conforms" not in ended.out
+
+    found = read_results(out)
+    assert validation_errors(found, SCHEMA) == []
+    assert (found["verdict"], found["safety"][-1]["verdict"]) == ("incomplete", "incomplete")
+    made = json.loads((out / "badge.json").read_text(encoding="utf-8"))
+    assert (made["message"], made["color"]) == ("1 of 2 selected, incomplete", "yellow")
+    assert '<p class="sentence warn">Incomplete: ' in (out / "report.html").read_text(encoding="utf-8")
+    reported = ET.parse(out / "junit.xml").find(f".//testcase[@name='P-06']/{junit}")
+    assert reported is not None and "INCOMPLETE" in reported.attrib["message"]
+    for compared in (table([found]), comparison([found])):
+        assert "INCOMPLETE" in compared and "incomplete" in compared
+
+
 @pytest.mark.parametrize(
     ("counts", "status", "message", "colour"),
     [
         ({"PASS": 9, "SKIP": 1}, 0, "9 of 9", "brightgreen"),
         ({"PASS": 9, "FAIL": 1, "UNSUPPORTED": 3}, 1, "9 of 10", "red"),
         ({"PASS": 9, "INCONCLUSIVE": 1}, 2, "9 of 10, inconclusive", "yellow"),
+        ({"PASS": 9, "FAIL": 1, "INCOMPLETE": 2}, 1, "9 of 12", "red"),
         ({"PASS": 9}, 130, "9 of 9, interrupted", "lightgrey"),
     ],
 )

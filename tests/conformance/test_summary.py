@@ -59,6 +59,9 @@ def test_properties_and_steps_cite_existing_rules() -> None:
         (ended("E-06", State.PASS), {"election restriction": "PASS"}),
         (ended("E-01", State.PASS), {}),  # it cites VOTE-3, but only tests liveness
         (ended("E-06", State.SKIP), {}),
+        (ended("P-06", State.INCOMPLETE), {"persistence": "incomplete"}),
+        (ended("E-26", State.INCOMPLETE), {}),
+        (ended("Z-02", State.INCOMPLETE), {"state machine safety": "incomplete", "persistence": "incomplete"}),
         (ended("E-06", State.INCONCLUSIVE, rules=["VOTE-3"]), {}),
         (ended("E-06", rules=["LAUNCH-4"]), {}),
         (ended("E-06", State.XFAIL, rules=["VOTE-3"]), {"election restriction": "FAIL"}),
@@ -92,6 +95,23 @@ def test_the_summary_leads_with_the_properties_and_counts_each_case_once(tmp_pat
     ]
     assert html.index('2 cases, broken in <a href="#E-06">') < html.index("All cases")
     assert html.count("not tested") == 3
+
+
+@pytest.mark.parametrize(
+    ("other", "verdict"),
+    [
+        (ended("P-03", State.PASS), "incomplete"),
+        (ended("P-03", candidates=["PERSIST-1"]), "INCONCLUSIVE"),
+        (ended("P-03", rules=["PERSIST-1"]), "FAIL"),
+    ],
+)
+def test_an_incomplete_case_outweighs_a_pass_but_not_a_failure(
+    other: Outcome, verdict: str, tmp_path: Path
+) -> None:
+    console, html = reports(tmp_path, other, ended("P-06", State.INCOMPLETE, reason="strace is not installed"))
+    assert re.search(rf"persistence +{verdict} ", console)
+    assert re.search(rf'Figure 2\)\.</small></th>\n<td><span class="pill \w+">{verdict}<', html)
+    assert '<td>strace is not installed</td><td><a href="#P-06">' in html
 
 
 def test_the_store_profile_claims_no_raft_property(tmp_path: Path) -> None:

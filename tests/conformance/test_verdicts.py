@@ -15,12 +15,14 @@ from conformance import artifacts
 from conformance.cases import load
 from conformance.harness.connection import Inbox
 from conformance.harness.env import CaseEnv
-from conformance.outcome import ExpectationFailed, State, blaming
+from conformance.model.plan import Plan
+from conformance.outcome import ExpectationFailed, Incomplete, State, blaming
 from conformance.suite import watchdog
+from conformance.suite.runner import missing_prerequisites
 from conformance.trace.excerpt import folded
 from conformance.trace.record import Record
 from conformance.wire.message import encode, message
-from tests.conformance.nodes import conformance_run, fake_node, play
+from tests.conformance.nodes import conformance_run, fake_node, play, settings_for
 from tests.conformance.traces import formed
 
 
@@ -62,6 +64,58 @@ def test_stall_during_timed_steps_makes_the_case_inconclusive(
     outcome = play(run, tmp_path)
     assert outcome.state is (State.INCONCLUSIVE if is_late else State.PASS)
     assert bool(outcome.reruns) is is_late
+
+
+@pytest.fixture
+def without_strace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the suite believe that this machine has every prerequisite except strace."""
+
+    def missing(tools: frozenset[str]) -> str:
+        return "no strace" if "strace" in tools else ""
+
+    monkeypatch.setattr("conformance.suite.runner.missing", missing)
+    monkeypatch.setattr("conformance.model.search.missing", missing)
+
+
+@pytest.mark.usefixtures("without_strace")
+@pytest.mark.parametrize("id", ["C-20", *(id for id, case in load().items() if case.group == "model")])
+def test_a_case_without_some_of_its_faults_can_fail_but_not_pass(id: str, tmp_path: Path) -> None:
+    async def find_nothing(env: CaseEnv) -> None:
+        pass
+
+    async def find_a_bug(env: CaseEnv) -> None:
+        raise ExpectationFailed("yes", "no", is_safety_violation=True)
+
+    outcome = play(find_nothing, tmp_path, load()[id], expected_failures={id: "it never syncs"})
+    assert (outcome.state, outcome.has_run) == (State.INCOMPLETE, True)
+    assert outcome.reason == "some faults were not injected: no strace"
+    assert play(find_a_bug, tmp_path, load()[id]).state is State.FAIL
+
+
+@pytest.mark.usefixtures("without_strace")
+def test_a_saved_trial_needs_strace_only_if_it_was_traced(tmp_path: Path) -> None:
+    async def find_nothing(env: CaseEnv) -> None:
+        pass
+
+    case = load()["Z-01"]
+    plain = play(find_nothing, tmp_path, case, model_plan=Plan(seed=1, peers=2).to_json())
+    traced = play(case.run, tmp_path, case, model_plan=Plan(seed=1, peers=2, is_traced=True).to_json())
+    assert (plain.state, traced.state, traced.reason) == (State.PASS, State.INCOMPLETE, "no strace")
+
+
+@pytest.mark.usefixtures("without_strace")
+def test_prerequisites_are_requested_only_for_cases_that_apply(tmp_path: Path) -> None:
+    cases = [load()[id] for id in ("E-01", "P-06", "P-73", "Z-01")]  # P-73 needs the capability `snapshot`.
+    assert missing_prerequisites(cases, settings_for(["node"], tmp_path)) == {"no strace": ["P-06", "Z-01"]}
+
+
+def test_a_broken_invariant_fails_a_case_that_could_not_be_completed(tmp_path: Path) -> None:
+    async def run(env: CaseEnv) -> None:
+        for record in conflict():
+            env.trace.append(record)
+        raise Incomplete("strace cannot attach to the node")
+
+    assert play(run, tmp_path).state is State.FAIL
 
 
 def test_two_leaders_error_frame_alone_does_not_fail_the_case(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ from tests.mutants.table import SUITE, Mutant, broken_rules
 from tests.mutants.table import load as load_mutants
 
 _FOUND = (State.FAIL, State.NONSTRICT)
-_NOT_PLAYED = (State.SKIP, State.UNSUPPORTED)
+_NOT_PLAYED = (State.SKIP, State.UNSUPPORTED, State.INCOMPLETE)
 PROGRAM = "from casty.__main__ import run\n\nraise SystemExit(run())\n"
 """The script that starts a node. It is written next to the mutated library, so that Python imports
 that copy.

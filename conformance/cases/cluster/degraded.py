@@ -208,7 +208,16 @@ async def figure_eight_churn(env: CaseEnv) -> None:
     await cluster.expect_consistent(clients)
 
 
-@case("C-20", "COMMIT-1", "PERSIST-1", "PEER-2", layer=Layer.LIVE, tags=NIGHTLY, seconds=900)
+@case(
+    "C-20",
+    "COMMIT-1",
+    "PERSIST-1",
+    "PEER-2",
+    layer=Layer.LIVE,
+    fault_tools=("strace",),
+    tags=NIGHTLY,
+    seconds=900,
+)
 async def all_faults_at_once(env: CaseEnv) -> None:
     """The cluster recovers from many simultaneous faults.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from conformance.case import case
+from conformance.cases.common.slow_disks import STRACE
 from conformance.harness.env import CaseEnv
 from conformance.model.plan import INFLIGHT_LIMIT_KINDS
 from conformance.model.search import Search
@@ -92,7 +93,17 @@ TIMERS: Final = {
 """The relative weights of the random steps that test the node's timeouts, keyed by step name."""
 
 
-@case("Z-01", "APPEND-3", "APPEND-5", "VOTE-3", "SNAP-2", "PERSIST-1", seconds=SECONDS, takes=60)
+@case(
+    "Z-01",
+    "APPEND-3",
+    "APPEND-5",
+    "VOTE-3",
+    "SNAP-2",
+    "PERSIST-1",
+    fault_tools=STRACE,
+    seconds=SECONDS,
+    takes=60,
+)
 async def mostly_a_follower(env: CaseEnv) -> None:
     """A node matches the specification's model in random scenarios where it is mostly a follower.
 
@@ -118,6 +129,7 @@ async def mostly_a_follower(env: CaseEnv) -> None:
     "READ-2",
     "LEADER-5",
     "LEADER-13",
+    fault_tools=STRACE,
     seconds=SECONDS,
     takes=60,
 )
@@ -135,7 +147,18 @@ async def mostly_a_leader(env: CaseEnv) -> None:
     )
 
 
-@case("Z-03", "VOTE-6", "PREVOTE-1", "ELECT-2", "LEADER-4", "LEADER-13", "MEMBERS-2", seconds=SECONDS, takes=60)
+@case(
+    "Z-03",
+    "VOTE-6",
+    "PREVOTE-1",
+    "ELECT-2",
+    "LEADER-4",
+    "LEADER-13",
+    "MEMBERS-2",
+    fault_tools=STRACE,
+    seconds=SECONDS,
+    takes=60,
+)
 async def mostly_a_candidate(env: CaseEnv) -> None:
     """A node matches the specification's model in random scenarios with short election timeouts.
 
@@ -153,7 +176,17 @@ async def mostly_a_candidate(env: CaseEnv) -> None:
     )
 
 
-@case("Z-04", "COMMIT-3", "REPLICA-3", "REQUEST-5", "SNAP-8", "PERSIST-7", seconds=SECONDS, takes=60)
+@case(
+    "Z-04",
+    "COMMIT-3",
+    "REPLICA-3",
+    "REQUEST-5",
+    "SNAP-8",
+    "PERSIST-7",
+    fault_tools=STRACE,
+    seconds=SECONDS,
+    takes=60,
+)
 async def mostly_a_state_machine(env: CaseEnv) -> None:
     """In random scenarios, a node's state matches what the model computes from its log.
 

@@ -9,9 +9,10 @@ from typing import Any
 from conformance.case import Harm, Level, case
 from conformance.cases.common.steps import expect_hello_refused, follow_n2, start_with_client
 from conformance.harness.env import CaseEnv
+from conformance.harness.node.prerequisites import own_address
 from conformance.harness.node.process import stderr_excerpt
 from conformance.harness.peer.client import Client
-from conformance.outcome import ExpectationFailed, Skip
+from conformance.outcome import ExpectationFailed
 from conformance.wire.message import message
 from conformance.wire.msgpack_writer import Ext
 from conformance.wire.value import Dataclass, EnumMember
@@ -154,7 +155,7 @@ def _files(folder: Path) -> set[Path]:
     return {path.relative_to(folder) for path in folder.rglob("*")}
 
 
-@case("T-09", "LAUNCH-2", harm=Harm.SECURITY)
+@case("T-09", "LAUNCH-2", harm=Harm.SECURITY, tools=("network",))
 async def node_listens_on_loopback_only(env: CaseEnv) -> None:
     """By default, a node listens only on a loopback address.
 
@@ -164,7 +165,7 @@ async def node_listens_on_loopback_only(env: CaseEnv) -> None:
     why: any process that reaches the port can use every actor
     """
     scripted = await env.scripted()
-    host = _own_address()
+    host = own_address()
     port = int(scripted.node.address.rpartition(":")[2])
     with socket.socket() as sock:
         sock.settimeout(env.scaled(2.0))
@@ -175,23 +176,6 @@ async def node_listens_on_loopback_only(env: CaseEnv) -> None:
     raise ExpectationFailed(
         "the node to listen on loopback only", f"it accepts connections at another address, port {port}"
     )
-
-
-def _own_address() -> str:
-    """Return a non-loopback IP address of this machine, without sending a packet.
-
-    Raises:
-        Skip: The machine has only loopback addresses.
-    """
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        try:
-            sock.connect(("192.0.2.1", 9))
-            host: str = sock.getsockname()[0]
-        except OSError:
-            host = "127.0.0.1"
-    if host.startswith("127."):
-        raise Skip("this machine has only loopback addresses")
-    return host
 
 
 @case("T-10", "ERROR-1", harm=Harm.SECURITY)

@@ -16,7 +16,7 @@ from typing import Final, Self
 
 from conformance.harness.node.node import Node
 from conformance.harness.node.power_cut import WRITES
-from conformance.outcome import HarnessError, Skip, Unsupported
+from conformance.outcome import HarnessError, Incomplete, Skip, Unsupported
 
 SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
 """System calls with which a node waits for its disk."""
@@ -38,7 +38,7 @@ async def traced(node: Node, *options: str, log: Path | None = None) -> AsyncGen
     """Attach strace with `options` to all threads of a running node for the duration of the block.
 
     Raises:
-        Skip: strace cannot attach on this machine.
+        Incomplete: strace cannot attach on this machine.
     """
     tracer = await asyncio.create_subprocess_exec(
         "strace",
@@ -67,7 +67,7 @@ async def _wait_until_attached(tracer: asyncio.subprocess.Process) -> None:
                 output = line.strip()
     except TimeoutError:
         output = "silence"
-    raise Skip(f"strace cannot attach to the node: {output}")
+    raise Incomplete(f"strace cannot attach to the node: {output}")
 
 
 async def _detach(tracer: asyncio.subprocess.Process) -> None:
@@ -193,7 +193,7 @@ class SmallDisk:
 
     @classmethod
     async def make(cls, place: Path, size: str) -> Self:
-        """Mount a tmpfs of `size`, such as "4m", at `place`. Raise `Skip` if that is not permitted."""
+        """Mount a tmpfs of `size`, such as "4m", at `place`. Raise `Incomplete` if that is not permitted."""
         holder = await asyncio.create_subprocess_exec(
             "unshare",
             "-rm",
@@ -209,7 +209,7 @@ class SmallDisk:
             await disk._run_shell(f"mkdir -p {path} && mount -t tmpfs -o size={size} none {path}")
         except HarnessError as error:
             await disk.close()
-            raise Skip(str(error)) from None
+            raise Incomplete(str(error)) from None
         return disk
 
     @property

@@ -1,4 +1,4 @@
-"""Checks for the programs and permissions that cases need. A case is skipped if one is missing."""
+"""Checks for the programs and permissions that cases need. A case is INCOMPLETE if one is missing."""
 
 from __future__ import annotations
 
@@ -69,6 +69,22 @@ def _faketime() -> str | None:
     return None if faketime() else "libfaketime is not installed"
 
 
+def own_address() -> str:
+    """Return a non-loopback IP address of this machine, or "" if it has none. No packet is sent."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        try:
+            sock.connect(("192.0.2.1", 9))
+        except OSError:
+            return ""
+        host: str = sock.getsockname()[0]
+    return "" if host.startswith("127.") else host
+
+
+def _network() -> str | None:
+    """Return why a node cannot be dialed at an address other than loopback, or None if it can."""
+    return None if own_address() else "this machine has only loopback addresses; connect it to an IPv4 network"
+
+
 UNSHARE: Final = ("unshare", "-Urnmpf", "--mount-proc", "--kill-child")
 """A command prefix that runs a program as process 1 of new user, network, mount and PID namespaces."""
 
@@ -116,6 +132,7 @@ _CHECKS: Final[dict[str, Callable[[], str | None]]] = {
     "faketime": _faketime,
     "strace": _strace,
     "tmpfs": _tmpfs,
+    "network": _network,
     "proc": _proc,
     "prlimit": _prlimit,
     "quickack": _quickack,

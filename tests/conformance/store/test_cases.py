@@ -182,7 +182,7 @@ def test_without_namespaces_the_run_has_no_result_and_says_what_to_do(
     monkeypatch.setitem(prerequisites._CHECKS, "namespaces", prerequisites._namespaces.__wrapped__)
     status, run = run_suite(settings_for("", tmp_path), [load()["V-01"]], RunOptions())
     assert run is not None and status == 2
-    assert run.outcomes[0].state is State.SKIP and "sysctl" in run.outcomes[0].reason
+    assert run.outcomes[0].state is State.INCOMPLETE and "sysctl" in run.outcomes[0].reason
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
