@@ -10,6 +10,7 @@ from conformance.wire.describe import details
 from conformance.wire.message import decode
 from tests.tools.wire_dump.packets import (
     RST,
+    SYN,
     Packet,
     TcpBuilder,
     all_frames,
@@ -205,7 +206,7 @@ def test_an_evicted_connection_may_be_the_one_that_buffers_the_most(monkeypatch:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 1)
     monkeypatch.setattr(connections, "BUFFERED_BYTES_MAX", 60)
     old = TcpBuilder().open().send(hello("n1")).skip(5).send(BEATS[0][:70])
-    new = Packet(ipv4(segment(BEATS[1], 1, ports=(50001, 8001))))
+    new = Packet(ipv4(segment(BEATS[1], 1, SYN, ports=(50001, 8001))))
     assert frames(events(pcap([*old.packets, new]))) == [hello("n1"), BEATS[1]]
 
 

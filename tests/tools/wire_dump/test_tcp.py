@@ -81,7 +81,9 @@ def test_keep_alives_change_nothing(garbage: bytes) -> None:
         found, unread = read_with_skips(
             pcap([*packets, back(0, answer("n2", 1)), back(-1, garbage), *beats(5, 6)])
         )
-        assert frames(found) == [*BEATS[:5], answer("n2", 1), BEATS[5]]
+        # Without the SYN, the lone answer counts as a frame only once its stream has ended.
+        last = [answer("n2", 1), BEATS[5]] if first else [BEATS[5], answer("n2", 1)]
+        assert frames(found) == [*BEATS[:5], *last]
         assert (bad_regions(found), unread) == ([], "")
 
 
@@ -180,7 +182,7 @@ def test_a_reused_port_begins_a_new_connection(with_syn: bool, distance: int, ha
 
 def test_a_connection_without_syn_ends_when_its_port_is_reused() -> None:
     """A SYN starts a new connection even if only the server's side of the previous one was captured."""
-    first = [back(0, answer("n2", 1))]
+    first = [back(0, answer("n2", 1), acknowledged=1 << 30)]
     second = [at(-1, b"", flags=SYN), *beats(0, 1), back(70_000 - 1, flags=SYN | ACK)]
     found = events(pcap([*first, *second, back(70_000, answer("n2", 2))]))
     assert frames(found) == [answer("n2", 1), BEATS[0], answer("n2", 2)]

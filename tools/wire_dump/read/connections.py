@@ -34,6 +34,43 @@ Half a second leaves time for a retransmission, which Linux sends after about 0.
 """
 
 
+class _CaptureTimes:
+    """The times at which the bytes of a stream were captured, kept until those bytes are read as frames.
+
+    A frame may be read long after its capture, because it waits behind a gap or for a search to end.
+    """
+
+    ENTRY_BYTES: Final = 100
+    """The approximate memory that the time of one segment takes."""
+
+    def __init__(self) -> None:
+        self._segments: deque[tuple[int, float]] = deque()  # (offset of the segment's end, time)
+
+    @property
+    def buffered(self) -> int:
+        """The memory used beyond that of a single segment, in bytes."""
+        return self.ENTRY_BYTES * max(0, len(self._segments) - 1)
+
+    def add(self, end: int, time: float) -> None:
+        """Record the time of the next segment, which ends at the stream offset `end`."""
+        self._segments.append((end, time))
+
+    def discard_before(self, offset: int) -> None:
+        """Forget the segments that end at or before a stream offset."""
+        while self._segments and self._segments[0][0] <= offset:
+            self._segments.popleft()
+
+    def completed_at(self, start: int, end: int) -> float:
+        """Return when the bytes from `start` up to `end` had all been captured, and forget earlier ones."""
+        self.discard_before(start)
+        latest = self._segments[0][1]
+        for segment_end, time in self._segments:
+            latest = max(latest, time)
+            if segment_end >= end:
+                break
+        return latest
+
+
 class _Direction:
     """One direction of a TCP connection."""
 
@@ -44,13 +81,14 @@ class _Direction:
         self.splitter: FrameSplitter | None = None
         self.received_at_ticks: deque[int] = deque([0] * HOLD_TICKS, maxlen=HOLD_TICKS)
         """The value of `stream.received` at each of the latest ticks, oldest first."""
+        self.times = _CaptureTimes()
         self.closed = False
         self.detail = ""
         """The `detail` of this direction's frames: "scripted" if the conformance suite sends them."""
 
     @property
     def buffered(self) -> int:
-        return self.stream.buffered + (self.splitter.buffered if self.splitter else 0)
+        return self.stream.buffered + self.times.buffered + (self.splitter.buffered if self.splitter else 0)
 
 
 @dataclass(slots=True)
@@ -73,6 +111,8 @@ class ConnectionTracker:
         self._count = 0
         self._buffered = 0
         self._began: int | None = None
+        self.is_ordered = True
+        """Whether no packet so far was missing, repeated or out of order."""
 
     @property
     def began(self) -> int | None:
@@ -99,7 +139,10 @@ class ConnectionTracker:
             if self._began is None:
                 self._began = packet.nanoseconds
             count += 1
-            time = (packet.nanoseconds - self._began) / 1_000_000_000
+            previous_time = time
+            time = self._seconds(packet.nanoseconds)
+            if time < previous_time:
+                self.is_ordered = False
             if packet.link == LINKTYPE_RAW and (annotation := read_annotation(packet.data)):
                 yield from self._annotation(annotation, time)
                 continue
@@ -132,6 +175,10 @@ class ConnectionTracker:
                 if half.splitter:
                     yield from self._to_events(connection, half, half.splitter.flush(overdue), time)
 
+    def _seconds(self, nanoseconds: int) -> float:
+        """Convert a packet's timestamp to seconds since the first packet."""
+        return (nanoseconds - (self._began or 0)) / 1_000_000_000
+
     def _annotation(self, annotation: Annotation, time: float) -> Iterator[Event]:
         """Apply an annotation in a capture of the conformance suite, and yield its mark if it has one."""
         if annotation.event != SUITE_SENDS:
@@ -154,7 +201,9 @@ class ConnectionTracker:
                 yield from self._finish(connection, time)
                 connection = None
             elif connection.is_closed:
-                return  # a retransmission after the connection closed
+                connection.halves[source].stream.discard(segment)
+                self._count_unread(connection.halves[source])
+                return
         if connection is None:
             if not (segment.data or segment.missing or flags & SYN):
                 return  # no data yet, or the end of an older connection
@@ -169,7 +218,7 @@ class ConnectionTracker:
             return
         if flags & ACK:
             other = connection.halves[target]
-            if other.stream.buffered:
+            if other.stream.buffered or not other.stream.begun:  # otherwise the ACK says nothing new
                 yield from self._pieces(
                     connection, other, other.stream.acknowledged(segment, nanoseconds), time
                 )
@@ -194,8 +243,10 @@ class ConnectionTracker:
         if half.stream.is_new_connection(segment):
             return True
         is_dial = segment.flags & (SYN | ACK) == SYN
+        if half.stream.is_expected(segment):
+            return False  # a late copy, as in the merged captures of two hosts
         if connection.is_closed:
-            return is_dial or (bool(segment.data) and half.stream.has_new_data(segment))
+            return is_dial or bool(segment.data)
         # The listener sends no data before the SYN.
         return is_dial and not half.stream.begun and other.stream.next > 0
 
@@ -226,7 +277,11 @@ class ConnectionTracker:
         for piece in pieces:
             if half.splitter is None:
                 half.splitter = FrameSplitter(trusted=False, whole=half.stream.whole, resync=self._resync)
+            if isinstance(piece, bytes):
+                half.times.add(half.stream.next, self._seconds(half.stream.captured))
             yield from self._to_events(connection, half, half.splitter.feed(piece), time)
+            half.times.discard_before(half.splitter.received - half.splitter.buffered)
+        self.is_ordered &= half.stream.is_ordered
         buffered = sum(each.buffered for each in connection.halves.values())
         self._buffered += buffered - connection.buffered
         connection.buffered = buffered
@@ -241,6 +296,7 @@ class ConnectionTracker:
             if half.splitter and half.splitter.buffered:
                 why = f"{BUFFERED_BYTES_MAX:,} bytes are in memory; the rest of this direction is not read"
                 yield from self._to_events(largest, half, half.splitter.abandon(why), time)
+                half.times = _CaptureTimes()
 
     def _finish(self, connection: _Connection, time: float) -> Iterator[Event]:
         """Mark a connection as closed, and yield the events for any data that it still buffers."""
@@ -255,10 +311,12 @@ class ConnectionTracker:
                     yield from self._to_events(connection, half, half.splitter.finish(), time)
             self._count_unread(half)
             half.splitter = None
+            half.times = _CaptureTimes()
         self._buffered -= connection.buffered
         connection.buffered = 0
 
     def _count_unread(self, half: _Direction) -> None:
+        """Move the counts of a closed direction's ignored segments to the totals of the input."""
         for reason, count in (
             ("after bytes that are not frames", half.splitter.dropped if half.splitter else 0),
             ("from before the start of the capture", half.stream.before),
@@ -266,6 +324,9 @@ class ConnectionTracker:
         ):
             if count:
                 self._unread.add(f"TCP segments {reason}", count)
+        half.stream.before = 0
+        half.stream.late = 0
+        self.is_ordered &= half.stream.is_ordered
 
     def _to_events(
         self, connection: _Connection, half: _Direction, items: Iterable[FoundFrame | BadRegion], time: float
@@ -273,7 +334,7 @@ class ConnectionTracker:
         for item in items:
             if isinstance(item, FoundFrame):
                 yield FrameEvent(
-                    time,
+                    half.times.completed_at(item.offset, item.offset + item.frame.size),
                     connection.number,
                     half.source,
                     half.target,

@@ -1,7 +1,9 @@
 """Finds a frame boundary in a stream that starts in the middle of a frame.
 
 Frames have no magic number. However, there are few frame types, names are short and have a known syntax, and
-each frame is followed by another header. A chain of three plausible headers is therefore taken as a boundary.
+each frame is followed by another header. A chain of three plausible headers is therefore taken as a boundary,
+provided that its first frame is valid. Headers alone are too weak: arrays of small numbers are full of them,
+and sooner or later the length in a false one points at a real frame.
 """
 
 from __future__ import annotations
@@ -12,17 +14,24 @@ from typing import Final
 from conformance._protocol import (
     FRAME_BYTES_MAX,
     FRAME_NAMES,
+    HEARTBEAT,
     NAME_BYTES_MAX,
     NODE_ID_BYTES_MAX,
     SHAPES,
     TYPE_NAMES,
 )
+from conformance.wire.examine import examine
+from conformance.wire.frame import Frame
 
 CHAIN: Final = 3
 """The number of consecutive plausible headers required to accept a frame boundary."""
 HEAD_BYTES: Final = 7
 CANDIDATES_MAX: Final = 256
-_TYPE: Final = re.compile(b"[" + re.escape(bytes(FRAME_NAMES)) + b"]")
+DECODED_RATIO_MAX: Final = 8
+"""How many bytes a search may decode for each byte fed. Overlapping candidates could cost quadratic time."""
+# HEARTBEAT starts no chain, because any name and payload are valid in it. The type is followed by the high
+# byte of the name's length, which is zero.
+_TYPE: Final = re.compile(b"[" + re.escape(bytes(FRAME_NAMES.keys() - {HEARTBEAT})) + rb"](?![^\0])")
 _NODE_ID: Final = re.compile(rb"[A-Za-z0-9._:-]+")
 _WITH_FIELDS: Final = frozenset(shape.partition(".")[0] for shape in SHAPES)
 
@@ -73,12 +82,27 @@ def _is_text(name: bytes) -> bool:
         return False
 
 
+def _chained_size(data: bytearray, at: int) -> int | None:
+    """Return `frame_size` for a header in a chain, where empty actor names and payloads are implausible too.
+
+    Runs of zeros in binary data would otherwise look like headers.
+    """
+    size = frame_size(data, at)
+    if not size or data[at] == HEARTBEAT:
+        return size
+    name_length = data[at + 2]
+    if size == HEAD_BYTES + name_length or (FRAME_NAMES[data[at]] == "actor" and not name_length):
+        return None
+    return size
+
+
 class FrameSearch:
     """An incremental search for the first chain of plausible frame headers in a stream."""
 
     def __init__(self, skipped: int = 0) -> None:
         self._data = bytearray()
         self._scanned = 0
+        self._decoding_budget = 0
         self._candidates: list[tuple[int, int, int]] = []  # (start, offset of next header, headers so far)
         self.skipped = skipped
         """The number of bytes discarded because no chain of headers starts in them."""
@@ -92,6 +116,7 @@ class FrameSearch:
         found.
         """
         self._data += data
+        self._decoding_budget += DECODED_RATIO_MAX * len(data)
         undecided: list[tuple[int, int, int]] = []
         for candidate in self._candidates:
             found = self._follow(*candidate, undecided)
@@ -118,8 +143,10 @@ class FrameSearch:
 
     def take_short_chain(self) -> bytes | None:
         """Return the bytes of a chain of any length that ends exactly where the data ends, or None."""
-        ends = [begin for begin, next, _ in self._candidates if next == len(self._data)]
-        return self._take_from(min(ends)) if ends else None
+        for begin, next, _ in self._candidates:
+            if next == len(self._data) and self._is_valid_frame(begin):
+                return self._take_from(begin)
+        return None
 
     def _scan(self, *, at_eof: bool) -> int | None:
         """Scan the new bytes, and return the offset of the first complete chain of headers, or None.
@@ -128,7 +155,7 @@ class FrameSearch:
         """
         while (type := _TYPE.search(self._data, self._scanned)) is not None:
             self._scanned = type.start()
-            size = frame_size(self._data, self._scanned)
+            size = _chained_size(self._data, self._scanned)
             if size == 0 and not at_eof:
                 return None
             if size:
@@ -145,7 +172,7 @@ class FrameSearch:
         Otherwise return None, after appending the candidate to `undecided` if it only needs more data.
         """
         while headers < CHAIN:
-            size = frame_size(self._data, next)
+            size = _chained_size(self._data, next)
             if size is None:
                 return None
             if size == 0:
@@ -153,7 +180,18 @@ class FrameSearch:
                 return None
             next = next + size
             headers = headers + 1
-        return begin
+        return begin if self._is_valid_frame(begin) else None
+
+    def _is_valid_frame(self, begin: int) -> bool:
+        """Return whether the completely buffered frame at offset `begin` matches its schema."""
+        size = frame_size(self._data, begin)
+        if not size or size > self._decoding_budget:
+            return False
+        self._decoding_budget -= size
+        name_end = begin + 3 + self._data[begin + 2]
+        name = bytes(self._data[begin + 3 : name_end])
+        payload = bytes(self._data[name_end + 4 : begin + size])
+        return not examine(Frame(self._data[begin], name, payload), None).problems
 
     def _take_from(self, begin: int) -> bytes:
         self.skipped += begin

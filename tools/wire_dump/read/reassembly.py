@@ -7,7 +7,7 @@ Missing bytes become a `Gap` when they can no longer arrive, or when the buffer 
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_right, insort
 from collections import deque
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -38,6 +38,16 @@ class _Waiting(NamedTuple):
     start: int
     data: bytes
     missing: int
+    nanoseconds: int
+
+    @property
+    def end(self) -> int:
+        return self.start + len(self.data) + self.missing
+
+    def between(self, start: int, end: int) -> _Waiting:
+        """Return the part of this segment from the stream offset `start` up to `end`."""
+        data = self.data[start - self.start : end - self.start]
+        return _Waiting(start, data, end - start - len(data), self.nanoseconds)
 
 
 class Stream:
@@ -47,7 +57,10 @@ class Stream:
 
     def __init__(self) -> None:
         self.next = 0
-        self.retransmitted = 0
+        self.captured = 0
+        """The time at which the most recently yielded data was captured, in nanoseconds."""
+        self.is_ordered = True
+        """Whether every byte so far was captured exactly once, and in order."""
         self.before = 0
         """The number of segments ignored because they precede the first captured byte of the stream."""
         self.is_port_reused = False
@@ -57,6 +70,7 @@ class Stream:
         self.whole = False
         """Whether the capture includes the stream's SYN, and hence its first byte."""
         self._base: int | None = None
+        self._peer_expects: int | None = None
         self._waiting: list[_Waiting] = []
         self._waiting_bytes = 0
         self._waiting_since = 0
@@ -81,10 +95,7 @@ class Stream:
     @property
     def received(self) -> int:
         """The offset after the last segment received, counting those that wait behind missing bytes."""
-        if not self._waiting:
-            return self.next
-        last = self._waiting[-1]
-        return last.start + len(last.data) + last.missing
+        return self._waiting[-1].end if self._waiting else self.next
 
     def is_new_connection(self, segment: Segment) -> bool:
         """Return whether the segment is the SYN of a new connection that reuses the same ports."""
@@ -94,12 +105,27 @@ class Stream:
         # A SYN may be captured after the first data of its own connection.
         return ahead > (0 if self.whole else WAITING_BYTES_MAX)
 
-    def has_new_data(self, segment: Segment) -> bool:
-        """Return whether the segment carries new data rather than a retransmission."""
-        if self._base is None:
-            return True
-        behind = self.next - self._offset(segment.sequence) - len(segment.data)
-        return behind < 0 or behind > WINDOW_BYTES_MAX
+    def is_expected(self, segment: Segment) -> bool:
+        """Return whether the segment's sequence number fits what the capture has shown of this stream.
+
+        If the stream itself was not captured, the peer's acknowledgments show where it stands.
+        """
+        position = self._peer_expects if self._base is None else self._base + self.next
+        if position is None:
+            return False
+        return (segment.sequence - position + WINDOW_BYTES_MAX) % _WRAP <= 2 * WINDOW_BYTES_MAX
+
+    def discard(self, segment: Segment) -> None:
+        """Count a segment that was captured after its connection had closed."""
+        if not segment.data:
+            return
+        start = self._offset(segment.sequence)
+        end = start + len(segment.data)
+        if self._base is None or end > self.next:
+            self.is_ordered = False
+            self.late += 1
+        else:
+            self._repeated(start, end)
 
     def is_reset_by(self, segment: Segment) -> bool:
         """Return whether an RST segment applies to this stream. One far outside the window is stale
@@ -127,7 +153,7 @@ class Stream:
         if end == start:
             return  # the segment has no payload
         if end > self.next:
-            yield from self._deliver(_Waiting(start, segment.data, segment.missing), nanoseconds)
+            yield from self._deliver(_Waiting(start, segment.data, segment.missing, nanoseconds))
         elif segment.data:
             if self.next - end > WINDOW_BYTES_MAX:
                 self.is_port_reused = True
@@ -137,7 +163,8 @@ class Stream:
         """Count a segment that has no new bytes. A single byte before the stream's start is only a
         keep-alive.
         """
-        self.retransmitted += 1
+        if end - start > 1:
+            self.is_ordered = False
         if end <= 0 and end - start > 1:
             self.before += 1
         elif any(start < gap_end and gap_start < end for gap_start, gap_end in self._gaps):
@@ -147,6 +174,7 @@ class Stream:
         """Process the peer's ACK. If it covers bytes that have long been missing, yield a gap and the data
         after it.
         """
+        self._peer_expects = segment.acknowledged
         if not self._waiting or nanoseconds - self._waiting_since < WAITING_NANOSECONDS_MAX:
             return
         if self._offset(segment.acknowledged) >= self._waiting[0].start:
@@ -169,19 +197,37 @@ class Stream:
         ahead = (sequence - (self._base or 0) - self.next) % _WRAP
         return self.next + (ahead if ahead < _WRAP // 2 else ahead - _WRAP)
 
-    def _deliver(self, part: _Waiting, nanoseconds: int) -> Iterator[Piece]:
-        if part.start > self.next:
-            if not self._waiting:
-                self._waiting_since = nanoseconds
-            insort(self._waiting, part)
-            self._waiting_bytes += len(part.data)
-            if self._waiting_bytes > WAITING_BYTES_MAX or len(self._waiting) > WAITING_SEGMENTS_MAX:
-                yield from self._skip_gap()
+    def _deliver(self, part: _Waiting) -> Iterator[Piece]:
+        if part.start == self.next and not self._waiting:
+            yield from self._pieces(part)
             return
-        if part.start < self.next:
-            self.retransmitted += 1
-        yield from self._pieces(part)
-        yield from self._drain(nanoseconds)
+        self.is_ordered = False
+        if not self._waiting:
+            self._waiting_since = part.nanoseconds
+        for new in self._new_parts(part):
+            insort(self._waiting, new)
+            self._waiting_bytes += len(new.data)
+        yield from self._drain(part.nanoseconds)
+        while self._waiting_bytes > WAITING_BYTES_MAX or len(self._waiting) > WAITING_SEGMENTS_MAX:
+            yield from self._skip_gap()
+
+    def _new_parts(self, part: _Waiting) -> list[_Waiting]:
+        """Return the parts of a segment that are neither delivered nor buffered.
+
+        Buffered segments therefore never overlap, and each byte keeps the time of its first copy.
+        """
+        new: list[_Waiting] = []
+        start = max(part.start, self.next)
+        first = bisect_right(self._waiting, start, key=lambda held: held.end)
+        for held in self._waiting[first:]:
+            if held.start >= part.end:
+                break
+            if start < held.start:
+                new.append(part.between(start, held.start))
+            start = held.end
+        if start < part.end:
+            new.append(part.between(start, part.end))
+        return new
 
     def _drain(self, nanoseconds: int) -> Iterator[Piece]:
         """Yield the buffered segments that are no longer preceded by missing bytes."""
@@ -197,14 +243,13 @@ class Stream:
             self._waiting_since = nanoseconds
 
     def _pieces(self, part: _Waiting) -> Iterator[Piece]:
-        """Yield the part of a segment that has not been delivered, and a gap if the capture truncated it."""
-        data = part.data[self.next - part.start :]
-        missing = part.start + len(part.data) + part.missing - self.next - len(data)
-        if data:
-            self.next += len(data)
-            yield data
-        if missing > 0:
-            yield self._gap(missing)
+        """Yield the data of the next segment in the stream, and a gap if the capture truncated it."""
+        if part.data:
+            self.captured = part.nanoseconds
+            self.next += len(part.data)
+            yield part.data
+        if part.missing:
+            yield self._gap(part.missing)
 
     def _skip_gap(self) -> Iterator[Piece]:
         """Stop waiting for the first run of missing bytes: yield a gap, then the buffered data that
@@ -214,6 +259,7 @@ class Stream:
         yield from self._drain(self._waiting_since)
 
     def _gap(self, size: int) -> Gap:
+        self.is_ordered = False
         self._gaps.append((self.next, self.next + size))
         self.next += size
         return Gap(size)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from math import inf
 from typing import Final, NamedTuple
 
+from conformance._protocol import FRAME_BYTES_MAX
 from conformance.wire.frame import Frame, FrameError, FrameReader
 from wire_dump.read.events import EXCERPT_BYTES
 from wire_dump.read.frame_search import CHAIN, HEAD_BYTES, FrameSearch, frame_size
@@ -13,8 +14,11 @@ from wire_dump.read.reassembly import Gap, Piece
 
 STOPPED: Final = "the rest of this direction is not read (--resync searches for the next frame)"
 SEARCHING: Final = f"searching for {CHAIN} plausible headers in a row"
-SEARCHED_BYTES_MAX: Final = 1 << 20
-"""How far to search for the first frame, without `--resync`, in a stream that predates the capture."""
+SEARCHED_BYTES_MAX: Final = (CHAIN + 1) * FRAME_BYTES_MAX
+"""How far to search for the first frame, without `--resync`, in a stream that predates the capture.
+
+This is enough for a partial frame and a chain, even if all frames have the maximum size.
+"""
 
 
 class FoundFrame(NamedTuple):
@@ -56,15 +60,15 @@ class FrameSplitter:
         self._search: FrameSearch | None = None
         self._skipping = 0
         self._checking_header = not trusted
-        self._whole = whole
         self._may_be_probe = False
+        """Whether the first byte may be the garbage in a TCP keep-alive probe (RFC 9293, 3.8.4)."""
         self.dropped = 0
         """The number of segments ignored after the parser gave up on the stream."""
         self._has_found = trusted
         self._excerpt = b""
         self._search_max = inf
-        if resync and not whole:
-            self._start_search()
+        if not whole:
+            self._start_search(b"", inf if resync else SEARCHED_BYTES_MAX)
 
     @property
     def is_searching(self) -> bool:
@@ -88,6 +92,10 @@ class FrameSplitter:
         if isinstance(piece, Gap):
             yield from self._gap(piece.size)
             return
+        if not self._fed:
+            self._may_be_probe = len(piece) == 1
+            if not self._resync:
+                self._excerpt = piece[:EXCERPT_BYTES]
         self._fed += len(piece)
         if self._skipping:
             skipped = min(self._skipping, len(piece))
@@ -140,14 +148,6 @@ class FrameSplitter:
         if self._checking_header:
             rest = reader.rest
             size = frame_size(rest, 0)
-            if self._fed == 1:
-                self._may_be_probe = not self._whole
-            if size is None and self._may_be_probe:
-                if len(rest) == 1:
-                    return
-                if frame_size(rest, 1) is not None:
-                    yield from self._without_probe(rest)
-                    return
             if size is None:
                 yield from self._no_frame(rest)
                 return
@@ -166,22 +166,8 @@ class FrameSplitter:
                 return
             yield FoundFrame(offset, frame)
 
-    def _without_probe(self, rest: bytes) -> Iterator[FoundFrame | BadRegion]:
-        """Restart parsing after the garbage byte of a TCP keep-alive probe (RFC 9293, 3.8.4)."""
-        self._may_be_probe = False
-        self._base += 1
-        self._reader = FrameReader()
-        self._reader.feed(rest[1:])
-        yield from self._read(self._reader)
-
     def _no_frame(self, rest: bytes) -> Iterator[FoundFrame | BadRegion]:
-        if not self._whole and not self._resync:
-            self._start_search(rest, SEARCHED_BYTES_MAX)
-            yield from self._resume_at(self._search.feed(rest[1:]) if self._search else None)
-            return
-        expected = "the header of a frame"
-        if self._whole:
-            expected += ", starting with 04 00 on a new connection"
+        expected = "the header of a frame, starting with 04 00 on a new connection"
         end = min(len(rest), HEAD_BYTES)
         yield BadRegion(self._base, expected, _format_bytes(rest[:8]), rest[:EXCERPT_BYTES], 0, end, self._next)
         yield from self._stop(rest)
@@ -283,10 +269,12 @@ class FrameSplitter:
             return
         skipped = self._search.skipped
         self._search = None
+        self._has_found = True
         self._reader = FrameReader()
         at = self._base
         self._base = self._fed - len(found)
-        if skipped:
+        is_probe = self._may_be_probe and self._base == 1
+        if skipped and not is_probe:
             following = f"frames continue at offset {self._base:,}"
             yield BadRegion(at, "frames", f"{skipped:,} other bytes", next=following, serious=False)
         self._reader.feed(found)

@@ -18,10 +18,16 @@ CONNECTIONS_MAX: Final = 65_536
 
 
 class Clock:
-    """A holder for the wall-clock time at which an input starts, which is filled in during reading."""
+    """A holder for what is known about an input's timing, which is filled in during reading."""
 
     def __init__(self) -> None:
         self.began: datetime | None = None
+        """The wall-clock time at which the input starts."""
+        self.is_ordered = True
+        """Whether the order of the events is that in which a single observer saw them.
+
+        It becomes False once a capture turns out to have missing, repeated or reordered packets.
+        """
 
 
 def from_trace(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
