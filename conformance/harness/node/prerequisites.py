@@ -21,7 +21,7 @@ def missing(tools: frozenset[str]) -> str:
 def _strace() -> str | None:
     """Return why strace cannot inject disk faults on this machine, or None if it can."""
     if shutil.which("strace") is None:
-        return "strace is not installed"
+        return _not_installed("strace", package="strace")
     return _failure_of(
         ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "true"],
         "strace is not permitted to use ptrace on this machine",
@@ -42,19 +42,21 @@ def _tmpfs() -> str | None:
 @cache
 def _proc() -> str | None:
     """Return why /proc cannot report a process's memory and descriptors, or None if it can."""
-    return None if sys.platform.startswith("linux") else "/proc is not available"
+    return None if sys.platform.startswith("linux") else f"/proc is not available; {_USE_LINUX}"
 
 
 @cache
 def _quickack() -> str | None:
     """Return why delayed TCP acknowledgments cannot be controlled, or None if they can."""
-    return None if hasattr(socket, "TCP_QUICKACK") else "the Linux socket option TCP_QUICKACK is not available"
+    if hasattr(socket, "TCP_QUICKACK"):
+        return None
+    return f"the socket option TCP_QUICKACK is not available; {_USE_LINUX}"
 
 
 @cache
 def _prlimit() -> str | None:
     """Return why a process's resource limits cannot be set, or None if they can."""
-    return None if shutil.which("prlimit") is not None else "prlimit is not installed"
+    return None if shutil.which("prlimit") is not None else _not_installed("prlimit", package="util-linux")
 
 
 @cache
@@ -66,7 +68,7 @@ def faketime() -> str:
 
 
 def _faketime() -> str | None:
-    return None if faketime() else "libfaketime is not installed"
+    return None if faketime() else _not_installed("libfaketime", package="libfaketime")
 
 
 def own_address() -> str:
@@ -99,7 +101,7 @@ def ip_program() -> str:
 def _namespaces() -> str | None:
     """Return why the network sandbox of the `store` profile cannot be created, or None if it can."""
     if not sys.platform.startswith("linux"):
-        return "Linux namespaces are required; run the suite in a Linux virtual machine"
+        return f"Linux namespaces are required; {_USE_LINUX}"
     if shutil.which("unshare") is None or not ip_program():
         return "unshare or ip is not installed: install the packages util-linux and iproute2"
     allow = (
@@ -137,6 +139,15 @@ _CHECKS: Final[dict[str, Callable[[], str | None]]] = {
     "prlimit": _prlimit,
     "quickack": _quickack,
 }
+
+
+_USE_LINUX: Final = "run the suite in a Linux virtual machine"
+
+
+def _not_installed(name: str, *, package: str) -> str:
+    """Return a message that says how to get a missing tool, which the suite uses only on Linux."""
+    advice = f"install the package {package}" if sys.platform.startswith("linux") else _USE_LINUX
+    return f"{name} is not installed: {advice}"
 
 
 def _failure_of(command: list[str], otherwise: str) -> str | None:
