@@ -50,7 +50,16 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     first = arguments[0] if arguments else ""
     if first not in COMMANDS and first not in ("-h", "--help", ""):
         arguments = ["show", *arguments]
-    return _parser().parse_args(arguments)
+    parser = _parser()
+    parsed = parser.parse_args(arguments)
+    # In `follow FILE… CONN`, argparse takes the number for another file.
+    is_ambiguous = parsed.command == "follow" and parsed.connection is None and len(parsed.files) > 1
+    if is_ambiguous and parsed.files[-1].isdigit():
+        try:
+            parsed.connection = _count(parsed.files.pop())
+        except argparse.ArgumentTypeError as error:
+            parser.error(f"argument connection: {error}")
+    return parsed
 
 
 def _parser() -> _Parser:
@@ -76,7 +85,12 @@ def _parser() -> _Parser:
 
 def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     """Add the options shared by all commands that read an input file, and return the parser."""
-    parser.add_argument("file", help="a capture, a trace, a stream of frames or hex text; - for standard input")
+    parser.add_argument(
+        "files",
+        nargs="+",
+        metavar="FILE",
+        help="a capture, a trace, a stream of frames or hex text; - for standard input; several captures are read as one",
+    )
     parser.add_argument(
         "--input", choices=[str(kind) for kind in Kind], help="the input format (default: detected)"
     )

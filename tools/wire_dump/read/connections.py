@@ -135,7 +135,7 @@ class ConnectionTracker:
                 continue
             if isinstance(packet, Corruption):
                 yield BadBytes(time, 0, None, None, *packet, next="the rest of the file is not read")
-                break
+                continue  # other files may follow
             if self._began is None:
                 self._began = packet.nanoseconds
             count += 1

@@ -5,20 +5,22 @@ from __future__ import annotations
 import io
 import re
 import sys
-from collections.abc import Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final
 
-from wire_dump.errors import SourceError
-from wire_dump.read.capture import MAGICS, SkipCounter, read_pcap
+from wire_dump.errors import SourceError, UsageError
+from wire_dump.read.capture import MAGICS, Corruption, Packet, SkipCounter, read_pcap
 from wire_dump.read.connections import ConnectionTracker
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.hex_text import LINE_BYTES_MAX as HEX_LINE_BYTES_MAX
 from wire_dump.read.hex_text import NotHex, read_hex
 from wire_dump.read.input import PEEK_BYTES, Input, compression_of, decompress
+from wire_dump.read.merge import Packets, merge_captures
 from wire_dump.read.naming import NodeNames, named
 from wire_dump.read.pcapng import read_pcapng
 from wire_dump.read.pipe import Pipe, Tick, is_pipe
@@ -64,7 +66,8 @@ class Source:
     kind: Kind
     events: Iterator[Event]
     clock: Clock
-    data: Input
+    data: Input | None
+    """The bytes being read, or None if the source merges several files."""
     unread: SkipCounter
     """The counts of skipped packets and segments, which are final once `events` is exhausted."""
 
@@ -85,7 +88,8 @@ def open_source(
         KeyboardInterrupt: Ctrl-C ended the events of a pipe. It is raised on exit, so that the caller can first
             print the remaining events and its summary.
     """
-    data = _open_input(path)
+    file = _open_file(path)
+    data = Input(Pipe(file) if is_pipe(file) else file)
     try:
         yield source_of(data, kind=kind, resync=resync, names=names, path=path)
     finally:
@@ -94,15 +98,52 @@ def open_source(
         raise KeyboardInterrupt
 
 
-def _open_input(path: str) -> Input:
+@contextmanager
+def open_captures(
+    paths: Sequence[str],
+    *,
+    kind: Kind | None = None,
+    resync: bool = False,
+    names: Mapping[str, str] | None = None,
+) -> Generator[Source]:
+    """Open several pcap or pcapng files as one source of events, and close them on exit.
+
+    Raises:
+        SourceError: A file cannot be opened.
+        UsageError: A file is not a capture.
+    """
+    clock = Clock()
+    unread = SkipCounter()
+    with closing(merge_captures(paths, partial(_read_capture, kind=kind), unread)) as packets:
+        events = named(_from_packets(packets, resync, clock, unread), NodeNames(names))
+        yield Source(Kind.PCAP, _numbered(events), clock, None, unread)
+
+
+def _read_capture(path: str, unread: SkipCounter, *, kind: Kind | None) -> Packets:
+    """Yield the packets of one of several captures, naming the file in any report of corruption."""
+    with closing(Input(_open_file(path))) as file:
+        data, start = _decompressed(file, kind, path)
+        kind = kind or kind_of(start)
+        # tcpdump leaves the newest file empty until its buffer fills.
+        if start:
+            if kind not in (Kind.PCAP, Kind.PCAPNG):
+                raise UsageError(f"{path} is not a pcap or pcapng file; other inputs are read one at a time")
+            for packet in _packets(data, kind, unread):
+                if isinstance(packet, Corruption):
+                    yield packet._replace(expected=f"{packet.expected} in {path}")
+                elif isinstance(packet, Packet):
+                    yield packet
+        if data.failure:
+            yield Corruption(data.offset, f"compressed data in {path}", data.failure, b"", 0, 0)
+
+
+def _open_file(path: str) -> Any:
     try:
         if path == "-":
-            file: Any = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
-        else:
-            file = io.FileIO(path)
+            return getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)
+        return io.FileIO(path)
     except OSError as error:
         raise SourceError(f"{path}: {error.strerror}") from None
-    return Input(Pipe(file) if is_pipe(file) else file)
 
 
 def source_of(
@@ -118,6 +159,26 @@ def source_of(
     Raises:
         SourceError: The input cannot be read or decompressed.
     """
+    data, start = _decompressed(data, kind, path)
+    guessed = kind is None
+    if kind is None:
+        kind = kind_of(start)
+    clock = Clock()
+    unread = SkipCounter()
+    if kind in (Kind.PCAP, Kind.PCAPNG):
+        packets = _packets(data, kind, unread)
+        events = named(_from_packets(packets, resync, clock, unread), NodeNames(names))
+        events = _with_failure(events, data)
+    else:
+        read = _from_guessed if guessed and kind is Kind.RAW else _EVENTS[kind]
+        events = _with_failure(read(data, resync, clock), data)
+        if kind is not Kind.TRACE:
+            events = named(_from_sender(events), NodeNames(names))
+    return Source(kind, _numbered(events), clock, data, unread)
+
+
+def _decompressed(data: Input, kind: Kind | None, path: str) -> tuple[Input, bytes]:
+    """Return the input, wrapped in a decompressor if it needs one, and its first bytes."""
     try:
         start = _first_bytes(data)
         if (compression := None if kind is Kind.RAW else compression_of(start)) is not None:
@@ -129,20 +190,7 @@ def source_of(
             data = inner
     except OSError as error:
         raise SourceError(f"{path}: {error.strerror}") from None
-    guessed = kind is None
-    if kind is None:
-        kind = kind_of(start)
-    clock = Clock()
-    unread = SkipCounter()
-    if kind in (Kind.PCAP, Kind.PCAPNG):
-        events = named(_from_capture(data, resync, clock, unread, kind), NodeNames(names))
-        events = _with_failure(events, data)
-    else:
-        read = _from_guessed if guessed and kind is Kind.RAW else _EVENTS[kind]
-        events = _with_failure(read(data, resync, clock), data)
-        if kind is not Kind.TRACE:
-            events = named(_from_sender(events), NodeNames(names))
-    return Source(kind, _numbered(events), clock, data, unread)
+    return data, start
 
 
 def _first_bytes(data: Input) -> bytes:
@@ -174,11 +222,14 @@ def _numbered(events: Iterable[Event]) -> Iterator[Event]:
         yield event
 
 
-def _from_capture(
-    data: Input, resync: bool, clock: Clock, unread: SkipCounter, kind: Kind
+def _packets(data: Input, kind: Kind, unread: SkipCounter) -> Iterator[Packet | Corruption | Tick]:
+    return read_pcapng(data, unread) if kind is Kind.PCAPNG else read_pcap(data)
+
+
+def _from_packets(
+    packets: Iterable[Packet | Corruption | Tick], resync: bool, clock: Clock, unread: SkipCounter
 ) -> Iterator[Event | Tick]:
     connections = ConnectionTracker(unread, resync=resync)
-    packets = read_pcapng(data, unread) if kind is Kind.PCAPNG else read_pcap(data)
     for event in connections.events(packets):
         if clock.began is None and connections.began is not None:
             clock.began = _moment(connections.began)

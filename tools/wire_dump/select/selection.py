@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.naming import parse_names
-from wire_dump.read.sources import Kind, Source, open_source
+from wire_dump.read.sources import Kind, Source, open_captures, open_source
 from wire_dump.select.actors import ActorTracker, needs_actors
 from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_redactions, redacted
@@ -51,7 +51,8 @@ class InputCounter:
         return "; ".join(parts)
 
     def _without_frames(self) -> str:
-        if not (self._source.data.offset or self.unreadable):
+        data = self._source.data
+        if data and not (data.offset or self.unreadable):
             return "the input is empty"
         packets = self._source.unread.packets
         if self.is_unreadable or packets is None:
@@ -75,8 +76,14 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
     redactions = parse_redactions(arguments.redact)
     kind = Kind(arguments.input) if arguments.input else None
     names = parse_names(arguments.names)
-    with open_source(arguments.file, kind=kind, resync=arguments.resync, names=names) as source:
-        if source.data.pipe and isinstance(sys.stdout, io.TextIOWrapper):
+    if len(arguments.files) > 1:
+        label = f"{len(arguments.files):,} files"
+        opening = open_captures(arguments.files, kind=kind, resync=arguments.resync, names=names)
+    else:
+        [label] = arguments.files
+        opening = open_source(arguments.files[0], kind=kind, resync=arguments.resync, names=names)
+    with opening as source:
+        if source.data and source.data.pipe and isinstance(sys.stdout, io.TextIOWrapper):
             # The input may be live, and so may the reader of the output, as in `wire-dump - | grep ASK`.
             sys.stdout.reconfigure(line_buffering=True)
         counter = InputCounter(source)
@@ -96,7 +103,7 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
         finally:
             if not isinstance(sys.exception(), BrokenPipeError) and (remark := counter.remark()):
                 sys.stdout.flush()  # so that the remark comes last
-                complain(f"wire-dump: {arguments.file}: {remark}")
+                complain(f"wire-dump: {label}: {remark}")
 
 
 def within(events: Iterable[Event], since: float | None, until: float | None) -> Iterator[Event]:
