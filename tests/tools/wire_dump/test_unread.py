@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.wire_dump.packets import Packet, TcpBuilder, ethernet, ipv4, pcap, section
+from tests.tools.wire_dump.packets import Packet, TcpBuilder, enhanced, ethernet, interface, ipv4, pcap, section
 from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import DATA, heartbeat, hello
 from wire_dump.read.capture import REASONS_MAX, SHOWN_MAX, SkipCounter
@@ -69,6 +69,21 @@ def test_compressed_data_that_ends_early_is_not_empty(tool: Tool) -> None:
     capture = gzip.compress(SENT.file())[:15]
     result = tool(capture)
     assert (result.status, result.err) == (2, f"wire-dump: {tool.file}: no frame was found\n")
+
+
+@pytest.mark.parametrize(("snap_length", "count"), [(96, "2 packets"), (30, "4 packets")])
+def test_a_short_snap_length_is_named_once(snap_length: int, count: str, tool: Tool) -> None:
+    """The snap length may cut a packet's payload or its headers."""
+    packets = [packet._replace(captured=snap_length) for packet in SENT.packets]
+    for capture in (pcap(packets), section() + interface() + b"".join(map(enhanced, packets))):
+        result = tool("check", capture)
+        assert result.status == 2
+        assert f"the snap length of {snap_length} bytes truncated {count}" in result.err
+        assert (result.out + result.err).count("tcpdump -s 0") == 1
+
+
+def test_a_file_that_ends_within_a_packet_is_not_blamed_on_the_snap_length(tool: Tool) -> None:
+    assert tool("check", SENT.file()[:-3]).err == ""
 
 
 def test_a_partly_read_input_is_not_an_error(tool: Tool) -> None:

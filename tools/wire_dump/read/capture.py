@@ -32,6 +32,8 @@ class Packet(NamedTuple):
     data: bytes
     size: int
     """The packet's original length in bytes. `data` is shorter if the capture truncated it."""
+    exceeds_snap_length: bool = False
+    """Whether the file says that only part of the packet was captured, as opposed to ending within it."""
 
 
 class Corruption(NamedTuple):
@@ -52,6 +54,10 @@ class SkipCounter:
         self.counts: Counter[str] = Counter()
         self.packets: int | None = None
         """The total number of packets in the input, or None if it is not a packet capture."""
+        self.truncated_packets = 0
+        """The number of packets that exceeded the capture's snap length."""
+        self.snap_length = 0
+        """The number of bytes that were captured of the last such packet."""
 
     def add(self, reason: str, count: int = 1) -> None:
         """Count skipped items. `reason` starts with a plural noun, as in "packets of UDP"."""
@@ -118,7 +124,7 @@ def read_pcap(file: Input) -> Iterator[Packet | Corruption | Tick]:
         yield from file.wait_for(captured)
         data = file.read(captured)
         size = original if original > captured else captured
-        yield Packet(seconds * 1_000_000_000 + ticks * tick, link, data, size)
+        yield Packet(seconds * 1_000_000_000 + ticks * tick, link, data, size, original > captured)
         if len(data) < captured:
             yield truncation(file.offset - len(data), data, captured, "a packet")
             return

@@ -143,6 +143,9 @@ class ConnectionTracker:
             time = self._seconds(packet.nanoseconds)
             if time < previous_time:
                 self.is_ordered = False
+            if packet.exceeds_snap_length:
+                unread.truncated_packets += 1
+                unread.snap_length = len(packet.data)
             if packet.link == LINKTYPE_RAW and (annotation := read_annotation(packet.data)):
                 yield from self._annotation(annotation, time)
                 continue

@@ -157,7 +157,7 @@ class _Reader:
             expected = f"at most {len(body) - size:,} captured bytes in this block"
             raise _CorruptionError(Corruption(at, expected, f"{captured:,}", body, max(0, size - 8), size))
         data = body[size : size + captured]
-        yield Packet(nanoseconds, interface.link, data, max(original, captured))
+        yield Packet(nanoseconds, interface.link, data, max(original, captured), original > captured)
 
     def _interface(self, at: int, number: int, body: bytes) -> _Interface:
         if number >= len(self._interfaces):

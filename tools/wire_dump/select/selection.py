@@ -44,8 +44,14 @@ class InputCounter:
 
     def remark(self) -> str:
         """Return a one-line warning about skipped input or the absence of frames, or an empty string."""
-        left_out = self._source.unread.text()
+        unread = self._source.unread
+        left_out = unread.text()
         parts = [f"not read: {left_out}"] if left_out else []
+        if count := unread.truncated_packets:
+            parts.append(
+                f"the snap length of {unread.snap_length:,} bytes truncated {count:,} packet{'s' * (count != 1)}; "
+                "capture whole packets with `tcpdump -s 0`"
+            )
         if self.has_ended and not self.frames:
             parts.insert(0, self._without_frames())
         return "; ".join(parts)
