@@ -659,12 +659,62 @@ local function frame(buffer, info, tree)
   return buffer:len()
 end
 
+-- Recognize a hello by its type 4, a short node id, and a map with a version field.
+
+local function is_hello(buffer)
+  if buffer:len() < 8 or buffer(0, 1):uint() ~= 4 then return false end
+  local name_length = buffer(1, 2):uint()
+  if name_length == 0 or name_length > 64 or buffer:len() < 8 + name_length then return false end
+  if not buffer(3, name_length):string():match("^[%w._:-]+$") then return false end
+  local size = buffer(3 + name_length, 4):uint()
+  local first = buffer(7 + name_length, 1):uint()
+  return size <= 4096 and (math.floor(first / 16) == 8 or first == 0xde or first == 0xdf)
+end
+
+-- Return whether the bytes at an offset could start a frame of a known type. The header may be incomplete.
+
+local function is_plausible_header(buffer, at)
+  local left = buffer:len() - at
+  local type = buffer(at, 1):uint()
+  local name_kind = FRAME_NAMES[type]
+  if not name_kind then return false end
+  if left < 3 then return true end
+  local name_length = buffer(at + 1, 2):uint()
+  if name_length > 255 then return false end
+  if name_kind ~= "any" and (name_kind == "empty") ~= (name_length == 0) then return false end
+  if left < 8 + name_length then return true end
+  if name_length > 0 and buffer(at + 3, name_length):raw():find("%c") then return false end
+  local payload_length = buffer(at + 3 + name_length, 4):uint()
+  if payload_length == 0 or 7 + name_length + payload_length > FRAME_BYTES_MAX then return false end
+  local first = buffer(at + 7 + name_length, 1):uint()
+  return PLAIN_PAYLOADS[type] ~= nil or math.floor(first / 16) == 8 or first == 0xde or first == 0xdf
+end
+
+-- The number of the packet with the first hello in each direction of a connection. Before that packet, a segment
+-- may start within a frame, and waiting for the length in a false header would hide the frames that follow.
+local hello_packets = {}
+
+function casty.init()
+  hello_packets = {}
+end
+
+local function has_seen_hello(buffer, info)
+  local direction = string.format("%s:%d %s:%d", tostring(info.src), info.src_port, tostring(info.dst), info.dst_port)
+  if not hello_packets[direction] and is_hello(buffer) then hello_packets[direction] = info.number end
+  return hello_packets[direction] ~= nil and hello_packets[direction] <= info.number
+end
+
 -- Ask TCP for more bytes in stages, because the payload's length comes after the variable-length name.
 
 function casty.dissector(buffer, info, tree)
   local at = 0
   info.private["casty_frames"] = nil
+  local is_aligned = has_seen_hello(buffer, info)
   while at < buffer:len() do
+    if not is_aligned and not is_plausible_header(buffer, at) then
+      tree:add(casty, buffer(at), "Casty: part of a frame whose start was not captured")
+      return buffer:len()
+    end
     local left = buffer:len() - at
     local size
     if left >= 3 then
@@ -688,20 +738,12 @@ function casty.dissector(buffer, info, tree)
   return at
 end
 
--- Recognize a hello by its type 4, a short node id, and a map with a version field.
-
-local function is_hello(buffer, info, tree)
-  if buffer:len() < 8 or buffer(0, 1):uint() ~= 4 then return false end
-  local name_length = buffer(1, 2):uint()
-  if name_length == 0 or name_length > 64 or buffer:len() < 8 + name_length then return false end
-  if not buffer(3, name_length):string():match("^[%w._:-]+$") then return false end
-  local size = buffer(3 + name_length, 4):uint()
-  local first = buffer(7 + name_length, 1):uint()
-  if size > 4096 or (math.floor(first / 16) ~= 8 and first ~= 0xde and first ~= 0xdf) then return false end
+local function recognize_connection(buffer, info, tree)
+  if not is_hello(buffer) then return false end
   info.conversation = casty
   casty.dissector(buffer, info, tree)
   return true
 end
 
-casty:register_heuristic("tcp", is_hello)
+casty:register_heuristic("tcp", recognize_connection)
 DissectorTable.get("tcp.port"):add_for_decode_as(casty)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import subprocess
 from collections import Counter
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -29,7 +30,8 @@ from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Entry
 from tests.conformance.valid_messages import built
 from tests.support import ROOT
-from tests.tools.wire_dump.packets import TcpBuilder, events, frame_events
+from tests.tools.wire_dump.packets import Packet as BuiltPacket
+from tests.tools.wire_dump.packets import TcpBuilder, events, frame_events, ipv4, pcap, segment
 from tests.tools.wire_dump.samples import DATA, golden, heartbeat, hello, vote
 from wire_dump.read.capture import Packet, SkipCounter, read_pcap
 from wire_dump.read.events import BadBytes, FrameEvent
@@ -88,14 +90,14 @@ def test_relay_capture_contains_the_same_frames(form: str, tmp_path: Path) -> No
     assert conversations(relayed(tmp_path / f"relay.{form}")) == conversations(TRACE) != Counter()
 
 
-def dissected(path: Path, *fields: str, only: str = "casty") -> list[list[str]]:
+def dissected(path: Path, *fields: str, only: str = "casty", options: Sequence[str] = ()) -> list[list[str]]:
     """Run tshark with the Casty dissector, and return `fields` for each packet that matches the
     filter `only`.
     """
     script = ROOT / "tools" / "wire_dump" / "casty.lua"
     columns = [part for field in fields for part in ("-e", field)]
     done = subprocess.run(
-        ["tshark", "-X", f"lua_script:{script}", "-r", path, "-Y", only, "-T", "fields", *columns],
+        ["tshark", "-X", f"lua_script:{script}", *options, "-r", path, "-Y", only, "-T", "fields", *columns],
         capture_output=True,
         text=True,
         check=True,
@@ -152,6 +154,23 @@ def test_the_dissector_reassembles_frames_and_reports_errors(tmp_path: Path) -> 
     assert types == ["4", "12", "8", "200", "8"]
     assert len(dissected(path, "casty.type", only="casty.malformed")) == 1
     assert len(dissected(path, "casty.type", only="casty.unknown_type")) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.needs("tshark")
+def test_the_dissector_reads_a_running_connection_on_the_given_ports(tmp_path: Path) -> None:
+    """The capture may start at any byte of a frame, and must neither invent frames nor hide the later ones."""
+    first = heartbeat("n1", 1)
+    packets = []
+    for start in range(1, len(first) + 1):
+        sequence = 0
+        for data in (first[start:], vote("n1", 2), vote("n1", 3)):
+            packets.append(BuiltPacket(ipv4(segment(data, sequence, ports=(50000 + start, 8002)))))
+            sequence += len(data)
+    path = tmp_path / "running.pcap"
+    path.write_bytes(pcap(packets))
+    found = dissected(path, "casty.seq", only="casty.type", options=["-d", "tcp.port==8001-8003,casty"])
+    assert found == [["2"], ["3"]] * len(first)
 
 
 @pytest.mark.extended
