@@ -89,7 +89,7 @@ def _with_input(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         "files",
         nargs="+",
         metavar="FILE",
-        help="a capture, a trace, a stream of frames or hex text; - for standard input; several captures are read as one",
+        help="one or more captures, or a trace, a stream of frames or hex text; - for standard input",
     )
     parser.add_argument(
         "--input", choices=[str(kind) for kind in Kind], help="the input format (default: detected)"

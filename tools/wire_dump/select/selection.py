@@ -48,8 +48,9 @@ class InputCounter:
         left_out = unread.text()
         parts = [f"not read: {left_out}"] if left_out else []
         if count := unread.truncated_packets:
+            packets = "packet" if count == 1 else "packets"
             parts.append(
-                f"the snap length of {unread.snap_length:,} bytes truncated {count:,} packet{'s' * (count != 1)}; "
+                f"the snap length of {unread.snap_length:,} bytes truncated {count:,} {packets}; "
                 "capture whole packets with `tcpdump -s 0`"
             )
         if self.has_ended and not self.frames:
@@ -87,11 +88,11 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
         opening = open_captures(arguments.files, kind=kind, resync=arguments.resync, names=names)
     else:
         [label] = arguments.files
-        opening = open_source(arguments.files[0], kind=kind, resync=arguments.resync, names=names)
+        opening = open_source(label, kind=kind, resync=arguments.resync, names=names)
     with opening as source:
-        if source.data and source.data.pipe and isinstance(sys.stdout, io.TextIOWrapper):
+        if source.data and source.data.pipe:
             # The input may be live, and so may the reader of the output, as in `wire-dump - | grep ASK`.
-            sys.stdout.reconfigure(line_buffering=True)
+            _flush_each_line(sys.stdout)
         counter = InputCounter(source)
         events = counter.over(source.events)
         if needs_actors(arguments.filter, getattr(arguments, "output", "")):
@@ -110,6 +111,11 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
             if not isinstance(sys.exception(), BrokenPipeError) and (remark := counter.remark()):
                 sys.stdout.flush()  # so that the remark comes last
                 complain(f"wire-dump: {label}: {remark}")
+
+
+def _flush_each_line(stream: object) -> None:
+    if isinstance(stream, io.TextIOWrapper):
+        stream.reconfigure(line_buffering=True)
 
 
 def within(events: Iterable[Event], since: float | None, until: float | None) -> Iterator[Event]:
