@@ -144,12 +144,11 @@ class Totals:
         size = sum(sizes.bytes for sizes in self.types.values())
         yield f"{frames:,} frames, {size:,} bytes, {self.connections:,} connections in {self.seconds:,.3f} s"
         yield ""
-        yield f"{'type':<22}{'frames':>11}{'bytes':>15}{'min':>9}{'mean':>9}{'max':>12}"
+        yield f"{'type':<22}{'frames':>11}{'bytes':>15}{'min':>12}{'mean':>12}{'max':>12}"
         for name, sizes in sorted(self.types.items(), key=lambda item: (-item[1].count, item[0])):
             mean = sizes.bytes / sizes.count
-            yield (
-                f"{name:<22}{sizes.count:>11,}{sizes.bytes:>15,}{sizes.minimum:>9,}{mean:>9,.0f}{sizes.maximum:>12,}"
-            )
+            totals = f"{sizes.count:>11,}{sizes.bytes:>15,}"
+            yield f"{name:<22}{totals}{sizes.minimum:>12,}{mean:>12,.0f}{sizes.maximum:>12,}"
         if self.latencies:
             yield ""
             yield f"{'response latency (ms)':<46}{'count':>9}{'p50':>9}{'p99':>9}{'max':>10}"
