@@ -24,6 +24,14 @@ PAIRS_MAX: Final = 1024
 _PRECISION: Final = log(1.02)
 """The logarithm of the ratio between adjacent latency buckets, which makes percentiles accurate to 2 %."""
 _TIME_MIN: Final = 1e-6
+_EXCHANGE_NAMES: Final = {
+    response: "PING" if request == p.PING else f"{p.TYPE_NAMES[request]} → {p.TYPE_NAMES[response]}"
+    for request, response in p.REPLIES.items()
+}
+"""The name of each row in the table of latencies, by the frame type of the response."""
+
+type _Exchange = tuple[int, str | None, int, object]
+"""A request and its response: the connection, the requester, the response's frame type, and the id."""
 
 
 def stats(parsed: argparse.Namespace) -> int:
@@ -91,11 +99,13 @@ class Totals:
         self.connections = self.resets = self.bad_regions = self.malformed = self.unanswered = 0
         self.first: float | None = None
         self.last = 0.0
-        self._in_flight: OrderedDict[tuple[object, ...], float] = OrderedDict()
+        self._in_flight: OrderedDict[_Exchange, float] = OrderedDict()
+        self._early_responses: OrderedDict[_Exchange, float] = OrderedDict()
+        """The times of responses whose requests may yet be read, because they wait behind a gap."""
 
     def add(self, event: Event) -> None:
         """Update the statistics with one event."""
-        self.first = event.time if self.first is None else self.first
+        self.first = event.time if self.first is None else min(self.first, event.time)
         self.last = max(self.last, event.time)
         match event:
             case FrameEvent():
@@ -122,16 +132,34 @@ class Totals:
             return
         kind = event.frame.type
         if kind in p.REPLIES and not message.get("pong"):
-            self._in_flight[event.connection, event.source, p.REPLIES[kind], key] = event.time
-            if len(self._in_flight) > IN_FLIGHT_MAX:
-                self._in_flight.popitem(last=False)
-                self.unanswered += 1
+            self._request((event.connection, event.source, p.REPLIES[kind], key), event.time)
+        elif kind in _EXCHANGE_NAMES:
+            self._response((event.connection, event.target, kind, key), event.time)
+
+    def _request(self, exchange: _Exchange, time: float) -> None:
+        answered_at = self._early_responses.pop(exchange, None)
+        if answered_at is not None:
+            self._add_latency(exchange, answered_at - time)
             return
-        sent_at = self._in_flight.pop((event.connection, event.target, kind, key), None)
+        self._in_flight[exchange] = time
+        if len(self._in_flight) > IN_FLIGHT_MAX:
+            self._in_flight.popitem(last=False)
+            self.unanswered += 1
+
+    def _response(self, exchange: _Exchange, time: float) -> None:
+        sent_at = self._in_flight.pop(exchange, None)
         if sent_at is not None:
-            request_type = next(p.TYPE_NAMES[type] for type, reply in p.REPLIES.items() if reply == kind)
-            name = "PING" if request_type == "PING" else f"{request_type} → {event.frame.kind}"
-            self.latencies.setdefault(name, Latencies()).add(event.time - sent_at)
+            self._add_latency(exchange, time - sent_at)
+            return
+        self._early_responses[exchange] = time
+        if len(self._early_responses) > IN_FLIGHT_MAX:
+            self._early_responses.popitem(last=False)
+
+    def _add_latency(self, exchange: _Exchange, seconds: float) -> None:
+        if seconds < 0:
+            return  # the request's time is that of a retransmission, or of another host's clock
+        _, _, response_type, _ = exchange
+        self.latencies.setdefault(_EXCHANGE_NAMES[response_type], Latencies()).add(seconds)
 
     @property
     def seconds(self) -> float:
