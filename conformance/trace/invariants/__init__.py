@@ -80,8 +80,7 @@ class Checker:
 
     def __init__(self, *, complete: bool = True) -> None:
         self.violations: list[Violation] = []
-        self.left_out = 0
-        """The number of violations that were discarded because `EACH_MAX` similar ones had been kept."""
+        self.left_out_by_invariant: Counter[str] = Counter()
         self._index = -1
         self._attribution = Attribution(complete=complete)
         self._view = ClusterView(self._attribution)
@@ -101,6 +100,11 @@ class Checker:
             self._states,
         )
 
+    @property
+    def left_out(self) -> int:
+        """The number of violations that were discarded because `EACH_MAX` similar ones had been kept."""
+        return self.left_out_by_invariant.total()
+
     def feed(self, record: Record) -> None:
         """Check the next record of the trace, and add any violations to `violations`.
 
@@ -114,7 +118,7 @@ class Checker:
             if self._counts[kind] <= EACH_MAX:
                 self.violations.append(violation)
             else:
-                self.left_out += 1
+                self.left_out_by_invariant[violation.invariant] += 1
 
     def _check(self, record: Record) -> Iterator[Violation]:
         seen = self._attribution.read(self._index, record)

@@ -234,6 +234,7 @@ def _from_packets(
         if clock.began is None and connections.began is not None:
             clock.began = _moment(connections.began)
         yield event
+    clock.is_ordered = connections.is_ordered
 
 
 def _moment(nanoseconds: int) -> datetime | None:

@@ -1,0 +1,133 @@
+"""An imperfect capture of correct nodes yields no violation, no invented frame and no wrong time."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import Counter
+from functools import cache
+from itertools import groupby
+
+import pytest
+
+from conformance.trace.record import Record, Sent
+from tests.conformance.simulated import simulate
+from tests.support import seeds
+from tests.tools.wire_dump.imperfect_captures import Capture, Faults, Network, with_binary_messages
+from tests.tools.wire_dump.packets import Packet, TcpBuilder, frame_events, frames, ipv4, pcap, segment
+from tests.tools.wire_dump.running import Tool
+from tests.tools.wire_dump.samples import DATA, answer, heartbeat, vote_request
+from wire_dump.read.events import records
+from wire_dump.read.frame_search import CHAIN
+
+
+@cache
+def recorded_traffic() -> list[Sent]:
+    """Return the frames of a real cluster of three nodes that forms and then loses its leader."""
+    found = records(frame_events((DATA / "cluster.pcap").read_bytes()))
+    return [record for record in found if isinstance(record, Sent)]
+
+
+class EnoughTraffic(BaseException):
+    """Stops a simulation early. The simulator would report an `Exception` as a node's crash."""
+
+
+def simulated_traffic(seed: int) -> list[Sent]:
+    """Return the first 1,000 frames of a simulated cluster."""
+    traffic: list[Sent] = []
+
+    def on_sent(record: Record) -> None:
+        assert isinstance(record, Sent)
+        traffic.append(record)
+        if len(traffic) == 1000:
+            raise EnoughTraffic
+
+    for simulation in range(100 * seed, 100 * (seed + 1)):
+        traffic.clear()
+        try:
+            simulate(simulation, on_sent, lambda _: None)
+        except EnoughTraffic:
+            return traffic
+    raise AssertionError("none of a hundred clusters sent enough frames")
+
+
+def assert_true_answers(tool: Tool, rng: random.Random, traffic: list[Sent]) -> None:
+    """Capture the traffic with random faults, and compare what wire-dump says with what was sent."""
+    faults = Faults.draw(rng)
+    capture = Capture(rng, Network(rng, with_binary_messages(rng, traffic)), faults)
+    file = capture.file()
+    report = tool("check", file, "-o", "json").lines
+    assert json.loads(report[-1])["violations"] == 0, (faults, report)
+
+    found = Counter((event.frame.encode(), round(event.time * 1_000_000)) for event in frame_events(file))
+    directions = list(capture.frames())
+    captured = Counter((data, time) for each in directions for data, time in each if time is not None)
+    assert not found - captured, f"frames were invented, repeated or misdated with {faults}"
+
+    # Showing nothing would satisfy the above. A second copy of missing bytes, however, may come too late.
+    has_gaps = faults.loss or faults.truncation
+    if faults.reordering or (has_gaps and faults.duplication) or (faults.skew and (has_gaps or faults.start)):
+        return
+    for direction in directions:
+        for is_captured, group in groupby(direction, key=lambda frame: frame[1] is not None):
+            run = list(group)
+            if (
+                is_captured
+                and (len(run) >= CHAIN or not has_gaps)
+                and not (faults.start and faults.duplication)
+            ):
+                assert all(frame in found for frame in run), f"frames were lost with {faults}"
+
+
+@seeds(12)
+def test_imperfect_capture_of_a_real_cluster_gives_true_answers(tool: Tool, seed: int) -> None:
+    assert_true_answers(tool, random.Random(seed), recorded_traffic())
+
+
+@pytest.mark.slow
+@seeds(1)
+def test_imperfect_capture_of_a_simulated_cluster_gives_true_answers(tool: Tool, seed: int) -> None:
+    """Simulated clusters add crashes and many elections, which make the order of frames matter."""
+    traffic = simulated_traffic(seed)
+    rng = random.Random(seed)
+    for _ in range(4):
+        assert_true_answers(tool, rng, traffic)
+
+
+def test_false_header_that_points_at_a_real_frame_starts_no_chain() -> None:
+    beats = [heartbeat("n1", seq) for seq in range(3)]
+    false_frame = b"\x01\0\1A\0\0\0\4" + bytes(4)
+    capture = pcap([Packet(ipv4(segment(false_frame + b"".join(beats))))])
+    assert frames(frame_events(capture)) == beats
+
+
+def test_capture_may_start_in_a_frame_of_several_megabytes() -> None:
+    beats = [heartbeat("n1", seq) for seq in range(3)]
+    tcp = TcpBuilder()
+    for _ in range(40):
+        tcp.send(bytes(60_000))
+    assert frames(frame_events(tcp.send(b"".join(beats)).file())) == beats
+
+
+def test_falling_term_is_a_violation_only_if_the_order_of_the_capture_is_reliable(tool: Tool) -> None:
+    tcp = TcpBuilder().greet().send(vote_request("n1", 1, term=5)).send(vote_request("n1", 2, term=4))
+    result = tool("check", tcp.file())
+    assert result.status == 1
+    assert "W3 n1" in result.out
+
+    with_repetition = pcap([*tcp.packets, tcp.packets[-1]])
+    result = tool("check", with_repetition)
+    assert (result.status, result.lines) == (0, ["4 frames: no violations"])
+    assert "W3 was not checked" in result.err
+    assert tool("check", with_repetition, "--complete").status == 1
+
+
+def test_response_is_matched_with_a_request_that_waited_behind_a_gap(tool: Tool) -> None:
+    tcp = TcpBuilder().greet().skip(100)
+    for seq in range(5):
+        tcp.send(heartbeat("n1", seq)).send(answer("n2", seq), back=True)
+    result = tool("stats", tcp.file())
+    assert "unanswered 0" in result.out
+    [row] = [line for line in result.lines if line.startswith("APPEND_ENTRIES_REQ →")]
+    count, *_, longest = row.split()[3:]
+    assert (int(count), float(longest)) == (5, 1.0)
