@@ -2,7 +2,7 @@
 
 `fork_server.py` runs this file with the Python of the node, so it uses only the standard library of 3.9:
 
-    python fork_loop.py SOCKET MODULES (SCRIPT | -m MODULE)
+    python fork_loop.py SOCKET SUITE_PID MODULES (SCRIPT | -m MODULE)
 
 The descriptor SOCKET carries messages of a kind and a number, and one node runs at a time:
 
@@ -21,6 +21,7 @@ import os
 import struct
 import sys
 import threading
+from collections.abc import Callable
 from importlib import import_module
 from importlib.abc import InspectLoader
 from importlib.util import find_spec
@@ -29,11 +30,13 @@ from types import ModuleType
 
 MESSAGE = struct.Struct("!Bi")
 IMPORTED, START, STARTED, ENDED = range(4)
+PR_SET_PTRACER = 0x59616D61  # from <linux/prctl.h>
 
 
 def main() -> None:
     """Fork nodes on request until the suite closes the socket. In each forked child, run the node's program."""
-    descriptor, modules, *program = sys.argv[1:]
+    descriptor, suite_pid, modules, *program = sys.argv[1:]
+    allow_tracing = _allow_tracing_hook(int(suite_pid))  # before the node's modules can shadow ctypes
     is_module = program[0] == "-m"
     if not getattr(sys.flags, "safe_path", sys.flags.isolated):
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(program[0]))
@@ -48,12 +51,23 @@ def main() -> None:
         os._exit(1)  # `sys.exit` would wait for the thread
     gc.freeze()  # otherwise a collection in a node would copy the pages of all modules
     with socket(fileno=int(descriptor)) as suite:
-        arguments = _serve(suite)
+        arguments = _serve(suite, allow_tracing)
     if arguments is not None:
         _run(program[-1], arguments, is_module=is_module)
 
 
-def _serve(suite: socket) -> list[str] | None:
+def _allow_tracing_hook(suite_pid: int) -> Callable[[], object]:
+    """Return a function that lets the suite attach strace to the calling process, as `ptrace.py` explains."""
+    try:
+        import ctypes
+
+        prctl = ctypes.CDLL(None).prctl
+    except (ImportError, OSError, AttributeError):  # the node's Python lacks ctypes, or this is not Linux
+        return lambda: None
+    return lambda: prctl(PR_SET_PTRACER, ctypes.c_ulong(suite_pid), 0, 0, 0)
+
+
+def _serve(suite: socket, allow_tracing: Callable[[], object]) -> list[str] | None:
     """Fork a child for each START request. Return the node's arguments in a child, and None in the server."""
     suite.sendall(MESSAGE.pack(IMPORTED, 0))
     while True:
@@ -65,6 +79,7 @@ def _serve(suite: socket) -> list[str] | None:
         )
         arguments, environment = request
         if (pid := os.fork()) == 0:
+            allow_tracing()
             _become_node(streams, environment)
             suite.sendall(MESSAGE.pack(STARTED, os.getpid()))  # only now, because the suite signals its group
             return arguments

@@ -122,7 +122,7 @@ class ForkServer:
                 self._process = subprocess.Popen(
                     [
                         *(*python.interpreter, fork_loop.__file__),
-                        *(str(theirs.fileno()), ",".join(modules), *python.program),
+                        *(str(theirs.fileno()), str(os.getpid()), ",".join(modules), *python.program),
                     ],
                     stdin=subprocess.PIPE,  # as for a node: Python remembers whether a stream can seek
                     stdout=subprocess.PIPE,

@@ -6,10 +6,18 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import Final
+
+from conformance.harness.node.ptrace import allow_tracing_hook
+
+_ALLOW_USER_NAMESPACES: Final = (
+    "allow user namespaces with `sysctl kernel.apparmor_restrict_unprivileged_userns=0` on Ubuntu, with "
+    "`sysctl user.max_user_namespaces=1000` elsewhere, or with `--privileged` for a container"
+)
 
 
 def missing(tools: frozenset[str]) -> str:
@@ -22,21 +30,30 @@ def _strace() -> str | None:
     """Return why strace cannot inject disk faults on this machine, or None if it can."""
     if shutil.which("strace") is None:
         return _not_installed("strace", package="strace")
-    return _failure_of(
-        ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "true"],
-        "strace is not permitted to use ptrace on this machine",
-    )
+    # Tracing a child proves too little: cases attach to a running node, which the kernel may forbid.
+    program = [sys.executable, "-IS", "-c", "import os; os.read(0, 1)"]
+    with subprocess.Popen(
+        program, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, preexec_fn=allow_tracing_hook()
+    ) as tracee:
+        # The injected error makes the tracee exit, and strace with it.
+        options = ["-f", "-qq", "-o", "/dev/null", "-e", "trace=read", "-e", "inject=read:error=EIO"]
+        why = _failure_of(["strace", *options, "-p", str(tracee.pid)], "strace cannot attach to a process")
+        tracee.kill()
+    allow = "allow it with `sysctl kernel.yama.ptrace_scope=0`, or with `--cap-add SYS_PTRACE` for a container"
+    return why and f"{why}; {allow}"
 
 
 @cache
 def _tmpfs() -> str | None:
     """Return why a tmpfs cannot be mounted in a user namespace, or None if it can."""
-    if not sys.platform.startswith("linux") or shutil.which("unshare") is None:
-        return "unshare is not installed"
-    return _failure_of(
-        ["unshare", "-rm", "sh", "-c", "mount -t tmpfs -o size=1m none /mnt"],
-        "cannot mount a file system in a user namespace on this machine",
+    for program, package in (("unshare", "util-linux"), ("nsenter", "util-linux"), ("mount", "mount")):
+        if not sys.platform.startswith("linux") or shutil.which(program) is None:
+            return _not_installed(program, package=package)
+    why = _failure_of(
+        ["unshare", "-rm", "mount", "-n", "-t", "tmpfs", "-o", "size=1m", "none", tempfile.gettempdir()],
+        "cannot mount a file system in a user namespace",
     )
+    return why and f"{why}; {_ALLOW_USER_NAMESPACES}"
 
 
 @cache
@@ -104,12 +121,8 @@ def _namespaces() -> str | None:
         return f"Linux namespaces are required; {_USE_LINUX}"
     if shutil.which("unshare") is None or not ip_program():
         return "unshare or ip is not installed: install the packages util-linux and iproute2"
-    allow = (
-        "allow them with `sysctl kernel.apparmor_restrict_unprivileged_userns=0` on Ubuntu, with `sysctl "
-        "user.max_user_namespaces=1000` elsewhere, or with `--privileged` for a container"
-    )
     if why := _failure_of([*UNSHARE, "true"], "cannot create user namespaces"):
-        return f"{why}; {allow}"
+        return f"{why}; {_ALLOW_USER_NAMESPACES}"
     steps = '"$0" link add one type veth peer name two && "$0" rule add to 10.77.0.1 blackhole'
     steps += " && echo 1 > /proc/sys/net/ipv4/ip_forward"
     why = _failure_of([*UNSHARE, "sh", "-c", steps, ip_program()], "a network namespace cannot be set up here")

@@ -14,6 +14,7 @@ from typing import BinaryIO, Final, Self
 from conformance.harness.node.contract import Description, read_ready
 from conformance.harness.node.fork_server import ForkedProcess, ForkServer
 from conformance.harness.node.pipes import Pipes
+from conformance.harness.node.ptrace import allow_tracing_hook
 from conformance.harness.node.stderr import excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
 
@@ -127,7 +128,13 @@ async def _execute(command: Sequence[str], environment: Mapping[str, str], strea
     stdin, stdout, stderr = streams
     try:
         return await asyncio.create_subprocess_exec(
-            *command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment, start_new_session=True
+            *command,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            env=environment,
+            start_new_session=True,
+            preexec_fn=allow_tracing_hook(),
         )
     except OSError as error:
         raise HarnessError(f"cannot start {command[0]!r}: {error.strerror}") from None
