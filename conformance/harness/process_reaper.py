@@ -4,7 +4,7 @@ Normally the suite kills each node's process group. Processes that left their gr
 are found by searching `/proc` for the environment variable `CONFORMANCE_RUN`. Without `/proc`, they only
 see EOF on standard input.
 
-`python -m conformance.harness.process_reaper MARK` runs alongside the suite. It waits for EOF on a pipe
+`python process_reaper.py MARK` runs alongside the suite. It waits for EOF on a pipe
 that the suite holds open, then kills whatever is left.
 """
 
@@ -74,7 +74,8 @@ class ProcessReaper:
     def start(cls) -> Self:
         """Start the reaper, and tag all later child processes with an environment variable."""
         mark = os.urandom(8).hex()
-        command = [sys.executable, "-m", "conformance.harness.process_reaper", mark]
+        # In isolated mode, no module in the user's working directory can shadow the standard library.
+        command = [sys.executable, "-IS", __file__, mark]
         unmarked = {name: value for name, value in os.environ.items() if name != MARK}
         process = subprocess.Popen(command, stdin=subprocess.PIPE, env=unmarked, start_new_session=True)
         outer = os.environ.get(MARK)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Callable, Collection, Generator, Sequence
 from importlib import import_module
@@ -20,10 +22,12 @@ from conformance.harness.process_reaper import ProcessReaper
 from conformance.outcome import Outcome, State
 from conformance.run_result import Run
 from conformance.settings import Settings
-from conformance.suite.plugin import CATALOGUE_FILE, WORKER_SUFFIX, outcome_of
+from conformance.suite.plugin import CATALOGUE_MODULE, WORKER_SUFFIX, outcome_of
 
 PACKAGES: Final = {"xdist": "pytest-xdist", "pytest_timeout": "pytest-timeout"}
 """The pytest plugins that must be installed: the package name of each, by module name."""
+_JUNIT_VARIABLE: Final = "CONFORMANCE_JUNIT"
+"""The variable with the JUnit report's path. Given the path itself, pytest would expand any `$NAME` in it."""
 
 
 class ProgressListener(Protocol):
@@ -78,7 +82,7 @@ def run_cases(
     began = time.monotonic()
     reaper = ProcessReaper.start()
     try:
-        with _interruptible(), _plain_environment():
+        with _interruptible(), _plain_environment(junit):
             plugin = _Listener(run, work, listener, stop_at)
             arguments = _arguments(work, workers, junit)
             if any(case.profile == "library" for case in cases):
@@ -101,9 +105,10 @@ def run_cases(
 def _arguments(work: Path, workers: int, junit: Path | None) -> list[str]:
     """Return pytest's command-line arguments, which isolate it from the user's configuration and plugins."""
     arguments = [
-        str(CATALOGUE_FILE),
-        f"--rootdir={work}",
-        f"-c{work / 'pytest.ini'}",
+        "--pyargs",  # in a path, pytest would take brackets and colons for a selection of tests
+        CATALOGUE_MODULE,
+        f"--config-file={work / 'pytest.ini'}",
+        "--noconftest",
         "-pconformance.suite.plugin",
         "-ppytest_timeout",
         "-pno:python",
@@ -114,15 +119,24 @@ def _arguments(work: Path, workers: int, junit: Path | None) -> list[str]:
         f"--basetemp={work / 'tmp'}",
     ]
     if workers > 1:
-        arguments += ["-pxdist.plugin", f"--numprocesses={workers}", "--dist=load", "--maxschedchunk=1"]
+        # Without -P, a worker would import modules such as the user's `queue.py` from the working directory.
+        python = shlex.join([os.path.normpath(sys.executable), "-P"])
+        arguments += [
+            "-pxdist.plugin",
+            f"--tx={workers}*popen//python={python}",
+            "--dist=load",
+            "--maxschedchunk=1",
+        ]
     if junit is not None:
-        arguments += [f"--junitxml={junit}", "-ojunit_suite_name=conformance"]
+        arguments += [f"--junitxml=${_JUNIT_VARIABLE}", "-ojunit_suite_name=conformance"]
     return arguments
 
 
 @contextlib.contextmanager
-def _plain_environment() -> Generator[None, None, None]:
+def _plain_environment(junit: Path | None) -> Generator[None, None, None]:
     ours = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", "PYTEST_PLUGINS": ""}
+    if junit is not None:
+        ours[_JUNIT_VARIABLE] = str(junit)
     before = {name: os.environ.get(name) for name in ours}
     os.environ.update(ours)
     try:

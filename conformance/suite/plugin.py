@@ -30,8 +30,9 @@ PROPERTY: Final = "conformance"
 """The name of the pytest user property that carries an outcome from a worker to the main process."""
 WORKER_SUFFIX: Final = ".worker"
 """Each worker creates the file `PID.worker` next to the settings, so that the main process can signal it."""
-CATALOGUE_FILE: Final = Path(__file__).parent.with_name("case.py")
-"""The file that pytest is told to collect. `pytest_collect_file` replaces it with the selected cases."""
+CATALOGUE_MODULE: Final = "conformance.case"
+"""The module that pytest is told to collect. `pytest_collect_file` replaces it with the selected cases."""
+CATALOGUE_FILE: Final = Path(os.path.abspath(__file__)).parent.with_name("case.py")
 
 CLEANUP_SECONDS: Final = 30.0
 

@@ -34,4 +34,7 @@ def test_renames_are_read_from_a_trace(tmp_path: Path) -> None:
         '8 renameat2(AT_FDCWD</x>, "/d/b.tmp", AT_FDCWD</x>, "/d/b", 0 <unfinished ...>\n'
         '9 rename("c.tmp", "c") = 0\n9 +++ exited with 0 +++\n'
     )
-    assert [(str(old), str(new)) for old, new in renamed(log)] == [("/d/a.tmp", "/d/a"), ("/d/b.tmp", "/d/b")]
+    assert [(str(old), str(new)) for old, new in renamed(log, Path("/d"))] == [
+        ("/d/a.tmp", "/d/a"),
+        ("/d/b.tmp", "/d/b"),
+    ]

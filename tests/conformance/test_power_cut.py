@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from conformance.harness.node.power_cut import SurvivingFiles, power_cuts, restore, synced_paths
+from conformance.harness.node.disk import renamed
+from conformance.harness.node.power_cut import CALLS, SurvivingFiles, power_cuts, restore, synced_paths
 from conformance.outcome import Unsupported
 
 
@@ -22,6 +25,17 @@ def remains_of(tmp_path: Path, *calls: str) -> list[SurvivingFiles]:
 
 CREATED = ('mkdir("~/data", 0700) = 0', "fsync(3<~>) = 0")
 OPENED = 'openat(AT_FDCWD<~>, "~/data/a.tmp", O_WRONLY|O_CREAT|O_TRUNC, 0600) = 5<~/data/a.tmp>'
+STORE_A_FILE = """
+import os, sys
+data = sys.argv[1]
+os.mkdir(data)
+os.fsync(os.open(os.path.dirname(data), os.O_RDONLY))
+file = os.open(f"{data}/a.tmp", os.O_WRONLY | os.O_CREAT)
+os.write(file, b"one")
+os.fsync(file)
+os.rename(f"{data}/a.tmp", f"{data}/a")
+os.fsync(os.open(data, os.O_RDONLY))
+"""
 
 
 def test_file_survives_when_its_parent_directories_are_synced(tmp_path: Path) -> None:
@@ -66,6 +80,24 @@ def test_synchronous_writes_need_no_sync(tmp_path: Path) -> None:
         "<... pwrite64 resumed>, 3, 1) = 3",
     )
     assert remains_of(tmp_path, *calls)[-1] == {".": None, "log": b"\0two"}
+
+
+@pytest.mark.needs("strace")
+@pytest.mark.processes
+@pytest.mark.parametrize("name", ["études \udce9", '"it\'s" = <a, 1> \\'], ids=["accents", "punctuation"])
+def test_trace_is_understood_in_any_directory_and_behind_a_symbolic_link(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).mkdir()
+    link = tmp_path / f"link to {name}"
+    link.symlink_to(tmp_path / name)
+    data = link / "data"
+    log = tmp_path / "log"
+    strace = ["strace", "-f", "-y", "-o", str(log), "-e", f"trace={CALLS}", "-e", "raw=read,readv"]
+    subprocess.run([*strace, sys.executable, "-IS", "-c", STORE_A_FILE, data], check=True, timeout=60)
+
+    assert power_cuts(log, data)[-1].remains == {".": None, "a": b"one"}
+    assert synced_paths(log, data) == {data.resolve(), data.resolve() / "a.tmp"}
+    assert renamed(log, data) == [(data / "a.tmp", data / "a")]
+    assert renamed(log, tmp_path / "elsewhere") == []
 
 
 def test_power_cut_analysis_is_unsupported_if_strace_shows_no_writes(tmp_path: Path) -> None:

@@ -28,9 +28,9 @@ async def unfinished_files_do_no_harm(env: CaseEnv) -> None:
     """
     log = env.folder / "starting.txt"
     fresh = env.node(env.launch(data="fresh"))
-    await fresh.start(under=("strace", "-f", "-o", str(log), "-e", f"trace={RENAMES}"))
+    await fresh.start(under=("strace", "-f", "-y", "-o", str(log), "-e", f"trace={RENAMES}"))
     await fresh.end()
-    for left, data in _temporary_files(log):
+    for left, data in _temporary_files(log, env.folder):
         shutil.rmtree(fresh.launch.data_dir)
         await _start_with_leftover_file(fresh, left, data, fresh.kill)
 
@@ -51,13 +51,13 @@ async def unfinished_files_do_no_harm(env: CaseEnv) -> None:
     await scripted.node.start()
     async with traced(scripted.node, "-e", f"trace={RENAMES}", log=log):
         await check_promises()
-    for left, data in [*_temporary_files(log), (folder / "left-behind.tmp", b"half a snapsh")]:
+    for left, data in [*_temporary_files(log, env.folder), (folder / "left-behind.tmp", b"half a snapsh")]:
         await _start_with_leftover_file(scripted.node, left, data, check_promises, kept)
 
 
-def _temporary_files(log: Path) -> list[tuple[Path, bytes]]:
-    """Return the original path and current contents of each file that an strace log shows being renamed."""
-    return [(old, new.read_bytes() if new.exists() else b"") for old, new in renamed(log)]
+def _temporary_files(log: Path, folder: Path) -> list[tuple[Path, bytes]]:
+    """Return the original path and current contents of each file in `folder` that was renamed in `log`."""
+    return [(old, new.read_bytes() if new.exists() else b"") for old, new in renamed(log, folder)]
 
 
 def _write_file(path: Path, data: bytes) -> None:

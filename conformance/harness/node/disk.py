@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from conformance.harness.node.node import Node
-from conformance.harness.node.power_cut import WRITES
+from conformance.harness.node.power_cut import WRITES, paths_in
 from conformance.outcome import HarnessError, Incomplete, Skip, Unsupported
 
 SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
@@ -24,7 +24,7 @@ RENAMES: Final = "rename,renameat,renameat2"
 """System calls that rename a file."""
 SECTOR: Final = 512
 """The number of bytes that a disk writes atomically. A torn write ends at a multiple of this size."""
-_RENAME: Final = re.compile(r'rename(?:at2?)?\([^"]*"([^"]+)"[^"]*"([^"]+)"')
+_RENAME: Final = re.compile(r"\brename(?:at2?)?\((.*)")
 _CALL: Final = re.compile(rb"^\d+ +\w+\(", re.MULTILINE)
 """The start of a system call's line in strace's output. The rest is written only if the call returns."""
 _IO_URING: Final = "anon_inode:[io_uring]"
@@ -175,10 +175,17 @@ def _is_synchronous(fd: Path) -> bool:
     return False
 
 
-def renamed(log: Path) -> list[tuple[Path, Path]]:
-    """Return the (old, new) paths of the renames in a strace log, in order, omitting relative paths."""
-    found = _RENAME.findall(log.read_text(encoding="utf-8", errors="replace"))
-    return [(Path(old), Path(new)) for old, new in found if old.startswith("/") and new.startswith("/")]
+def renamed(log: Path, folder: Path) -> list[tuple[Path, Path]]:
+    """Return the (old, new) paths of the files in `folder` that a strace log shows being renamed, in order.
+
+    A node may also rename files that are not the suite's to touch, such as those in Python's bytecode cache.
+    """
+    renames: list[tuple[Path, Path]] = []
+    for arguments in _RENAME.findall(log.read_text(encoding="latin-1")):
+        paths = [Path(path) for path in paths_in(arguments, os.getcwd())]
+        if len(paths) == 2 and paths[0].resolve().is_relative_to(folder.resolve()):
+            renames.append((paths[0], paths[1]))
+    return renames
 
 
 class SmallDisk:
@@ -206,7 +213,7 @@ class SmallDisk:
         disk = cls(holder, place)
         path = shlex.quote(str(place))
         try:
-            await disk._run_shell(f"mkdir -p {path} && mount -t tmpfs -o size={size} none {path}")
+            await disk._run_shell(f"mkdir -p {path} && mount -n -t tmpfs -o size={size} none {path}")
         except HarnessError as error:
             await disk.close()
             raise Incomplete(str(error)) from None
@@ -220,7 +227,8 @@ class SmallDisk:
 
     async def resize(self, size: str) -> None:
         """Remount the file system with a new size, such as "64m"."""
-        await self._run_shell(f"mount -o remount,size={size} {shlex.quote(str(self.place))}")
+        # Without a source, mount repeats the old options, whose uid and gid do not exist in the namespace.
+        await self._run_shell(f"mount -n -t tmpfs -o remount,size={size} none {shlex.quote(str(self.place))}")
 
     async def close(self) -> None:
         """Release the namespace. The file system disappears when the last process in it exits."""
@@ -231,7 +239,7 @@ class SmallDisk:
     async def _run_shell(self, command: str) -> None:
         assert self._holder.stdin is not None
         assert self._holder.stdout is not None
-        self._holder.stdin.write(f"{command} && echo done || echo failed\n".encode())
+        self._holder.stdin.write(os.fsencode(f"{command} && echo done || echo failed\n"))
         output: list[str] = []
         async with asyncio.timeout(_ATTACH_SECONDS):
             while line := (await self._holder.stdout.readline()).decode(errors="replace").strip():

@@ -119,7 +119,7 @@ def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
         elif offset >= since and name == "msync" and "MS_SYNC" in arguments:
             synced |= mapped
         elif offset >= since and name in ("fsync", "fdatasync") and (match := _FD.match(arguments)):
-            synced.add(Path(match[2]))
+            synced.add(Path(_path(match[2])))
     return {path for path in synced if path.is_relative_to(data_dir.resolve())}
 
 
@@ -160,7 +160,10 @@ def _calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
             continue
         if match[3] != b"(":
             rest = begun.pop(thread, b"") + rest
-        arguments, _, result = rest.decode("latin-1").rpartition(" = ")
+        call = rest.decode("latin-1").rstrip()
+        if call.endswith(">"):  # the result is a descriptor, whose path may contain " = "
+            call = call.rpartition("<")[0]
+        arguments, _, result = call.rpartition(" = ")
         number = re.match(r"0x[0-9a-f]+|\d+", result)
         if number is not None:
             yield offset, name, arguments.rstrip().removesuffix(")"), int(number[0], 0)
@@ -169,13 +172,33 @@ def _calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
 def _shared_file(arguments: str) -> Path | None:
     """Return the path of the file that an mmap call maps with MAP_SHARED, or None for any other mapping."""
     match = _FD.search(arguments)
-    return Path(match[2]) if match is not None and "MAP_SHARED" in arguments else None
+    return Path(_path(match[2])) if match is not None and "MAP_SHARED" in arguments else None
 
 
 def _bytes(literal: str) -> bytes:
     value = ast.literal_eval(f'b"{literal}"')
     assert isinstance(value, bytes)
     return value
+
+
+def _path(literal: str) -> str:
+    """Decode a path in strace's output, where quotes, angle brackets and non-ASCII bytes are escaped."""
+    return os.fsdecode(_bytes(literal)) if "\\" in literal else literal
+
+
+def paths_in(arguments: str, working_directory: str) -> list[str]:
+    """Return the paths among the arguments of a system call, as strace prints them.
+
+    A relative path is resolved against the preceding descriptor, or else against `working_directory`.
+    """
+    base = working_directory
+    found = list[str]()
+    for match in re.finditer(rf"{_STRING.pattern}|<([^>]*)>", arguments):
+        if match[2] is not None:
+            base = _path(match[2])
+        else:
+            found.append(os.path.join(base, _path(match[1])))
+    return found
 
 
 # ------------------------------------------------------------------------------------------------- the disk
@@ -223,6 +246,8 @@ class _Disk:
         self.has_written = False
         self._root = data_dir.parent.resolve()
         self._name = data_dir.name
+        self._unresolved = Path(os.path.abspath(data_dir))
+        """The data directory as the node names it. The paths of descriptors have symbolic links resolved."""
         self._top = _Folder()
         """The parent of the data directory, which the suite created before the node started."""
         self._open: dict[str, _Descriptor] = {}
@@ -287,6 +312,8 @@ class _Disk:
     def _locate(self, path: str) -> tuple[_Folder, str] | None:
         """Split a path into its parent and final name. Return None if it is outside the data directory."""
         full = Path(os.path.normpath(path))
+        if full.is_relative_to(self._unresolved):
+            full = self._root / self._name / full.relative_to(self._unresolved)
         if not full.is_relative_to(self._root / self._name):
             return None
         *above, last = full.relative_to(self._root).parts
@@ -298,19 +325,8 @@ class _Disk:
             folder = inner
         return folder, last
 
-    def _paths(self, arguments: str) -> list[str]:
-        """Return the paths in a call's arguments, resolving relative ones against the preceding descriptor."""
-        base = os.getcwd()
-        found = list[str]()
-        for match in re.finditer(rf"{_STRING.pattern}|<([^>]*)>", arguments):
-            if match[2] is not None:
-                base = match[2]
-            else:
-                found.append(os.path.join(base, os.fsdecode(_bytes(match[1]))))
-        return found
-
     def _on_open(self, name: str, arguments: str, result: int) -> bool:
-        paths = self._paths(arguments)
+        paths = paths_in(arguments, os.getcwd())
         location = self._locate(paths[0]) if paths else None
         self._open.pop(str(result), None)
         if location is None:
@@ -331,17 +347,19 @@ class _Disk:
         match = _FD.match(arguments)
         if match is None:
             return None
-        if match[1] not in self._open and (location := self._locate(match[2])) is not None:
+        path = _path(match[2])
+        if match[1] not in self._open and (location := self._locate(path)) is not None:
             at = location[0].names.get(location[1])  # a copy of another descriptor
             if isinstance(at, _File):
                 self._open[match[1]] = _Descriptor(at, "", len(at.data))
         opened = self._open.get(match[1])
-        return opened if opened is not None and self._locate(match[2].removesuffix(" (deleted)")) else None
+        return opened if opened is not None and self._locate(path.removesuffix(" (deleted)")) else None
 
     def _on_write(self, name: str, arguments: str, result: int) -> bool:
         opened = self._file(arguments)
         if opened is None:
             return False
+        arguments = arguments.partition(">")[2]  # the descriptor's path may contain quotes
         whole = arguments[arguments.find('"') + 1 : arguments.rfind('"')]
         parts = (
             _STRING.findall(arguments) if "writev" in name else [whole]
@@ -383,10 +401,11 @@ class _Disk:
         match = _FD.match(arguments)
         if match is None:
             return False
-        if match[2] == str(self._root):
+        path = _path(match[2])
+        if path == str(self._root):
             self._top.synced = dict(self._top.names)
             return True
-        location = self._locate(match[2])
+        location = self._locate(path)
         at = location[0].names.get(location[1]) if location is not None else None
         if isinstance(at, _Folder):
             at.synced = dict(at.names)
@@ -398,7 +417,7 @@ class _Disk:
 
     def _on_name_change(self, name: str, arguments: str) -> bool:
         locations: Sequence[tuple[_Folder, str] | None] = [
-            self._locate(path) for path in self._paths(arguments)
+            self._locate(path) for path in paths_in(arguments, os.getcwd())
         ]
         if not locations or locations[0] is None:
             return False
