@@ -168,6 +168,7 @@ def _failure_of(command: list[str], otherwise: str) -> str | None:
         done = subprocess.run(command, capture_output=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"{otherwise}: {error}"
-    return (
-        None if done.returncode == 0 else f"{otherwise}: {done.stderr.decode(errors='replace').strip()[:120]}"
-    )
+    if done.returncode == 0:
+        return None
+    last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    return f"{otherwise}: {last_line[:120]}"
