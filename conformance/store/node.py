@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,8 @@ from conformance.store.network import Network
 from conformance.trace.record import Marked
 
 LOG_BYTES_MAX: Final = 8 << 20
+_STOP_SECONDS: Final = 0.5
+"""How long a process may take to stop. One that is waiting for a slow sync stops only after it."""
 
 
 async def limit_logs(logs: Sequence[Path]) -> None:
@@ -111,18 +114,27 @@ class StoreNode:
         """Send a signal to all of the node's processes, parents first, and return their ids."""
         processes = self._network.processes_of(self.number)
         for process in sorted(processes):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(process, number)
+            _send(process, number)
         return processes
 
     @contextlib.contextmanager
     def paused(self) -> Generator[None]:
-        self.signal(signal.SIGSTOP)
+        """Suspend all of the node's processes during the block.
+
+        A wrapper with job control exits if it sees its child stop. Parents are therefore stopped before their
+        children, and resumed after them.
+        """
+        processes = sorted(self._network.processes_of(self.number))
+        for process in processes:
+            _send(process, signal.SIGSTOP)
+            if process != processes[-1]:
+                _wait_until_stopped(process)
         self._mark("pause")
         try:
             yield
         finally:
-            self.signal(signal.SIGCONT)
+            for process in sorted(self._network.processes_of(self.number), reverse=True):
+                _send(process, signal.SIGCONT)
             self._mark("resume")
 
     async def kill(self, *, cuts_power: bool = False) -> None:
@@ -156,6 +168,22 @@ class StoreNode:
 
     def _mark(self, event: str, text: str = "") -> None:
         self._env.trace.append(Marked(self._env.trace.now(), self.name, event, text))
+
+
+def _send(process: int, number: signal.Signals) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(process, number)
+
+
+def _wait_until_stopped(process: int) -> None:
+    """Block until SIGSTOP has taken effect on a process or it has exited, for at most `_STOP_SECONDS`."""
+    deadline = time.monotonic() + _STOP_SECONDS
+    with contextlib.suppress(OSError):
+        while time.monotonic() < deadline:
+            state = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0]
+            if state in (b"T", b"Z"):
+                return
+            time.sleep(0.001)
 
 
 def _reap(processes: set[int]) -> None:

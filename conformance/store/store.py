@@ -308,7 +308,11 @@ class Store:
         await together(client.ready() for client in self.clients)
         problems = await self._serve("first", restarts=0)
         if problems:
-            raise AdapterError("ADAPTER-1", "nodes through which a put succeeds", "; ".join(problems))
+            expected = "nodes through which a put succeeds"
+            if all(node.runs for node in self.nodes):
+                seconds = self.env.scaled(SERVE_SECONDS)
+                expected += f" within {seconds:.1f} s (raise --scale if they start slowly)"
+            raise AdapterError("ADAPTER-1", expected, "; ".join(problems))
         checks: list[tuple[str, str, object, object]] = [("get", "check", None, None)]
         checks += [("put", "check", "a.1", None), ("get", "check", None, "a.1")]
         if "cas" in self.env.settings.caps:

@@ -117,6 +117,31 @@ def test_faulty_store_gets_the_expected_verdict_and_explanation(
         assert {"timeline.html", "history.json"} <= {path.name for path in Path(outcome.artifacts).iterdir()}
 
 
+@pytest.mark.parametrize(
+    ("schedule", "fault", "state", "words"),
+    [
+        ("pause b; probe b", "cache-if-late", State.FAIL, "DICT-1"),
+        ("kill a", "no-log", State.FAIL, "-- n1 killed"),
+        ("power a", "no-fsync", State.FAIL, "-- n1 power cut"),
+        ("power a", "no-cas", State.PASS, "acknowledged writes"),
+    ],
+)
+def test_faults_reach_a_server_behind_a_wrapper(
+    schedule: str, fault: str, state: State, words: str, tmp_path: Path
+) -> None:
+    """[ADAPTER-1] Each bug shows only if its fault hits the server, which is in a session of its own."""
+    settings = replace(settings_for(fault, tmp_path), command=(*TOY, "wrapper", fault), mixed_schedule=schedule)
+    outcome = run_case(load()["V-09"], settings)
+    text = failure(load()["V-09"], outcome, width=10_000)
+    assert outcome.state is state and words in text, text
+    assert "exited" not in text, text
+
+
+def test_store_that_starts_too_slowly_is_told_to_raise_the_scale(tmp_path: Path) -> None:
+    outcome = run_case(load()["V-01"], replace(settings_for("slow-start", tmp_path), scale=0.1))
+    assert outcome.state is ERROR and "raise --scale" in outcome.reason, outcome
+
+
 def test_store_with_files_outside_its_data_directory_gets_no_verdict(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

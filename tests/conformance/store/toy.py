@@ -95,7 +95,19 @@ class Handler(StreamRequestHandler):
             )
 
 
+def fork_behind_wrapper() -> None:
+    """Continue in a child with its own session. Like a shell with job control, the parent exits if it stops."""
+    if os.fork():
+        os.waitpid(-1, os.WUNTRACED)
+        sys.exit("the server has stopped or exited")
+    os.setsid()
+
+
 def node() -> None:
+    if "wrapper" in FAULTS:
+        fork_behind_wrapper()
+    if "slow-start" in FAULTS:
+        threading.Event().wait()
     if "unsynced-id" in FAULTS:
         if not (name := Path(DATA, "id")).exists():
             name.write_text("1")
