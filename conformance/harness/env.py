@@ -15,6 +15,7 @@ from conformance.harness.lag import LagMeter
 from conformance.harness.node.contract import Launch
 from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.node import Node
+from conformance.harness.node.process import STRAY_SECONDS
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.harness.proxy.network import Network
@@ -168,6 +169,7 @@ class CaseEnv:
             self.folder / "nodes" / launch.node_id,
             self.trace,
             ready_seconds=self.scaled(READY_SECONDS),
+            stray_seconds=self.scaled(STRAY_SECONDS),
             environment=environment or {},
             under=under,
             fork_server=None if self.nodes else self.fork_server,  # a later node may be a restart

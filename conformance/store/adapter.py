@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
+from conformance.harness.node.pipes import describe_missing_line
 from conformance.harness.node.process import stderr_excerpt
 from conformance.harness.timeout import input_timeout
 from conformance.history.operation import OUTCOMES, Operation, request_of
@@ -112,8 +113,9 @@ class AdapterClient:
         try:
             line, fields = await self._read(expected, seconds)
         except TimeoutError:
-            got = f"no line within {seconds:.0f} s (is the output flushed?){log_suffix(self._log)}"
-            raise AdapterError("ADAPTER-2", expected, got) from None
+            assert self._process.stdout is not None
+            got = await describe_missing_line(self._process.stdout) + log_suffix(self._log)
+            raise AdapterError("ADAPTER-2", f"{expected} within {seconds:.1f} s", got) from None
         offered = fields.get("operations", [])
         known = [each for each in OPTIONAL if isinstance(offered, list) and each in offered]
         if not isinstance(offered, list) or len(known) != len(cast("list[object]", offered)):
@@ -210,12 +212,22 @@ class AdapterClient:
         except ValueError:
             raise AdapterError("ADAPTER-2", expected, "a line of more than 64 KiB") from None
         if not data:
-            raise AdapterError("ADAPTER-2", expected, f"the end of its output{log_suffix(self._log)}")
+            ending = await self._describe_exit(self._process)
+            raise AdapterError("ADAPTER-2", expected, f"{ending}{log_suffix(self._log)}")
         line = f"the line {data.decode(errors='replace').strip()!r:.300}"
         with contextlib.suppress(ValueError, RecursionError):
             if isinstance(fields := json.loads(data), dict):
                 return line, cast("dict[str, object]", fields)
         raise AdapterError("ADAPTER-2", f"{expected}, as one JSON object", line)
+
+    async def _describe_exit(self, process: asyncio.subprocess.Process) -> str:
+        """Describe how the client process ended, once its output has."""
+        try:
+            async with asyncio.timeout(self._scale):
+                status = await process.wait()
+        except TimeoutError:
+            return "the end of its output"
+        return f"exit status {status}" if status >= 0 else f"termination by signal {-status}"
 
     async def close(self) -> None:
         """Kill the client process and its children."""

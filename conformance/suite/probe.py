@@ -15,12 +15,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Final, NamedTuple
 
+from conformance.harness import process_reaper as reaper
 from conformance.harness.env import READY_SECONDS
-from conformance.harness.node.contract import Description, Launch, read_description
+from conformance.harness.node.contract import Description, Launch, not_a_ready_line, read_description
 from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess
 from conformance.harness.node.stderr import excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
+from conformance.suite import launchers
+from conformance.suite.executables import why_not_runnable
 
 INVENTED_CAPABILITY: Final = "no-such-capability"
 UNSUPPORTED_STATUS: Final = 127
@@ -36,7 +39,9 @@ class CommandError(ValueError):
 
 def check_program(word: str) -> None:
     """Raise `CommandError`, with advice, unless `word` names an executable program."""
-    if shutil.which(word) is not None:
+    if (found := shutil.which(word)) is not None:
+        if problem := why_not_runnable(found):
+            raise CommandError(problem)
         return
     path = Path(word)
     if path.is_dir():
@@ -80,23 +85,62 @@ def describe(command: Sequence[str], scale: float) -> Description:
     return described
 
 
-async def start(command: Sequence[str], scale: float) -> None:
-    """Start one node and stop it again, so that a node that cannot start does not time out in every case.
+async def start(command: Sequence[str], scale: float) -> ExpectationFailed | None:
+    """Start one node, check that the command is not a launcher, and stop the node again.
+
+    Returns:
+        How the start violated LAUNCH-2, or None if it did not.
 
     Raises:
-        ExpectationFailed: The node printed no valid READY line.
+        CommandError: The program cannot be started, or another process holds the node's listening socket.
     """
+    check_program(command[0])
+    # A launcher such as npm prints a banner, so the check must look past lines that precede READY.
+    failures: list[ExpectationFailed] = []
+
+    def record_stray_line(line: str) -> None:
+        if not failures:
+            failures.append(not_a_ready_line(line))
+
+    # A launcher may also move the node out of the process group, where only the reaper finds it.
+    mark = f"{os.environ.get(reaper.MARK, '')}/probe-{os.urandom(8).hex()}"
     with tempfile.TemporaryDirectory(prefix="conformance-", ignore_cleanup_errors=True) as folder:
         launch = Launch(node_id="n1", data_dir=str(Path(folder) / "data"))
         config = Path(folder) / "config.json"
         launch.write(config)
-        process = await NodeProcess.start(
-            launch.command(command, config),
-            launch.environment(config, {}),
-            Path(folder),
-            ready_seconds=READY_SECONDS * scale,
-        )
-        await process.end()
+        try:
+            process = await NodeProcess.start(
+                launch.command(command, config),
+                launch.environment(config, {reaper.MARK: mark}),
+                Path(folder),
+                ready_seconds=READY_SECONDS * scale,
+                on_stray_line=record_stray_line,
+            )
+            try:
+                _refuse_launcher(command[0], process)
+            finally:
+                await process.end()
+        except ExpectationFailed as failure:
+            failures.append(failure)
+        except HarnessError as error:
+            raise CommandError(str(error)) from None
+        finally:
+            reaper.end(mark)
+    return failures[0] if failures else None
+
+
+def _refuse_launcher(program: str, process: NodeProcess) -> None:
+    """Raise `CommandError`, with advice, if another process holds the socket that `process` has announced."""
+    address = process.description.listen
+    listener = launchers.find_other_listener(process.pid, int(address.rpartition(":")[2]))
+    if listener is None:
+        return
+    holder = f"another process ({listener.command[:200]!r})" if listener.command else "another user's process"
+    advice = launchers.advice_for([program, *listener.launchers]) or launchers.GENERAL_ADVICE
+    raise CommandError(
+        f"{program!r} is a launcher: {holder} listens on {address}. "
+        f"The suite must signal, trace and measure the node itself, so {advice}"
+    )
 
 
 def preload(command: Sequence[str], option: str | None, scale: float) -> tuple[str, ...]:
@@ -147,7 +191,10 @@ class _ProcessResult(NamedTuple):
     @property
     def ending(self) -> str:
         if self.status is None:
-            return f"no exit within {self.seconds:.1f} s"
+            timeout = f"no exit within {self.seconds:.1f} s"
+            if self.out:
+                return f"{timeout}, after it printed {self.out[:200]!r}"
+            return f"{timeout} (raise --scale if it starts slowly)"
         return f"status {self.status}" if self.status >= 0 else f"termination by signal {-self.status}"
 
     @property

@@ -11,7 +11,6 @@ import traceback
 from collections.abc import Generator, Sequence
 from dataclasses import replace
 from random import Random
-from typing import Final
 
 from conformance import artifacts
 from conformance._rules import RULES
@@ -20,6 +19,7 @@ from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.prerequisites import missing
+from conformance.harness.node.process import STRAY_SECONDS
 from conformance.outcome import (
     ExpectationFailed,
     HarnessError,
@@ -44,9 +44,6 @@ from conformance.trace.snapshot_loops import describe_snapshot_loops
 from conformance.trace.store import Trace
 from conformance.wire.describe import hexdump, tree
 from conformance.wire.frame import Frame
-
-STRAY_SECONDS: Final = 1.0
-"""How many seconds the child processes of a node may outlive it before they count as left behind."""
 
 
 def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkServer | None = None) -> Outcome:

@@ -46,7 +46,7 @@ MISTAKES: Final = (
     ("deaf", "E-01", "nothing more on the connection"),
     ("speaks_garbage", "E-01", "an incomplete frame: 48 54 54 50"),
     ("exits_at_once", "E-01", "exit status 3; its last output: cannot do this today"),
-    ("never_ready", "E-01", "silence; its last output: thinking about it"),
+    ("never_ready", "E-01", "if it starts slowly); its last output: thinking about it"),
     ("floods_stdout", "E-01", "printed more than READY to standard output: b'all is well"),
     ("two_ready_lines", "E-01", "printed more than READY to standard output: b'READY"),
     ("leaves_a_child", "E-01", "it left a process behind: "),
@@ -150,7 +150,7 @@ def test_untestable_command_is_reported_immediately(
 @pytest.mark.parametrize(
     ("name", "got"),
     [
-        ("never_ready", "got silence; its last output: thinking about it"),
+        ("never_ready", "got silence (flush standard output, or raise --scale if it starts slowly)"),
         ("exits_at_once", "got exit status 3"),
     ],
 )

@@ -15,6 +15,7 @@ from conformance.outcome import ExpectationFailed
 _PLACEHOLDER: Final = re.compile(
     r"\{(config|node_id|data_dir|advertise|seeds|n|heartbeat_ms|election_ms|seed)\}"
 )
+_EXPECTED_READY: Final = 'one line "READY {listen, node_id, protocol, impl, caps}" (LAUNCH-2)'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,11 +90,10 @@ class Description:
 def read_ready(line: str) -> Description:
     """Parse the READY line that a node prints on startup. Raise `ExpectationFailed` if it violates LAUNCH-2."""
     word, _, rest = line.strip().partition(" ")
-    expected = 'one line "READY {listen, node_id, protocol, impl, caps}" (LAUNCH-2)'
     if word != "READY":
-        raise ExpectationFailed(expected, repr(line[:200]))
-    fields = _object(rest, expected)
-    described = _describe(fields, expected)
+        raise not_a_ready_line(line)
+    fields = _object(rest, _EXPECTED_READY)
+    described = _describe(fields, _EXPECTED_READY)
     listen = fields.get("listen")
     node_id = fields.get("node_id")
     if not isinstance(listen, str) or re.fullmatch(r"(127\.\d+\.\d+\.\d+|\[::1\]):\d{1,5}", listen) is None:
@@ -101,6 +101,11 @@ def read_ready(line: str) -> Description:
     if not isinstance(node_id, str):
         raise ExpectationFailed("node_id to be a string (LAUNCH-2)", repr(node_id))
     return Description(described.impl, described.protocol, described.caps, listen, node_id)
+
+
+def not_a_ready_line(line: str) -> ExpectationFailed:
+    """Return the failure of a node that printed `line` where its READY line belongs."""
+    return ExpectationFailed(_EXPECTED_READY, repr(line[:200]))
 
 
 def read_description(text: str) -> Description:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from conformance.harness.node.contract import Description, Launch
 from conformance.harness.node.fork_server import ForkServer
-from conformance.harness.node.process import NodeProcess, stderr_excerpt
+from conformance.harness.node.process import STRAY_SECONDS, NodeProcess, stderr_excerpt
 from conformance.trace.record import Marked
 from conformance.trace.store import Trace
 
@@ -25,6 +25,7 @@ class Node:
         *,
         ready_seconds: float,
         environment: Mapping[str, str],
+        stray_seconds: float = STRAY_SECONDS,
         under: Sequence[str] = (),
         fork_server: ForkServer | None = None,
     ) -> None:
@@ -47,6 +48,7 @@ class Node:
         self._template = tuple(template)
         self._trace = trace
         self._ready_seconds = ready_seconds
+        self._stray_seconds = stray_seconds
         self._environment = dict(environment)
         self._fork_server = fork_server
         self._process: NodeProcess | None = None
@@ -156,7 +158,7 @@ class Node:
     async def _reap(self) -> None:
         if self._process is not None:
             self._record_crash()
-            self.remarks += await self._process.end()
+            self.remarks += await self._process.end(self._stray_seconds)
             self._process = None
             self._is_exit_handled = False
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from typing import Self
+from typing import Final, Self
+
+_QUOTED_BYTES: Final = 200
 
 
 class Pipes:
@@ -54,3 +56,16 @@ class Pipes:
             self._open.discard(fd)
             with contextlib.suppress(OSError):
                 os.close(fd)
+
+
+async def describe_missing_line(output: asyncio.StreamReader) -> str:
+    """Describe what a process has printed instead of its first line, after `readline` has timed out."""
+    partial = b""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0):  # A read of buffered data does not wait.
+            partial = await output.read(_QUOTED_BYTES)
+    if partial:
+        return f"{partial.decode(errors='replace')!r} without a newline"
+    if output.at_eof():
+        return "the end of its output"
+    return "silence (flush standard output, or raise --scale if it starts slowly)"

@@ -7,13 +7,14 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from conformance.harness.node.contract import Description, read_ready
 from conformance.harness.node.fork_server import ForkedProcess, ForkServer
-from conformance.harness.node.pipes import Pipes
+from conformance.harness.node.pipes import Pipes, describe_missing_line
 from conformance.harness.node.ptrace import allow_tracing_hook
 from conformance.harness.node.stderr import excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
@@ -24,6 +25,8 @@ _UNKNOWN_STATUS: Final = 255
 _EXCERPT_BYTES_MAX: Final = 1 << 20
 STDOUT_MAX: Final = 65536
 """The maximum number of bytes of a node's standard output that the suite keeps."""
+STRAY_SECONDS: Final = 1.0
+"""How long a child may outlive its node on a typical machine before it counts as left behind."""
 
 
 class NodeProcess:
@@ -48,8 +51,11 @@ class NodeProcess:
         *,
         ready_seconds: float,
         fork_server: ForkServer | None = None,
+        on_stray_line: Callable[[str], None] | None = None,
     ) -> Self:
         """Start a node's command, through the fork server if possible, and wait for its READY line.
+
+        If `on_stray_line` is given, it receives any lines before the READY line, which are otherwise an error.
 
         Raises:
             ExpectationFailed: The process did not print a valid READY line within `ready_seconds`.
@@ -69,7 +75,7 @@ class NodeProcess:
                 raise
         pipes.started()
         try:
-            description = await _await_ready(process, pipes.output, errors, ready_seconds)
+            description = await _await_ready(process, pipes.output, errors, ready_seconds, on_stray_line)
         except BaseException:
             await _kill_group(process)
             pipes.close()
@@ -105,9 +111,21 @@ class NodeProcess:
                 f"the process to exit within {seconds:.1f} s", "it is still running"
             ) from None
 
-    async def end(self) -> list[str]:
-        """Kill the process group, and return descriptions of any leaked children or unexpected output."""
-        left = await _kill_group(self._process)
+    async def end(self, grace_seconds: float = STRAY_SECONDS) -> list[str]:
+        """Kill the process group, and return descriptions of any leaked children or unexpected output.
+
+        Args:
+            grace_seconds: How long the node's children may take to exit, after the node or after SIGKILL.
+        """
+        left = False
+        try:
+            # A process that was killed had no chance to stop its children.
+            if self.status not in (None, -signal.SIGKILL):
+                left = not await _wait_for_group(self.pid, grace_seconds)
+        finally:
+            await _kill_group(self._process)
+        # A dying child may still hold a lock or a port that a restarted node needs.
+        await _wait_for_group(self.pid, grace_seconds)
         await asyncio.wait([self._watch], timeout=1.0)  # the last output may still be in the pipe
         self._watch.cancel()
         await asyncio.gather(self._watch, return_exceptions=True)
@@ -157,19 +175,30 @@ def stderr_excerpt(errors: Path, lines: int = 8) -> list[str]:
 
 
 async def _await_ready(
-    process: Process, output: asyncio.StreamReader, errors: Path, seconds: float
+    process: Process,
+    output: asyncio.StreamReader,
+    errors: Path,
+    seconds: float,
+    on_stray_line: Callable[[str], None] | None,
 ) -> Description:
     try:
         async with asyncio.timeout(seconds):
             line = await output.readline()
+            while on_stray_line is not None and line and not line.lstrip().startswith(b"READY"):
+                on_stray_line(line.decode(errors="replace"))
+                line = await output.readline()
             if not line:
                 status = await process.wait()
                 raise ExpectationFailed(
                     "a READY line (LAUNCH-2)", f"exit status {status}{_last_output(errors)}"
                 )
     except TimeoutError:
+        if process.returncode is None:
+            got = await describe_missing_line(output)
+        else:
+            got = f"exit status {process.returncode}"  # A child has kept the pipe open.
         raise ExpectationFailed(
-            f"a READY line within {seconds:.1f} s (LAUNCH-2)", f"silence{_last_output(errors)}"
+            f"a READY line within {seconds:.1f} s (LAUNCH-2)", f"{got}{_last_output(errors)}"
         ) from None
     except ValueError:
         raise ExpectationFailed(
@@ -197,13 +226,21 @@ def _last_output(errors: Path) -> str:
     return last_output_clause(stderr_excerpt(errors, 1))
 
 
-async def _kill_group(process: Process) -> bool:
-    """Kill a process group, and return whether any of its members had outlived the group's leader."""
-    orphans = process.returncode is not None and _is_group_alive(process.pid)
+async def _kill_group(process: Process) -> None:
+    """Kill a process group, and wait for its leader to exit."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
     await process.wait()
-    return orphans
+
+
+async def _wait_for_group(leader: int, seconds: float) -> bool:
+    """Wait up to `seconds` for all members of a process group to exit, and return whether they did."""
+    deadline = time.monotonic() + seconds
+    while _is_group_alive(leader):
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(0.01)
+    return True
 
 
 def _is_group_alive(leader: int) -> bool:
