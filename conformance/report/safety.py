@@ -18,6 +18,7 @@ from conformance.trace.invariants import INVARIANTS
 
 INCOMPLETE: Final = "incomplete"
 NOT_TESTED: Final = "not tested"
+_UNFINISHED: Final = (State.INCOMPLETE, State.HARNESS_ERROR)
 _PASSED: Final = (State.PASS, State.XPASS)
 _FAILED: Final = (State.FAIL, State.XFAIL, State.NONSTRICT)
 
@@ -86,7 +87,7 @@ class Assessment:
     suspected: list[str]
     """The ids of the failed cases in which one of the property's rules is a possible but unproven cause."""
     incomplete: list[str]
-    """The ids of the cases that would have tested the property, but that this machine could not run in full."""
+    """The ids of the cases that would have tested the property, but that the suite could not run in full."""
 
     @property
     def tested(self) -> int:
@@ -147,7 +148,7 @@ def _assess(subject: SafetyProperty, cases: Mapping[str, Case], outcomes: Sequen
     for outcome in outcomes:
         if outcome.state in _PASSED and _tests(subject, cases[outcome.case]):
             passed.add(outcome.case)
-        elif outcome.state is State.INCOMPLETE and _would_test(subject, cases[outcome.case]):
+        elif outcome.state in _UNFINISHED and _would_test(subject, cases[outcome.case]):
             incomplete.add(outcome.case)
         elif outcome.state in _FAILED:
             if _breaks(subject, outcome):

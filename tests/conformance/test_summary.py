@@ -60,6 +60,7 @@ def test_properties_and_steps_cite_existing_rules() -> None:
         (ended("E-01", State.PASS), {}),  # it cites VOTE-3, but only tests liveness
         (ended("E-06", State.SKIP), {}),
         (ended("P-06", State.INCOMPLETE), {"persistence": "incomplete"}),
+        (ended("P-06", State.HARNESS_ERROR), {"persistence": "incomplete"}),
         (ended("E-26", State.INCOMPLETE), {}),
         (ended("Z-02", State.INCOMPLETE), {"state machine safety": "incomplete", "persistence": "incomplete"}),
         (ended("E-06", State.INCONCLUSIVE, rules=["VOTE-3"]), {}),
