@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import selectors
+import shlex
 import shutil
 import signal
 import subprocess
@@ -48,6 +49,11 @@ def check_program(word: str) -> None:
         raise CommandError(f"{word!r} is a directory, not a program")
     if path.exists() and "/" in word:
         raise CommandError(f"{word!r} is not executable: chmod +x it, or put its interpreter first")
+    if path.exists():
+        advice = (
+            f"write {shlex.quote(f'./{word}')}" if os.access(path, os.X_OK) else "put its interpreter first"
+        )
+        raise CommandError(f"{word!r} is not in PATH: to run the file in the working directory, {advice}")
     if " " in word:
         raise CommandError(
             f"there is no program {word!r}: pass the command as separate arguments, not as one quoted string"

@@ -15,7 +15,7 @@ from typing import Any, Final
 import pytest
 
 from conformance.cli import main
-from conformance.suite.probe import time_scale
+from conformance.suite.probe import CommandError, check_program, time_scale
 from tests.conformance.nodes import (
     Mark,
     conformance_run,
@@ -108,6 +108,16 @@ def outcome_of(out: Path, case: str) -> dict[str, Any]:
     """Return the outcome of `case` from the `results.json` in `out`."""
     found: list[dict[str, Any]] = json.loads((out / "results.json").read_text())["outcomes"]
     return next(each for each in found if each["case"] == case)
+
+
+@pytest.mark.parametrize(("mode", "advice"), [(0o755, "write ./my-node"), (0o644, "put its interpreter first")])
+def test_file_in_the_working_directory_is_not_called_missing(
+    mode: int, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "my-node").touch(mode)
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(CommandError, match=advice):
+        check_program("my-node")
 
 
 @pytest.mark.parametrize(
