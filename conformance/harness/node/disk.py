@@ -245,10 +245,10 @@ class SmallDisk:
             while line := (await self._holder.stdout.readline()).decode(errors="replace").strip():
                 if line == "done":
                     return
-                output.append(line)
                 if line == "failed":
                     break
-        raise HarnessError(f"{command}: {' '.join(output) or 'the namespace shell exited'}")
+                output.append(line)
+        raise HarnessError(f"cannot mount a file system in a user namespace: {' '.join(output) or 'no output'}")
 
 
 def files(folder: str | Path) -> list[Path]:
