@@ -17,10 +17,12 @@ import pytest
 from tests.support import ROOT
 from tests.tools.wire_dump.packets import Packet, TcpBuilder, enhanced, frames, interface, pcap, section
 from tests.tools.wire_dump.samples import heartbeat, hello
+from wire_dump.arguments import parse
 from wire_dump.read import pipe
-from wire_dump.read.events import FrameEvent
+from wire_dump.read.events import BadBytes, FrameEvent
 from wire_dump.read.input import Input
 from wire_dump.read.sources import open_source, source_of
+from wire_dump.select.selection import opened
 
 BEATS = [heartbeat("n1", seq) for seq in range(4)]
 
@@ -116,6 +118,18 @@ def test_each_missing_packet_has_time_to_be_retransmitted(watch: Watch) -> None:
     tcp.send(retransmitted).send(heartbeat("n1", 5))
     writes += [(0.45, enhanced(tcp.packets[-1])), (0.75, enhanced(tcp.packets[-2]))]
     assert watch(writes)[retransmitted] == pytest.approx(0.75)
+
+
+def test_short_snap_length_is_named_while_the_pipe_is_open(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = tmp_path / "fifo"
+    os.mkfifo(path)
+    with io.FileIO(path, "r+") as writer:
+        writer.write(TcpBuilder().greet().send(BEATS[0], captured=20).send(BEATS[1], captured=20).file())
+        with opened(parse([str(path)])) as (source, _):
+            next(event for event in source.events if isinstance(event, BadBytes))
+            assert capsys.readouterr().err.count("the snap length of 60 bytes") == 1
 
 
 @pytest.fixture

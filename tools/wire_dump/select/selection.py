@@ -8,6 +8,7 @@ import sys
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 
+from wire_dump.read.capture import SkipCounter
 from wire_dump.read.events import BadBytes, Event, FrameEvent
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_captures, open_source
@@ -49,10 +50,7 @@ class InputCounter:
         parts = [f"not read: {left_out}"] if left_out else []
         if count := unread.truncated_packets:
             packets = "packet" if count == 1 else "packets"
-            parts.append(
-                f"the snap length of {unread.snap_length:,} bytes truncated {count:,} {packets}; "
-                "capture whole packets with `tcpdump -s 0`"
-            )
+            parts.append(_snap_length_advice(unread, f"truncated {count:,} {packets}"))
         if self.has_ended and not self.frames:
             parts.insert(0, self._without_frames())
         return "; ".join(parts)
@@ -90,11 +88,12 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
         [label] = arguments.files
         opening = open_source(label, kind=kind, resync=arguments.resync, names=names)
     with opening as source:
+        counter = InputCounter(source)
+        events = counter.over(source.events)
         if source.data and source.data.pipe:
             # The input may be live, and so may the reader of the output, as in `wire-dump - | grep ASK`.
             _flush_each_line(sys.stdout)
-        counter = InputCounter(source)
-        events = counter.over(source.events)
+            events = _warn_of_snap_length(events, source.unread, label)
         if needs_actors(arguments.filter, getattr(arguments, "output", "")):
             events = ActorTracker().label_all(events)
         events = within(events, arguments.since, arguments.until)
@@ -111,6 +110,23 @@ def opened(arguments: argparse.Namespace) -> Generator[tuple[Source, InputCounte
             if not isinstance(sys.exception(), BrokenPipeError) and (remark := counter.remark()):
                 sys.stdout.flush()  # so that the remark comes last
                 complain(f"wire-dump: {label}: {remark}")
+
+
+def _warn_of_snap_length(events: Iterator[Event], unread: SkipCounter, label: str) -> Iterator[Event]:
+    """Yield the events, with a warning before the first one that follows a truncated packet."""
+    for event in events:
+        if unread.truncated_packets:
+            complain(f"wire-dump: {label}: {_snap_length_advice(unread, 'is truncating packets')}")
+            yield event
+            break
+        yield event
+    yield from events
+
+
+def _snap_length_advice(unread: SkipCounter, effect: str) -> str:
+    return (
+        f"the snap length of {unread.snap_length:,} bytes {effect}; capture whole packets with `tcpdump -s 0`"
+    )
 
 
 def _flush_each_line(stream: object) -> None:
