@@ -113,7 +113,13 @@ class Checker:
         """
         self._index += 1
         for violation in self._check(record):
-            kind = (violation.invariant, violation.node, violation.rules, violation.deviation)
+            kind = (
+                violation.invariant,
+                violation.node,
+                violation.rules,
+                violation.deviation,
+                violation.relies_on_timing,
+            )
             self._counts[kind] += 1
             if self._counts[kind] <= EACH_MAX:
                 self.violations.append(violation)

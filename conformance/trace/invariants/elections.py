@@ -198,24 +198,36 @@ class RisingTerm:
         history = self._histories.setdefault(seen.sender.key, _TermHistory())
         invariant.trim(self._histories, invariant.SERVERS_MAX)
         floor = self._floor(history, seen)
+        relies_on_timing = True
+        if seen.kind == "VOTE_REQUEST":
+            in_sequence = self._before_in_sequence(seen)
+            if seen.term < in_sequence[0]:
+                floor = in_sequence
+                relies_on_timing = False
         if seen.is_under_test and seen.term < floor[0]:
             text = (
                 f"{seen.sender.node} said term {floor[0]} (record {floor[1]}), "
                 f"then term {seen.term} (record {seen.index})"
             )
             records = (floor[1], seen.index)
-            yield Violation("W3", ("TERM-4", "PERSIST-1"), seen.sender.node, seen.time, records, text)
+            yield Violation(
+                "W3",
+                ("TERM-4", "PERSIST-1"),
+                seen.sender.node,
+                seen.time,
+                records,
+                text,
+                relies_on_timing=relies_on_timing,
+            )
         if not history.terms or seen.term > history.terms[-1]:
             history.terms.append(seen.term)
             history.records.append(seen.index)
 
     def _floor(self, history: _TermHistory, seen: Observed) -> tuple[int, int]:
-        """Return (term, record index) for the highest term certainly sent before this message."""
+        """Return (term, record index) for the highest term sent before the message's process or request."""
         floor = history.boots.setdefault(seen.sender.boot, history.before(seen.index))
         if seen.kind in ANSWERS and seen.asked is not None:
             floor = max(floor, history.before(seen.asked.index))
-        if seen.kind == "VOTE_REQUEST":
-            floor = max(floor, self._before_in_sequence(seen))
         return floor
 
     def _before_in_sequence(self, seen: Observed) -> tuple[int, int]:

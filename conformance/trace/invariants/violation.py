@@ -36,6 +36,11 @@ class Violation:
     """Whether the suite itself broke the rule, which means that the nodes are not at fault."""
     deviation: str = ""
     """If the behavior breaks only Casty's protocol, the reason why Raft allows it. Otherwise empty."""
+    relies_on_timing: bool = False
+    """Whether the proof compares when frames of different streams were recorded, which needs a single clock.
+
+    Only W3 sets it. The other invariants that do so are switched off for an incomplete trace.
+    """
 
     def __str__(self) -> str:
         return f"{self.invariant} {self.node}: {self.text} [{', '.join(self.rules)}]"

@@ -109,17 +109,38 @@ def test_capture_may_start_in_a_frame_of_several_megabytes() -> None:
     assert frames(frame_events(tcp.send(b"".join(beats)).file())) == beats
 
 
-def test_falling_term_is_a_violation_only_if_the_order_of_the_capture_is_reliable(tool: Tool) -> None:
-    tcp = TcpBuilder().greet().send(vote_request("n1", 1, term=5)).send(vote_request("n1", 2, term=4))
-    result = tool("check", tcp.file())
+def test_falling_term_in_one_stream_is_reported_despite_gaps_and_reordering(tool: Tool) -> None:
+    tcp = TcpBuilder().greet().send(vote_request("n1", 1, term=5)).skip(100)
+    tcp.send(vote_request("n1", 3, term=4))
+    result = tool("check", pcap([*tcp.packets, *tcp.packets[2:]]))
     assert result.status == 1
     assert "W3 n1" in result.out
 
-    with_repetition = pcap([*tcp.packets, tcp.packets[-1]])
-    result = tool("check", with_repetition)
-    assert (result.status, result.lines) == (0, ["4 frames: no violations"])
-    assert "W3 was not checked" in result.err
-    assert tool("check", with_repetition, "--complete").status == 1
+
+@pytest.mark.parametrize(
+    ("fault", "is_proven"),
+    [("none", True), ("retransmission", True), ("gap elsewhere", True), ("gap", False), ("merged", False)],
+)
+def test_falling_term_in_responses_is_reported_if_timing_proves_it(
+    fault: str, is_proven: bool, tool: Tool
+) -> None:
+    tcp = TcpBuilder().greet().send(heartbeat("n1", 1, term=5)).send(answer("n2", 1, term=5), back=True)
+    if fault == "gap":
+        tcp.skip(100).skip(100, back=True)
+    for seq in range(2, 5):
+        tcp.send(heartbeat("n1", seq, term=4)).send(answer("n2", seq, term=4), back=True)
+    last = tcp.packets[-1]
+    later_packets = {
+        "retransmission": [last.data],
+        "gap elsewhere": [ipv4(segment(heartbeat("n3", 1), start, ports=(50001, 8001))) for start in (0, 500)],
+        "merged": [packet.data for packet in tcp.packets[2:]],
+    }
+    capture = pcap([*tcp.packets, *(last._replace(data=data) for data in later_packets.get(fault, []))])
+    result = tool("check", capture)
+    assert (result.status == 1) == is_proven
+    assert ("W3 n2" in result.out) == is_proven
+    assert ("W3 was not fully checked" in result.err) != is_proven
+    assert "W3 n2" in tool("check", capture, "--complete").out
 
 
 def test_response_is_matched_with_a_request_that_waited_behind_a_gap(tool: Tool) -> None:

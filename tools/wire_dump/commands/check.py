@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import re
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Iterator
 
 from conformance.console import is_coloured, json_text
@@ -23,8 +22,6 @@ from wire_dump.text import Style, TextWriter
 _RECORD = re.compile(r"\brecord (\d+)\b")
 LIVE_MARK = "live"
 """The event that starts a trace written by `wire-dump live`, and signals that earlier frames are missing."""
-ORDER_DEPENDENT = "W3"
-"""The only invariant that relies on the order of frames across connections even in an incomplete input."""
 NON_FRAMES_MAX = 65_536
 """The number of non-frame records whose positions are remembered to compute frame numbers.
 
@@ -43,30 +40,38 @@ def check(parsed: argparse.Namespace) -> int:
         lines = TextWriter(Style(is_coloured(parsed.color)), source.clock)
         checker = _FrameChecker(source, complete=parsed.complete)
         as_json = parsed.output == "json"
-        # A capture's order is evidence only if no packet was missing, repeated or reordered, which is known
-        # at its end. Merged captures fail that test, and their clocks may differ by any amount.
-        trusts_order = source.kind is Kind.TRACE or parsed.complete
-        deferred: list[str] = []
+        trusts_timing = source.kind is Kind.TRACE or parsed.complete
+        # Frames that follow a gap may have been held back, so they cannot be compared with other streams.
+        connections_with_gaps: set[int] = set()
+        # Only the end of a capture shows whether it was merged from hosts whose clocks may differ.
+        deferred: list[tuple[Violation, str]] = []
+        unproven: list[Violation] = []
         for event in source.events:
-            if isinstance(event, BadBytes) and not as_json:
-                print(*lines.lines(event), sep="\n")
+            if isinstance(event, BadBytes):
+                connections_with_gaps.add(event.connection)
+                if not as_json:
+                    print(*lines.lines(event), sep="\n")
             for violation in checker.feed(event):
                 if as_json:
                     report = json_text(checker.as_object(violation))
                 else:
                     report = "\n".join(map(printable, checker.as_lines(violation, event)))
-                if violation.invariant == ORDER_DEPENDENT and not trusts_order:
-                    deferred.append(report)
-                else:
+                if trusts_timing or not violation.relies_on_timing:
                     print(report)
-        if source.clock.is_ordered:
-            for report in deferred:
+                elif isinstance(event, FrameEvent) and event.connection in connections_with_gaps:
+                    unproven.append(violation)
+                else:
+                    deferred.append((violation, report))
+        for violation, report in deferred:
+            if source.clock.is_ordered:
                 print(report)
-        elif deferred:
-            checker.withdraw(ORDER_DEPENDENT)
+            else:
+                unproven.append(violation)
+        if unproven:
+            checker.withdraw(unproven)
             complain(
-                f"wire-dump: {ORDER_DEPENDENT} was not checked: a term seems to fall, but packets are missing, "
-                "repeated or out of order; check the capture of a single host that lost no packets"
+                "wire-dump: W3 was not fully checked: a term seems to fall, but packets are missing or out of "
+                "order; check the capture of a single host that lost no packets"
             )
         print(*checker.summary(counter.frames, counter.unreadable, as_json=as_json), sep="\n")
         if checker.found:
@@ -86,18 +91,14 @@ class _FrameChecker:
         self._non_frames: list[int] = []  # indexes of records that are not frames, from `_since` on
         self._non_frames_dropped = 0
         self._since = 0
-        self._found: Counter[str] = Counter()  # by invariant
+        self.found = 0
 
-    @property
-    def found(self) -> int:
-        """The number of violations found so far."""
-        return self._found.total()
-
-    def withdraw(self, invariant: str) -> None:
-        """Remove the violations of an invariant from the totals."""
-        del self._found[invariant]
-        if self._checker is not None:
-            del self._checker.left_out_by_invariant[invariant]
+    def withdraw(self, violations: list[Violation]) -> None:
+        """Remove violations from the totals, along with the count of similar ones that were left out."""
+        assert self._checker is not None, "only `feed` yields violations"
+        self.found -= len(violations)
+        for violation in violations:
+            del self._checker.left_out_by_invariant[violation.invariant]
 
     def feed(self, event: Event) -> Iterator[Violation]:
         """Check one event, and yield the new violations that it reveals."""
@@ -116,7 +117,7 @@ class _FrameChecker:
             except ValueError:
                 continue  # a trace event that the checker does not understand
         new = [violation for violation in self._checker.violations[before:] if not violation.harness]
-        self._found.update(violation.invariant for violation in new)
+        self.found += len(new)
         yield from new
 
     def _remember(self, index: int) -> None:

@@ -112,7 +112,7 @@ class ConnectionTracker:
         self._buffered = 0
         self._began: int | None = None
         self.is_ordered = True
-        """Whether no packet so far was missing, repeated or out of order."""
+        """Whether the packets so far were captured in the order in which they were sent."""
 
     @property
     def began(self) -> int | None:
@@ -221,7 +221,8 @@ class ConnectionTracker:
             return
         if flags & ACK:
             other = connection.halves[target]
-            if other.stream.buffered or not other.stream.begun:  # otherwise the ACK says nothing new
+            other.stream.record_ack(segment)
+            if other.stream.buffered:
                 yield from self._pieces(
                     connection, other, other.stream.acknowledged(segment, nanoseconds), time
                 )

@@ -60,7 +60,10 @@ class Stream:
         self.captured = 0
         """The time at which the most recently yielded data was captured, in nanoseconds."""
         self.is_ordered = True
-        """Whether every byte so far was captured exactly once, and in order."""
+        """Whether the segments so far were captured in the order in which they were sent.
+
+        Missing segments do not count against this, and neither do retransmissions of unacknowledged bytes.
+        """
         self.before = 0
         """The number of segments ignored because they precede the first captured byte of the stream."""
         self.is_port_reused = False
@@ -71,6 +74,7 @@ class Stream:
         """Whether the capture includes the stream's SYN, and hence its first byte."""
         self._base: int | None = None
         self._peer_expects: int | None = None
+        self._acknowledged = 0  # the highest offset that the peer has acknowledged
         self._waiting: list[_Waiting] = []
         self._waiting_bytes = 0
         self._waiting_since = 0
@@ -121,8 +125,8 @@ class Stream:
             return
         start = self._offset(segment.sequence)
         end = start + len(segment.data)
+        self.is_ordered = False
         if self._base is None or end > self.next:
-            self.is_ordered = False
             self.late += 1
         else:
             self._repeated(start, end)
@@ -163,18 +167,23 @@ class Stream:
         """Count a segment that has no new bytes. A single byte before the stream's start is only a
         keep-alive.
         """
-        if end - start > 1:
-            self.is_ordered = False
+        if end - start > 1 and end <= self._acknowledged:
+            self.is_ordered = False  # a sender would not repeat these bytes, but a second capture would
         if end <= 0 and end - start > 1:
             self.before += 1
         elif any(start < gap_end and gap_start < end for gap_start, gap_end in self._gaps):
             self.late += 1
 
+    def record_ack(self, segment: Segment) -> None:
+        """Remember how much of this stream the peer has acknowledged."""
+        self._peer_expects = segment.acknowledged
+        if self._base is not None:
+            self._acknowledged = max(self._acknowledged, self._offset(segment.acknowledged))
+
     def acknowledged(self, segment: Segment, nanoseconds: int) -> Iterator[Piece]:
         """Process the peer's ACK. If it covers bytes that have long been missing, yield a gap and the data
         after it.
         """
-        self._peer_expects = segment.acknowledged
         if not self._waiting or nanoseconds - self._waiting_since < WAITING_NANOSECONDS_MAX:
             return
         if self._offset(segment.acknowledged) >= self._waiting[0].start:
@@ -201,7 +210,8 @@ class Stream:
         if part.start == self.next and not self._waiting:
             yield from self._pieces(part)
             return
-        self.is_ordered = False
+        if part.start < self.received:
+            self.is_ordered = False
         if not self._waiting:
             self._waiting_since = part.nanoseconds
         for new in self._new_parts(part):
@@ -259,7 +269,6 @@ class Stream:
         yield from self._drain(self._waiting_since)
 
     def _gap(self, size: int) -> Gap:
-        self.is_ordered = False
         self._gaps.append((self.next, self.next + size))
         self.next += size
         return Gap(size)

@@ -26,7 +26,7 @@ class Clock:
         self.is_ordered = True
         """Whether the order of the events is that in which a single observer saw them.
 
-        It becomes False at the end of a capture that had missing, repeated or reordered packets.
+        It becomes False at the end of a capture whose packets are out of order, as in merged captures.
         """
 
 
