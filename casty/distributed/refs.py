@@ -48,7 +48,7 @@ class DistributedRef[M](ActorRef[M]):
 
     async def _watch(self, watcher: object) -> Terminated | None:
         try:
-            instance: ActorRef[Any] = await self._router.call(self.address, "locate", None, None)
+            instance = await self._router.locate(self.address)
         except CastyError as error:
             await asyncio.sleep(0)  # so that a loop of watches cannot starve the event loop
             if isinstance(error, ActorNotFoundError):  # the instance did not start

@@ -15,6 +15,7 @@ from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
+from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.node.options import JOIN_ONLY
 from casty.raft.events import BarrierLifted, BarrierSet, Passed
@@ -109,7 +110,8 @@ class Readiness(MeshObserver):
         # A leader that cannot dial this node uses the connections that this node dialled.
         for table in (routes.accepted, routes.dialed):
             for (node_id, lane), connection in table.items():
-                if raft.leader is not None and node_id == raft.leader.node_id and lane != "actor":
+                is_leader = raft.leader is not None and node_id == raft.leader.node_id
+                if is_leader and connection.role is MEMBER and lane != "actor":
                     self._ping_for(waiter, connection)
 
     def _ping_for(self, waiter: ReadyWaiter, connection: Connection) -> None:

@@ -14,6 +14,7 @@ from casty.errors import CastyError, NodeUnreachableError
 from casty.log.calls.leader_route import PAUSE_SECONDS
 from casty.monitoring.hosts import host_ids
 from casty.monitoring.report import Report, Status
+from casty.network.roles import MEMBER
 from casty.raft.types import NodeId
 from casty.remote.watches import ACTOR as ACTORS_ACTOR
 
@@ -56,6 +57,8 @@ async def ask_with_retry(
 ) -> dict[str, Any]:
     """Ask a node's built-in actor, retrying connection failures for up to ANSWER_SECONDS.
 
+    Only a node with the role member is asked, because the report repeats its answer (spec HELLO-17).
+
     Even a connection to a healthy node can close. If a seed address differs from the node's advertised
     address, both are dialed and the second connection replaces the first (spec PEER-7).
     """
@@ -63,7 +66,7 @@ async def ask_with_retry(
     end = math.inf
     while True:
         try:
-            answer: dict[str, Any] = await parts.remote.ref(NodeId(node_id), actor).ask(
+            answer: dict[str, Any] = await parts.remote.ref(NodeId(node_id), actor, MEMBER).ask(
                 request, timeout=seconds
             )
         except NodeUnreachableError:

@@ -12,7 +12,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import HandshakeError, ProtocolError
 from casty.network.connection import Connection
-from casty.network.roles import MEMBER
+from casty.network.roles import ANY_ROLE, MEMBER
 from casty.network.routes import Routes
 from casty.network.tls import TLS, certificate_names
 from casty.node.address import Address, parse_address
@@ -261,7 +261,7 @@ class Handshakes:
             text = f"the node id {hello.node_id} belongs to a node with a higher role than {connection.role}"
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
         # Boot ids are not secret, so compare certificates. HELLO-7 covers peers with a different boot id.
-        same = (other for other in self._routes.of(hello.node_id) if other.boot_id == hello.boot_id)
+        same = (other for other in self._routes.of(hello.node_id, ANY_ROLE) if other.boot_id == hello.boot_id)
         names = {
             each.caller.name for each in (connection, *same) if each.caller and each.role is connection.role
         }
@@ -276,10 +276,12 @@ class Handshakes:
                 self._found_own(pending.dial.address)
 
     def _admit(self, connection: Connection, hello: Hello) -> None:
-        for other in self._routes.of(hello.node_id):
+        for other in self._routes.of(hello.node_id, ANY_ROLE):
             if other.role < connection.role:  # spec HELLO-14
                 other.disown()
-        incumbents = [other for other in self._routes.of(hello.node_id) if other.boot_id != hello.boot_id]
+        incumbents = [
+            other for other in self._routes.of(hello.node_id, ANY_ROLE) if other.boot_id != hello.boot_id
+        ]
         if not all(self._cluster.is_preferred(hello, incumbent) for incumbent in incumbents):
             self._begin_id_conflict(connection, hello, incumbents)
         elif (rejection := self._cluster.stale_data_reason(hello)) is not None:

@@ -52,7 +52,7 @@ from casty.network.light_clients import FRAME_TYPES, LightClients
 from casty.network.listener import Listener
 from casty.network.observer import MeshObserver
 from casty.network.pings import Pings
-from casty.network.roles import MEMBER, OPERATIONS
+from casty.network.roles import ANY_ROLE, MEMBER, OPERATIONS
 from casty.network.routes import Routes, address_of, remove_connection
 from casty.network.tls import TLS, Certificates
 from casty.node.address import Address, parse_address
@@ -435,7 +435,7 @@ class Mesh:
         self.routes.dial_limits.pop(node_id, None)
         for lane in LANES:
             connection = self.routes.reverse_to(node_id, lane)
-            if connection is None or self.routes.to(node_id, lane) is not None or self.node.is_ending:
+            if connection is None or self.routes.to(node_id, lane, ANY_ROLE) is not None or self.node.is_ending:
                 continue
             if lane == "raft" and not (
                 self.node.identity.member and connection.hello and connection.hello.member
@@ -463,7 +463,7 @@ class Mesh:
         for lane in LANES:
             if remove_connection(self.routes.reverse, (connection.node_id, lane), connection):
                 self._go_reverse(connection.node_id)
-        if self.routes.of(connection.node_id):
+        if self.routes.of(connection.node_id, ANY_ROLE):
             self.await_dial(connection.node_id)
         for observer in self._observers:
             observer.route_lost(connection.node_id)

@@ -39,6 +39,9 @@ class Role(IntEnum):
 
 CLIENT, WORKER, ADMINISTRATOR, MEMBER = Role
 
+ANY_ROLE: Final = CLIENT
+"""The minimum role for a purpose that every peer may serve."""
+
 FRAMES: Final[Mapping[int, Role]] = {
     p.ACTOR_MSG: CLIENT,
     p.ASK_REQ: CLIENT,

@@ -1,4 +1,8 @@
-"""Indexes a node's connections by peer and by lane (the traffic class, `actor` or `raft`)."""
+"""Indexes a node's connections by peer and by lane (the traffic class, `actor` or `raft`).
+
+A node id alone proves nothing, because any peer may claim an id that is not in use. Every lookup therefore
+takes the minimum role that its purpose needs, and ignores connections with a lower one (spec HELLO-17).
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ from dataclasses import dataclass, field
 from casty.base.containers import OrderedSet
 from casty.network.connection import LINGER_SECONDS, Connection
 from casty.network.duplicate_ids import DuplicateIds
+from casty.network.roles import Role
 from casty.node.address import Address, parse_address
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.messages import Hello
@@ -47,10 +52,10 @@ class Routes:
     def all(self) -> list[Connection]:
         return [*self.pending, *self.dialed.values(), *self.accepted.values()]
 
-    def of(self, node_id: NodeId) -> list[Connection]:
-        """Return all incoming and outgoing connections with a node."""
+    def of(self, node_id: NodeId, role: Role) -> list[Connection]:
+        """Return all incoming and outgoing connections with a node that have at least `role`."""
         both = [*self.dialed.items(), *self.accepted.items()]
-        return [connection for (who, _), connection in both if who == node_id]
+        return [connection for (who, _), connection in both if who == node_id and connection.role >= role]
 
     async def close(self, others: Iterable[Connection] = ()) -> None:
         """Close all registered connections and those in `others`.
@@ -67,29 +72,33 @@ class Routes:
             for connection in connections:
                 connection.disown()
 
-    def to(self, node_id: NodeId, lane: str) -> Connection | None:
-        """Return the open connection for sending to a node, or None (spec PEER-6, PEER-13).
+    def to(self, node_id: NodeId, lane: str, role: Role) -> Connection | None:
+        """Return the open connection for sending to a node with at least `role`, or None (spec PEER-6).
 
         On the `actor` lane, a reverse connection stays in use until it closes, because switching could reorder
-        frames. Raft resynchronizes on each new connection (LEADER-7), so it always prefers the outgoing one.
+        frames (PEER-13). Raft resynchronizes on each new connection (LEADER-7), so it always prefers the
+        outgoing one.
         """
         dialed = self.dialed.get((node_id, lane))
-        if dialed is not None and not dialed.is_open:
+        if dialed is not None and (not dialed.is_open or dialed.role < role):
             dialed = None
         if self.reverse and (dialed is None or lane != "raft"):
             reverse = self.reverse.get((node_id, lane))
-            if reverse is not None and reverse.is_open:
+            if reverse is not None and reverse.is_open and reverse.role >= role:
                 return reverse
         return dialed
 
-    def to_all(self, lane: str) -> list[Connection]:
-        """Return one connection for sending to each reachable node on `lane`."""
+    def to_all(self, lane: str, role: Role) -> list[Connection]:
+        """Return one connection for sending to each reachable node on `lane` that has at least `role`."""
         nodes = {who: None for who, each in [*self.dialed, *self.reverse] if each == lane}
-        connections = (self.to(who, lane) for who in nodes)
+        connections = (self.to(who, lane, role) for who in nodes)
         return [connection for connection in connections if connection is not None]
 
     def reverse_to(self, node_id: NodeId, lane: str) -> Connection | None:
-        """Return an open incoming connection from a node that can carry `lane`, or None."""
+        """Return an open incoming connection from a node that can carry `lane`, or None.
+
+        The connection may have any role. It is only a candidate for `reverse`, which `to` filters.
+        """
         connections = (self.accepted.get((node_id, each)) for each in (lane, "all"))
         return next(
             (connection for connection in connections if connection is not None and connection.is_open), None

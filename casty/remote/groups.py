@@ -19,6 +19,7 @@ from casty.base.text import shown
 from casty.errors import ActorUnavailableError, CastyError, NodeUnreachableError, SystemStoppedError
 from casty.network.connection import Connection
 from casty.network.observer import MeshObserver
+from casty.network.roles import ANY_ROLE
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.watches import ACTOR
@@ -94,7 +95,7 @@ class RemoteGroups(MeshObserver):
 
     def group_created(self, name: str) -> None:
         if self._node.is_started:
-            for connection in self._remote.mesh.routes.to_all("actor"):
+            for connection in self._remote.mesh.routes.to_all("actor", ANY_ROLE):
                 self._follow(name, connection.node_id)
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
@@ -118,7 +119,7 @@ class RemoteGroups(MeshObserver):
         """Poll a peer for a group's members until it disconnects or sends an invalid reply."""
         task = asyncio.current_task()
         try:
-            while self._remote.reaches(node_id) and node_id not in self._leaving:
+            while self._remote.reaches(node_id, ANY_ROLE) and node_id not in self._leaving:
                 try:
                     await self._update_while_connected(name, node_id)
                 except NodeUnreachableError:  # there may be another connection already
@@ -150,12 +151,13 @@ class RemoteGroups(MeshObserver):
 
     async def _ask(self, name: str, node_id: NodeId, known: int) -> object:
         request = {"op": "group", "group": name, "known": known, "node": self._node.known_as}
-        return await self._remote.ask_remote(node_id, ACTOR, request, None)
+        return await self._remote.ask_remote(node_id, ANY_ROLE, ACTOR, request, None)
 
     def _set_members(self, name: str, node_id: NodeId, members: list[str]) -> None:
         group = self._groups.group(name) if members else self._groups.found.get(name)
         if group is not None:
-            group.set_members_of(node_id, tuple(self._remote.ref(node_id, address) for address in members))
+            refs = tuple(self._remote.ref(node_id, address, ANY_ROLE) for address in members)
+            group.set_members_of(node_id, refs)
 
 
 def _checked(answer: object) -> tuple[int, list[str]]:

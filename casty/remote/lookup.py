@@ -151,7 +151,7 @@ class Lookups(MeshObserver):
             search.conclude()  # settle for any match so far, even if some peers have not responded
             if done.done():
                 return done.result()
-            asked = {each.node_id for each in self.mesh.routes.to_all("actor") if each.role is MEMBER}
+            asked = {each.node_id for each in self.mesh.routes.to_all("actor", MEMBER)}
             nodes = ", ".join(sorted(asked))
             if nodes:
                 where = f"here or on {nodes}"
@@ -179,13 +179,12 @@ class Lookups(MeshObserver):
             self._log.warning(text, key=("several", search.name), on_change=True, actor=search.name)
 
     def _ask_all(self, search: Search) -> None:
-        for connection in self.mesh.routes.to_all("actor"):
+        # A client could impersonate a singleton or a restarting member's actor (spec HELLO-15).
+        for connection in self.mesh.routes.to_all("actor", MEMBER):
             if not search.waits_for(connection):
                 self._ask(connection, search)
 
     def _ask(self, connection: Connection, search: Search) -> None:
-        if connection.role < MEMBER:
-            return  # a non-member could impersonate a singleton or a restarting member's actor (HELLO-15)
         if connection.out.is_congested:
             return  # the next round asks it again
         number = self.requests.open(connection, search)

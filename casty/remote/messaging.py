@@ -35,7 +35,7 @@ from casty.errors import (
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
-from casty.network.roles import MEMBER, OF_MEMBERS
+from casty.network.roles import ANY_ROLE, MEMBER, OF_MEMBERS, Role
 from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.remote.ask_errors import add_context, application_error, decode_error, encode_effect, encode_error
@@ -62,13 +62,17 @@ TYPE_NAME_MAX = 255
 
 
 class RemoteRef[M](ActorRef[M]):
-    """A ref to a remote actor. It holds only a node id and address, so it survives reconnects and restarts."""
+    """A ref to a remote actor. It holds no connection, so it survives reconnects and restarts.
 
-    __slots__ = ("_messaging", "_node_id")
+    It treats its node as unreachable unless the node's certificate has at least `role` (spec HELLO-17).
+    """
 
-    def __init__(self, messaging: RemoteMessaging, node_id: NodeId, address: str) -> None:
+    __slots__ = ("_messaging", "_node_id", "_role")
+
+    def __init__(self, messaging: RemoteMessaging, node_id: NodeId, address: str, role: Role) -> None:
         self._messaging = messaging
         self._node_id = node_id
+        self._role = role
         self.address = address
 
     @property
@@ -83,10 +87,10 @@ class RemoteRef[M](ActorRef[M]):
         return object()
 
     async def send(self, msg: M) -> None:
-        await self._messaging.send_remote(self._node_id, self.address, msg)
+        await self._messaging.send_remote(self._node_id, self._role, self.address, msg)
 
     def _ask(self, msg: M, timeout: float | None) -> Coroutine[Any, Any, Any]:
-        return self._messaging.ask_remote(self._node_id, self.address, msg, timeout)
+        return self._messaging.ask_remote(self._node_id, self._role, self.address, msg, timeout)
 
     async def terminated(self) -> Terminated:
         event = await self._watch(None)
@@ -97,8 +101,8 @@ class RemoteRef[M](ActorRef[M]):
         messaging = self._messaging
         messaging.node.registry.check_loop()
         if self._node_id == messaging.node.known_as and messaging.node.registry.find(self.address) is not None:
-            return await messaging.ref(self._node_id, self.address).terminated()
-        return await messaging.watches.terminated(self, self._node_id, watcher)
+            return await messaging.ref(self._node_id, self.address, self._role).terminated()
+        return await messaging.watches.terminated(self, self._node_id, self._role, watcher)
 
 
 class TracedRemoteRef[M](RemoteRef[M]):
@@ -244,7 +248,7 @@ class RemoteMessaging(MeshObserver):
         self.mesh = mesh
         self._log = LimitedLogger(logger, node.log_limiter)
         self.asks: PendingRequests[asyncio.Future[Any]] = PendingRequests()
-        self.chosen: dict[NodeId, Connection] = {}
+        self._chosen: dict[NodeId, Connection] = {}
         """The cached route to each node, which is reused until the connection closes."""
         self.lookups = Lookups(node, mesh)
         self.watches = RemoteWatches(node, self.ask_remote)
@@ -266,20 +270,25 @@ class RemoteMessaging(MeshObserver):
         self.context = RemoteContext(node, mesh, tracing) if tracing is not None else None
         """Sends and reads the context variables of messages."""
 
-    def ref(self, node_id: NodeId, address: str) -> ActorRef[Any]:
-        """Return a ref to an actor, using its local ref if it runs on this node (spec VALUE-5)."""
+    def ref(self, node_id: NodeId, address: str, role: Role) -> ActorRef[Any]:
+        """Return a ref to an actor, using its local ref if it runs on this node (spec VALUE-5).
+
+        `role` is the minimum role of the actor's node. The built-in actors of members always need `MEMBER`.
+        """
         if node_id == self.node.known_as:
             cell = self.node.registry.find(address)
             if cell is not None:
                 return cell.ref
+        if address in OF_MEMBERS:
+            role = MEMBER
         if self.context is not None:
-            return TracedRemoteRef(self, node_id, address)
-        return RemoteRef(self, node_id, address)
+            return TracedRemoteRef(self, node_id, address, role)
+        return RemoteRef(self, node_id, address, role)
 
     # Outgoing messages.
 
-    async def send_remote(self, node_id: NodeId, address: str, message: Any) -> None:
-        """Send a message to a remote actor, blocking while the connection is congested.
+    async def send_remote(self, node_id: NodeId, role: Role, address: str, message: Any) -> None:
+        """Send a message to an actor on a node with at least `role`, blocking while its connection is busy.
 
         Messages are sent in call order (spec MSG-2), and undeliverable ones become dead letters. Raise
         SerializationError or MessageTooLargeError if encoding fails, and RuntimeError outside the node's loop.
@@ -291,11 +300,11 @@ class RemoteMessaging(MeshObserver):
             return
         if self.context is not None:
             frame = self.context.frame(node_id) + frame
-        connection = self.connection_to(node_id)
+        connection = self.connection_to(node_id, role)
         if connection is None or self.reaching:
-            connection = await self._wait_for_connection(node_id, REACH_SECONDS)
+            connection = await self._wait_for_connection(node_id, role, REACH_SECONDS)
         if connection is None:
-            self._dead_letter(message, address, node_id, f"node {node_id} is not connected")
+            self._dead_letter(message, address, node_id, self._why_unreachable(node_id, role))
         elif connection.out.is_busy:
             try:
                 await connection.out.wait_writable(lambda: connection.send(frame))
@@ -310,9 +319,15 @@ class RemoteMessaging(MeshObserver):
         self.node.registry.dead_letters.add(DeadLetter(message, address, node_id, why))
 
     async def ask_remote(
-        self, node_id: NodeId, address: str, message: Any, timeout: float | None, named: type | None = None
+        self,
+        node_id: NodeId,
+        role: Role,
+        address: str,
+        message: Any,
+        timeout: float | None,
+        named: type | None = None,
     ) -> Any:
-        """Send a message to a remote actor and wait for the reply. This implements `ActorRef.ask`.
+        """Ask an actor on a node with at least `role`, and wait for the reply. This implements `ActorRef.ask`.
 
         If `message` only wraps the application's message, `named` is the class that errors should name.
         """
@@ -324,18 +339,17 @@ class RemoteMessaging(MeshObserver):
         if not self.node.is_started:
             raise self._not_asked(node_id, address, kind, f"node {node_id} is not connected")
         deadline = None if timeout is None else self.node.loop.time() + timeout
-        connection = self.chosen.get(node_id)
-        if connection is None or not connection.is_open:
-            connection = self.connection_to(node_id)
+        connection = self._chosen.get(node_id)
+        if connection is None or not connection.is_open or connection.role < role:
+            connection = self.connection_to(node_id, role)
         if connection is None or self.reaching:
             seconds = REACH_SECONDS if timeout is None else min(timeout, REACH_SECONDS)
-            connection = await self._wait_for_connection(node_id, seconds)
+            connection = await self._wait_for_connection(node_id, role, seconds)
         if connection is None:
             await asyncio.sleep(0)  # so that a retry loop cannot starve the event loop
-            raise self._not_asked(node_id, address, kind, f"node {node_id} is not connected")
-        if connection.role < MEMBER and address in OF_MEMBERS:
-            await asyncio.sleep(0)
-            raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, a non-member node")
+            if address in OF_MEMBERS and self._lacks_role(node_id, role):
+                raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, a non-member node")
+            raise self._not_asked(node_id, address, kind, self._why_unreachable(node_id, role))
         context = self.context.frame(node_id) if self.context is not None else b""
         ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
         if connection.out.is_busy:
@@ -431,26 +445,36 @@ class RemoteMessaging(MeshObserver):
             raise ActorNotFoundError(f"{text} (message {type(message).__qualname__})")
         return await cell.ref.ask(message, timeout=timeout)
 
-    def reaches(self, node_id: NodeId) -> bool:
-        """Return whether there is an open connection for actor messages to `node_id`."""
-        return self.connection_to(node_id) is not None
+    def reaches(self, node_id: NodeId, role: Role) -> bool:
+        """Return whether there is an open connection for actor messages to `node_id` with at least `role`."""
+        return self.connection_to(node_id, role) is not None
 
-    def connection_to(self, node_id: NodeId) -> Connection | None:
-        """Return the open connection for actor messages to `node_id`, or None."""
-        connection = self.chosen.get(node_id)
-        if connection is None or not connection.is_open:
-            connection = self.mesh.routes.to(node_id, "actor")
+    def connection_to(self, node_id: NodeId, role: Role) -> Connection | None:
+        """Return the open connection for actor messages to `node_id` if it has at least `role`, or None."""
+        connection = self._chosen.get(node_id)
+        if connection is None or not connection.is_open or connection.role < role:
+            connection = self.mesh.routes.to(node_id, "actor", role)
             if connection is not None:
-                self.chosen[node_id] = connection
+                self._chosen[node_id] = connection
         return connection
 
+    def _lacks_role(self, node_id: NodeId, role: Role) -> bool:
+        """Return whether a peer is connected under `node_id`, but with a role lower than `role`."""
+        return self.reaches(node_id, ANY_ROLE) and not self.reaches(node_id, role)
+
+    def _why_unreachable(self, node_id: NodeId, role: Role) -> str:
+        """Explain why there is no connection to a node with at least `role`."""
+        if self._lacks_role(node_id, role):
+            return f"node {node_id} is not connected: the peer that uses its id lacks the role {role}"
+        return f"node {node_id} is not connected"
+
     def _is_connecting(self, node_id: NodeId) -> bool:
-        if self.connection_to(node_id) is not None or self.node.is_ending or not self.mesh.routes.all():
+        if self.reaches(node_id, ANY_ROLE) or self.node.is_ending or not self.mesh.routes.all():
             return False
         return self.mesh.address_book.is_being_reached(node_id)
 
-    async def _wait_for_connection(self, node_id: NodeId, seconds: float) -> Connection | None:
-        """Return the connection to a node, or None if the node is unreachable.
+    async def _wait_for_connection(self, node_id: NodeId, role: Role, seconds: float) -> Connection | None:
+        """Return the connection to a node, or None if the node is unreachable or lacks `role`.
 
         If the first connection attempt is still in progress, wait for it, with `seconds` as the timeout.
 
@@ -458,7 +482,7 @@ class RemoteMessaging(MeshObserver):
         New callers queue behind those already waiting, to preserve message order.
         """
         if node_id not in self.reaching and not self._is_connecting(node_id):
-            return self.connection_to(node_id)
+            return self.connection_to(node_id, role)
         self.reaching[node_id] = self.reaching.get(node_id, 0) + 1
         try:
             if not self._is_connecting(node_id):
@@ -473,7 +497,7 @@ class RemoteMessaging(MeshObserver):
             self.reaching[node_id] -= 1
             if not self.reaching[node_id]:
                 del self.reaching[node_id]
-        return self.connection_to(node_id)
+        return self.connection_to(node_id, role)
 
     def _wake_senders(self) -> None:
         """Wake the senders that are waiting for a connection attempt to finish."""
@@ -518,8 +542,8 @@ class RemoteMessaging(MeshObserver):
 
     def connection_ended(self, connection: Connection) -> None:
         """Fail the asks in flight on a connection that has closed (spec MSG-9)."""
-        if self.chosen.get(connection.node_id) is connection:
-            del self.chosen[connection.node_id]
+        if self._chosen.get(connection.node_id) is connection:
+            del self._chosen[connection.node_id]
         for ask in self.asks.lost(connection):
             text = f"the connection with node {connection.node_id} was lost; the message may have been handled"
             fail(ask, NodeUnreachableError(text))

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from casty.actor import ActorRef, Terminated
 from casty.base.futures import resolve
 from casty.errors import ActorFailedError, CastyError, NodeUnreachableError
+from casty.network.roles import Role
 from casty.node.node import Node
 from casty.raft.types import NodeId
 
@@ -50,14 +51,21 @@ class _Watchers:
 class RemoteWatches:
     """Tracks this node's watches of remote actors, keeping only the latest ask per actor in flight."""
 
-    def __init__(self, node: Node, ask: Callable[[NodeId, str, Any, float | None], Awaitable[Any]]) -> None:
-        """Use `ask(node_id, address, message, timeout)` to send requests to other nodes."""
+    def __init__(
+        self, node: Node, ask: Callable[[NodeId, Role, str, Any, float | None], Awaitable[Any]]
+    ) -> None:
+        """Use `ask(node_id, role, address, message, timeout)` to send requests to other nodes."""
         self._node = node
         self._ask_remote = ask
         self._open: dict[tuple[NodeId, str], _Watchers] = {}
 
-    async def terminated(self, ref: ActorRef[Any], node_id: NodeId, watcher: object) -> Terminated | None:
-        """Wait for a remote actor to terminate. Return None if `watcher` starts a newer watch on the actor."""
+    async def terminated(
+        self, ref: ActorRef[Any], node_id: NodeId, role: Role, watcher: object
+    ) -> Terminated | None:
+        """Wait for a remote actor to terminate. Return None if `watcher` starts a newer watch on the actor.
+
+        The actor counts as unreachable unless its node has at least `role`.
+        """
         loop = asyncio.get_running_loop()
         watchers = self._open.setdefault((node_id, ref.address), _Watchers())
         watchers.latest += 1
@@ -65,17 +73,17 @@ class RemoteWatches:
         watchers.waiting[number] = loop.create_future()
         # Start eagerly, so that the ask precedes later messages. The task outlives this call, because earlier
         # watchers depend on its reply.
-        asyncio.Task(self._watch(ref, node_id, watcher, watchers, number), loop=loop, eager_start=True)
+        asyncio.Task(self._watch(ref, node_id, role, watcher, watchers, number), loop=loop, eager_start=True)
         try:
             return await watchers.waiting[number]
         finally:
             del watchers.waiting[number]
 
     async def _watch(
-        self, ref: ActorRef[Any], node_id: NodeId, watcher: object, watchers: _Watchers, number: int
+        self, ref: ActorRef[Any], node_id: NodeId, role: Role, watcher: object, watchers: _Watchers, number: int
     ) -> None:
         try:
-            event = await self._ask(ref, node_id)
+            event = await self._ask(ref, node_id, role)
         except ActorFailedError as error:
             if number < watchers.latest:
                 watchers.record_replaced(number, watcher)
@@ -89,14 +97,14 @@ class RemoteWatches:
             if asked == number or (asked < number and event.reason != "unknown"):
                 resolve(ended, event)
 
-    async def _ask(self, ref: ActorRef[Any], node_id: NodeId) -> Terminated:
+    async def _ask(self, ref: ActorRef[Any], node_id: NodeId, role: Role) -> Terminated:
         """Send a watch request to the actor's node, and wait for the termination event.
 
         Raise ActorFailedError if the node refuses the request or replaces it with a newer one.
         """
         request = {"op": "watch", "actor": ref.address, "node": self._node.known_as}
         try:
-            reason, text = await self._ask_remote(node_id, ACTOR, request, None)
+            reason, text = await self._ask_remote(node_id, role, ACTOR, request, None)
         except ActorFailedError:
             raise
         except NodeUnreachableError:

@@ -19,6 +19,7 @@ from casty.base import _protocol as p
 from casty.dead_letters import DeadLetter
 from casty.network import admission
 from casty.network.quotas import Pool, identity_of_host
+from casty.network.roles import ANY_ROLE
 from casty.raft.types import NodeId
 from casty.replicated.leader import sessions
 from casty.replicated.protocol.requests import EXPIRED, OK
@@ -335,7 +336,7 @@ async def test_expensive_client_values_are_not_decoded(monkeypatch: pytest.Monke
         peer.say(p.ACTOR_MSG, "echo", EXPENSIVE)
         peer.say(p.PING, "", {"id": 1, "pong": False, "more": EXPENSIVE})
         assert await peer.error() == ("BAD_PAYLOAD", "CLIENT-6")
-        await until(lambda: messaging_of(n1).reaches(NodeId("peer")))
+        await until(lambda: messaging_of(n1).reaches(NodeId("peer"), ANY_ROLE))
         asking = asyncio.create_task(n1.ref("it", node="peer").ask(1))
         response = await peer.next_of(p.ASK_REQ)
         peer.say(p.ASK_RES, "", {"id": response.payload["id"], "value": EXPENSIVE})

@@ -15,6 +15,7 @@ from casty.base import _protocol as p
 from casty.network import address_book as book
 from casty.network import connection as connection
 from casty.network import mesh as mesh
+from casty.network.roles import ANY_ROLE
 from casty.raft.options import Options
 from casty.raft.types import NodeId
 from casty.wire.frames import encode_frame
@@ -79,9 +80,9 @@ async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() ->
             b.ref(longest + "x", node="a")
         # Refs that another implementation has sent:
         with pytest.raises(ActorNotFoundError):
-            await messaging_of(b).ref(NodeId("a"), "x" * 65_535).ask(1)
+            await messaging_of(b).ref(NodeId("a"), "x" * 65_535, ANY_ROLE).ask(1)
         with pytest.raises(MessageTooLargeError):
-            await messaging_of(b).ref(NodeId("a"), "x" * 65_536).ask(1)
+            await messaging_of(b).ref(NodeId("a"), "x" * 65_536, ANY_ROLE).ask(1)
         assert await b.ref(longest, node="a").ask(2) == 2
 
 

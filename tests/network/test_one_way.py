@@ -12,6 +12,7 @@ import pytest
 
 from casty import ActorNotFoundError, CommitUncertainError, DistributedActorSystem
 from casty.base import _protocol as p
+from casty.network.roles import ANY_ROLE
 from casty.raft.types import NodeId
 from tests.cluster.actors import Echo, Keeper, spawned
 from tests.cluster.harness import (
@@ -112,7 +113,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialed_after_al
                 await ref.send(sent)
                 sent += 1
             assert await keeper.until(sent) == list(range(sent))
-            assert routes_of(a).to(NodeId("b"), "actor") is accepted(a, "b")
+            assert routes_of(a).to(NodeId("b"), "actor", ANY_ROLE) is accepted(a, "b")
             await b.shutdown()
 
 
@@ -175,8 +176,8 @@ async def test_raft_switches_to_an_outbound_connection_once_the_peer_can_be_dial
                 for _ in range(2):  # one for each lane
                     await listener.greeted(**hello)
                 await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.dialed))
-                assert routes.to(peer, "raft") is routes.dialed[peer, "raft"]
-                assert routes.to(peer, "actor") is routes.reverse[peer, "actor"]
+                assert routes.to(peer, "raft", ANY_ROLE) is routes.dialed[peer, "raft"]
+                assert routes.to(peer, "actor", ANY_ROLE) is routes.reverse[peer, "actor"]
 
 
 async def test_a_newer_connection_replaces_the_one_in_use() -> None:

@@ -1,4 +1,4 @@
-"""Roles: what a certificate allows, on real sockets (HELLO-14 to HELLO-16)."""
+"""Roles: what a certificate allows, on real sockets (HELLO-14 to HELLO-17)."""
 
 from __future__ import annotations
 
@@ -32,12 +32,15 @@ from casty import (
 )
 from casty.base import _protocol as p
 from casty.cluster.admin import status
-from casty.network.roles import ADMINISTRATOR, CLIENT, FRAMES, MEMBER, OPEN_ACTORS, OPERATIONS, Role
+from casty.cluster.system import parts_of
+from casty.monitoring.survey import ask_with_retry
+from casty.network.roles import ADMINISTRATOR, ANY_ROLE, CLIENT, FRAMES, MEMBER, OPEN_ACTORS, OPERATIONS, Role
 from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from casty.raft.types import ClusterId, NodeId
 from casty.replicated.protocol.requests import FAILED, NIL, OK
 from casty.replicated.server.admin_service import HANDLERS
+from casty.types import Lease
 from casty.wire.messages import Peers
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
@@ -370,7 +373,7 @@ async def test_only_a_member_may_act_as_a_member(
                 ]
                 for node_id, hello in hellos:
                     assert await refusal(n1, tls, node_id, **hello) == "CERTIFICATE_MISMATCH", (node_id, hello)
-                assert [each.role for each in mesh.routes.of(NodeId("n2"))] == [MEMBER]
+                assert [each.role for each in mesh.routes.of(NodeId("n2"), ANY_ROLE)] == [MEMBER]
                 assert node_of(n1).refused == {"role": len(hellos)}
 
 
@@ -384,7 +387,71 @@ async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority)
         me = identity_of(web)
         assert await refusal(n1, evil, "web1", store_id=me.store_id) == "NODE_ID_IN_USE"
         assert await refusal(n1, evil, "web1", boot_id=me.boot_id) == "CERTIFICATE_MISMATCH"
-        assert {each.identify().name for each in routes_of(n1).of(NodeId("web1"))} == {"web"}
+        assert {each.identify().name for each in routes_of(n1).of(NodeId("web1"), ANY_ROLE)} == {"web"}
+
+
+class Vault(Actor[str]):
+    """An actor that replies with the word "real". It may be distributed or spawned by name."""
+
+    def __init__(self, key: str = "", lease: Lease | None = None) -> None:
+        pass
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        ctx.reply("real")
+
+
+class Impostor(Actor[object]):
+    """An actor that records every message, and replies with the word "forged"."""
+
+    def __init__(self, seen: list[object]) -> None:
+        self._seen = seen
+
+    async def receive(self, msg: object, ctx: Context[object]) -> None:
+        self._seen.append(msg)
+        ctx.reply("forged")
+
+
+@pytest.mark.real_time
+@pytest.mark.extended
+@pytest.mark.parametrize("role", ["client", "administrator"])
+async def test_a_lower_role_cannot_stand_in_for_a_disconnected_host(
+    role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """HELLO-17, [ACTOR-88] The impostor gets no call, watch or status request, and the host can return."""
+    monkeypatch.setattr("casty.monitoring.survey.ANSWER_SECONDS", 0.0)
+    seen: list[object] = []
+    async with leader(ca) as n1, client(n1, node_id="h1", tls=ca.issue("h1")) as host:
+        host.distribute("vault", Vault, duration=3 * BOUND)
+        await host.spawn(Vault, name="safe")
+        distributed = n1.ref("vault/1", Vault)
+        assert await distributed.ask("hello", timeout=BOUND) == "real"
+        found = await n1.lookup("safe", Vault, timeout=BOUND)
+
+        with monkeypatch.context() as outage:
+            mesh = mesh_of(host)
+            outage.setattr(mesh, "connection_started", lambda connection: connection.abort())
+            await mesh.routes.close()
+            await until(lambda: "h1" not in n1.peers)
+            async with client(n1, node_id="h1", tls=ca.issue("web", role=role)) as impostor:
+                for name in ("vault/1", "safe", "inbox"):
+                    await impostor.spawn(Impostor, seen, name=name)
+                await until(lambda: parts_of(n1).remote.reaches(NodeId("h1"), ANY_ROLE))
+                # A ref that names the node accepts any role. Its cached connection must not serve the others.
+                assert await n1.ref("inbox", node="h1").ask("public", timeout=BOUND) == "forged"
+
+                with pytest.raises(casty.NotSentError):
+                    await distributed.ask("secret", timeout=0.1)
+                await found.send("secret")
+                with pytest.raises(casty.NotSentError, match="lacks the role member"):
+                    await found.ask("secret", timeout=BOUND)
+                assert (await within(found.terminated())).reason == "unreachable"
+                with pytest.raises(casty.NotSentError, match="lacks the role member"):
+                    await ask_with_retry(parts_of(n1), "h1", {"op": "hosting"}, BOUND, "$actors")
+
+                outage.undo()
+                assert await distributed.ask("hello", timeout=BOUND) == "real"
+                assert await found.ask("hello", timeout=BOUND) == "real"
+    assert seen == ["public"]
 
 
 @pytest.mark.real_time

@@ -9,6 +9,7 @@ from typing import Any, ClassVar, cast
 import pytest
 
 from casty import Actor, ActorFailedError, ActorRef, Context, DistributedActorSystem
+from casty.network.roles import ANY_ROLE
 from casty.remote.service import ActorService
 from casty.remote.watches import ACTOR
 from casty.testing import Probe
@@ -58,7 +59,7 @@ async def test_the_members_of_a_lost_node_leave_and_come_back() -> None:
     async with pair() as (a, b):
         await b.spawn(Member, name="m")
         await within(a.group("members").wait())
-        routes_of(b).to_all("actor")[0].close()
+        routes_of(b).to_all("actor", ANY_ROLE)[0].close()
         dialled(a, "b").abort()
         await until(lambda: not names(a))
         await until(lambda: names(a) == ["m on node b"])
@@ -164,10 +165,10 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
 
         for number in range(4):
             async with client(a, node_id=f"b{number}") as b:
-                await until(lambda: messaging_of(b).reaches(identity_of(a).node_id))
+                await until(lambda: messaging_of(b).reaches(identity_of(a).node_id, ANY_ROLE))
                 await ask(b, 90)
         async with client(a, node_id="b") as b:
-            await until(lambda: messaging_of(b).reaches(identity_of(a).node_id))
+            await until(lambda: messaging_of(b).reaches(identity_of(a).node_id, ANY_ROLE))
             await ask(b, 110)
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
             with pytest.raises(

@@ -9,6 +9,7 @@ from casty.log.calls.leader_route import LeaderRoute
 from casty.log.members.identity import ClusterIdentity
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
+from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.types import ClusterId, NodeId
 from casty.remote.messaging import RemoteMessaging
@@ -38,10 +39,10 @@ class NodeRoute(LeaderRoute):
         leader = self._cluster.leader_id
         if leader is None:
             raise NotExecutedError("; ".join(["no leader is known", *self._mesh.refusals.reasons()]))
-        connection = self._remote.connection_to(leader)
+        connection = self._remote.connection_to(leader, MEMBER)
         if connection is None:
             raise NotExecutedError(f"the leader, {leader}, is not connected")
         return connection
 
     def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
-        return self._remote.ref(leader, actor).ask(message, timeout=None)
+        return self._remote.ref(leader, actor, MEMBER).ask(message, timeout=None)

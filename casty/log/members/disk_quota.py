@@ -32,6 +32,7 @@ from casty.log.members.leader_policy import LeaderPolicy
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
+from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest
@@ -256,7 +257,7 @@ class DiskQuota(MeshObserver):
         """
         voters = self._health.voters
         me = self._node.server
-        here = [voter for voter in voters if voter == me or self._mesh.routes.of(voter.node_id)]
+        here = [voter for voter in voters if voter == me or self._mesh.routes.of(voter.node_id, MEMBER)]
         full: list[str] = [voter.node_id for voter in here if self._headroom(voter, margin_fraction) < cost]
         return full if len(here) - len(full) < majority(len(voters)) else []
 

@@ -94,8 +94,8 @@ class ClusterIdentity(MeshObserver):
         if self.gets_log or self._reported_leader is None:
             return self.followed
         routes = self._mesh.routes
-        connection = routes.to(self._reported_leader, "actor")
-        if connection is None or connection.server is None or connection.role < MEMBER:
+        connection = routes.to(self._reported_leader, "actor", MEMBER)
+        if connection is None or connection.server is None:
             return None
         if (connection.cluster_id or routes.clusters().get(connection.server)) != self.bound_cluster_id:
             return None

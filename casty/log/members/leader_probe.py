@@ -12,6 +12,7 @@ from casty.network.address_book import Dial
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
+from casty.network.roles import MEMBER
 from casty.raft.events import LeaderDown
 
 
@@ -52,6 +53,7 @@ class LeaderProbe(MeshObserver):
         assert leader is not None, "the connection led to the leader"
         # A remaining connection means that the leader is alive, or that its last requests are still unread.
         # Those would restart the election timer.
-        if not any(connection.server == leader for connection in self._mesh.routes.all()):
+        connections = self._mesh.routes.of(leader.node_id, MEMBER)
+        if not any(connection.server == leader for connection in connections):
             self._lost = None
             self._loop.post(LeaderDown(leader))

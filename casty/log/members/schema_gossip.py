@@ -11,6 +11,7 @@ from casty.log.members.schemas import MemberSchemas
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
+from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.wire.member_schema import INCOMPATIBLE_MACHINES, Schema
@@ -29,7 +30,7 @@ class SchemaGossip(MeshObserver):
         node.on_tick(self._tick)
 
     def _tick(self) -> None:
-        self._schemas.keep([connection.server for connection in self._mesh.routes.all()])
+        self._schemas.keep([each.server for each in self._mesh.routes.all() if each.role is MEMBER])
 
     @property
     def readable_commands(self) -> bytes | None:

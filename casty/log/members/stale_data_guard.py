@@ -12,6 +12,7 @@ from casty.log.members.stale_data import StaleDataDetector
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
+from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.events import LostData
 from casty.raft.types import PeerRevision, ServerId, StoreId, Write
@@ -98,6 +99,6 @@ class StaleDataGuard(MeshObserver):
         """Disconnect and reject a member that has lost acknowledged entries (spec LEADER-10)."""
         why = self.detector.record_loss(lost)
         logger.error("%s", why, extra={"peer": lost.server.node_id})
-        for connection in self._mesh.routes.of(lost.server.node_id):
+        for connection in self._mesh.routes.of(lost.server.node_id, MEMBER):
             if connection.server == lost.server and connection.boot_id == lost.boot_id:
                 self._mesh.close_with_error(connection, ProtocolError("STALE_DATA", "LEADER-10", why))

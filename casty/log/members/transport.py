@@ -12,6 +12,7 @@ from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh
 from casty.network.observer import MeshObserver
+from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.events import Connected, Disconnected, Outgoing
 from casty.raft.messages import Refusal
@@ -39,7 +40,7 @@ class RaftTransport(MeshObserver):
         wire = self._node.wire
         frames: dict[Connection, list[bytes]] = {}
         for to, message, via in messages:
-            connection = cast("Connection", via) if via is not None else routes.to(to.node_id, "raft")
+            connection = cast("Connection", via) if via is not None else routes.to(to.node_id, "raft", MEMBER)
             if (
                 connection is None
                 or not connection.is_open
@@ -76,7 +77,7 @@ class RaftTransport(MeshObserver):
 
     def _update_route(self, node_id: NodeId) -> None:
         """Notify the core if the connection used for requests to a node has changed (spec LEADER-7)."""
-        connection = self._mesh.routes.to(node_id, "raft")
+        connection = self._mesh.routes.to(node_id, "raft", MEMBER)
         before = self._request_routes.get(node_id)
         if connection is before:
             return

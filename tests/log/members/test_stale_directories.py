@@ -14,6 +14,7 @@ import pytest
 
 from casty import HandshakeError
 from casty.base import _protocol as p
+from casty.network.roles import ANY_ROLE
 from casty.raft.events import LostData
 from casty.raft.types import Index, NodeId, ServerId, StoreId, Term
 from tests.cluster.harness import BOUND, cluster, leader_of, node, until, within
@@ -65,11 +66,11 @@ async def test_a_stale_copy_is_refused_by_members_that_know_a_higher_revision(
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path if keeps else None) as n1:
         assert await refused(n1, store, revision=100) is None
-        await until(lambda: not routes_of(n1).of(NodeId("n2")))
+        await until(lambda: not routes_of(n1).of(NodeId("n2"), ANY_ROLE))
         code, text = await refused(n1, store, revision=100) or ("", "")
         assert (code, "is stale" in text, "delete this one" in text) == ("STALE_DATA", True, True)
         assert await refused(n1, store, revision=101) is None
-        await until(lambda: not routes_of(n1).of(NodeId("n2")))
+        await until(lambda: not routes_of(n1).of(NodeId("n2"), ANY_ROLE))
         assert await refused(n1, os.urandom(16), revision=1) is None
     if keeps:
         async with node(persistence_dir=tmp_path) as n1:
@@ -81,7 +82,7 @@ async def test_the_revisions_of_clients_are_not_compared(tmp_path: Path) -> None
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path) as n1:
         assert await refused(n1, store, revision=100) is None
-        await until(lambda: not routes_of(n1).of(NodeId("n2")))
+        await until(lambda: not routes_of(n1).of(NodeId("n2"), ANY_ROLE))
         async with peer_of(n1, "n2", greet=False) as peer:
             peer.store_id = store
             await peer.greet(member=False, revision=1)
