@@ -4,24 +4,31 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol, cast
 
 from casty.archive.object_storage import ObjectStorage
 from casty.base import platform
+from casty.base.directory_handle import DirectoryHandle, FileTypeError
 from casty.base.disk import Disk
+from casty.errors import UnusableStorageError
 
 _READ_BYTES: Final = 1 << 20
 _UNFINISHED: Final = "."
 """The prefix that hides a file while it is being written."""
 
 
+class ForeignEntryError(UnusableStorageError):
+    """An archive directory has something that Casty never creates, such as a symbolic link or a named pipe."""
+
+
 class Bucket(Protocol):
     """Folders of objects, named `FOLDER/OBJECT`. An object appears whole or not at all, and never changes.
 
     Every method blocks, and raises OSError if it fails. A write that raises may still have taken effect.
-    Error messages never contain credentials.
+    Error messages never contain credentials. A directory raises ForeignEntryError for a folder that is not a
+    subdirectory, and for an object that is not a regular file. It still lists their names.
     """
 
     def create(self, name: str, data: bytes) -> None:
@@ -59,7 +66,10 @@ def open_bucket(url: str) -> Bucket:
 
 
 class Folder:
-    """A bucket in a directory. The directory must exist, because creating it would hide a missing mount."""
+    """A bucket in a directory. The directory must exist, because creating it would hide a missing mount.
+
+    The directory's own path may be a symbolic link, but no link inside it is followed (ACTOR-129).
+    """
 
     def __init__(self, path: Path, disk: Disk | None = None) -> None:
         self._path = path
@@ -69,24 +79,22 @@ class Folder:
         self.upload(name, [data])
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        disk = self._disk
-        path = self._path / name
-        try:
-            disk.make_subdirectory(path.parent)
-        except FileNotFoundError:
-            raise self._missing() from None
-        unfinished = path.with_name(f"{_UNFINISHED}{path.name}.{platform.current().random.getrandbits(64):x}")
-        try:
-            self._write(unfinished, chunks)
-            disk.link(unfinished, path)  # unlike a rename, this fails if the name is taken
-        finally:
-            with contextlib.suppress(OSError):
-                disk.unlink(unfinished)
-        disk.sync_directory(path.parent)
-        disk.sync_directory(self._path)
+        folder, _, file = name.partition("/")
+        unfinished = f"{_UNFINISHED}{file}.{platform.current().random.getrandbits(64):x}"
+        with self._open_root() as root:
+            root.make_subdirectory(folder)
+            with root.open_subdirectory(folder) as directory:
+                try:
+                    self._write(directory, unfinished, chunks)
+                    directory.link(unfinished, file)  # unlike a rename, this fails if the name is taken
+                finally:
+                    with contextlib.suppress(OSError):
+                        directory.unlink(unfinished)
+                directory.sync()
+            root.sync()
 
-    def _write(self, path: Path, chunks: Iterable[bytes]) -> None:
-        fd = self._disk.create(path)
+    def _write(self, directory: DirectoryHandle, file: str, chunks: Iterable[bytes]) -> None:
+        fd = directory.create_file(file)
         try:
             offset = 0
             for chunk in chunks:
@@ -97,7 +105,9 @@ class Folder:
             self._disk.close(fd)
 
     def read(self, name: str) -> Iterator[bytes]:
-        fd = self._disk.open_for_reading(self._path / name)
+        folder, _, file = name.partition("/")
+        with self._open_root() as root, root.open_subdirectory(folder) as directory:
+            fd = directory.open_file(file)
         try:
             offset = 0
             while chunk := self._disk.read_at(fd, offset, _READ_BYTES):
@@ -107,22 +117,47 @@ class Folder:
             self._disk.close(fd)
 
     def names(self, folder: str = "") -> list[str]:
-        try:
-            names = self._disk.names(self._path / folder)
-        except FileNotFoundError:
-            if not folder:
-                raise self._missing() from None
-            return []
+        if folder:
+            try:
+                with self._open_root() as root, root.open_subdirectory(folder) as directory:
+                    names = directory.names()
+            except FileNotFoundError:
+                return []
+        else:
+            with self._open_root() as root:
+                names = root.names()
         return [name for name in names if not name.startswith(_UNFINISHED)]
 
     def remove(self, folder: str) -> None:
-        path = self._path / folder
-        with contextlib.suppress(FileNotFoundError):  # another member is removing it too
-            for name in self._disk.names(path):
-                self._disk.unlink(path / name)
-            self._disk.remove_directory(path)
+        # Another member may be removing the folder too.
+        with contextlib.suppress(FileNotFoundError), self._open_root() as root:
+            with root.open_subdirectory(folder) as directory:
+                _remove_files(directory)
+            root.remove_subdirectory(folder)
 
-    def _missing(self) -> FileNotFoundError:
-        return FileNotFoundError(
-            errno.ENOENT, f"the archive directory {self._path} does not exist; create or mount it"
-        )
+    @contextlib.contextmanager
+    def _open_root(self) -> Generator[DirectoryHandle]:
+        """Open the archive's directory, and report any entry of the wrong type within the block as damage."""
+        try:
+            root = DirectoryHandle.open(self._path)
+        except FileNotFoundError:
+            problem = f"the archive directory {self._path} does not exist; create or mount it"
+            raise FileNotFoundError(errno.ENOENT, problem) from None
+        try:
+            with root:
+                yield root
+        except FileTypeError as error:
+            name = Path(error.filename).relative_to(self._path).as_posix()
+            raise ForeignEntryError(f"{name}: damaged: {error.strerror}") from error
+
+
+def _remove_files(directory: DirectoryHandle) -> None:
+    """Remove all entries except subdirectories, and then raise FileTypeError if there is one of those."""
+    refusal: FileTypeError | None = None
+    for name in directory.names():
+        try:
+            directory.unlink(name)
+        except FileTypeError as error:
+            refusal = error
+    if refusal is not None:
+        raise refusal

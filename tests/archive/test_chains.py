@@ -19,11 +19,13 @@ from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term
 from casty.storage import snapshots
 from tests.archive.faulty_bucket import FaultyBucket
 
-CHAIN = "1798588800000-ab12-main-0000002a"
+BACKUP_FILE = Path(__file__).parents[1] / "compatibility" / "v0_4.backup"
+SNAPSHOT, _ = snapshots.parse_header(BACKUP_FILE.read_bytes())
+CLUSTER = SNAPSHOT.configuration.cluster_id.hex()
+CHAIN = f"1798588800000-{CLUSTER}-main-0000002a"
 PART = f"{CHAIN}/log-00000000000000000008"
 ANCHOR = f"{CHAIN}/anchor"
 BACKUP = f"{CHAIN}/backup.casty.gz"
-BACKUP_FILE = Path(__file__).parents[1] / "compatibility" / "v0_4.backup"
 ENTRIES = [Entry(Term(3), EntryKind.NOOP, b""), Entry(Term(3), EntryKind.COMMAND, b"hi")]
 ENCODED = bytes.fromhex("0000000000000003 01 00000000 0000000000000003 02 00000002 6869")
 
@@ -50,7 +52,9 @@ def read_anchor(bucket: FaultyBucket) -> chains.Anchor:
 def bucket() -> FaultyBucket:
     """A chain in archive format 1, which every later release must read."""
     bucket = FaultyBucket()
-    anchor = (6).to_bytes(8) + (7).to_bytes(8) + (99).to_bytes(8) + hashlib.sha256(ENCODED).digest()
+    last = SNAPSHOT.last_included_index
+    anchor = (last - 1).to_bytes(8) + last.to_bytes(8) + SNAPSHOT.size.to_bytes(8)
+    anchor += hashlib.sha256(ENCODED).digest()
     bucket.objects[ANCHOR] = framed(ANCHOR, anchor)
     bucket.objects[BACKUP] = gzip.compress(BACKUP_FILE.read_bytes())
     bucket.objects[PART] = framed(PART, (5).to_bytes(8) + ENCODED)
@@ -59,9 +63,10 @@ def bucket() -> FaultyBucket:
 
 def test_format_1_is_as_documented(bucket: FaultyBucket) -> None:
     """What is written equals what was read, so old archives stay readable and `gunzip` yields a backup."""
-    assert chains.chains_in(bucket) == [chains.Chain(CHAIN, 1798588800000, "ab12", "main")]
+    assert chains.chains_in(bucket) == [chains.Chain(CHAIN, 1798588800000, CLUSTER, "main")]
     assert read_part(bucket) == (ENTRIES, 5)
-    assert read_anchor(bucket) == (6, 7, 99, chains.digest_of(ENTRIES))
+    last = SNAPSHOT.last_included_index
+    assert read_anchor(bucket) == (last - 1, last, SNAPSHOT.size, chains.digest_of(ENTRIES))
     snapshot, data = read_backup(bucket)
     assert snapshot == snapshots.read_file(BACKUP_FILE)[0]
 

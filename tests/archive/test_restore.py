@@ -15,6 +15,8 @@ import pytest
 from casty.archive import chains
 from casty.archive.bucket import Folder
 from casty.archive.coverage import Target, shown_time
+from casty.archive.restore import Replay
+from casty.base.directory_handle import DirectoryHandle
 from casty.base.disk import Disk, Sizes
 from casty.cli.main import main
 from casty.cluster import backup_file
@@ -95,6 +97,8 @@ class History:
         snapshot = Snapshot(
             Index(base), self.entries[base - 1].term, VOTERS, Configuration(self._cluster, VOTERS)
         )
+        anchor = chains.Anchor(Index(base + 1), Index(base), len(data), chains.digest_of([]))
+        chains.write_anchor(bucket, name, anchor)
         chains.write_backup(bucket, name, with_data(snapshot, data), [data])
         for after, end in zip([base, *ends], ends, strict=False):
             chains.write_part(bucket, name, after + 1, self.entries[after:end])
@@ -106,6 +110,7 @@ def _no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests write hundreds of files, and none of them cuts the power."""
     for name in ("sync", "sync_data", "sync_directory"):
         monkeypatch.setattr(Disk, name, lambda self, file: None)
+    monkeypatch.setattr(DirectoryHandle, "sync", lambda self: None)
 
 
 @pytest.fixture
@@ -201,7 +206,7 @@ def test_any_time_gives_exactly_its_state_or_a_refusal(
     history.write_chain(times[9] + random.randrange(4), 10, [15, 20])
     history.write_chain(times[19] + random.randrange(4), 20, [25, 30])
     if seed % 3:
-        file = random.choice(sorted(history.archive.glob("*/*")))
+        file = random.choice(sorted(history.archive.glob("*/[!a]*")))  # any but an anchor
         (Path.unlink if seed % 3 == 1 else flip_a_bit)(file)
     reached = 0
     for time in range(times[-1]):
@@ -330,6 +335,86 @@ def test_an_older_chain_does_not_silently_replace_a_bad_backup(
     assert f"{chains.BACKUP}: {harm}" in refusal(history, capsys, *until(15_000))
     assert restored(history, "--until-index", "12")[0] == history.items_at(12)
     assert main(["backup", "--verify", str(history.archive)]) == 78
+
+
+@pytest.mark.parametrize("replacement", ["a symbolic link", "a named pipe"])
+@pytest.mark.parametrize("name", ["", chains.BACKUP, f"{chains.PART}{11:020}"], ids=["chain", "backup", "part"])
+def test_links_and_pipes_are_reported_as_damage(
+    name: str, replacement: str, history: History, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-129] The link's target is intact, so following it would go unnoticed."""
+    history.write_chain(2500, 2, [12])
+    path = history.write_chain(10_500, 10, [20]) / name
+    moved = path.rename(tmp_path / "moved")
+    if replacement == "a symbolic link":
+        path.symlink_to(moved)
+    else:
+        os.mkfifo(path)
+    problem = f"{path.name}: damaged: it is {replacement}"
+    assert main(["backup", "--list", str(history.archive)]) == 0
+    assert problem in capsys.readouterr().out
+    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert problem in capsys.readouterr().err
+    refusal(history, capsys, "--until-index", "20")
+    assert restored(history, "--until-index", "9")[0] == history.items_at(9)
+
+
+def test_an_older_chain_does_not_silently_replace_a_linked_one(
+    history: History, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-129]"""
+    history.write_chain(2500, 2, [12])
+    chain = history.write_chain(10_500, 10, [20])
+    chain.symlink_to(chain.rename(tmp_path / "moved"))
+    assert "Use --until-index 12 " in refusal(history, capsys)
+
+
+@pytest.mark.parametrize(
+    ("cluster", "base", "callback", "problem"),
+    [
+        (2, 10, None, "it is a backup of the cluster 0202"),
+        (1, 5, None, "it belongs to another chain: it ends at entry 5"),
+        (1, 10, b"a copy's state", "it belongs to another chain: it ends at entry 10"),
+    ],
+    ids=["another cluster", "older", "another size"],
+)
+def test_backup_of_another_chain_is_refused(
+    cluster: int,
+    base: int,
+    callback: bytes | None,
+    problem: str,
+    history: History,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """[ACTOR-129]"""
+    other = History(tmp_path / "other", cluster)
+    other.entries = history.entries
+    shutil.copy(other.write_chain(0, base, [], callback) / chains.BACKUP, history.write_chain(10_500, 10, []))
+    assert problem in refusal(history, capsys)
+    assert main(["backup", "--verify", str(history.archive)]) == 78
+    assert problem in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("harm", ["missing", "damaged", "pipe"])
+def test_lost_anchor_does_not_prevent_a_restore(harm: str, history: History) -> None:
+    """[ACTOR-129]"""
+    anchor = history.write_chain(10_500, 10, [20]) / chains.ANCHOR
+    (flip_a_bit if harm == "damaged" else Path.unlink)(anchor)
+    if harm == "pipe":
+        os.mkfifo(anchor)
+    assert restored(history)[0] == history.items_at(20)
+
+
+def test_backup_that_is_replaced_during_a_restore_is_refused(history: History) -> None:
+    """[ACTOR-129] A restore opens the backup twice, and without an anchor, both versions pass on their own."""
+    older = history.write_chain(2500, 2, [])
+    chain = history.write_chain(10_500, 10, [])
+    (chain / chains.ANCHOR).unlink()
+    replay = Replay.of(Folder(history.archive), Target())
+    shutil.copy(older / chains.BACKUP, chain)
+    with pytest.raises(UnusableStorageError, match="replaced while"):
+        list(replay.backup())
 
 
 def test_damage_at_the_end_of_a_large_backup_is_found(

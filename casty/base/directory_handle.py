@@ -1,0 +1,153 @@
+"""Access to a directory that others can write to, without following symbolic links.
+
+A path is resolved anew by every system call, so checking it first proves nothing: a directory can be replaced
+by a link between the check and the use. A `DirectoryHandle` keeps its directory open instead, and acts only
+on that directory's own entries.
+
+This module has all of the calls for that purpose that exist only on POSIX, such as `dir_fd` and `O_NOFOLLOW`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, Self
+
+from casty.base import descriptors
+from casty.base.disk import failure_of
+
+_TYPE_NAMES: Final = {
+    stat.S_IFREG: "a regular file",
+    stat.S_IFDIR: "a directory",
+    stat.S_IFLNK: "a symbolic link",
+    stat.S_IFIFO: "a named pipe",
+    stat.S_IFSOCK: "a socket",
+}
+
+_WRONG_TYPE: Final = frozenset({errno.ELOOP, errno.ENOTDIR, errno.ENXIO})
+"""The error numbers with which `open` refuses a symbolic link, a non-directory and a socket."""
+
+
+class FileTypeError(OSError):
+    """A directory entry has the wrong type, such as a symbolic link in place of a regular file."""
+
+    def __init__(self, path: Path, problem: str) -> None:
+        super().__init__(errno.EINVAL, problem, str(path))
+
+
+class DirectoryHandle:
+    """An open directory, which is closed at the end of a `with` block.
+
+    Every `name` is that of a direct entry, without a separator. Methods raise only OSError.
+    """
+
+    def __init__(self, path: Path, fd: int) -> None:
+        self._path = path
+        self._fd = fd
+
+    @classmethod
+    def open(cls, path: Path) -> Self:
+        """Open the directory at a trusted path, which may contain symbolic links."""
+        return cls(path, os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        os.close(self._fd)
+
+    def names(self) -> list[str]:
+        """Return the sorted names of the directory's entries, whatever their types."""
+        with self._naming_errors(""):
+            return sorted(os.listdir(self._fd))
+
+    def open_subdirectory(self, name: str) -> DirectoryHandle:
+        """Open a subdirectory. Raise FileTypeError if the entry is anything else."""
+        fd = self._open(name, stat.S_IFDIR, os.O_RDONLY | os.O_DIRECTORY)
+        return DirectoryHandle(self._path / name, fd)
+
+    def open_file(self, name: str) -> int:
+        """Open a regular file for `Disk.read_at`. Raise FileTypeError if the entry is anything else."""
+        return descriptors.claim(self._open(name, stat.S_IFREG, os.O_RDONLY))
+
+    def create_file(self, name: str) -> int:
+        """Create a file that only its owner can access, for `Disk.write`.
+
+        Raises FileExistsError if the name is taken, even by a dangling symbolic link.
+        """
+        with self._naming_errors(name):
+            fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self._fd)
+        return descriptors.claim(fd)
+
+    def make_subdirectory(self, name: str) -> None:
+        """Create a subdirectory that only its owner can access, unless the name is taken."""
+        with self._naming_errors(name), suppress(FileExistsError):
+            os.mkdir(name, 0o700, dir_fd=self._fd)
+
+    def link(self, old: str, new: str) -> None:
+        """Give a file a second name. Raise FileExistsError if that name is taken."""
+        try:
+            os.link(old, new, src_dir_fd=self._fd, dst_dir_fd=self._fd, follow_symlinks=False)
+        except FileExistsError:
+            raise
+        except OSError as error:
+            raise failure_of(f"cannot create the hard link {self._path / new}", error) from error
+
+    def unlink(self, name: str) -> None:
+        """Remove an entry, but never the target of a link. Raise FileTypeError if it is a directory."""
+        with self._naming_errors(name):
+            # Systems disagree on the error number for unlinking a directory.
+            if stat.S_ISDIR(os.lstat(name, dir_fd=self._fd).st_mode):
+                raise FileTypeError(self._path / name, "it is a directory, not a regular file")
+            os.unlink(name, dir_fd=self._fd)
+
+    def remove_subdirectory(self, name: str) -> None:
+        """Remove an empty subdirectory."""
+        with self._naming_errors(name):
+            os.rmdir(name, dir_fd=self._fd)
+
+    def sync(self) -> None:
+        """Flush the directory's entries to disk."""
+        try:
+            os.fsync(self._fd)
+        except OSError as error:
+            raise failure_of(f"cannot sync the directory {self._path} (fsync)", error) from error
+
+    def _open(self, name: str, file_type: int, flags: int) -> int:
+        """Open an entry that must have the given type, which is `stat.S_IFREG` or `stat.S_IFDIR`."""
+        with self._naming_errors(name):
+            # Merely opening a device can have an effect, so look first. The entry may still be replaced
+            # after that, which the flags and the second check make safe.
+            self._require_type(name, file_type, os.lstat(name, dir_fd=self._fd))
+            try:
+                fd = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, dir_fd=self._fd)
+            except OSError as error:
+                if error.errno in _WRONG_TYPE:
+                    raise FileTypeError(self._path / name, f"it is not {_TYPE_NAMES[file_type]}") from error
+                raise
+            try:
+                self._require_type(name, file_type, os.fstat(fd))
+                os.set_blocking(fd, True)
+            except BaseException:
+                os.close(fd)
+                raise
+            return fd
+
+    def _require_type(self, name: str, file_type: int, status: os.stat_result) -> None:
+        found = stat.S_IFMT(status.st_mode)
+        if found != file_type:
+            problem = f"it is {_TYPE_NAMES.get(found, 'a device')}, not {_TYPE_NAMES[file_type]}"
+            raise FileTypeError(self._path / name, problem)
+
+    @contextmanager
+    def _naming_errors(self, name: str) -> Generator[None]:
+        """Put an entry's full path into any OSError, which would otherwise have only its name."""
+        try:
+            yield
+        except OSError as error:
+            error.filename = str(self._path / name)
+            raise
