@@ -26,7 +26,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import CONTROL, in_units, shown
 from casty.base.timer import Timer
-from casty.errors import OverloadedError, ProtocolError, SerializationError
+from casty.errors import NotPermittedError, OverloadedError, ProtocolError, SerializationError
 from casty.network.connection import Connection
 from casty.network.listener import descriptors_for_connections
 from casty.network.quotas import Pool, Quota, Slots, identity_of_host
@@ -151,6 +151,9 @@ class AdmissionControl:
             identity = f"{caller.role}:{caller.name}"
             is_privileged = caller.role >= ADMINISTRATOR
             connection.is_restricted = hello.light or caller.role is not MEMBER
+        # Without TLS, this includes non-member nodes: they may host distributed actors, which must be able to
+        # send each other the same messages wherever they run.
+        connection.may_send_internal = connection.role is MEMBER and not hello.light
         refuse = partial(self._refuse_peer, connection, identity)
         if is_privileged:
             connection.quota = self._new_quota(identity, self._new_pools(), refuse, None)
@@ -343,6 +346,16 @@ class AdmissionControl:
         connection.quota.refuse("role", text)
         if not self._answer(connection, frame, "NOT_PERMITTED", text):
             connection.send(self._node.wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", "HELLO-15", text)))
+
+    def refuse_internal(self, connection: Connection, address: str, message: object) -> NotPermittedError:
+        """Count and log an `Internal` message that a peer may not send, and return the error (spec MSG-15)."""
+        text = (
+            f"{type(message).__qualname__} is an Internal message, which actor {shown(address)} does not "
+            "accept from a client or from a node without a member's certificate; send a message that does not "
+            "subclass Internal"
+        )
+        connection.quota.refuse("role", text)
+        return NotPermittedError(text)
 
     def _answer(self, connection: Connection, frame: Frame, code: str, text: str) -> bool:
         """Send an error response to a rejected ask. Return False if the frame is not an ask."""

@@ -101,6 +101,8 @@ class Connection(asyncio.BufferedProtocol, Subject):
         """The peer's role, which determines what it may send. Without TLS, every peer is unrestricted."""
         self.is_restricted = False
         """Whether the peer may name only declared classes, because it is not a member (spec CLIENT-7)."""
+        self.may_send_internal = False
+        """Whether the peer may send `Internal` messages to actors that are not replicated (spec MSG-15)."""
         self.is_limited = False
         """Whether client limits apply, because the peer is neither a member nor an administrator."""
         self._on_buffered: Callable[[int], None] | None = None

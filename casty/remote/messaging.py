@@ -15,6 +15,7 @@ from casty.actor import ActorRef, Progress, Terminated
 from casty.base import _protocol as p
 from casty.base.exceptions import EXIT_EXCEPTIONS, raise_from_loop, text_of
 from casty.base.futures import fail, resolve
+from casty.base.internal import Internal
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.pending_requests import PendingRequests
@@ -47,6 +48,7 @@ from casty.wire.messages import (
     ActorMessage,
     AskRequest,
     AskResponse,
+    ErrorFrame,
     Undecodable,
 )
 
@@ -563,6 +565,11 @@ class RemoteMessaging(MeshObserver):
             letter = DeadLetter(None, message.actor, self.node.known_as, str(error))
             self.node.registry.dead_letters.add(letter)
             return
+        if not connection.may_send_internal and isinstance(message.message, Internal):
+            refusal = self.mesh.admission.refuse_internal(connection, message.actor, message.message)
+            connection.send(self.node.wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", "MSG-15", str(refusal))))
+            self.node.registry.refuse(message.actor, (message.message, None), refusal)
+            return
         self.node.registry.deliver(message.actor, (message.message, None))
 
     def _on_ask_request(self, connection: Connection, message: AskRequest) -> None:
@@ -573,6 +580,8 @@ class RemoteMessaging(MeshObserver):
         asker = RemoteAsker(self.node, connection, number, actor, type(content), deadline)
         if isinstance(content, Undecodable):
             asker.fail(content.error)
+        elif not connection.may_send_internal and isinstance(content, Internal):
+            asker.fail(self.mesh.admission.refuse_internal(connection, actor, content))
         else:
             # Batch asks that arrived together by running the actor only after the last one is queued.
             # A watch must start immediately, though, because the next message may stop the watched actor.

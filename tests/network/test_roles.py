@@ -40,10 +40,11 @@ from casty.network.x509 import Caller, read_pem
 from casty.raft.types import ClusterId, NodeId
 from casty.replicated.protocol.requests import FAILED, NIL, OK
 from casty.replicated.server.admin_service import HANDLERS
-from casty.types import Lease
+from casty.types import DeadLetter, Lease
 from casty.wire.messages import Peers
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
+from tests.distributed.inside import status_of
 from tests.log.harness import Lines, Notes, with_notes
 from tests.log.inside import raft_host_of
 from tests.network.inside import identity_of, mesh_of, node_of, routes_of
@@ -291,6 +292,77 @@ async def test_no_role_sends_an_internal_message(role: str, ca: Authority) -> No
             refund = msgpack.ExtType(p.EXT_DATACLASS, msgpack.packb([f"{__name__}:Refund", {}]))
             assert (await peer.ask("order", refund))["code"] == "NOT_PERMITTED"
         assert await order.ask("look", timeout=BOUND) == []
+
+
+class Till(Actor[str | Refund]):
+    """An actor that replies with the number of refunds it has received. "later" sends one from a timer."""
+
+    def __init__(self, key: str = "", lease: Lease | None = None) -> None:
+        self.refunds = 0
+
+    async def receive(self, msg: str | Refund, ctx: Context[str | Refund]) -> None:
+        if isinstance(msg, Refund):
+            self.refunds += 1
+        elif msg == "later":
+            ctx.send_after(0, Refund())
+        ctx.reply(self.refunds)
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+@pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
+async def test_only_a_member_certificate_sends_internal_messages_to_other_kinds_of_actors(
+    role: str, ca: Authority
+) -> None:
+    """MSG-15, [ACTOR-79] Ordinary, singleton and distributed actors, and an instance's own address."""
+    letters: list[DeadLetter] = []
+    n1 = node(size=1, node_id="n1", tls=ca.issue("n1"), on_dead_letter=letters.append)
+    n1.distribute("till", Till)
+    tls = ca.issue("x", role=role)
+    async with n1, client(n1, node_id="x", tls=tls, on_dead_letter=letters.append) as sender:
+        await n1.spawn(Till, name="ordinary")
+        singleton = await n1.singleton("singleton", lambda lease: Till())
+        await singleton.ask("look", timeout=BOUND)
+        await sender.ref("till/other", Till).ask("look", timeout=BOUND)
+        (instance,) = (each.ref for each in node_of(n1).registry.cells() if "till/other" in each.ref.address)
+        tills = [sender.ref(name, node="n1") for name in ("ordinary", "singleton", instance.address)]
+        tills.append(sender.ref("till/1", Till))
+
+        for till in tills:
+            await till.send(Refund())
+            if role == "member":
+                assert await till.ask(Refund(), timeout=BOUND) == 2
+            else:
+                with pytest.raises(NotPermittedError, match="Refund is an Internal message"):
+                    await till.ask(Refund(), timeout=BOUND)
+        refused = [] if role == "member" else [till.address for till in tills]
+        await until(lambda: len(letters) == len(refused))
+        assert [letter.address for letter in letters] == refused
+        assert not any(letter.may_be_handled for letter in letters)
+        assert node_of(n1).refused["role"] == 2 * len(refused)
+        assert status_of(n1)["till"].actors == (2 if role == "member" else 1)
+
+        # The actor's own node and its timers may always send the message.
+        accepted = 2 if role == "member" else 0
+        own_refs = [n1.ref("ordinary", node="n1"), singleton, instance, n1.ref("till/1", Till)]
+        for till, own_ref in zip(tills, own_refs, strict=True):
+            assert await own_ref.ask(Refund(), timeout=BOUND) == accepted + 1
+            await till.ask("later", timeout=BOUND)
+            async with asyncio.timeout(BOUND):
+                while await till.ask("look") != accepted + 2:
+                    pass
+
+
+@pytest.mark.real_time
+async def test_without_tls_nodes_send_internal_messages_but_light_clients_do_not() -> None:
+    """MSG-15, [ACTOR-79] A non-member node may host distributed actors, so it is not refused."""
+    async with node(size=1, node_id="n1") as n1, client(n1) as host:
+        await n1.spawn(Till, name="till")
+        await until(lambda: routes_of(host).to(NodeId("n1"), "actor", MEMBER) is not None)
+        async with peer_of(n1, light=True, requests=4) as light:
+            refund = msgpack.ExtType(p.EXT_DATACLASS, msgpack.packb([f"{__name__}:Refund", {}]))
+            assert (await light.ask("till", refund))["code"] == "NOT_PERMITTED"
+        assert await host.ref("till", node="n1").ask(Refund(), timeout=BOUND) == 1
 
 
 class Replier(Actor[Any]):

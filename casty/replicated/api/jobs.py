@@ -9,17 +9,9 @@ from types import UnionType
 from typing import TYPE_CHECKING, ClassVar, Protocol, Self, cast, get_origin, is_typeddict
 
 from casty.base.arguments import checked_seconds, shown_value
+from casty.base.internal import Internal
 from casty.errors import ApplicationError
 from casty.replicated.api.job_settings import check_max_crashes, check_worker_limits
-
-
-class Internal:
-    """A base class for messages that only replicated actors and their timers may send (ACTOR-79).
-
-    Sending such a message from a client or a node raises `NotPermittedError`.
-    """
-
-    __slots__ = ()
 
 
 class Job[R]:
