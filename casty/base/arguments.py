@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+import sys
+from collections import deque
 from collections.abc import Iterable
-from typing import cast, overload
+from dataclasses import fields, is_dataclass
+from typing import Any, cast, overload
 
 SECONDS_MAX = 1e9
 """Longest accepted duration, about thirty years. Callers who want no limit should pass None."""
+
+_SHOWN_LENGTH_MAX = 80
+
+# The largest value that `shown_value` passes to `repr`, which cannot be interrupted, and which copies the
+# text of the innermost value once for each level of nesting.
+_REPR_BYTES_MAX = 16_384
+_REPR_DEPTH_MAX = 8
 
 
 def checked_seconds(name: str, value: float, *, least: float = 0.0, most: float = SECONDS_MAX) -> float:
@@ -100,12 +110,45 @@ def checked_callable(name: str, value: object) -> None:
 
 
 def shown_value(value: object) -> str:
-    """Return a short representation of `value` for an error message, even if its `repr` raises."""
+    """Return a short representation of `value` for an error message, even if it is huge or `repr` raises."""
     if not isinstance(value, int) or isinstance(value, bool):
         try:
-            return f"{value!r:.80}"
+            if type(value) is str or type(value) is bytes:
+                value = value[:_SHOWN_LENGTH_MAX]
+            if _is_too_large_for_repr(value):
+                return f"a large {type(value).__name__}"
+            return repr(value)[:_SHOWN_LENGTH_MAX]
         except Exception:
             return f"a {type(value).__name__}"
     if abs(value) > 10**30:
         return f"a number of {value.bit_length():,} bits"
     return f"{value:,}" if abs(value) >= 100_000 else str(value)
+
+
+def _is_too_large_for_repr(value: object) -> bool:
+    """Return whether a value is too large or too deeply nested to show, without visiting all of it."""
+    size = 0
+    pending = [(value, 0)]
+    while pending:
+        part, depth = pending.pop()
+        size += sys.getsizeof(part)
+        if size > _REPR_BYTES_MAX or depth > _REPR_DEPTH_MAX:
+            return True
+        pending.extend((child, depth + 1) for child in _children_of(part))
+    return False
+
+
+def _children_of(value: Any) -> Iterable[object]:
+    """Return the values that the `repr` of a collection, a record or an exception includes."""
+    kind: Any = type(cast("object", value))
+    if issubclass(kind, dict):
+        return [*value.keys(), *value.values()]
+    if issubclass(kind, (list, tuple, set, frozenset, deque)):
+        return cast("Iterable[object]", value)
+    if issubclass(kind, BaseException):
+        return [value.args, value.__dict__]
+    if is_dataclass(kind):
+        return [getattr(value, field.name, None) for field in fields(kind) if field.repr]
+    if hasattr(kind, "__pydantic_fields_set__"):
+        return [value.__dict__, value.__pydantic_extra__]
+    return ()
