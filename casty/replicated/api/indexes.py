@@ -28,12 +28,17 @@ from typing import (
 from uuid import UUID
 
 from casty.base.annotations import hints_of, signature_of, value_of
+from casty.base.arguments import shown_value
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import LAST
 from casty.replicated.store.index_keys import END_OF_VALUES
+from casty.replicated.store.keys import ADDRESS_BYTES_MAX
 from casty.values.field_types import Check, check_of
 from casty.values.records import is_named_tuple
+
+ENTRY_BYTES_MAX: Final = 2048
+"""The maximum encoded size of one entry's values, which become part of a store key."""
 
 _VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
 
@@ -183,8 +188,13 @@ def unique_index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
 def encode_value(value: object) -> bytes:
     """Encode one value of an index entry as bytes that sort like the value.
 
+    A string that is too long for any entry is truncated. It is then still too long, and compares with every
+    entry as the whole string would.
+
     Raises TypeError if the type is not supported. The error names only the type, never the value.
     """
+    if type(value) is str or type(value) is bytes:
+        return sort_key(value[:ENTRY_BYTES_MAX])
     if type(value) in _VALUE_TYPES:
         return sort_key(value)
     if isinstance(value, Enum):
@@ -194,6 +204,23 @@ def encode_value(value: object) -> bytes:
     else:
         advice = "expected str, bytes, int, bool, UUID, date, datetime or None"
     raise TypeError(f"an index cannot hold a value of type {type(value).__qualname__}; {advice}")
+
+
+def encode_entry(values: Sequence[object]) -> list[bytes] | None:
+    """Encode each value of an entry, or return None as soon as they exceed `ENTRY_BYTES_MAX` together.
+
+    Raises TypeError if a type is not supported.
+    """
+    if len(values) > ENTRY_BYTES_MAX:  # each value takes at least one byte
+        return None
+    encoded: list[bytes] = []
+    size = 0
+    for value in values:
+        encoded.append(encode_value(value))
+        size += len(encoded[-1])
+        if size > ENTRY_BYTES_MAX:
+            return None
+    return encoded
 
 
 class EntrySource(Protocol):
@@ -322,8 +349,8 @@ class Entries[*V]:
             Up to `limit` rows.
 
         Raises:
-            TypeError: `limit` or `offset` is not an integer, or `after` is not a row of this selection's
-                type, according to the return annotation of the index method.
+            TypeError: `limit` or `offset` is not an integer, or `after` is larger than any row, or is not
+                a row of this selection's type, according to the return annotation of the index method.
             ValueError: `limit` or `offset` is negative.
         """
         _check_count("limit", limit)
@@ -356,10 +383,15 @@ class Entries[*V]:
         items = cast("Sequence[object]", row) if isinstance(row, tuple | list) else ()
         if not items or not isinstance(actor_key := items[-1], str):
             raise TypeError("`after` must be a row that page() has returned, which ends with an actor's key")
-        values = items[:-1]
+        values = items[: min(len(items) - 1, ENTRY_BYTES_MAX + 1)]  # one too many suffices to refuse the row
+        encoded_values = encode_entry(values)
+        if encoded_values is None or len(actor_key) > ADDRESS_BYTES_MAX:
+            raise TypeError(
+                f"`after` is larger than any row, which has at most {ENTRY_BYTES_MAX:,} bytes of values and a "
+                f"key of {ADDRESS_BYTES_MAX} bytes; pass a row that page() has returned"
+            )
         position = self._selection.prefix
-        for value in values:
-            encoded = encode_value(value)
+        for encoded in encoded_values:
             self._require_comparable("a value of `after`", position, encoded)
             position += encoded
         index = self._source.definition()
@@ -378,4 +410,4 @@ def _check_count(name: str, number: object) -> None:
     if not isinstance(number, int):
         raise TypeError(f"{name} must be an integer, not a {type(number).__qualname__}")
     if number < 0:
-        raise ValueError(f"{name} must not be negative, but is {number}")
+        raise ValueError(f"{name} must not be negative, but is {shown_value(number)}")

@@ -7,7 +7,6 @@ from enum import Enum
 from operator import attrgetter
 from typing import Any, Final, NoReturn, cast
 
-from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import ABSENT, LAST, TableState
 
 
@@ -21,9 +20,9 @@ class Table[K, V](MutableMapping[K, V]):
     skipped.
 
     A key can be a str, bytes, int, UUID, date, datetime, None, an enum with such values, or a tuple of any
-    of these. Other keys raise `TypeError`, as does a new key that differs from an existing one only in its
-    enum class. Declare the types, as in `Table[str, int]()`, so that Casty can detect when a deploy changes
-    them (ACTOR-95).
+    of these, with at most 64 KiB and 256 items. Other keys raise `TypeError`, as does a new key that differs
+    from an existing one only in its enum class. Declare the types, as in `Table[str, int]()`, so that Casty
+    can detect when a deploy changes them (ACTOR-95).
 
     Values can be anything that a message can contain. A table must be assigned directly to an attribute; it
     cannot be nested in another value or sent as a reply (ACTOR-59).
@@ -43,6 +42,8 @@ class Table[K, V](MutableMapping[K, V]):
 
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None:
         self._state: TableState[K, V] = TableState()
+        if issubclass(type(items), Table):
+            self._state.origin = state_of(cast("Table[K, V]", items)).origin
         if items:
             self.update(items)
 
@@ -50,18 +51,20 @@ class Table[K, V](MutableMapping[K, V]):
         return self._state.size()
 
     def __getitem__(self, key: K) -> V:
-        row = self._state.row_at(sort_key(key))
+        state = self._state
+        row = state.row_at(state.encode_key(key))
         if row is None or (row[0] != key and _differ(row[0], key)):
             raise KeyError(key)
         return row[1]
 
     def __contains__(self, key: object) -> bool:
-        found = self._state.key_at(sort_key(key), key)
+        state = self._state
+        found = state.key_at(state.encode_key(key), key)
         return found is not ABSENT and (found == key or not _differ(found, key))
 
     def __setitem__(self, key: K, value: V) -> None:
         state = self._state
-        encoded_key = sort_key(key)
+        encoded_key = state.encode_key(key)
         found = state.key_at(encoded_key, key)
         if found is ABSENT:
             found = key
@@ -79,7 +82,7 @@ class Table[K, V](MutableMapping[K, V]):
 
     def __delitem__(self, key: K) -> None:
         state = self._state
-        encoded_key = sort_key(key)
+        encoded_key = state.encode_key(key)
         found = state.key_at(encoded_key, key)
         if found is ABSENT or (found != key and _differ(found, key)):
             raise KeyError(key)
@@ -118,8 +121,8 @@ class Table[K, V](MutableMapping[K, V]):
             TypeError: A bound is not a valid key.
         """
         state = self._state
-        first = b"" if start is None else sort_key(start)
-        last = LAST if stop is None else sort_key(stop)
+        first = b"" if start is None else state.encode_key(start)
+        last = LAST if stop is None else state.encode_key(stop)
         return (
             row
             for encoded_key in state.encoded_keys(first, last, reverse=reverse)

@@ -10,7 +10,14 @@ from typing import Any, Final, cast
 from casty.base.sorted_map import OrderedMap, SortedMap, end_of
 from casty.base.text import shown
 from casty.errors import SerializationError
-from casty.replicated.api.table_keys import Sample, samples_in
+from casty.replicated.api.table_keys import (
+    KEY_BYTES_MAX,
+    KEY_ITEMS_MAX,
+    Sample,
+    bounded_sort_key,
+    samples_in,
+    sort_key,
+)
 from casty.replicated.store.state_machine import Writes
 from casty.values.packing import pack, unpack
 
@@ -38,11 +45,14 @@ class TableState[K, V]:
         "_stored_size",
         "added",
         "deleted",
+        "origin",
         "touched",
     )
 
     def __init__(self, rows: Rows | None = None, samples: Counter[Sample] | None = None) -> None:
         self._rows = rows
+        self.origin = rows
+        """The stored rows of this table, or of the table that it is a copy of."""
         self._is_cleared = False
         self.touched: dict[bytes, tuple[K, V]] = {}
         """The rows that were read or set, by `sort_key`."""
@@ -57,6 +67,22 @@ class TableState[K, V]:
         self._growth = 0
         self._samples = samples
         """How many times each enum member or named tuple class occurs in the keys."""
+
+    def encode_key(self, key: object) -> bytes:
+        """Return the `sort_key` of a key. Raise TypeError if the key is not supported or is too large.
+
+        Casty 0.5 had no size limit, so an oversized key is accepted if a stored key begins in the same way.
+        """
+        prefix, is_complete = bounded_sort_key(key)
+        if is_complete:
+            return prefix
+        origin = self.origin
+        if origin is not None and origin.data.first(origin.prefix + prefix) is not None:
+            return sort_key(key)
+        raise TypeError(
+            f"a Table key of type {type(key).__name__} is too large; the limit is {KEY_BYTES_MAX:,} bytes, "
+            f"and {KEY_ITEMS_MAX} items for a tuple, so use a hash of the value as the key"
+        )
 
     def size(self) -> int:
         if self._stored_size is None:

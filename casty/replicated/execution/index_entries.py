@@ -14,16 +14,13 @@ from typing import Final, NoReturn, cast
 from casty.base.sorted_map import OrderedMap
 from casty.errors import SerializationError, StorageError
 from casty.replicated.api.actor import ReplicatedContext
-from casty.replicated.api.indexes import AnyIndex, Index, encode_value
+from casty.replicated.api.indexes import ENTRY_BYTES_MAX, AnyIndex, Index, encode_entry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.store.index_keys import ActorEntries, IndexKeys
 from casty.values.value_codec import ValueCodec
 
 ENTRIES_MAX: Final = 1000
 """The maximum number of entries for one actor in one index. All are recomputed whenever the actor changes."""
-
-ENTRY_BYTES_MAX: Final = 2048
-"""The maximum encoded size of one entry's values, which become part of a store key."""
 
 
 class InvalidIndexError(Exception):
@@ -98,17 +95,17 @@ def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: Val
             )
         values = cast("tuple[object, ...]", entry)
         try:
-            encoded = b"".join(map(encode_value, values))
+            encoded = encode_entry(values)
         except TypeError as error:
             raise _invalid(declared, f"returned an invalid entry: {error}") from None
-        if len(encoded) > ENTRY_BYTES_MAX:
+        if encoded is None:
             raise _invalid(
                 declared,
-                f"returned an entry of {len(encoded):,} bytes; the limit is {ENTRY_BYTES_MAX:,}, "
+                f"returned an entry that is too large; the limit is {ENTRY_BYTES_MAX:,} bytes, "
                 "so index a prefix or a hash of the value",
             )
         try:
-            entries[encoded] = codec.encode([*values, key])
+            entries[b"".join(encoded)] = codec.encode([*values, key])
         except SerializationError:
             raise _invalid(declared, "returned a value that cannot be serialized") from None
     return entries

@@ -10,9 +10,12 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from casty.base.arguments import checked_flag
+from casty.base.arguments import checked_flag, shown_value
 from casty.replicated.api.jobs import progress_as
-from casty.replicated.store.keys import TimerRecord
+from casty.replicated.store.keys import OWN_ADDRESS_BYTES_MAX, TimerRecord
+
+_KEY_BYTES_MAX: Final = OWN_ADDRESS_BYTES_MAX + 32
+"""An upper bound for the store key in a handle: an address, with delimiters, a time and a revision."""
 
 
 class HandleEffects(Protocol):
@@ -48,6 +51,16 @@ def running(what: str) -> HandleOwner:
     return invocation
 
 
+def _checked_key(key: object) -> bytes:
+    """Validate and return the store key in a handle, which may have come from an untrusted message."""
+    if not isinstance(key, bytes) or len(key) > _KEY_BYTES_MAX:
+        raise ValueError(
+            f"the key of this handle is malformed: {shown_value(key)}; "
+            "use a handle that the context returned for a timer or a job"
+        )
+    return key
+
+
 @dataclass(frozen=True, slots=True)
 class StoredTimer:
     """A `Timer` that can be stored in a replicated actor's state."""
@@ -57,12 +70,12 @@ class StoredTimer:
 
     def cancel(self) -> None:
         """Cancel the timer, so that it sends no more messages."""
-        running("a timer").effects().cancel_timer(self.key)
+        running("a timer").effects().cancel_timer(_checked_key(self.key))
 
     @property
     def is_done(self) -> bool:
         """Whether the timer will send no more messages."""
-        return running("a timer").effects().timer(self.key) is None
+        return running("a timer").effects().timer(_checked_key(self.key)) is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +88,11 @@ class StoredJob:
 
     def cancel(self, *, interrupt: bool = False) -> None:
         checked_flag("interrupt", interrupt)
-        running("the handle of a job").effects().cancel_job(self.key, interrupt=interrupt)
+        running("the handle of a job").effects().cancel_job(_checked_key(self.key), interrupt=interrupt)
 
     def progress[T](self, kind: type[T]) -> T | None:
-        return progress_as(kind, running("the handle of a job").effects().progress_of(self.key))
+        return progress_as(kind, running("the handle of a job").effects().progress_of(_checked_key(self.key)))
 
     @property
     def is_done(self) -> bool:
-        return running("the handle of a job").effects().queue_of(self.key) is None
+        return running("the handle of a job").effects().queue_of(_checked_key(self.key)) is None
