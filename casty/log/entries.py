@@ -13,11 +13,17 @@ from typing import Final
 
 from casty.errors import MessageTooLargeError
 from casty.raft.types import Entry, EntryKind, Index
+from casty.values.packing import ScalarReader, broken_rule, unpack
 
 MARK: Final = b"\xc1"
 
 COMMAND_OVERHEAD = 1024
 """Bytes reserved for the AppendEntries framing around a single command."""
+
+_SMALL_BATCH_BYTES: Final = 256 << 10
+"""A batch up to this size is unpacked in one step, because no msgpack of this size needs much over 30 MB."""
+
+_BATCH_FIELDS: Final = 5
 
 _RECOVERED: Final = MARK + MARK
 _VALUE_START: Final = len(_RECOVERED) + 8
@@ -26,6 +32,43 @@ _VALUE_START: Final = len(_RECOVERED) + 8
 def is_batch(entry: Entry) -> bool:
     """Return whether a log entry holds a batch of writes to the store."""
     return entry.kind is EntryKind.COMMAND and entry.data[:1] == MARK and entry.data[:2] != _RECOVERED
+
+
+def unpack_batch(data: bytes) -> object:
+    """Unpack the msgpack value of an untrusted batch, whose fields the caller must still validate.
+
+    One byte of msgpack can become a list or dict of 64 bytes. A large batch is therefore read piece by piece,
+    and refused at the first array or map that a batch does not have (spec REPLICA-2).
+
+    Raises:
+        ValueError: The batch is malformed.
+    """
+    packed = data[len(MARK) :]
+    try:
+        if len(packed) <= _SMALL_BATCH_BYTES:
+            return unpack(packed)
+        return _read_batch(ScalarReader(packed))
+    except Exception as error:  # msgpack raises several unrelated types
+        raise ValueError(f"the batch is malformed: {broken_rule(error)[1]}") from None
+
+
+def _read_batch(reader: ScalarReader) -> list[object]:
+    if (length := reader.array_length()) != _BATCH_FIELDS:
+        raise ValueError(f"it has {length:,} fields; expected two revisions, a time, ranges and keys")
+    previous = reader.scalar()
+    revision = reader.scalar()
+    time = reader.scalar()
+    # Repeating a range has no effect, and millions of repetitions would compress to almost nothing.
+    ranges = dict.fromkeys(_read_range(reader) for _ in range(reader.array_length()))
+    keys = {reader.scalar(): reader.scalar() for _ in range(reader.map_length())}
+    reader.finish()
+    return [previous, revision, time, [list(bounds) for bounds in ranges], keys]
+
+
+def _read_range(reader: ScalarReader) -> tuple[object, object]:
+    if (length := reader.array_length()) != 2:
+        raise ValueError(f"a range has {length:,} items; expected a start and a stop")
+    return reader.scalar(), reader.scalar()
 
 
 def as_recovered(index: Index, entry: Entry) -> Entry:

@@ -13,10 +13,11 @@ import re
 from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import islice
 from types import MappingProxyType
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, NoReturn, TypeGuard
 
 from msgpack import ExtType, Packer, Unpacker, unpackb
 from msgpack.exceptions import (
+    BufferFull,
     ExtraData,
     FormatError,
     OutOfData,
@@ -93,7 +94,7 @@ def pack_values(values: list[Any]) -> bytes:
 
 
 def read_values(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
-    """Decode a msgpack stream, yielding a list of values per chunk. Raise `ValueError` if it is invalid."""
+    """Decode a trusted msgpack stream, yielding a list of values per chunk. Raise `ValueError` if invalid."""
     unpacker: Any = Unpacker(max_buffer_size=0)
     size = end = 0
     for chunk in chunks:
@@ -129,33 +130,120 @@ def leading_string(data: bytes) -> str | None:
     return first if type(first) is str else None
 
 
-def split_pairs(chunks: Iterable[bytes], group_bytes: int) -> Iterator[tuple[list[Any], bytes]]:
-    """Split a msgpack stream into groups of whole pairs, and yield each group's values and original bytes.
+class PairSplitter:
+    """Splits an untrusted stream of msgpack bins into groups of whole pairs.
 
-    The first pair is a group of its own. Later groups end once they have `group_bytes` bytes. Raise
-    `ValueError` if the stream is invalid or has an odd number of values.
+    The first pair is a group of its own. Later groups end once they have `group_bytes` bytes. An array or map
+    is refused at its header, so memory use is proportional to the bytes of one chunk and one group.
     """
-    unpacker: Any = Unpacker(max_buffer_size=0)
-    unsplit = bytearray()
-    values: list[Any] = []
-    begin = end = 0
-    for chunk in chunks:
-        unpacker.feed(chunk)
-        unsplit += chunk
-        for value in unpacker:
-            values.append(value)
-            if len(values) % 2:
-                continue
-            end = unpacker.tell()
-            if not begin or end - begin >= group_bytes:
-                yield values, bytes(unsplit[: end - begin])
-                del unsplit[: end - begin]
-                values = []
-                begin = end
-    if len(unsplit) != end - begin:
-        raise ValueError("the data ends inside a pair of values")
-    if values:
-        yield values, bytes(unsplit)
+
+    def __init__(self, group_bytes: int) -> None:
+        self._group_bytes = group_bytes
+        # The limits refuse every container that has elements, and the hooks refuse the empty ones.
+        self._unpacker = Unpacker(
+            max_buffer_size=0,
+            max_array_len=0,
+            max_map_len=0,
+            max_str_len=0,
+            max_ext_len=0,
+            list_hook=_refuse_container,
+            object_hook=_refuse_container,
+        )
+        self._unsplit = bytearray()
+        self._values: list[Any] = []
+        self._group_start = 0
+        self._pair_end = 0
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The number of bytes that were fed, but are not part of a finished group yet."""
+        return len(self._unsplit)
+
+    def feed(self, chunk: bytes) -> list[tuple[list[bytes], bytes]]:
+        """Return the values and original bytes of each group that ends in the stream's next chunk.
+
+        Raise `ValueError` if the stream contains anything but bins.
+        """
+        groups: list[tuple[list[bytes], bytes]] = []
+        unpacker = self._unpacker
+        values = self._values
+        pair_end = self._pair_end
+        group_end = self._group_start + self._group_bytes if self._group_start else 0
+        self._unsplit += chunk
+        try:
+            unpacker.feed(chunk)
+            for value in unpacker:
+                values.append(value)
+                if len(values) % 2:
+                    continue
+                pair_end = unpacker.tell()
+                if pair_end >= group_end:
+                    groups.append(self._take_group(pair_end))
+                    values = self._values
+                    group_end = pair_end + self._group_bytes
+        except BufferFull:
+            raise ValueError("it contains a value that is too long to decode") from None
+        except ValueError:
+            raise ValueError(_NOT_A_BIN) from None
+        self._pair_end = pair_end
+        return groups
+
+    def finish(self) -> list[tuple[list[bytes], bytes]]:
+        """Return the last group, if there is one. Raise `ValueError` if it is malformed or incomplete."""
+        if len(self._unsplit) != self._pair_end - self._group_start:
+            raise ValueError("it ends inside a pair of values")
+        return [self._take_group(self._pair_end)] if self._values else []
+
+    def _take_group(self, end: int) -> tuple[list[bytes], bytes]:
+        values = self._values
+        if not {bytes}.issuperset(map(type, values)):
+            raise ValueError(_NOT_A_BIN)
+        size = end - self._group_start
+        data = bytes(memoryview(self._unsplit)[:size])
+        del self._unsplit[:size]
+        self._values = []
+        self._group_start = end
+        return values, data
+
+
+_NOT_A_BIN: Final = "it contains a value that is not a msgpack bin"
+
+
+def _refuse_container(container: object) -> NoReturn:
+    raise ValueError(_NOT_A_BIN)
+
+
+class ScalarReader:
+    """Reads untrusted msgpack one header or scalar at a time, so that the caller dictates its form.
+
+    The methods raise `ValueError`, or msgpack's `OutOfData`, if the data does not have the requested form.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._unpacker = _reader(data)
+
+    def array_length(self) -> int:
+        """Read the header of an array, and return its number of elements."""
+        length: int = self._unpacker.read_array_header()
+        return length
+
+    def map_length(self) -> int:
+        """Read the header of a map, and return its number of pairs."""
+        length: int = self._unpacker.read_map_header()
+        return length
+
+    def scalar(self) -> object:
+        """Read a value that is not an array, a map or an extension value."""
+        offset = self._unpacker.tell()
+        if offset < len(self._data) and self._data[offset] in _CONTAINERS:
+            raise ValueError(f"the value at offset {offset} is an array, a map or an extension value")
+        return self._unpacker.unpack()
+
+    def finish(self) -> None:
+        """Check that all of the data has been read."""
+        if self._unpacker.tell() != len(self._data):
+            raise ValueError("bytes follow the value")
 
 
 def extension(code: int, body: bytes) -> Extension:

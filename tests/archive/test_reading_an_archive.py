@@ -6,21 +6,28 @@ import asyncio
 import sqlite3
 import time
 import tracemalloc
-from contextlib import closing
+from collections.abc import Generator
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from random import Random
 from typing import NamedTuple
 
 import pytest
 
 import casty
+from casty.archive import chains
 from casty.archive.bucket import Folder
 from casty.archive.coverage import Target
 from casty.cli.main import main
 from casty.cluster import backup_file
+from casty.log.apply.skips import name_of
+from casty.log.entries import MARK
+from casty.raft.types import Index
 from casty.replicated.store import sorted_file
-from casty.replicated.store.state_machine import Writes
+from casty.replicated.store.state_machine import Store, Writes
 from casty.testing import check_backup
+from casty.values.packing import pack, pack_values
 from tests.archive.test_restore import History, restore_command
 
 pytestmark = pytest.mark.extended
@@ -108,6 +115,101 @@ def test_export_and_check_backup_refuse_what_a_restore_refuses(
         check_backup(accident.archive, setup, until=datetime(2001, 1, 1, tzinfo=UTC))
     with pytest.raises(AssertionError, match="'order' has stored actors"):
         check_backup(accident.archive, lambda system: None)
+
+
+EMPTY_ARRAYS = b"\xdd" + (2 << 20).to_bytes(4) + b"\x90" * (2 << 20)
+"""Two megabytes of msgpack that need 130 MB once decoded."""
+
+
+@contextmanager
+def little_memory() -> Generator[None]:
+    """Fail if the block allocates 32 MiB at once."""
+    tracemalloc.start()
+    try:
+        yield
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 32 << 20
+
+
+def assert_every_reader_refuses(history: History, problem: str, capsys: pytest.CaptureFixture[str]) -> None:
+    archive = str(history.archive)
+    output = history.archive.parent / "output"
+    for command in (
+        ["backup", "--verify", archive],
+        ["export", archive, str(output)],
+        ["restore", archive, str(output), "--node-id", "n1"],
+    ):
+        assert main(command) == 78
+        assert problem in capsys.readouterr().err
+        assert not output.exists()
+    with pytest.raises(OSError, match=problem):
+        check_backup(archive, setup)
+
+
+@pytest.mark.parametrize(
+    ("tail", "problem"),
+    [
+        pytest.param(EMPTY_ARRAYS, "not a msgpack bin", id="arrays"),
+        pytest.param(pack_values([b"a", b""]), "not sorted", id="unsorted"),
+        pytest.param(pack(b"~~") + b"\xc6\xff\xff\xff\xff", "ends inside", id="declared-length"),
+        pytest.param(pack_values([b"~~", bytes(4 << 20)]), "gunzip", id="compressed-value"),
+        pytest.param(
+            pack_values([item for last in range(200) for item in (b"~" * 20_000 + bytes([last]), b"")]),
+            "gunzip",
+            id="compressed-keys",
+        ),
+    ],
+)
+def test_forged_store_is_refused_in_little_memory(
+    tail: bytes,
+    problem: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """[REPLICA-5] The checksums match, and the damage lies beyond what listing the archive reads."""
+    monkeypatch.setattr(chains, "PART_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(
+        Store, "snapshot", lambda store: iter([store.head(), pack(b"~"), pack(bytes(999)), tail])
+    )
+    history = History(tmp_path / "archive")
+    history.change(1)
+    history.write_chain(1, 2, [])
+    with little_memory():
+        assert_every_reader_refuses(history, problem, capsys)
+
+
+def test_large_value_and_compressible_store_are_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chains, "PART_BYTES_MAX", 1 << 20)
+    writes = Writes()
+    writes.keys = {b"~%d" % number: bytes(100_000) for number in range(50)}
+    writes.keys[b"~large"] = Random(0).randbytes(3 << 20)
+    history = History(tmp_path / "archive")
+    history.change(1, writes)
+    history.write_chain(1, 2, [], callback=b"\x91\x90")
+    assert main(["backup", "--verify", str(history.archive)]) == 0
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(b"", b""), (b"\x95", b"\0\0\x90\x80"), (b"\x95\0\0\0", b"\x80"), (b"\x95\0\0\0\x90\x81\xc4\x01k", b"")],
+    ids=["batch", "revision", "ranges", "value"],
+)
+def test_forged_batch_is_refused_or_skipped_in_little_memory(
+    before: bytes, after: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[REPLICA-2]"""
+    history = History(tmp_path / "archive")
+    history.change(1)
+    history.command(MARK + before + EMPTY_ARRAYS + after)
+    history.write_chain(1, 2, [3])
+    with little_memory():
+        assert_every_reader_refuses(history, "entry 3 cannot be decoded", capsys)
+        assert restore_command(history, "--skip-entries", name_of(Index(3), history.entries[2])) == 0
 
 
 @pytest.mark.slow

@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from zlib import crc32
 
 from casty.base.arguments import checked_texts
-from casty.log.entries import MARK, is_batch
+from casty.log.entries import is_batch, unpack_batch
 from casty.raft.types import Entry, EntryKind, Index
-from casty.values.packing import has_form, unpack
+from casty.values.packing import has_form
 from casty.wire import store_formats
 
 _NAME = re.compile(r"([1-9][0-9]{0,18}):([1-9][0-9]{0,18}):([0-9a-f]{8})", re.ASCII)
@@ -57,8 +57,8 @@ def _activates_format(entry: Entry) -> bool:
     if not is_batch(entry):
         return False
     try:
-        fields = unpack(entry.data[len(MARK) :])
-    except Exception:  # unreadable entries are the ones that need skipping
+        fields = unpack_batch(entry.data)
+    except ValueError:  # unreadable entries are the ones that need skipping
         return False
     return has_form(fields, [(bytes, bytes, int, list, dict)]) and store_formats.KEY in fields[-1]
 

@@ -13,7 +13,8 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from casty.base.sorted_map import KEY_BYTES, Part
-from casty.values.packing import pack, pack_values, read_values, split_pairs, unpack_values
+from casty.replicated.store.state_machine import Group, StateParser
+from casty.values.packing import pack, pack_values, read_values, unpack_values
 
 BLOCK_BYTES = 16 << 10
 """The target size of a block. Smaller blocks are faster to read, but need a larger index."""
@@ -147,16 +148,35 @@ class BlockIndex:
     @classmethod
     def scan(cls, chunks: Iterable[bytes]) -> BlockIndex:
         """Index a state that any implementation may have encoded. Raise ValueError if it is malformed."""
-        groups = split_pairs(chunks, BLOCK_BYTES)
-        _, head = next(groups, (None, b""))
-        index = cls(head)
-        last = b""
-        for items, data in groups:
-            if not {bytes}.issuperset(map(type, items)):
-                raise ValueError("the store snapshot contains a value that is not a msgpack bin")
-            keys = items[::2]
-            if not all(map(bytes.__lt__, [last, *keys], keys)):
-                raise ValueError("the keys of the store snapshot are not sorted")
-            index.add(Block(keys[0], len(keys), data, checksum_of(data)))
-            last = keys[-1]
-        return index
+        builder = IndexBuilder()
+        for chunk in chunks:
+            builder.feed(chunk)
+        return builder.finish()
+
+
+class IndexBuilder:
+    """Indexes an untrusted state as its chunks arrive. The methods raise ValueError if it is malformed."""
+
+    def __init__(self) -> None:
+        self._parser = StateParser(BLOCK_BYTES)
+        self._index = BlockIndex(b"")
+
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate size of the index so far, and of the block that is still incomplete."""
+        return self._index.memory_bytes + self._parser.buffered_bytes
+
+    def feed(self, chunk: bytes) -> None:
+        """Index the state's next chunk."""
+        self._add(self._parser.feed(chunk))
+
+    def finish(self) -> BlockIndex:
+        """Return the index of the whole state."""
+        self._add(self._parser.finish())
+        return self._index
+
+    def _add(self, groups: Iterable[Group]) -> None:
+        if not self._index.head:
+            self._index = BlockIndex(self._parser.head)
+        for keys, _, data in groups:
+            self._index.add(Block(keys[0], len(keys), data, checksum_of(data)))

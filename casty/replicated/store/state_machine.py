@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, count, repeat
 from types import NoneType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from casty.base.sorted_map import OrderedMap, SortedMap, end_of
 from casty.base.text import shown
-from casty.log.entries import MARK
+from casty.log.entries import MARK, unpack_batch
 from casty.raft.types import Index, Millis
-from casty.values.packing import broken_rule, has_form, pack, pack_values, read_values, unpack
+from casty.values.packing import PairSplitter, has_form, pack, pack_values
 from casty.wire import store_formats
 
 REVISION_BYTES: Final = 16
@@ -31,6 +31,9 @@ WRITE_BYTES: Final = 11
 
 CHUNK_BYTES: Final = 1 << 20
 """The approximate amount of data that a snapshot copies at a time."""
+
+_LOAD_BYTES: Final = 256 << 10
+"""The approximate amount of a snapshot that is added to the map at a time."""
 
 BOOKKEEPING_BYTES: Final = 1024
 """The space that a batch reserves for its header and one session record."""
@@ -101,10 +104,7 @@ class Batch(NamedTuple):
     @classmethod
     def decode(cls, data: bytes) -> Batch:
         """Decode a batch, or raise ValueError if it is malformed (spec REPLICA-2)."""
-        try:
-            fields = unpack(data[len(MARK) :])
-        except Exception as error:
-            raise ValueError(f"the batch is not valid msgpack: {broken_rule(error)[1]}") from None
+        fields = unpack_batch(data)
         if has_form(fields, _BATCH):
             previous, revision, time, ranges, keys = fields
             has_revisions = len(previous) in (0, REVISION_BYTES) and len(revision) == REVISION_BYTES
@@ -191,20 +191,12 @@ class Store:
         Raise ValueError if it is malformed, and StoreTooLargeError once it takes `bytes_max` bytes of memory.
         """
         data = SortedMap()
-        head: list[bytes] = []
-        last = b""
-        for items in _pairs(chunks):
-            if not head:
-                head = items[:2]
-                del items[:2]
-            keys = [last, *items[::2]]
-            if not all(map(bytes.__lt__, keys, keys[1:])):
-                raise ValueError("the store snapshot is corrupt: its keys are not sorted")
-            data.extend(keys[1:], items[1::2])
-            last = keys[-1]
+        parser = StateParser(_LOAD_BYTES)
+        for group in _groups(parser, chunks):
+            data.extend(group.keys, group.values)
             if bytes_max is not None and data.size >= bytes_max:
                 raise StoreTooLargeError
-        return partial(self.replace, data, *_checked_head(head))
+        return partial(self.replace, data, parser.revision, parser.time)
 
     def replace(self, data: OrderedMap, revision: bytes, time: Millis) -> None:
         """Install the state of a snapshot."""
@@ -227,27 +219,90 @@ def _chunks(data: OrderedMap) -> Iterator[bytes]:
     data.release()
 
 
+class Group(NamedTuple):
+    """One or more consecutive keys of a state, with their values and the bytes that encode both."""
+
+    keys: list[bytes]
+    values: list[bytes]
+    data: bytes
+
+
+class StateParser:
+    """Parses the store's state in an untrusted snapshot as its chunks arrive (spec REPLICA-5).
+
+    Items are returned in groups of about `group_bytes` bytes. The methods raise ValueError if the state is
+    malformed.
+    """
+
+    def __init__(self, group_bytes: int) -> None:
+        self.head = b""
+        """The encoded revision and time with which the state begins, or empty until both have arrived."""
+        self.revision = b""
+        self.time = Millis(0)
+        self._splitter = PairSplitter(group_bytes)
+        self._last_key = b""
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the group that is still incomplete."""
+        return self._splitter.buffered_bytes
+
+    def feed(self, chunk: bytes) -> list[Group]:
+        """Return the groups that end in the state's next chunk."""
+        try:
+            return self._checked(self._splitter.feed(chunk))
+        except ValueError as error:
+            raise _corrupt(error) from None
+
+    def finish(self) -> list[Group]:
+        """Check that the state is complete, and return its last group, if there is one."""
+        try:
+            return self._checked(self._splitter.finish())
+        except ValueError as error:
+            raise _corrupt(error) from None
+
+    def _checked(self, split: list[tuple[list[bytes], bytes]]) -> list[Group]:
+        groups: list[Group] = []
+        for items, data in split:
+            if not self.head:
+                self._read_head(items, data)
+                continue
+            keys = items[::2]
+            if not all(map(bytes.__lt__, [self._last_key, *keys], keys)):
+                raise ValueError("its keys are not sorted")
+            self._last_key = keys[-1]
+            groups.append(Group(keys, items[1::2], data))
+        return groups
+
+    def _read_head(self, items: list[bytes], data: bytes) -> None:
+        revision, time = items
+        if len(revision) != REVISION_BYTES or len(time) != TIME_BYTES:
+            raise ValueError(
+                f"it begins with {shown(revision)} and {shown(time)}; expected a revision and a time"
+            )
+        self.head = data
+        self.revision = revision
+        self.time = Millis(int.from_bytes(time))
+
+
+def _corrupt(error: ValueError) -> ValueError:
+    return ValueError(f"the store snapshot is corrupt: {error}")
+
+
 def head_of(chunks: Iterator[bytes]) -> tuple[bytes, Millis]:
     """Read the revision and time from the start of a snapshot. Raise ValueError if it is malformed."""
-    return _checked_head(next((items[:2] for items in _pairs(chunks) if items), list[bytes]()))
+    parser = StateParser(_LOAD_BYTES)
+    for chunk in chunks:
+        parser.feed(chunk)
+        if parser.head:
+            break
+    else:
+        parser.finish()
+    return parser.revision, parser.time
 
 
-def _checked_head(head: list[bytes]) -> tuple[bytes, Millis]:
-    if head and list(map(len, head)) != [REVISION_BYTES, TIME_BYTES]:
-        raise ValueError(f"the store snapshot begins with {shown(head)}; expected a revision and a time")
-    revision, time = head or (b"", b"")
-    return revision, Millis(int.from_bytes(time))
-
-
-def _pairs(chunks: Iterator[bytes]) -> Iterator[list[bytes]]:
-    """Yield lists of alternating keys and values from a snapshot. Raise ValueError if it is malformed."""
-    rest: list[Any] = []
-    for values in read_values(chunks):
-        if not {bytes}.issuperset(map(type, values)):
-            raise ValueError("the store snapshot is corrupt: it contains a value that is not a msgpack bin")
-        rest += values
-        even = len(rest) - len(rest) % 2
-        yield rest[:even]
-        del rest[:even]
-    if rest:
-        raise ValueError("the store snapshot is corrupt: its last key has no value")
+def _groups(parser: StateParser, chunks: Iterator[bytes]) -> Iterator[Group]:
+    """Yield all items of a snapshot. Raise ValueError if it is malformed."""
+    for chunk in chunks:
+        yield from parser.feed(chunk)
+    yield from parser.finish()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from random import Random
 
 import pytest
 
 from casty.base import sorted_map
+from casty.log import entries
 from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
 from casty.replicated.store.pending import PendingState
@@ -144,6 +146,8 @@ WRONG_BATCHES: list[object] = [
     [b"", REVISION, 1, [], {b"": b""}],
     [b"", REVISION, 1, [], {"a": b""}],
     [b"", REVISION, 1, [], {b"a": 1}],
+    [b"", REVISION, 1, [], {b"a": []}],
+    [b"", REVISION, 1, [], {}, None],
 ]
 
 
@@ -152,6 +156,20 @@ def test_malformed_batch_is_rejected(data: bytes) -> None:
     """REPLICA-2."""
     with pytest.raises(ValueError, match="the batch is"):
         Store().apply(MARK + data)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(entries, "_SMALL_BATCH_BYTES", -1)
+        with pytest.raises(ValueError, match="the batch is"):
+            Store().apply(MARK + data)
+
+
+def test_large_batch_decodes_to_what_was_encoded() -> None:
+    """REPLICA-2."""
+    writes = Writes()
+    writes.delete_prefix(b"b")
+    writes.delete_prefix(b"a")
+    writes.keys = {b"large": bytes(1 << 20), b"deleted": None, b"empty": b""}
+    data = Batch(b"", REVISION, Millis(1), writes).encode()
+    assert Batch.decode(data).encode() == data
 
 
 HEAD: list[object] = [REVISION, bytes(8)]
@@ -164,6 +182,10 @@ WRONG_STATES: list[list[object]] = [
     [*HEAD, b"", b""],
     [*HEAD, b"a"],
     [*HEAD, "a", b""],
+    [*HEAD, b"a", ""],
+    [*HEAD, b"a", []],
+    [*HEAD, b"a", {}],
+    [*HEAD, b"a", None],
 ]
 
 
@@ -172,3 +194,17 @@ def test_an_invalid_snapshot_is_refused(values: list[object]) -> None:
     """REPLICA-5."""
     with pytest.raises(ValueError, match="the store snapshot"):
         Store().load(map(pack, values))
+
+
+@for_each("start", [b"\xdd\x00\x10\x00\x00", b"\xdf\x00\x08\x00\x00", b"\xdd\x7f\xff\xff\xff", b""])
+def test_containers_in_a_snapshot_are_refused_before_they_are_built(start: bytes) -> None:
+    """REPLICA-5."""
+    data = b"".join(map(pack, HEAD)) + start + b"\xa0\x90" * (1 << 19)
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match="not a msgpack bin"):
+            Store().load(iter([data]))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 8 * len(data)

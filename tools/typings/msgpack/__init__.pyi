@@ -39,7 +39,12 @@ class Unpacker:
         object_hook: Callable[[dict[Any, Any]], Any] | None = ...,
         object_pairs_hook: Callable[[list[tuple[Any, Any]]], Any] | None = ...,
         ext_hook: Callable[[int, bytes], Any] = ...,
+        list_hook: Callable[[list[Any]], Any] | None = ...,
         max_buffer_size: int = ...,
+        max_str_len: int = ...,
+        max_array_len: int = ...,
+        max_map_len: int = ...,
+        max_ext_len: int = ...,
         timestamp: int = ...,
     ) -> None: ...
     def feed(self, data: bytes | bytearray | memoryview, /) -> None: ...
