@@ -177,7 +177,9 @@ class Effects:
             )
         revision = key[-REVISION_BYTES:]
         invocation.transaction.read[store_keys.progress_key(revision)] = None
-        # The view still has the value while the transaction that delivers the outcome deletes it.
+        # The view still has both keys while the transaction that delivers the outcome deletes them.
+        if invocation.view.data.get(key) is None:
+            return None  # progress is stored by revision alone, so a forged handle could name any job's
         data = store_keys.progress_of(invocation.view.data, revision)
         if data is None:
             return None

@@ -4,26 +4,37 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
 from casty import (
     ApplicationError,
+    DistributedActorSystem,
     JobContext,
+    JobHandle,
     MessageTooLargeError,
+    Query,
     QueryFailed,
+    ReplicatedActor,
+    ReplicatedContext,
     Retry,
     SerializationError,
 )
+from casty.replicated.protocol.handles import StoredJob
+from casty.replicated.store.keys import job_key
 from casty.testing import Cluster
 from tests.replicated.inside import stored
 from tests.replicated.jobs.tasks import (
+    Board,
     Failure,
     GetStep,
     Outcomes,
+    Start,
     Step,
     Task,
+    queue_in,
     start,
 )
 
@@ -155,6 +166,41 @@ async def test_a_change_feed_cannot_read_progress(cluster: Cluster) -> None:
         change = await anext(changes)
     assert isinstance(change, QueryFailed)
     assert "cannot read a job's progress" in str(change.error)
+
+
+@dataclass(frozen=True)
+class GetStepOf(Query[Step | None]):
+    handle: JobHandle
+
+
+class Viewer(ReplicatedActor[GetStepOf]):
+    """An actor that replies with the progress of any handle that a client sends."""
+
+    async def receive(self, msg: GetStepOf, ctx: ReplicatedContext[GetStepOf]) -> None:
+        ctx.reply(msg.handle.progress(Step))
+
+
+async def test_a_forged_handle_cannot_read_the_progress_of_another_actors_job(cluster: Cluster) -> None:
+    """[ACTOR-103] The handle combines the viewer's address with the revision of the board's job."""
+
+    async def run(job: Task, ctx: JobContext) -> None:
+        ctx.report_progress(Step(1))
+        await asyncio.sleep(10)
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("board", Board)
+        system.replicate("viewer", Viewer)
+
+    system = await cluster.start(1, setup)
+    board = system.ref("board", Board)
+    await board.ask(Start("a"))
+    system.worker(Task, run)
+    await asyncio.sleep(2)
+    assert await board.ask(GetStep("a")) == Step(1)
+
+    [job] = queue_in(cluster).jobs()
+    forged = StoredJob("forged", job_key("viewer", job.revision))
+    assert await system.ref("viewer", Viewer).ask(GetStepOf(forged)) is None
 
 
 def test_manually_constructed_job_context_remembers_its_progress() -> None:
