@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -119,8 +119,10 @@ def open_archive(
         with tempfile.TemporaryFile(dir=scratch) as file:
             file.writelines(replay.backup())
             file.flush()
-            data = _map_of(file, base.contents.store.offset, replay.block_index)
-            store.replace(data, base.revision, base.time)
+            offset, size = base.contents.store
+            chunks = read_chunks(lambda at, count: os.pread(file.fileno(), count, at), offset, size)
+            index = BlockIndex.scan(_reporting(chunks, size, on_progress))
+            store.replace(_map_of(file, offset, index), base.revision, base.time)
         for entries in replay.log():
             for entry in filter(is_batch, entries):
                 store.apply(entry.data)
@@ -130,6 +132,14 @@ def open_archive(
         yield BackupFile(snapshot, store.data.uncached(), store.time, base.contents.callback), replay.position
     finally:
         store.data.release()
+
+
+def _reporting(chunks: Iterable[bytes], total: int, on_progress: coverage.OnProgress) -> Iterator[bytes]:
+    done = 0
+    for chunk in chunks:
+        yield chunk
+        done += len(chunk)
+        on_progress(f"indexing: {in_units(done)} of {in_units(total)}")
 
 
 def _merged(store: Store, scratch: Path | None, on_progress: coverage.OnProgress) -> OrderedMap:

@@ -154,11 +154,6 @@ class PairSplitter:
         self._group_start = 0
         self._pair_end = 0
 
-    @property
-    def buffered_bytes(self) -> int:
-        """The number of bytes that were fed, but are not part of a finished group yet."""
-        return len(self._unsplit)
-
     def feed(self, chunk: bytes) -> list[tuple[list[bytes], bytes]]:
         """Return the values and original bytes of each group that ends in the stream's next chunk.
 

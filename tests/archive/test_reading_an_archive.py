@@ -10,13 +10,11 @@ from collections.abc import Generator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from random import Random
 from typing import NamedTuple
 
 import pytest
 
 import casty
-from casty.archive import chains
 from casty.archive.bucket import Folder
 from casty.archive.coverage import Target
 from casty.cli.main import main
@@ -154,12 +152,6 @@ def assert_every_reader_refuses(history: History, problem: str, capsys: pytest.C
         pytest.param(EMPTY_ARRAYS, "not a msgpack bin", id="arrays"),
         pytest.param(pack_values([b"a", b""]), "not sorted", id="unsorted"),
         pytest.param(pack(b"~~") + b"\xc6\xff\xff\xff\xff", "ends inside", id="declared-length"),
-        pytest.param(pack_values([b"~~", bytes(4 << 20)]), "gunzip", id="compressed-value"),
-        pytest.param(
-            pack_values([item for last in range(200) for item in (b"~" * 20_000 + bytes([last]), b"")]),
-            "gunzip",
-            id="compressed-keys",
-        ),
     ],
 )
 def test_forged_store_is_refused_in_little_memory(
@@ -170,7 +162,6 @@ def test_forged_store_is_refused_in_little_memory(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """[REPLICA-5] The checksums match, and the damage lies beyond what listing the archive reads."""
-    monkeypatch.setattr(chains, "PART_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(
         Store, "snapshot", lambda store: iter([store.head(), pack(b"~"), pack(bytes(999)), tail])
     )
@@ -181,17 +172,21 @@ def test_forged_store_is_refused_in_little_memory(
         assert_every_reader_refuses(history, problem, capsys)
 
 
-def test_large_value_and_compressible_store_are_accepted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(chains, "PART_BYTES_MAX", 1 << 20)
+@pytest.mark.parametrize("large", ["key", "value"])
+def test_large_compressible_item_is_verified_and_restored_in_little_memory(large: str, tmp_path: Path) -> None:
+    """With a raised `max_frame_size`, a genuine backup can look like a compression bomb."""
     writes = Writes()
-    writes.keys = {b"~%d" % number: bytes(100_000) for number in range(50)}
-    writes.keys[b"~large"] = Random(0).randbytes(3 << 20)
+    writes.keys = {b"~" * (40 << 20): b""} if large == "key" else {b"~large": bytes(40 << 20)}
     history = History(tmp_path / "archive")
     history.change(1, writes)
-    history.write_chain(1, 2, [], callback=b"\x91\x90")
-    assert main(["backup", "--verify", str(history.archive)]) == 0
+    history.change(2)
+    history.write_chain(1, 2, [3], callback=b"\x91\x90")
+    with little_memory():
+        assert main(["backup", "--verify", str(history.archive)]) == 0
+        assert restore_command(history) == 0
+    with backup_file.open_archive(Folder(history.archive), Target()) as (backup, _):
+        is_complete = dict(backup.data.with_prefix(b"~")) == history.items_at(3)
+    assert is_complete  # a failing comparison would print 40 MiB
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator
-from itertools import batched, chain
+from itertools import batched, chain, islice
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from casty.base.sorted_map import KEY_BYTES, Part
-from casty.replicated.store.state_machine import Group, StateParser
+from casty.replicated.store.state_machine import StateParser
 from casty.values.packing import pack, pack_values, read_values, unpack_values
 
 BLOCK_BYTES = 16 << 10
@@ -148,35 +148,10 @@ class BlockIndex:
     @classmethod
     def scan(cls, chunks: Iterable[bytes]) -> BlockIndex:
         """Index a state that any implementation may have encoded. Raise ValueError if it is malformed."""
-        builder = IndexBuilder()
-        for chunk in chunks:
-            builder.feed(chunk)
-        return builder.finish()
-
-
-class IndexBuilder:
-    """Indexes an untrusted state as its chunks arrive. The methods raise ValueError if it is malformed."""
-
-    def __init__(self) -> None:
-        self._parser = StateParser(BLOCK_BYTES)
-        self._index = BlockIndex(b"")
-
-    @property
-    def memory_bytes(self) -> int:
-        """The approximate size of the index so far, and of the block that is still incomplete."""
-        return self._index.memory_bytes + self._parser.buffered_bytes
-
-    def feed(self, chunk: bytes) -> None:
-        """Index the state's next chunk."""
-        self._add(self._parser.feed(chunk))
-
-    def finish(self) -> BlockIndex:
-        """Return the index of the whole state."""
-        self._add(self._parser.finish())
-        return self._index
-
-    def _add(self, groups: Iterable[Group]) -> None:
-        if not self._index.head:
-            self._index = BlockIndex(self._parser.head)
-        for keys, _, data in groups:
-            self._index.add(Block(keys[0], len(keys), data, checksum_of(data)))
+        parser = StateParser(BLOCK_BYTES)
+        groups = parser.parse(chunks)
+        first_groups = list(islice(groups, 1))  # the head is known once the parser has passed it
+        index = cls(parser.head)
+        for keys, _, data in chain(first_groups, groups):
+            index.add(Block(keys[0], len(keys), data, checksum_of(data)))
+        return index

@@ -10,7 +10,7 @@ are never reused, this one check prevents both, even if the leader was out of da
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, count, repeat
 from types import NoneType
@@ -192,7 +192,7 @@ class Store:
         """
         data = SortedMap()
         parser = StateParser(_LOAD_BYTES)
-        for group in _groups(parser, chunks):
+        for group in parser.parse(chunks):
             data.extend(group.keys, group.values)
             if bytes_max is not None and data.size >= bytes_max:
                 raise StoreTooLargeError
@@ -242,10 +242,11 @@ class StateParser:
         self._splitter = PairSplitter(group_bytes)
         self._last_key = b""
 
-    @property
-    def buffered_bytes(self) -> int:
-        """The size of the group that is still incomplete."""
-        return self._splitter.buffered_bytes
+    def parse(self, chunks: Iterable[bytes]) -> Iterator[Group]:
+        """Yield all groups of a whole state."""
+        for chunk in chunks:
+            yield from self.feed(chunk)
+        yield from self.finish()
 
     def feed(self, chunk: bytes) -> list[Group]:
         """Return the groups that end in the state's next chunk."""
@@ -299,10 +300,3 @@ def head_of(chunks: Iterator[bytes]) -> tuple[bytes, Millis]:
     else:
         parser.finish()
     return parser.revision, parser.time
-
-
-def _groups(parser: StateParser, chunks: Iterator[bytes]) -> Iterator[Group]:
-    """Yield all items of a snapshot. Raise ValueError if it is malformed."""
-    for chunk in chunks:
-        yield from parser.feed(chunk)
-    yield from parser.finish()

@@ -11,6 +11,7 @@ from casty.base import sorted_map
 from casty.log import entries
 from casty.log.entries import MARK
 from casty.raft.types import Index, Millis
+from casty.replicated.store import state_checker
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Batch, Store, Writes, revisions
 from casty.values.packing import pack
@@ -194,6 +195,37 @@ def test_an_invalid_snapshot_is_refused(values: list[object]) -> None:
     """REPLICA-5."""
     with pytest.raises(ValueError, match="the store snapshot"):
         Store().load(map(pack, values))
+    with pytest.raises(ValueError, match="the store snapshot"):
+        check_state(b"".join(map(pack, values)), chunk_bytes=1)
+
+
+def check_state(data: bytes, chunk_bytes: int) -> None:
+    checker = state_checker.StateChecker()
+    for offset in range(0, len(data), chunk_bytes):
+        checker.feed(data[offset : offset + chunk_bytes])
+    checker.finish()
+
+
+def test_checker_refuses_exactly_the_states_that_cannot_be_loaded() -> None:
+    """REPLICA-5."""
+    random = Random(0)
+    state = b"".join(map(pack, [*HEAD, b"a", b"", b"ab", bytes(256), b"b", b"value"]))
+    for _ in range(500):
+        data = bytearray(state[: random.choice([len(state), random.randrange(1, len(state))])])
+        data[random.randrange(-min(20, len(data)), min(40, len(data)))] = random.choice(b"\0\1ab\x90\xc4\xc6")
+        chunk_bytes = random.choice([1, 7, 1000])
+        try:
+            Store().load(iter([bytes(data)]))
+        except ValueError:
+            with pytest.raises(ValueError, match="the store snapshot"):
+                check_state(bytes(data), chunk_bytes)
+        else:
+            check_state(bytes(data), chunk_bytes)
+
+
+def test_checker_accepts_long_keys_with_a_common_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_checker, "KEY_PREFIX_BYTES", 2)
+    check_state(b"".join(map(pack, [*HEAD, b"aa", b"", b"aaa", b"", b"aab", b"", b"ab", b""])), chunk_bytes=1)
 
 
 @for_each("start", [b"\xdd\x00\x10\x00\x00", b"\xdf\x00\x08\x00\x00", b"\xdd\x7f\xff\xff\xff", b""])
