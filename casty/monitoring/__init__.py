@@ -1,1 +1,12 @@
-"""Monitoring for operators: health probes, metrics, the cluster status report and the web page."""
+"""Monitoring for operators: health probes, metrics, the cluster status report and the web page.
+
+`casty status` and the web page describe a cluster in three steps:
+
+1. `survey` asks every node for its status.
+2. `report` combines the responses into a `Report`, which decides what needs attention. It leaves the features
+   of the same names to `archive`, `hosts` (distributed actors), `indexes` and `jobs`.
+3. `tables` lays out the numbers, and `diagnosis` and `member_advice` explain each problem and its remedy.
+
+`http` serves the probes, the metrics (`metrics`, `exposition`) and the web page. The page shows stored actors
+(`browse`, `values`) only if browsing is on; otherwise `redaction` removes application data from the report.
+"""

@@ -16,7 +16,8 @@ from urllib.parse import parse_qsl, urlencode
 from casty.base.addresses import split_address
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable, shown
-from casty.monitoring.report import backlog_rows, counted, duration, job_rows
+from casty.monitoring.formatting import counted, duration
+from casty.monitoring.tables import backlog_rows, job_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
 from casty.raft.types import Millis
 from casty.replicated.admin import inspection

@@ -25,19 +25,11 @@ from casty.cluster.admin import status
 from casty.cluster.parts import Parts
 from casty.cluster.probe import NodeHealth
 from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
+from casty.monitoring.diagnosis import conclusions, several_clusters
 from casty.monitoring.metrics import class_label, collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
-from casty.monitoring.report import (
-    archive_rows,
-    conclusions,
-    host_rows,
-    index_rows,
-    job_rows,
-    rows,
-    several_clusters,
-    top_rows,
-)
 from casty.monitoring.survey import survey
+from casty.monitoring.tables import archive_rows, host_rows, index_rows, job_rows, rows, top_rows
 from casty.network.quotas import Slots, identity_of_host
 from casty.node.address import Address, parse_address
 

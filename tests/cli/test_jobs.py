@@ -25,7 +25,7 @@ from casty import (
 )
 from casty.cli.admin.status import fetch_report, format_report
 from casty.metrics import Collector
-from casty.monitoring.report import UNATTENDED_SECONDS
+from casty.monitoring.jobs import UNATTENDED_SECONDS
 from casty.replicated.jobs import queue_view
 from casty.replicated.jobs.queue_view import OLDEST_MAX
 from casty.testing import Cluster
@@ -317,7 +317,7 @@ async def test_ten_largest_backlogs_are_listed(cluster: Cluster) -> None:
 async def test_a_job_that_no_worker_can_read_needs_attention(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("casty.monitoring.report.FAILING_SECONDS", 120)
+    monkeypatch.setattr("casty.monitoring.jobs.FAILING_SECONDS", 120)
 
     @dataclass(frozen=True)
     class Other(Job[None]):

@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
-from casty.monitoring.report import Report, State, conclusions, table
+from casty.monitoring.diagnosis import conclusions
+from casty.monitoring.report import Report, State
+from casty.monitoring.tables import table
 
 NUMBERS = {"term": 3, "commit": 9, "applied": 9, "snapshot": 0}
 

@@ -13,16 +13,10 @@ from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, ChangeRefusedError
-from casty.monitoring.report import (
-    aligned,
-    backlog_rows,
-    counted,
-    duration,
-    job_rows,
-    job_warnings,
-    outbox_summary,
-    top_rows,
-)
+from casty.monitoring.diagnosis import outbox_summary
+from casty.monitoring.formatting import counted, duration
+from casty.monitoring.jobs import job_warnings
+from casty.monitoring.tables import aligned, backlog_rows, job_rows, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX
 from casty.replicated.protocol.replies import display_error

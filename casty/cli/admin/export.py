@@ -21,7 +21,7 @@ from casty.cli.admin.progress import ProgressLine
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_USAGE
 from casty.cluster.backup_file import open_archive, open_backup
-from casty.monitoring.report import counted
+from casty.monitoring.formatting import counted
 
 _JOURNAL_SUFFIXES: Final = ("-journal", "-wal")
 """SQLite would apply a leftover file with one of these suffixes to the new database, and corrupt it."""

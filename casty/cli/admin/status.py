@@ -12,18 +12,11 @@ import time
 from casty.cli.console import is_coloured, is_live
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError
+from casty.monitoring.diagnosis import archive_summary, conclusions, several_clusters
 from casty.monitoring.indexes import BuildState
-from casty.monitoring.report import (
-    Report,
-    aligned,
-    archive_summary,
-    conclusions,
-    host_rows,
-    index_rows,
-    several_clusters,
-    table,
-)
+from casty.monitoring.report import Report
 from casty.monitoring.survey import survey
+from casty.monitoring.tables import aligned, host_rows, index_rows, table
 
 WATCH_SECONDS = 2.0
 """Refresh interval of `--watch`."""

@@ -13,7 +13,7 @@ from casty.base.text import in_units, printable
 from casty.cli.admin.progress import ProgressLine
 from casty.cluster.backup_file import open_backup
 from casty.errors import UnusableStorageError
-from casty.monitoring.report import counted
+from casty.monitoring.formatting import counted
 from casty.replicated.admin.inspection import outbox_counts
 from casty.replicated.execution.idempotency import IdempotencyRecord
 from casty.replicated.jobs.queue_view import StoredQueue

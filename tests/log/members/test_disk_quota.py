@@ -24,7 +24,9 @@ from casty import (
     ReplicatedContext,
 )
 from casty.cluster.admin import status
-from casty.monitoring.report import Report, State, conclusions, table
+from casty.monitoring.diagnosis import conclusions
+from casty.monitoring.report import Report, State
+from casty.monitoring.tables import table
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from casty.testing import Cluster

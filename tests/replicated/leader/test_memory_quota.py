@@ -13,7 +13,8 @@ import pytest
 from casty import DistributedActorSystem, Job, StoreFullError
 from casty.base.memory import memory_bytes
 from casty.base.sorted_map import KEY_BYTES, SortedMap
-from casty.monitoring.report import State, conclusions
+from casty.monitoring.diagnosis import conclusions
+from casty.monitoring.report import State
 from casty.monitoring.survey import survey
 from casty.replicated.store.state_machine import CHUNK_BYTES, Store
 from casty.testing import Cluster

@@ -12,7 +12,8 @@ from casty import DistributedActorSystem, StoreFullError
 from casty.base.sorted_map import KEY_BYTES
 from casty.log.apply import applier
 from casty.log.disk.snapshot_files import SnapshotFiles
-from casty.monitoring.report import State, conclusions
+from casty.monitoring.diagnosis import conclusions
+from casty.monitoring.report import State
 from casty.monitoring.survey import survey
 from casty.replicated.store import pager
 from casty.testing import Cluster

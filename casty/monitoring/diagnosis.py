@@ -1,0 +1,231 @@
+"""Writes the text below the table of `casty status`: what is wrong with the cluster, and what to do. Pure."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from typing import Any
+
+from casty.base.text import printable
+from casty.monitoring.archive import ArchiveReport
+from casty.monitoring.formatting import counted, duration, sentence
+from casty.monitoring.indexes import BuildState, IndexReport
+from casty.monitoring.jobs import job_warnings
+from casty.monitoring.member_advice import advice_for, check_progress
+from casty.monitoring.report import GONE, HIDDEN, SKEW_SECONDS, Report, State
+from casty.replicated.protocol.shard_table import SHARDS
+from casty.replicated.store.pauses import BY_RESTORE
+from casty.wire import store_formats
+
+
+def conclusions(report: Report, options: str) -> Iterator[str]:
+    """Yield the diagnosis and remedies as paragraphs. `options` is appended to each suggested command."""
+    if not report.members:
+        # A node on which Raft has stopped has no outlook.
+        statuses = [status for status in report.nodes.values() if status]
+        reasons: list[str | None] = [status["outlook"] or status["failure"] for status in statuses]
+        diagnoses = dict.fromkeys(reason for reason in reasons if reason)
+        yield from (sentence(diagnosis) for diagnosis in diagnoses or ["no node answers"])
+        return
+    if report.is_changing:
+        yield "A membership change is in progress."
+    working, total, needed = report.voters
+    conclusion = report.unavailable_reason or f"{report.spare or 'none'} may fail"
+    yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
+    others = iter(report.others)
+    for node_id, member in report.members.items():
+        for state in report.problems_of(member):
+            advice = advice_for(report, node_id, state, others, options)
+            yield f"\n{node_id} {state}. {advice}"
+    if archive := report.archive:
+        yield from (f"\n{text}" for text in _archive_warnings(archive, report.leader))
+    yield from (f"\n{note}" for note in _notes(report))
+    yield from (f"\n{note}" for note in _unmet_format_notes(report))
+    yield from (f"\n{note}" for note in _format_notes(report, options))
+    yield from (f"\n{text}" for text in pause_warnings(report.paused, options))
+    outbox = report.outbox
+    if outbox is not None and outbox["needs_attention"]:
+        yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
+    elif outbox is not None and outbox["waiting"]:
+        yield f"\n{outbox_summary(outbox)}"
+    for name, statistics in report.jobs.items():
+        if findings := " ".join(job_warnings(name, statistics)):
+            yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
+    yield from (f"\n{text}" for text in _index_warnings(report.indexes, options))
+    yield from (f"\n{text}" for text in _unhosted_warnings(report))
+    if report.spare >= 0:
+        for node_id in others:
+            yield f"\n{node_id} is not a member. Stop it, or add it:\n  casty members add {node_id}{options}"
+        return
+    states = [report.state(member) for member in report.listed if member.role not in ("learner", "newcomer")]
+    if states.count(State.UNREACHABLE) >= needed:
+        yield "\nIf those nodes are running, check the network: they may be accepting commands in a partition."
+    if sum(state not in GONE for state in states) < needed:
+        yield "\nIf a majority of the disks is permanently lost, see: casty recover --help"
+
+
+def _notes(report: Report) -> Iterator[str]:
+    """Yield informational notes that require no action."""
+    for node_id, via in report.relays.items():
+        status = report.nodes.get(node_id)
+        if status:
+            yield f"This command cannot reach {node_id} at {status['address']}, so {via} relayed its status."
+    for node_id in report.members:
+        check: dict[str, Any] = (report.nodes.get(node_id) or {}).get("check") or {}
+        if check and check["is_ready"] and not check["is_done"]:
+            yield f"{node_id} is checking the store in the background. {check_progress(check)}"
+    ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
+    if ahead > SKEW_SECONDS:
+        yield f"The cluster's time is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
+
+
+def _unmet_format_notes(report: Report) -> Iterator[str]:
+    """Describe each feature that a node uses and that the active store format does not allow."""
+    unmet: dict[str, int] = {}
+    for status in report.nodes.values():
+        unmet |= (status or {}).get("needs_format", {})
+    for feature, number in sorted(unmet.items()):
+        yield f"{store_formats.advice(feature, number)}."
+
+
+def _active_format(report: Report) -> int:
+    """Return the highest store format that a member reports as active."""
+    statuses = [report.nodes[node_id] or {} for node_id in report.members]
+    return max(int(status.get("format", store_formats.INITIAL)) for status in statuses)
+
+
+def _format_notes(report: Report, options: str) -> Iterator[str]:
+    """Describe the active store format and those of each member, if any member supports a newer one."""
+    statuses = {node_id: report.nodes[node_id] or {} for node_id in report.members}
+    active = _active_format(report)
+    supported: dict[str, list[int]] = {node_id: each.get("formats", []) for node_id, each in statuses.items()}
+    newest = max(chain([active], *supported.values()))
+    if newest == active:
+        return
+    members = (f"{node_id}: {store_formats.describe(each) or 'unknown'}" for node_id, each in supported.items())
+    yield f"Store format {active} is active. The members support these formats: {'; '.join(members)}."
+    if all(newest in each for each in supported.values()):
+        yield f"Once you no longer need to roll back, run:\n  casty activate-format {newest}{options}"
+
+
+def archive_summary(archive: ArchiveReport) -> str:
+    """Describe in one line how far the archive is behind. `conclusions` describes its problems."""
+    if archive.age is None:
+        return "Archive: no leader is writing it."
+    if archive.chain is None:
+        return f"Archive: no complete chain after {duration(archive.age)}."
+    return f"Archive: {duration(archive.age)} behind."
+
+
+def _archive_warnings(archive: ArchiveReport, leader: str | None) -> Iterator[str]:
+    """Describe each problem with the archive, and what to do about it."""
+    if leader in archive.errors:
+        yield (
+            f"The archive is failing. {leader} reports: {printable(archive.errors[leader])}\n"
+            "  Writes continue, and archiving resumes by itself once you have fixed the cause."
+        )
+    elif archive.is_behind:
+        yield f"The archive is falling behind. Check the connection from {leader} to it, and the node's log."
+    for node_id, error in archive.errors.items():
+        if node_id != leader:
+            yield f"{node_id} could not archive if it became the leader. It reports: {printable(error)}"
+    if archive.unconfigured:
+        if leader in archive.unconfigured:
+            effect = f"Nothing is being archived, because {leader} is the leader"
+        else:
+            effect = "Only the leader writes to it"
+        names = ", ".join(archive.unconfigured)
+        yield f"Only some members have an archive. {effect}. Set the same --archive on {names}."
+    if archive.is_fork:
+        yield (
+            "This cluster has found another history with its id in the archive, so a restore needs --chain. "
+            "Check that no copy of a data directory is still running with the same archive."
+        )
+
+
+def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
+    """Describe each paused actor type and the command that resumes it."""
+    for name, cause in paused.items():
+        if name:
+            what = f"Actors of type {name!r} are"
+        else:
+            what = "All replicated actors are"
+        why = ""
+        if cause == BY_RESTORE:
+            why = ", because the cluster was restored from a backup"
+        if name:
+            command = f"casty actors resume {shlex.quote(name)}"
+        else:
+            command = "casty actors resume"
+        effect = "Their timers, outgoing messages and jobs wait until you run"
+        yield f"{what} paused{why}. {effect}:\n  {command}{options}"
+
+
+def _index_warnings(indexes: Mapping[str, IndexReport], options: str) -> Iterator[str]:
+    """Describe each index that is stuck or that the leader lacks, and what to do about it."""
+    for name, index in indexes.items():
+        if index.state is BuildState.NEEDS_LEADER:
+            yield (
+                f"The leader's version does not declare the index {printable(name)}. Its build starts once a "
+                "member that declares it becomes the leader."
+            )
+        elif index.state is BuildState.STUCK:
+            yield _stuck_build(name, index, options)
+
+
+def _stuck_build(name: str, index: IndexReport, options: str) -> str:
+    stuck = f"The build of the index {printable(name)} is stuck"
+    if index.actor == HIDDEN:
+        return f"{stuck}. Run `casty status` to see the actor and the remedy."
+    actor = printable(index.actor)
+    return (
+        f"{stuck} at {actor}: {printable(index.reason)}. The build then continues by itself. To see the actor:"
+        f"\n  casty actors show {shlex.quote(actor)}{options}"
+    )
+
+
+def _unhosted_warnings(report: Report) -> Iterator[str]:
+    """Describe each distributed actor type that lacks hosts, unless the store format is the reason."""
+    if _active_format(report) < store_formats.DISTRIBUTED_ACTORS:
+        return
+    for name, each in report.distributed.items():
+        if each.unhosted:
+            yield (
+                f"Distributed actors of type {name!r} have no host for {each.unhosted} of {SHARDS} shards, so "
+                "calls to them wait or fail. Start a node that distributes the type, or check the log of one "
+                "that does."
+            )
+
+
+def outbox_summary(outbox: Mapping[str, Any]) -> str:
+    """Describe the outbox: its size, its oldest message and timer, and its dead letters."""
+    if outbox["age"]:
+        age = f" (the oldest for {outbox['age']:,.0f} s)"
+    else:
+        age = ""
+    waiting = counted(outbox["waiting"], "waiting message")
+    dead = counted(outbox["dead"], "dead letter")
+    overdue = outbox.get("overdue", 0)
+    if overdue >= 1:
+        timer = f" A timer is {duration(overdue)} overdue."
+    else:
+        timer = ""
+    return f"The outbox has {waiting}{age} and {dead}.{timer}"
+
+
+def several_clusters(report: Report) -> str | None:
+    """Describe how the nodes are split among clusters, or return None if they all belong to one."""
+    if len(report.clusters) < 2:
+        return None
+    lines = [f"The nodes belong to {len(report.clusters)} clusters of the same name:"]
+    for cluster_id, answers in report.clusters.items():
+        nodes = ", ".join(f"{status['node']} ({status['address']})" for status in answers)
+        commit = max(status["commit"] for status in answers)
+        if any(status["role"] == "leader" for status in answers):
+            leads = "has a leader"
+        else:
+            leads = "has no leader"
+        lines.append(f"  {cluster_id.hex()[:8]} {leads}, and is at entry {commit:,}: {nodes}")
+    advice = "Check the seeds. After a recovery, stop the nodes that still have their old directories."
+    return "\n".join([*lines, advice])

@@ -1,0 +1,25 @@
+"""Decides from the statistics of a job class whether it needs attention. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from casty.monitoring.formatting import counted, duration
+
+UNATTENDED_SECONDS: Final = 60.0
+"""A job class is assumed to have no worker once its jobs have waited this long with none running."""
+FAILING_SECONDS: Final = 900.0
+"""A job needs attention if it is still failing at this age."""
+
+
+def job_warnings(name: str, statistics: Mapping[str, Any]) -> Iterator[str]:
+    """Yield warnings about a job class. A backlog that workers are processing is not a problem."""
+    if statistics["unattended"] >= UNATTENDED_SECONDS:
+        waiting = counted(statistics["waiting"], "waiting job")
+        time = duration(statistics["unattended"])
+        yield f"{name} has {waiting}, and no worker has taken one for {time}. Start a worker."
+    if statistics["failing"] >= FAILING_SECONDS:
+        yield f"A job of {name} is still failing after {duration(statistics['failing'])}."
+    if statistics["dead"]:
+        yield f"{name} has {counted(statistics['dead'], 'failed job')} in the dead-letter queue."

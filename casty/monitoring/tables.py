@@ -1,0 +1,165 @@
+"""Builds the tables that `casty status`, `casty actors` and the web page show. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from casty.base.text import in_units, printable
+from casty.monitoring.archive import ArchiveReport
+from casty.monitoring.formatting import duration
+from casty.monitoring.hosts import DistributedType
+from casty.monitoring.indexes import IndexReport
+from casty.monitoring.report import LONG, Report
+
+NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
+HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
+BACKLOG_NUMBERS = ("WAITING", "SLOTS IN USE")
+JOB_NUMBERS = {
+    "WAITING": "waiting",
+    "RUNNING": "running",
+    "RETRYING": "paused",
+    "AGE": "age",
+    "ATTEMPTS": "attempts",
+    "FAILED": "failures",
+    "DEAD": "dead",
+}
+HOST_NUMBERS = ("SHARDS", "ACTORS")
+INDEX_NUMBERS = ("BUILT", "ACTORS")
+TOP_NUMBERS = ("MESSAGES", "SIZE")
+RED = "\x1b[31m"
+END = "\x1b[0m"
+INDEXES = ("commit", "applied", "snapshot")
+
+
+def rows(report: Report) -> list[tuple[str, ...]]:
+    """Return the status table: a header row, then one row per node."""
+    return [HEADER, *(_row(report, node_id) for node_id in sorted([*report.members, *report.others]))]
+
+
+def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
+    """Yield the lines of the status table, optionally showing unhealthy members in red."""
+    cells = rows(report)
+    for row, line in zip(cells, aligned(cells), strict=True):
+        if is_coloured and row[0] in report.problems:
+            yield f"{RED}{line}{END}"
+        else:
+            yield line
+
+
+def _row(report: Report, node_id: str) -> tuple[str, ...]:
+    status = report.nodes[node_id]
+    member = report.members.get(node_id)
+    role = "non-member" if report.members else "-"
+    state = "-"
+    lag = None
+    if member is not None:
+        role = member.role
+        state = str(report.state(member))
+        lag = report.lag(node_id)
+        if status is None:
+            return node_id, role, state, *["-"] * (len(NUMBERS) + 2), member.address or "-"
+    assert status is not None, "only members are known without an answer"
+    commit, applied, snapshot = (_index(report, status.get(name)) for name in INDEXES)
+    shown = (
+        _number(status.get("term")),
+        commit,
+        applied,
+        "all" if (lag or 0) >= LONG else _number(lag),
+        snapshot,
+    )
+    disk = "yes" if status["disk"] else "memory"
+    space = status.get("space")
+    if space:
+        disk = f"{1 - space['free'] / space['total']:.0%}"
+    if node_id == report.leader:
+        role = "leader"
+    return node_id, role, state, *shown, disk, status.get("version", "-"), status["address"]
+
+
+def _number(number: int | None) -> str:
+    return f"{number:,}" if number is not None else "-"
+
+
+def _index(report: Report, index: int | None) -> str:
+    """Format a log index, omitting leading digits that all the very large indexes in the table share."""
+    indexes = (status.get(name, 0) for status in report.nodes.values() if status for name in INDEXES)
+    starts = {each // 10**9 for each in indexes if each >= LONG}
+    if index is None or index < LONG or len(starts) > 1:
+        return _number(index)
+    return f"…{index % 10**9:011,}"
+
+
+def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Yield the lines of a table with aligned columns. The first row is the header."""
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for row in cells:
+        yield "  ".join(
+            cell.rjust(width)
+            if name in (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *HOST_NUMBERS, *INDEX_NUMBERS, *TOP_NUMBERS)
+            else cell.ljust(width)
+            for name, cell, width in zip(cells[0], row, widths, strict=True)
+        ).rstrip()
+
+
+def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    """Return the jobs table: a header row, then one row per job class."""
+
+    def cell(statistics: Mapping[str, Any], key: str) -> str:
+        if key != "age":
+            return _number(statistics[key])
+        if statistics["waiting"] + statistics["running"] + statistics["paused"]:
+            return duration(statistics[key])
+        return "-"
+
+    lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
+    return [("CLASS", *JOB_NUMBERS), *lines]
+
+
+def host_rows(types: Mapping[str, DistributedType]) -> list[tuple[str, ...]]:
+    """Return the table of distributed actors: a header row, then one row per type and host."""
+    lines: list[tuple[str, ...]] = [("TYPE", "HOST", "STATE", *HOST_NUMBERS)]
+    for name, each in types.items():
+        for node_id, host in each.hosts.items():
+            lines.append(
+                (printable(name), node_id, str(host.state), _number(host.shards), _number(host.actors))
+            )
+        if each.unhosted:
+            lines.append((printable(name), "-", "has no host", _number(each.unhosted), "-"))
+    return lines
+
+
+def index_rows(indexes: Mapping[str, IndexReport]) -> list[tuple[str, ...]]:
+    """Return the table of secondary indexes: a header row, then one row per index."""
+    lines: list[tuple[str, ...]] = [("INDEX", "STATE", *INDEX_NUMBERS)]
+    for name, index in indexes.items():
+        lines.append((printable(name), str(index.state), f"{index.percent} %", _number(index.total)))
+    return lines
+
+
+def archive_rows(archive: ArchiveReport | None) -> list[tuple[str, ...]]:
+    """Return the table of the archive: a header row, then one row if there is an archive."""
+    header = ("STATE", "BEHIND", "RETENTION", "CHAIN")
+    if archive is None:
+        return [header]
+    if archive.needs_attention:
+        state = "needs attention"
+    elif archive.age is None:
+        state = "has no leader"
+    else:
+        state = "ok"
+    age = "-" if archive.age is None else duration(archive.age)
+    return [header, (state, age, f"{archive.days} d", printable(archive.chain or "-"))]
+
+
+def backlog_rows(backlogs: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    """Return the table of a job class's largest backlogs: a header row, then one row per key."""
+    lines = [(printable(each["key"]), _number(each["waiting"]), _number(each["slots"])) for each in backlogs]
+    return [("KEY", *BACKLOG_NUMBERS), *lines]
+
+
+def top_rows(top: Mapping[str, Any]) -> dict[str, list[tuple[str, ...]]]:
+    """Return the tables of the "busiest" and "largest" replicated actors, each with a header row."""
+    busiest = [(printable(address), _number(count)) for address, count in top["busiest"]]
+    largest = [(printable(address), in_units(size)) for address, size in top["largest"]]
+    return {"busiest": [("ACTOR", "MESSAGES"), *busiest], "largest": [("ACTOR", "SIZE"), *largest]}
