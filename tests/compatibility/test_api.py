@@ -1,4 +1,4 @@
-"""The public API is compatible with its snapshots, and the check finds each kind of breaking change."""
+"""The changelog lists each break of the public API, and the check finds each kind of breaking change."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.compatibility import api
 
 pytestmark = pytest.mark.extended
 
-LIBRARY = '''
+LIBRARY = """
 from typing import TypedDict, Unpack
 
 TIMEOUT = 5.0
@@ -24,33 +24,22 @@ class _Options(TypedDict, total=False):
 
 def connect(seeds, **options: "Unpack[_Options]"): ...
 
-def dial():
-    """.. deprecated:: 0.4"""
-
 class _Mixin:
     def close(self): ...
 
 class Base:
     size: int
+    def __init__(self, limit=1): ...
 
 class Client(_Mixin, Base):
-    def ask(self, msg, timeout=TIMEOUT, *, retry=True, urgent=False):
-        """Send a message.
-
-        Args:
-            urgent: Deprecated since 0.4.
-        """
-
-    @property
-    def leader(self):
-        """.. deprecated:: 0.4"""
-'''
+    def ask(self, msg, timeout=TIMEOUT, *, retry=True): ...
+"""
 
 
 def library(source: str, module: str = "shop.private") -> api.Api:
     names: dict[str, Any] = {"__name__": module}
     exec(compile(source, module, "exec", dont_inherit=True), names)
-    return {f"shop.{name}": names[name] for name in ("connect", "dial", "Base", "Client") if name in names}
+    return {f"shop.{name}": names[name] for name in ("connect", "Base", "Client") if name in names}
 
 
 @pytest.fixture
@@ -59,15 +48,20 @@ def snapshots(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_the_public_api_has_no_breaking_changes() -> None:
-    assert api.check(PUBLIC, casty.__version__, api.SNAPSHOTS) == []
+def changelog(item: str, release: str = "Unreleased", section: str = "Breaking changes") -> str:
+    return f"# Changelog\n\n## {release}\n\n### {section}\n\n- {item}\n"
+
+
+def test_the_changelog_lists_every_breaking_change() -> None:
+    text = api.CHANGELOG.read_text(encoding="utf-8")
+    assert api.check(PUBLIC, casty.__version__, api.SNAPSHOTS, text) == []
 
 
 def test_the_committed_snapshots_cover_submodules_and_mixins(monkeypatch: pytest.MonkeyPatch) -> None:
     mixin = next(base for base in casty.DistributedActorSystem.__mro__[1:] if "lease" in vars(base))
     monkeypatch.delattr(mixin, "lease")
     public = {path: value for path, value in PUBLIC.items() if path != "casty.testing.Probe"}
-    problems = api.check(public, casty.__version__, api.SNAPSHOTS)
+    problems = api.check(public, casty.__version__, api.SNAPSHOTS, api.CHANGELOG.read_text(encoding="utf-8"))
     assert {problem.partition(":")[0] for problem in problems} == {
         "casty.DistributedActorSystem.lease",
         "casty.testing.Probe",
@@ -81,42 +75,56 @@ def test_the_committed_snapshots_cover_submodules_and_mixins(monkeypatch: pytest
         ("def ask", "def _ask", "Client.ask: Public object was removed"),
         ("def close", "def _close", "Client.close: Public object was removed"),
         ("size: int", "pass", "Base.size: Public object was removed"),
-        ("retry=True, ", "", "Client.ask(retry): Parameter was removed"),
+        (", *, retry=True", "", "Client.ask(retry): Parameter was removed"),
         ("cluster: str", "", "connect(cluster): Parameter was removed"),
         ("TIMEOUT = 5.0", "TIMEOUT = 6.0", "Client.ask(timeout): Parameter default was changed"),
         ("close(self)", "close(self, now)", "Client.close(now): Parameter was added as required"),
+        ("limit=1", "limit=2", "Base.__init__(limit): Parameter default was changed"),
         ("(_Mixin, Base)", "(_Mixin)", "Client: Base class was removed"),
     ],
 )
-def test_a_breaking_change_is_reported(snapshots: Path, old: str, new: str, problem: str) -> None:
+def test_a_breaking_change_is_reported_until_it_is_listed(
+    snapshots: Path, old: str, new: str, problem: str
+) -> None:
     changed = library(LIBRARY.replace(old, new))
     for version in ("0.4.1", "0.5.0"):
-        assert f"shop.{problem} since 0.4" in api.check(changed, version, snapshots)
+        assert f"shop.{problem} since 0.4" in api.check(changed, version, snapshots, "")
+
+    subject = problem.partition(":")[0].replace(".__init__", "")
+    remaining = api.check(changed, "0.4.0", snapshots, changelog(f"`{subject}` has changed."))
+    assert f"shop.{problem} since 0.4" not in remaining
 
 
 def test_refactoring_and_additions_are_compatible(snapshots: Path) -> None:
     source = LIBRARY.replace("_Mixin", "_Closing").replace("TIMEOUT", "SECONDS")
     source = source.replace("retry=True", "key=None, retry=True")
     source += "Base.ask = Client.ask\ndel Client.ask\n"
-    assert api.check(library(source, "shop.elsewhere"), "0.4.1", snapshots) == []
+    assert api.check(library(source, "shop.elsewhere"), "0.4.1", snapshots, "") == []
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    ("text", "is_listed"),
     [
-        ("def dial", "def _dial"),
-        ("def leader", "def _leader"),
-        (", urgent=False", ""),
-        ("urgent=False", "urgent=True"),
+        (changelog("`Client.ask` always retries.\n  Remove `retry=`."), True),
+        (changelog("`Client.ask(retry)`", release="0.5.0 - 2027-01-01"), True),
+        (changelog("`Client.ask(retry)`", release="0.4.1 - 2027-01-01"), False),
+        (changelog("`Client.ask(retry)`", release="0.4.0 - 2027-01-01"), False),
+        (changelog("`Client.ask(retry)`", section="Added"), False),
+        (changelog("`Client.ask` does not retry."), False),
+        (changelog("`Client.ask(retry_delay)`"), False),
+        (changelog("`Server.ask(retry)`"), False),
+        (changelog("`Client.ask(timeout)`\n- `connect(retry)`"), False),
     ],
 )
-def test_a_deprecation_allows_a_break_only_in_the_next_minor(snapshots: Path, old: str, new: str) -> None:
-    changed = library(LIBRARY.replace(old, new))
-    assert len(api.check(changed, "0.4.1", snapshots)) == 1
-    assert api.check(changed, "0.5.0.dev0", snapshots) == []
+def test_one_item_of_a_later_minor_version_must_name_the_break(
+    snapshots: Path, text: str, is_listed: bool
+) -> None:
+    changed = library(LIBRARY.replace("retry=True", "key=None"))
+    expected = [] if is_listed else ["shop.Client.ask(retry): Parameter was removed since 0.4"]
+    assert api.check(changed, "0.5.0", snapshots, text) == expected
 
 
 def test_a_new_snapshot_does_not_hide_a_removal(snapshots: Path) -> None:
     changed = library(LIBRARY.replace("def connect", "def _connect"))
     api.write(changed, "0.5.0", snapshots)
-    assert api.check(changed, "0.5.0", snapshots) == ["shop.connect: Public object was removed since 0.4"]
+    assert api.check(changed, "0.5.0", snapshots, "") == ["shop.connect: Public object was removed since 0.4"]
