@@ -30,7 +30,7 @@ def failing(*, strict: bool) -> set[State]:
 
 @dataclass(slots=True)
 class Run:
-    """The outcomes of all cases in one run of the suite, and how the run ended."""
+    """The outcomes of all cases in one run of the suite, and whether it stopped early."""
 
     outcomes: list[Outcome] = field(default_factory=list[Outcome])
     seconds: float = 0.0
@@ -59,8 +59,8 @@ class Run:
         states = {outcome.state for outcome in self.outcomes}
         if self.interrupted:
             return Exit.INTERRUPTED
-        is_whole = self.is_stopped or len(self.outcomes) == selected
-        if self.trouble or State.HARNESS_ERROR in states or not is_whole:
+        is_complete = self.is_stopped or len(self.outcomes) == selected
+        if self.trouble or State.HARNESS_ERROR in states or not is_complete:
             return Exit.HARNESS_ERROR
         if states & failing(strict=strict):
             return Exit.FAILED

@@ -14,20 +14,20 @@ _FILE_NAME: Final = "progress.txt"
 
 
 class ProgressFile:
-    """The file in a case's artifact directory that says how far the case has come."""
+    """The file in a case's artifact directory that describes the case's progress."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / _FILE_NAME
         self._due = 0.0
 
     def update(self, text: str) -> None:
-        """Replace the file's text, unless that was done less than `INTERVAL_SECONDS` ago."""
+        """Write `text` to the file, unless the previous update was less than `INTERVAL_SECONDS` ago."""
         if time.monotonic() >= self._due:
             self._due = time.monotonic() + INTERVAL_SECONDS
             self._path.write_text(text, encoding="utf-8")
 
     def remove(self) -> None:
-        """Delete the file, because the case has ended."""
+        """Delete the file, because the case has finished."""
         self._path.unlink(missing_ok=True)
 
 
@@ -38,7 +38,7 @@ def watch_progress(cases: Path, show: Callable[[dict[str, str]], object]) -> Gen
 
     def watch() -> None:
         while not finished.wait(INTERVAL_SECONDS):
-            with contextlib.suppress(OSError):  # A case may end, and delete its directory, at any moment.
+            with contextlib.suppress(OSError):  # A case may finish, and delete its directory, at any moment.
                 paths = sorted(cases.glob(f"*/{_FILE_NAME}"))
                 show({path.parent.name: path.read_text(encoding="utf-8") for path in paths})
 

@@ -20,15 +20,11 @@ from conformance.wire.message import Entry, Message, encode_configuration, messa
 from conformance.wire.value import pack
 
 LONG_ELECTION_MS: Final = 3_600_000
-"""The node's default election timeout. It never expires in a trial, so the node acts only when a step prompts
-it.
-"""
+"""The node's default election timeout. It never expires in a trial, so only steps make the node act."""
 SHORT_ELECTION_MS: Final = 160
 """The election timeout for steps that test timers, before it is multiplied by `--scale`."""
 HEARTBEAT_MS: Final = 70
-"""The node's heartbeat interval. A shorter one would speed up steps that wait for a heartbeat, but cost CPU
-time.
-"""
+"""The node's heartbeat interval. A shorter one would speed up steps that wait for one, but cost CPU time."""
 
 
 class PeerWithoutBatches(Peer):
@@ -38,7 +34,7 @@ class PeerWithoutBatches(Peer):
         return message("PEER_LIST.peers", self.node_id, peers=list(known), commands=pack([[""], None]))
 
 
-class _Arrivals(Inbox):
+class _MergedInbox(Inbox):
     """An inbox that queues the messages from all connections, each with its arrival time."""
 
     def __init__(self) -> None:
@@ -60,11 +56,9 @@ class TrialCluster:
 
     def __init__(self, env: CaseEnv, plan: Plan) -> None:
         self.env = env
-        self.arrivals = _Arrivals()
+        self.arrivals = _MergedInbox()
         self.calls = env.folder / "calls.txt"
-        """The file in which strace records the system calls of the node's first process, if the
-        plan traces it.
-        """
+        """The strace output of the node's first process, if the plan enables tracing."""
         choices = Choices(plan.seed, "stage")
         self._founder_count = choices.number("founders", 1, plan.peers)
         self._is_founder = choices.fraction("is founder") < 0.7
@@ -103,8 +97,7 @@ class TrialCluster:
 
         Returns:
             The first log entry, which n2 wrote as the leader of term 1, and whether the node is a founding
-            member.
-            A founding member has voted for n2 and stored that entry; any other node is still empty.
+            member. A founding member has voted for n2 and stored that entry; any other node is still empty.
         """
         scripted = self.scripted
         await self.node.start()
@@ -133,8 +126,7 @@ class TrialCluster:
         Args:
             peer: The simulated peer.
             loss: What the peer loses. With "connections" it keeps its identity, with "process" it gets a new
-            boot
-                id, and with "disk" it also gets a new storage id (FORM-1).
+                boot id, and with "disk" it also gets a new storage id (FORM-1).
         """
         boot_id = peer.boot_id
         await peer.restart()

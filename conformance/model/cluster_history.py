@@ -18,9 +18,7 @@ from conformance.wire.message import Entry, Server, encode_configuration
 from conformance.wire.value import pack
 
 OBSERVER: Final = "n9"
-"""The id of a simulated learner that acknowledges every request at once, so that a leader reveals its whole
-log.
-"""
+"""The id of a simulated learner that acknowledges everything at once, so that a leader sends its whole log."""
 KEYS: Final = ("a", "b", "text")
 STORE_KEYS: Final = (b"z", b"z\0", b"za", b"zb", b"z\xff")
 """The keys that generated batches write, in ascending order. They mean nothing to the node (REPLICA-6)."""
@@ -123,8 +121,7 @@ class ClusterHistory:
         """Return a random `$kv` write that is valid in every state.
 
         Most are increments and appends, which reveal a command that is applied twice. With `is_unique`, the
-        request
-        differs from all others, so that it can be recognized in the log.
+        request differs from all others, so that it can be recognized in the log.
         """
         self._operations += 1
         key = choices.pick("key", *KEYS)

@@ -86,7 +86,7 @@ def test_directed_schedule_finds_a_leader_that_counts_old_acknowledgments(tmp_pa
     assert broken_property(failure) == properties.LEADER_COMPLETENESS
     with closing(Search(toy(), tmp_path)) as correct:
         assert correct.run(stale_acknowledgment, 5, 3, Random(1)) is None
-        assert correct.statistics.on_target == 3
+        assert correct.statistics.reached_target == 3
 
 
 def test_shrinking_stops_after_a_fixed_number_of_attempts(

@@ -1,4 +1,4 @@
-"""Cases for the stored state with which a stale data directory is detected (HELLO-10, HELLO-11)."""
+"""Cases for the state that a node must persist to detect stale data directories (HELLO-10, HELLO-11)."""
 
 from __future__ import annotations
 
