@@ -29,7 +29,7 @@ from tests.simulation.apps.articles import (
     State,
     address_of,
     index_names,
-    offenders,
+    invalid_articles,
 )
 
 if TYPE_CHECKING:
@@ -39,23 +39,23 @@ TIMEOUT = 2.0
 AUDIT_TIMEOUT = 0.5
 """The timeout of calls that read an index. It is short, because they are retried while a build is stuck."""
 BODY_BYTES = 1500
-"""The size of a cold article, at which the articles alone make a paged store read from its snapshot."""
+"""The size of each article in `COLD_KEYS`. Together, they force a paged store to read from its snapshot."""
 
 
 async def articles(node: Node, rng: Random) -> None:
-    """Make random calls, and sometimes act as an operator, so that builds overlap with every event."""
+    """Make random calls, and sometimes act as an operator, so that index builds overlap with every event."""
     world = node.world
     while world.is_working:
         start_call(node, rng)
         if world.may_break_indexes and rng.random() < 0.15:
             node.start_task(repair_at_random(node, rng))
         elif world.may_break_indexes and rng.random() < 0.3:
-            node.start_task(fix_offenders(node, rng))
+            node.start_task(fix_invalid_articles(node, rng))
         await asyncio.sleep(rng.uniform(0.001, 2 * world.plan.pause_seconds))
 
 
-async def stream(node: Node, rng: Random, seconds: float) -> None:
-    """Make calls so often that some of them run between the steps of a build."""
+async def burst(node: Node, rng: Random, seconds: float) -> None:
+    """Make frequent calls for `seconds`, so that some of them run between the steps of an index build."""
     until = node.world.clock.now + seconds
     while node.world.clock.now < until:
         start_call(node, rng)
@@ -105,7 +105,7 @@ async def edit(node: Node, message: Edit) -> None:
 
 
 async def audit(node: Node, message: Audit | Review) -> None:
-    """Have the librarian audit the indexes, and check how the call ends if one of them is incomplete."""
+    """Have the librarian audit the indexes. If one is incomplete, the call must abort and be retryable."""
     world = node.world
     began = world.clock.now
     try:
@@ -129,7 +129,8 @@ async def write_cold_articles(node: Node) -> None:
         await edit(node, Edit(key, state, padding=BODY_BYTES))
 
 
-async def census(node: Node) -> dict[str, State]:
+async def read_all_articles(node: Node) -> dict[str, State]:
+    """Return the state of every article by key, without reading an index."""
     states: dict[str, State] = await node.caller.ref(LIBRARIAN).ask(Census(), timeout=TIMEOUT)
     return states
 
@@ -167,11 +168,11 @@ async def repair_at_random(node: Node, rng: Random) -> None:
             await set_attribute(node, key, "points", rng.choice((1, BAD_SCORE)) * POINTS_PER_SCORE)
 
 
-async def fix_offenders(node: Node, rng: Random) -> None:
-    """Remove the duplicates and bad scores that stop a build, through messages or repairs."""
-    states = await census(node)
+async def fix_invalid_articles(node: Node, rng: Random) -> None:
+    """Remove the duplicate slugs and bad scores that block an index build, through messages or repairs."""
+    states = await read_all_articles(node)
     for index in index_names(()):
-        for key in offenders(index, states):
+        for key in invalid_articles(index, states):
             node.world.counts["articles that stopped a build"] += 1
             remedy = rng.choice(("edit", "stop", "delete", "set"))
             with contextlib.suppress(CastyError):  # the next attempt finds the article again

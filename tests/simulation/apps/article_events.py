@@ -39,7 +39,7 @@ OBSERVER_SECONDS = 2.0
 
 
 def begin(world: World) -> None:
-    """Write the cold articles."""
+    """Write the articles in `COLD_KEYS`, which the workload never edits."""
     world.retry_on(SERVES, world.nodes[-1], article_clients.write_cold_articles)
 
 
@@ -47,7 +47,7 @@ def require_service(world: World) -> None:
     """Require that all indexes become readable once the articles that stop their builds are fixed."""
 
     async def fix_and_audit(node: Node) -> None:
-        await article_clients.fix_offenders(node, world.rng)
+        await article_clients.fix_invalid_articles(node, world.rng)
         await article_clients.audit(node, Audit(world.rng.getrandbits(32)))
 
     world.may_break_indexes = False
@@ -73,9 +73,9 @@ def _require_no_index_data(world: World, guarantee: str) -> None:
                 world.fail(guarantee, f"{world.name_of(host)} stores {key!r}")
 
 
-def _start_stream(world: World, seconds: float) -> None:
+def _start_burst(world: World, seconds: float) -> None:
     for node in world.running([world.rng.choice(world.clients)]):
-        node.start_user(partial(article_clients.stream, seconds=seconds), f"stream {world.clock.now}")
+        node.start_user(partial(article_clients.burst, seconds=seconds), f"stream {world.clock.now}")
 
 
 def _deploy_and_disturb(world: World, features: frozenset[str]) -> None:
@@ -93,7 +93,8 @@ def _deploy_and_disturb(world: World, features: frozenset[str]) -> None:
 
 
 def _disturb_build(world: World) -> None:
-    _start_stream(world, 0.3)
+    """Write to articles during an index build, and perhaps cut the leader's power."""
+    _start_burst(world, 0.3)
     world.wait(world.rng.uniform(0, 2 * world.commit_seconds))
     leader = world.leader
     if leader is not None and leader.process is not None and world.rng.random() < 0.6:
@@ -107,12 +108,12 @@ def index_rollback(world: World) -> None:
     current = world.features[world.members[0]]
     missing = world.rng.choice(([NO_SLUG_INDEX], [SHARED_SLUGS], [NO_TAG_INDEX], [NO_SLUG_INDEX, NO_TAG_INDEX]))
     world.roll_out(current.union(missing), world.members)
-    _start_stream(world, 0.5)
+    _start_burst(world, 0.5)
     world.wait(1.0)
     if world.faults is None and not index_names(current.union(missing)):
         _require_no_index_data(world, "a leader drops the indexes that it does not declare")
     if world.rng.random() < 0.5:
-        world.try_on(world.nodes[-1], partial(article_clients.fix_offenders, rng=world.rng))
+        world.try_on(world.nodes[-1], partial(article_clients.fix_invalid_articles, rng=world.rng))
     _deploy_and_disturb(world, current)
 
 
@@ -137,7 +138,7 @@ def index_repairs(world: World) -> None:
     for _ in range(6):
         world.try_on(host, partial(article_clients.repair_at_random, rng=world.rng))
         world.try_on(host, partial(article_clients.audit, message=Audit(world.rng.getrandbits(32))))
-        world.try_on(host, partial(article_clients.fix_offenders, rng=world.rng))
+        world.try_on(host, partial(article_clients.fix_invalid_articles, rng=world.rng))
     for key in HOT_KEYS[-2:]:
         world.try_on(host, partial(article_clients.edit, message=Edit(key, State())))
         world.try_on(host, partial(article_clients.set_attribute, key=key, attribute="slug", value="twin"))
@@ -146,7 +147,7 @@ def index_repairs(world: World) -> None:
 
 
 def observed_index(world: World) -> None:
-    """Require that an observer of an index follows messages and repairs, although it asks no article."""
+    """Require that an observer whose query reads only an index sees the changes of messages and repairs."""
     health.require_service(world)
     world.may_break_indexes = False
     health.become_healthy(world)
@@ -160,7 +161,7 @@ def observed_index(world: World) -> None:
                 replies[:] = [rows]
 
     async def compare(node: Node) -> None:
-        expected = expected_rows(index, await article_clients.census(node))
+        expected = expected_rows(index, await article_clients.read_all_articles(node))
         if replies != [expected]:
             raise TimeoutError(f"its last reply is {replies}; expected {expected}")
 
@@ -172,7 +173,7 @@ def observed_index(world: World) -> None:
             world.wait(0.1)
 
     key = COLD_KEYS[0]
-    world.wait(article_clients.TIMEOUT)  # until the operator's last repair has ended
+    world.wait(article_clients.TIMEOUT)  # until the operator's last repair has finished
     require_service(world)
     world.may_break_indexes = False
     observer = world.programs[host].start_task(observe(world.programs[host]))
@@ -190,12 +191,12 @@ def observed_index(world: World) -> None:
 
 def index_activation(world: World) -> None:
     """Write articles under store format 4, where no index may be stored or read, and then activate format 5."""
-    _start_stream(world, 0.5)
+    _start_burst(world, 0.5)
     world.wait(2.0)
     if world.counts["indexes audited"]:
         world.fail("no index is readable before format 5", "an audit has read one")
     _require_no_index_data(world, "no entries are stored before format 5")
-    world.try_on(world.nodes[-1], partial(article_clients.fix_offenders, rng=world.rng))
+    world.try_on(world.nodes[-1], partial(article_clients.fix_invalid_articles, rng=world.rng))
     room_events.activate_format(world)
     _disturb_build(world)
 

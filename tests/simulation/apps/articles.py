@@ -1,4 +1,4 @@
-"""Articles with secondary indexes, and a librarian that compares the indexes with the articles.
+"""Article actors with secondary indexes, and a librarian actor that checks the indexes against them.
 
 The set of article keys is fixed. Within one transaction, the librarian can therefore ask every article for its
 state, and compute what each index must contain without using any of Casty's index code.
@@ -67,9 +67,9 @@ class Edit:
     key: str
     state: State | None
     nested: tuple[Edit, ...] = ()
-    """The edits of other articles that this one makes first."""
+    """The edits that the article sends to other articles, in the same transaction, before applying its own."""
     is_rejected: bool = False
-    """Whether the article raises in the end, which must undo the nested edits too."""
+    """Whether the article raises `RejectedError` afterward, which must roll back the nested edits too."""
     padding: int = 0
 
 
@@ -109,13 +109,13 @@ class Census(Query[dict[str, State]]):
 
 @dataclass(frozen=True)
 class Listing(Query[list[Row]]):
-    """A query for all entries of one index, which asks no article."""
+    """A query for all entries of one index. Answering it calls no article."""
 
     index: str
 
 
 class RejectedError(ApplicationError):
-    """The error with which an article rejects an edit on request."""
+    """The error that an article raises for an edit with `is_rejected` set."""
 
 
 class BadScoreError(Exception):
@@ -140,7 +140,7 @@ def index_names(features: Collection[str]) -> list[str]:
 
 
 def constraints(features: Collection[str]) -> list[str]:
-    """Return the names of that version's indexes that refuse some states of an article."""
+    """Return the names of the indexes that can make an edit fail in the version with `features`."""
     return [name for name in index_names(features) if name != "by_slug" or SHARED_SLUGS not in features]
 
 
@@ -154,7 +154,7 @@ def expected_rows(index: str, states: States) -> list[Row]:
     )
 
 
-def offenders(index: str, states: States) -> list[str]:
+def invalid_articles(index: str, states: States) -> list[str]:
     """Return the keys of the articles that prevent an index from being complete."""
     if index == "by_slug":
         owners = Counter(state.slug for state in states.values())
@@ -178,7 +178,7 @@ def expected_error(states: States, edit: Edit, indexes: Collection[str]) -> tupl
     if edit.is_rejected:
         return (RejectedError,)
     states = {**states, edit.key: edit.state or State()}
-    violated = [index for index in indexes if offenders(index, states)]
+    violated = [index for index in indexes if invalid_articles(index, states)]
     return tuple(DuplicateError if index == "by_slug" else ActorFailedError for index in violated)
 
 
@@ -220,16 +220,16 @@ class Article(ReplicatedActor[Edit | Look]):
             raise RejectedError
 
     def slug_entries(self) -> list[tuple[str]]:
-        self._take_time()
+        self._simulate_work()
         return [(MARKER + self.slug,)] if self.slug else []
 
     def tag_entries(self) -> list[tuple[str, int]]:
-        self._take_time()
+        self._simulate_work()
         if self.stored_score == BAD_SCORE * self.scale:
             raise BadScoreError
         return [(MARKER + tag, self.stored_score) for tag in self.tags]
 
-    def _take_time(self) -> None:
+    def _simulate_work(self) -> None:
         if self.slug in COLD_KEYS:
             self.node.world.counts["index calls for cold articles"] += 1
             self.node.process.loop.work(METHOD_SECONDS)
@@ -266,7 +266,7 @@ class Librarian(ReplicatedActor[LibrarianMessage]):
     async def receive(self, msg: LibrarianMessage, ctx: ReplicatedContext[LibrarianMessage]) -> None:
         match msg:
             case Census():
-                ctx.reply(await self._census())
+                ctx.reply(await self._read_all_articles())
             case Listing(index):
                 ctx.reply(ctx.index(ARTICLE, self.indexes[index]).page(1000))
             case Audit(seed):
@@ -278,7 +278,7 @@ class Librarian(ReplicatedActor[LibrarianMessage]):
             case ReviewLater(seed):
                 await ctx.self_ref.send(Review((), seed))
 
-    async def _census(self) -> dict[str, State]:
+    async def _read_all_articles(self) -> dict[str, State]:
         return {key: await self.context.ref(address_of(key)).ask(Look()) for key in KEYS}
 
     async def _review(self, edits: Iterable[Edit], rng: Random) -> bool:
@@ -290,13 +290,15 @@ class Librarian(ReplicatedActor[LibrarianMessage]):
         except Exception:  # the transaction must abort even though the error is caught
             counts["reads of incomplete indexes"] += 1
             return False
-        states: States = await self._census()
+        states: States = await self._read_all_articles()
         self._audit(states, rng)
         for edit in edits:
             states = await self._edit(states, edit)
             self._audit(states, rng)
         if edits:
-            self._expect("a failed edit changes nothing", "the articles", await self._census(), states)
+            self._expect(
+                "a failed edit changes nothing", "the articles", await self._read_all_articles(), states
+            )
         return True
 
     async def _edit(self, states: States, edit: Edit) -> States:
@@ -319,7 +321,7 @@ class Librarian(ReplicatedActor[LibrarianMessage]):
         """Compare each index, and a random selection from it, with the entries that `states` imply."""
         for name in constraints(self.node.features):
             self._expect(
-                "a readable index has no duplicate or failing actor", name, offenders(name, states), []
+                "a readable index has no duplicate or failing actor", name, invalid_articles(name, states), []
             )
         for name, index in self.indexes.items():
             self.node.world.counts["indexes audited"] += 1

@@ -14,7 +14,7 @@ from casty.replicated.store.state_machine import Batch, Store
 
 
 class State(NamedTuple):
-    """What a member holds after it has applied a snapshot and a log."""
+    """A member's store and apply callback state after it has applied a snapshot and a log."""
 
     revision: bytes
     time: int
@@ -22,7 +22,7 @@ class State(NamedTuple):
     command_count: int
     """The number of commands that the apply callback has received."""
     last_command: int
-    """The index that the apply callback received with the last of them."""
+    """The index that the apply callback received with its last command."""
 
     def __str__(self) -> str:
         store = f"revision {self.revision.hex()} at {self.time} with {len(self.pairs)} keys"
@@ -30,7 +30,10 @@ class State(NamedTuple):
 
 
 def replay(snapshot_data: bytes, log: Iterable[tuple[int, Entry]], *, pauses: bool = False) -> State:
-    """Return the state after a snapshot and the indexed entries in `log`. `pauses` adds a restore's pause."""
+    """Return the state that results from loading a snapshot and applying the (index, entry) pairs in `log`.
+
+    With `pauses`, also apply the batch with which a restore pauses the cluster's background work.
+    """
 
     def read(offset: int, size: int) -> bytes:
         return snapshot_data[offset : offset + size]
@@ -64,7 +67,7 @@ class CommittedHistory:
         self._snapshot_data = snapshot_data
 
     def copy(self, name: str) -> CommittedHistory:
-        """Return a history that has the same past as this one, and its own future."""
+        """Return an independent copy of this history, with the given name."""
         other = CommittedHistory(name, self._snapshot_data)
         other.entries = dict(self.entries)
         return other

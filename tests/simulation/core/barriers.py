@@ -1,4 +1,4 @@
-"""Clients of read barriers. They check that the server has all earlier commits (paper §8).
+"""Simulated clients that set read barriers, and check that each covers all earlier commits (paper §8).
 
 These clients only observe: a seed produces the same history with or without them.
 """
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from tests.simulation.core.process import Process
     from tests.simulation.core.world import World
 
-WAITING_MAX = 3
-"""The most barriers that may be pending on one server. Beyond that, the oldest is cancelled."""
+PENDING_MAX = 3
+"""The maximum number of pending barriers on one server. Beyond that, the oldest is cancelled."""
 
 
 @dataclass(slots=True, eq=False)
 class Barrier:
     """A client waiting at a read barrier. The object also serves as the barrier's key."""
 
-    asked_at: int
+    set_at: int
     committed: dict[Members, int]
     """The number of entries committed in each cluster when the barrier was set."""
     confirmed_term: int | None = None
@@ -46,9 +46,9 @@ class Barriers:
         self.active = True
 
     def start(self) -> None:
-        self.world.schedule.after(self.rng.randint(1, 4 * self.world.plan.command_every), self._ask)
+        self.world.schedule.after(self.rng.randint(1, 4 * self.world.plan.command_every), self._set_barrier)
 
-    def _ask(self) -> None:
+    def _set_barrier(self) -> None:
         if not self.active:
             return
         up = [process for process in self.world.up() if not process.paused]
@@ -59,7 +59,7 @@ class Barriers:
             barrier = Barrier(self.world.schedule.now, committed)
             process.barriers.append(barrier)
             process.raft.step(BarrierSet(barrier), process.clock())
-            if len(process.barriers) > WAITING_MAX:
+            if len(process.barriers) > PENDING_MAX:
                 process.raft.step(BarrierLifted(process.barriers.pop(0)), process.clock())
         self.start()
 
@@ -75,7 +75,7 @@ class Barriers:
         for barrier in process.barriers:
             if (
                 barrier.confirmed_term is None
-                and sent_at > barrier.asked_at
+                and sent_at > barrier.set_at
                 and term >= process.raft.status().term
             ):
                 barrier.confirmed_term = term

@@ -1,6 +1,6 @@
-"""An isolated leader steps down and answers its clients within three election timeouts (LEADER-4).
+"""Checks that an isolated leader steps down and answers its clients (LEADER-4).
 
-This is checked while the network is cut, not after it has healed.
+The leader must do both within three election timeouts, while the network is still partitioned.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Isolation(NamedTuple):
 
     since: int
     term: int
-    heard: frozenset[str]
+    reachable: frozenset[str]
     """The node ids of the other members that can still reach the leader."""
     configuration: Configuration
     """The leader's configuration when the period began."""
@@ -42,26 +42,28 @@ class IsolatedLeaders:
                 self._update_leader(process, configuration)
 
     def _update_leader(self, process: Process, configuration: Configuration) -> None:
-        heard = self._heard(process, configuration)
+        reachable = self._reachable(process, configuration)
         before = self._isolated.get(process)
-        hearing = {server for server in configuration.servers if server.node_id in heard}
-        if has_quorum(configuration, {process.server, *hearing}):
+        reachable_servers = {server for server in configuration.servers if server.node_id in reachable}
+        if has_quorum(configuration, {process.server, *reachable_servers}):
             self._isolated.pop(process, None)
         elif (
             before is None
             or (before.term, before.configuration) != (process.led_term, configuration)
-            or not heard <= before.heard
+            or not reachable <= before.reachable
         ):
-            self._watch(process, heard, configuration)
+            self._schedule_check(process, reachable, configuration)
 
-    def _watch(self, process: Process, heard: frozenset[str], configuration: Configuration) -> None:
-        isolation = Isolation(self.world.schedule.now, process.led_term, heard, configuration)
+    def _schedule_check(
+        self, process: Process, reachable: frozenset[str], configuration: Configuration
+    ) -> None:
+        isolation = Isolation(self.world.schedule.now, process.led_term, reachable, configuration)
         self._isolated[process] = isolation
         plan = self.world.plan
         timeout = 3 * plan.options.election_ms + plan.drain_lag
         self.world.schedule.after(timeout, self._check, process, isolation)
 
-    def _heard(self, process: Process, configuration: Configuration) -> frozenset[str]:
+    def _reachable(self, process: Process, configuration: Configuration) -> frozenset[str]:
         """Return the node ids of the other members that no partition keeps from reaching `process`."""
         ids = {server.node_id for server in configuration.servers} - {process.server.node_id}
         reaches = self.world.network.reaches

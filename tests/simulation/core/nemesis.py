@@ -448,7 +448,7 @@ class Nemesis:
         The restored server is FRESH although it is one of the cluster's founding members (FORM-13).
         """
         has_granted = self.world.checker.disk_models[process.server].hard_state.lock == ()  # spec FORM-15
-        if self._copies_early and has_granted and self.active and not self.world.stale_disks.taken:
+        if self._copies_early and has_granted and self.active and not self.world.stale_disks.copied_servers:
             copy = self._copy(process, STALE_DISK_ADMITTED)
             self._later(lambda: self._restore_copy(process.host, process.server, copy))
 
@@ -488,9 +488,13 @@ class Nemesis:
         host = self._random_host()
         stale_disks = self.world.stale_disks
         process = host.up if host is not None else None
-        if process is None or process.has_disk_error or process.server in stale_disks.taken:
+        if process is None or process.has_disk_error or process.server in stale_disks.copied_servers:
             return None
-        return process if len(stale_disks.taken) < (self.world.plan.options.expected_size - 1) // 2 else None
+        return (
+            process
+            if len(stale_disks.copied_servers) < (self.world.plan.options.expected_size - 1) // 2
+            else None
+        )
 
     def _copy(self, process: Process, verdict: str) -> DiskCopy:
         disk_model = self.world.checker.disk_models[process.server]

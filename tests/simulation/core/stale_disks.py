@@ -1,4 +1,4 @@
-"""Checks that servers restored from an old copy of their disk are refused, and no others.
+"""Checks that a server is refused as stale if, and only if, it was restored from an old copy of its disk.
 
 A process that has seen a later storage revision from the server itself must refuse the stale copy
 (HELLO-11). A server with an intact disk must never be reported as stale, however messages are delayed,
@@ -80,17 +80,16 @@ class StaleDisks:
     def __init__(self, counters: Counters) -> None:
         self.counters = counters
         self.restored: dict[ServerId, DiskCopy] = {}
-        self.taken: set[ServerId] = set()
+        self.copied_servers: set[ServerId] = set()
+        """The servers whose disks have been copied."""
         self.admitted_verdict: str | None = None
         """The run's verdict once a process has admitted a stale disk, and None until then."""
         self._known_revisions: dict[tuple[Process, ServerId], int] = {}
-        """The highest storage revision that each process has heard from each server while its disk
-        was intact.
-        """
+        """The highest storage revision that each process saw from each server before its disk was replaced."""
 
     def copy_disk(self, host: Host, server: ServerId, disk_model: DiskModel, verdict: str) -> DiskCopy:
         """Copy the synced contents of a host's disk, so that a fault can restore them later."""
-        self.taken.add(server)
+        self.copied_servers.add(server)
         shared = host.disk.random  # shared, so that the copy does not repeat ids drawn later
         store = deepcopy(host.disk.store, {id(shared): shared})
         store.crash()
@@ -105,9 +104,7 @@ class StaleDisks:
             self._known_revisions[process, server] = max(before, revision)
 
     def on_admitted(self, process: Process, newcomer: Process) -> None:
-        """Record that `process` accepted a handshake, and check that it could not have known the disk was
-        stale.
-        """
+        """Record that `process` accepted a handshake. It must not knowingly admit a stale disk."""
         copy = self.restored.get(newcomer.server)
         if copy is None:
             return

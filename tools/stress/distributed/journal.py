@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 
 
 class Record(NamedTuple):
-    """One step in the life of an actor instance."""
+    """One line of a journal: an actor instance started, handled a message or stopped."""
 
     time: float
     event: Literal["start", "message", "stop"]
@@ -23,6 +23,7 @@ class Record(NamedTuple):
     instance: int
     """A number that identifies the instance within its process."""
     token: int
+    """The fencing token of the instance's lease."""
     held_until: float
     """When the instance's lease would expire without another renewal."""
     number: int | None = None
@@ -34,7 +35,7 @@ class Instance(NamedTuple):
 
     began: float
     ended: float
-    """When `on_stop` ended. If it never did, when the lease expired, as far as the instance knew."""
+    """When `on_stop` returned or, if it never did, the last expiry time that the instance saw for its lease."""
     process: int
     token: int
 
@@ -64,7 +65,12 @@ def instances_of(records: Iterable[Record]) -> list[Instance]:
 
 
 def violations(by_key: Mapping[str, Sequence[Record]], required: Mapping[str, set[int]]) -> Iterator[str]:
-    """Describe each broken guarantee. `required` has the messages that each key must have handled."""
+    """Yield a description of each violated guarantee.
+
+    Args:
+        by_key: The result of `read_records`.
+        required: The sequence numbers of the messages that each actor must have handled, by key.
+    """
     for key in sorted(by_key.keys() | required.keys()):
         records = by_key.get(key, ())
         for old, new in pairwise(instances_of(records)):

@@ -19,7 +19,7 @@ from casty.types import Lease
 from stress.distributed.journal import Record
 
 HOOK_SECONDS: Final = 0.02
-"""How long each handler and hook waits, as if for I/O, so that a move finds some of them running."""
+"""How long each handler and hook waits, as if for I/O, so that some are running when a shard moves."""
 
 SHUTDOWN_SECONDS: Final = 10.0
 """The `shutdown_timeout` of every node, which is Casty's default."""
@@ -59,7 +59,7 @@ class Room(Actor[int]):
 
 
 class Idle(Actor[None]):
-    """An actor that only replies, and adds its key to `stopped` once its `on_stop` has run to the end."""
+    """An actor that only replies, and adds its key to `stopped` once its `on_stop` has completed."""
 
     def __init__(self, stopped: list[str], key: str, lease: Lease) -> None:
         self._stopped = stopped
@@ -77,7 +77,7 @@ class Idle(Actor[None]):
 async def serve(
     system: DistributedActorSystem, *, folder: str, hosts_idle: bool
 ) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Run a host of rooms. After its shutdown, save the duration and the number of stopped idle actors."""
+    """Run a node that hosts rooms, then save how long its shutdown took and how many idle actors stopped."""
     parts = parts_of(system)
     stopped: list[str] = []
 

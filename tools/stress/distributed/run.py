@@ -1,12 +1,14 @@
 """Busy distributed actors on hosts that join, restart and crash.
 
-Three members host rooms. A non-member node sends to each room and asks it about once a second, while:
+Three members host distributed actors called rooms. A non-member node calls `send` and `ask` on each room about
+once a second, while:
 
 1. Two non-member hosts join, and then all five hosts restart in turn. No call may fail or be lost.
 2. A host is killed with SIGKILL. Only calls to its rooms may fail, and every room must answer again.
 
-The hosts' journals must show that no two instances of a room overlapped, that tokens rose with each move, and
-that messages were handled at most once and in order. A killed instance counts until its lease has expired.
+The hosts' journals must show that no two instances of a room overlapped, that the fencing token increased
+whenever a room moved, and that messages were handled at most once and in order. A killed instance is
+considered to be running until its lease has expired.
 
 Finally, a non-member host and then the leader each start many idle actors and shut down. Each must run every
 `on_stop` within its `shutdown_timeout`, and cause no election other than the leader's own transfer.
@@ -57,11 +59,11 @@ class Traffic:
     def __init__(self, client: DistributedActorSystem, rooms: int) -> None:
         self.keys = [str(number) for number in range(rooms)]
         self.required = defaultdict[str, set[int]](set)
-        """The messages that each room must have handled."""
-        self.may_lose: set[str] = set()
+        """The sequence numbers of the messages that each room must have handled, by room key."""
+        self.killed_rooms: set[str] = set()
         """The rooms whose calls may fail or be lost, because their host is killed."""
         self.calls = 0
-        self.excused = 0
+        self.expected_failures = 0
         self.longest_seconds = 0.0
         self._client = client
         self._last_answered = dict.fromkeys(self.keys, 0.0)
@@ -89,12 +91,12 @@ class Traffic:
                 await room.send(number)
                 await room.ask(number + 1, timeout=CALL_SECONDS)
             except CastyError as error:
-                if key not in self.may_lose:
+                if key not in self.killed_rooms:
                     raise CheckError(f"call {number + 1} to room {key} failed: {error!r}") from None
-                self.excused += 1
+                self.expected_failures += 1
                 continue
             self.required[key].add(number + 1)
-            if key not in self.may_lose:
+            if key not in self.killed_rooms:
                 self.required[key].add(number)
             self._last_answered[key] = began
             self.longest_seconds = max(self.longest_seconds, time.monotonic() - began)
@@ -175,8 +177,8 @@ async def crash(hosts: Hosts, traffic: Traffic, name: str) -> None:
     """Kill a host, and wait until its rooms answer on other hosts."""
     process = hosts.nodes.running[name].pid
     by_key = await asyncio.to_thread(read_records, hosts.nodes.folder)
-    traffic.may_lose = {key for key, records in by_key.items() if records[-1].process == process}
-    if not traffic.may_lose:
+    traffic.killed_rooms = {key for key, records in by_key.items() if records[-1].process == process}
+    if not traffic.killed_rooms:
         raise CheckError(f"{name} runs no room, so killing it would check nothing; raise --rooms")
     await hosts.nodes.end([name])
     began = time.monotonic()
@@ -184,8 +186,8 @@ async def crash(hosts: Hosts, traffic: Traffic, name: str) -> None:
     seconds = time.monotonic() - began
     await traffic.wait_for_answers()
     print(
-        f"SIGKILL: {len(traffic.may_lose):,} rooms moved after {seconds:.1f} s; "
-        f"{traffic.excused:,} asks to them failed",
+        f"SIGKILL: {len(traffic.killed_rooms):,} rooms moved after {seconds:.1f} s; "
+        f"{traffic.expected_failures:,} asks to them failed",
         flush=True,
     )
 

@@ -1,4 +1,4 @@
-"""Actors that only the old version writes, so that only an index build can give them their entries."""
+"""Actors that only the old version writes, so that the new version must index them through an index build."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ def read(directory: Path) -> Contents:
     """Return the contents of a stopped node's data directory."""
     snapshots = {path.name: path.read_bytes() for path in directory.glob("*.snap")}
     with tempfile.TemporaryDirectory(dir=directory.parent) as copy:
-        # Loading a directory records a start in it, so load a copy.
+        # Loading a directory writes a boot record to it, so load a copy.
         shutil.copytree(directory, copy, dirs_exist_ok=True)
         storage = FileStorage.open(copy, None)
         try:

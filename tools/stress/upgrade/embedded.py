@@ -18,7 +18,7 @@ DELAY_SECONDS: Final = 3600.0
 
 
 class Embedded(Processes):
-    """One embedded node at a time, which runs on either version."""
+    """The upgrade drill for a single embedded node, which it restarts alternately on both versions."""
 
     async def run(self, newer_format: int | None) -> None:
         """Upgrade, roll back, activate `newer_format` if there is one, and restore the old version's backup."""

@@ -61,7 +61,7 @@ class Room(Actor[None]):
 
 
 async def refuses_duplicate(system: DistributedActorSystem) -> bool:
-    """Return whether a new card is refused the number of one that the old version wrote."""
+    """Return whether the unique index rejects a new card that reuses a number written by the old version."""
     try:
         await system.ref("card/duplicate", UniqueCard).ask(CARDS - 1)
     except casty.DuplicateError:

@@ -1,4 +1,4 @@
-"""`Processes` starts and controls the processes of two versions of Casty."""
+"""Starts and controls node processes that run either the old or the new version of Casty."""
 
 from __future__ import annotations
 
@@ -36,7 +36,12 @@ class CommandError(CheckError):
 
 
 class Processes:
-    """Processes that run `process.py`. `trees` maps "old" and "new" to directories with a `casty` package."""
+    """The base class of the upgrade drills, which controls processes that run `process.py`.
+
+    Args:
+        nodes: The manager of the child processes and their files.
+        trees: For each of "old" and "new", the directory that contains that version's `casty` package.
+    """
 
     def __init__(self, nodes: Nodes, trees: Mapping[str, Path]) -> None:
         self.versions: dict[str, str] = {}
@@ -117,7 +122,7 @@ class Processes:
     async def _check_refusal(
         self, name: str, data: Path, store_format: int, role: str, **settings: object
     ) -> None:
-        """Stop a node, and check that the old version refuses its directory `data` and keeps what it stores."""
+        """Stop a node, and check that the old version refuses to open its directory `data` or to change it."""
         committed = await self._call(name, "last_applied")
         await self._stop(name)
         before = directories.read(data)
