@@ -11,7 +11,7 @@ from typing import Final
 from stress.nodes import CheckError, Nodes
 from stress.upgrade import process
 from stress.upgrade.ledger import Ledger, Reply
-from stress.upgrade.processes import CommandError, Processes
+from stress.upgrade.processes import FIRST_FORMAT, CommandError, Processes
 
 MEMBERS: Final = ("n1", "n2", "n3")
 CLIENTS: Final = {"old-client": "old", "new-client": "new"}
@@ -31,17 +31,17 @@ class Cluster(Processes):
         self.ledger = Ledger(nodes.folder)
         self._has_features = False
 
-    async def form(self, store_format: int) -> None:
-        """Start all members on the old version with this store format, and a client on each version."""
+    async def form(self) -> None:
+        """Start all members on the old version with `FIRST_FORMAT`, and a client on each version."""
         for name in MEMBERS:
             await self._start_member(name, "old")
         for name in MEMBERS:
             await self._wait_until_ready(name)
         # A snapshot includes the callback's state, and so the signature, only after the first command.
         await self._call(MEMBERS[0], "append", 1)
-        # That command keeps the cluster from choosing the newest format by itself.
-        await self.activate(store_format, "old")
         await self._call(MEMBERS[0], "issue_cards")
+        # That command kept the cluster from choosing the newest format. If it did not, this activation fails.
+        await self.activate(FIRST_FORMAT, "old")
         for index, (name, version) in enumerate(CLIENTS.items()):
             files = str(self._nodes.folder / name)
             await self._start(

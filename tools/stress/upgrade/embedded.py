@@ -9,7 +9,7 @@ from stress.nodes import CheckError
 from stress.transfers.accounts import OPENING_BALANCE, Statement, Transfer
 from stress.upgrade.ledger import Reply
 from stress.upgrade.process import ACCOUNTS
-from stress.upgrade.processes import Processes
+from stress.upgrade.processes import FIRST_FORMAT, Processes
 
 NAME: Final = "embedded"
 
@@ -20,10 +20,15 @@ DELAY_SECONDS: Final = 3600.0
 class Embedded(Processes):
     """The upgrade drill for a single embedded node, which it restarts alternately on both versions."""
 
-    async def run(self, newer_format: int | None) -> None:
-        """Upgrade, roll back, activate `newer_format` if there is one, and restore the old version's backup."""
+    async def run(self, old_format: int, new_format: int) -> None:
+        """Upgrade, roll back, activate `new_format`, and restore the old version's backup.
+
+        Args:
+            old_format: The newest store format that the old version supports.
+            new_format: The newest store format that the new version supports.
+        """
         replies: dict[Transfer, Reply] = {}
-        await self._open("old", "data")
+        await self._open("old", "data", store_format=FIRST_FORMAT)
         await self._call(NAME, "issue_cards")
         await self._transfer(replies)
         await self._call(NAME, "snapshot")
@@ -39,13 +44,13 @@ class Embedded(Processes):
             statements = await self._verify(replies, statements)
             await self._stop(NAME)
 
-        await self._open("new", "data", store_format=newer_format, has_features=True)
+        await self._open("new", "data", store_format=new_format, has_features=True)
         await self._check_features([NAME])  # before the transfers, which would supply missing entries
         statements = await self._verify(replies, statements)
         await self._check_features([NAME])
-        if newer_format is not None:
+        if new_format > old_format:
             directory = self._nodes.folder / "data"
-            await self._check_refusal(NAME, directory, newer_format, "embedded", directory=str(directory))
+            await self._check_refusal(NAME, directory, new_format, "embedded", directory=str(directory))
             await self._open("new", "data", has_features=True)
             await self._verify(replies, statements)
         await self._stop(NAME)

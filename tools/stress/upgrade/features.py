@@ -1,7 +1,4 @@
-"""Two indexes and a distributed actor, which need store format 5.
-
-Casty 0.4 cannot import this module, so `process` imports it only when a node uses these features.
-"""
+"""Two indexes and a distributed actor, which need store format 5."""
 
 from __future__ import annotations
 

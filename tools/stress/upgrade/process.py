@@ -1,9 +1,8 @@
 """The program of every member, client and embedded node in the upgrade test.
 
-It runs on both versions of Casty, so it and its imports may use only the public API that they share. The
-exception is `features`, which it imports on demand. Each line of standard input is a JSON list of a method name
-and its arguments, and is answered with the result. The process shuts down gracefully when its input is closed,
-and exits at once after an unexpected error.
+It runs on both versions of Casty, so it and its imports may use only the public API that they share. Each line
+of standard input is a JSON list of a method name and its arguments, and is answered with the result. The
+process shuts down gracefully when its input is closed, and exits at once after an unexpected error.
 """
 
 from __future__ import annotations
@@ -30,6 +29,7 @@ from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedCon
 from casty.errors import StorageError
 from stress.nodes import EXPECTED, POLL_SECONDS, retry, until_answered
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
+from stress.upgrade import features
 from stress.upgrade.cards import CARDS, Card
 
 ACCOUNTS: Final = 20
@@ -120,8 +120,6 @@ class Node(Process):
 
     async def refuses_duplicate(self) -> tuple[bool, object]:
         """Call `features.refuses_duplicate` once, and return the outcome as `attempt` does."""
-        from stress.upgrade import features
-
         return await attempt(features.refuses_duplicate(self._system))
 
     async def inspect_index(self) -> tuple[bool, object]:
@@ -130,9 +128,7 @@ class Node(Process):
 
     async def visit(self, room: int) -> tuple[bool, object]:
         """Ask a `features.Room` once, and return the outcome as `attempt` does."""
-        from stress.upgrade.features import Room
-
-        return await attempt(self._system.ref(f"room/{room}", Room).ask(None))
+        return await attempt(self._system.ref(f"room/{room}", features.Room).ask(None))
 
     async def last_applied(self) -> int:
         return self._system.last_applied
@@ -233,8 +229,6 @@ def declare(system: DistributedActorSystem, *, has_features: bool) -> None:
     """Declare the application's actors, with or without those that need store format 5."""
     system.replicate("teller", Teller)
     if has_features:
-        from stress.upgrade import features
-
         features.declare(system)
     else:
         system.replicate("account", account_class(0))

@@ -27,6 +27,9 @@ WAIT_SECONDS: Final = 90.0
 
 POLL_SECONDS: Final = 0.2
 
+FIRST_FORMAT: Final = 4
+"""The store format that a run starts with, because a cluster may have kept it through earlier upgrades."""
+
 ROOMS: Final = 12
 """The number of distributed actors that a check calls."""
 

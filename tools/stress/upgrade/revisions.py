@@ -34,7 +34,7 @@ class Version:
         return f"{self.major}.{self.minor}.{self.patch}{self.suffix}"
 
 
-FIRST_COVERED: Final = Version(0, 4, 0)
+FIRST_COVERED: Final = Version(0, 5, 0)
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ def version_in(tree: Path) -> Version:
     """Return the version of the `casty` package in a directory."""
     version = _parse_version((tree / VERSION_FILE).read_bytes())
     if version is None:
-        raise RevisionError(f'{tree / VERSION_FILE} must contain a line such as __version__ = "0.4.0"')
+        raise RevisionError(f'{tree / VERSION_FILE} must contain a line such as __version__ = "0.5.0"')
     return version
 
 

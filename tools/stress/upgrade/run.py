@@ -1,6 +1,6 @@
 """Upgrade a cluster from a git revision to the checkout, roll it back, and upgrade it for good.
 
-The compatibility policy must cover the revision: 0.4.0 or later, with the same minor version as the checkout
+The compatibility policy must cover the revision: 0.5.0 or later, with the same minor version as the checkout
 or an adjacent one. The cluster starts on the revision, unless the checkout has the lower version. The checkout
 includes uncommitted changes.
 
@@ -9,9 +9,11 @@ transaction between two actors that writes to a table, sends a message, starts a
 Each version leads a mixed cluster, opens the other's data directories and installs the other's snapshot.
 One leader is killed with SIGKILL.
 
-If the new version has a store format that the old one lacks, the test activates it after the second upgrade,
-and tries to roll back two members. It then deploys indexes and a distributed actor. Finally, an embedded node
-goes through the same steps, and the new version restores a backup of the old one.
+The cluster starts with store format 4. During the second upgrade, while one member is still old, the test
+activates the newest format that both versions support. If the new version has a format that the old one lacks,
+the test activates that after the upgrade, and tries to roll back two members. It then deploys indexes and a
+distributed actor. Finally, an embedded node is upgraded and rolled back, and the new version restores a backup
+of the old one.
 
 The test fails if, in any phase,
 
@@ -41,7 +43,7 @@ from stress.nodes import Nodes
 from stress.upgrade import revisions
 from stress.upgrade.cluster import MEMBERS, Cluster
 from stress.upgrade.embedded import Embedded
-from stress.upgrade.processes import TOOLS
+from stress.upgrade.processes import FIRST_FORMAT, TOOLS
 
 CHECKOUT: Final = TOOLS.parent
 
@@ -71,10 +73,15 @@ UPGRADE_AND_ROLLBACK: Final = (
 def phases(old_format: int, newer_format: int | None) -> list[Phase]:
     """Return the phases of a run. `newer_format` is the new version's store format, if the old one lacks it."""
     result = [
-        Phase("start the old version", "n2", lambda cluster: cluster.form(old_format)),
+        Phase(f"start the old version with format {FIRST_FORMAT}", "n2", Cluster.form),
         *UPGRADE_AND_ROLLBACK,
         Phase("upgrade the leader n1 again", "n2", lambda cluster: cluster.switch("n1", "new")),
         Phase("upgrade the leader n2 again", "n1", lambda cluster: cluster.switch("n2", "new")),
+        Phase(
+            f"activate format {old_format} while n3 is old",
+            "n3",
+            lambda cluster: cluster.activate(old_format, "new"),
+        ),
     ]
     last_upgrade = Phase("upgrade n3 again", "n1", lambda cluster: cluster.switch("n3", "new"))
     if newer_format is None:
@@ -112,7 +119,7 @@ async def run(folder: Path, old: Path, new: Path) -> None:
     new_format = revisions.newest_format(new)
     newer_format = new_format if new_format > old_format else None
     if newer_format is None:
-        print(f"the new version has no format after {old_format}, so this run tests no activation or refusal")
+        print(f"the new version has no format after {old_format}, so this run tests no refusal")
     plan = phases(old_format, newer_format)
     async with Nodes("upgrade", folder) as nodes:
         cluster = Cluster(nodes, trees)
@@ -134,7 +141,7 @@ async def run(folder: Path, old: Path, new: Path) -> None:
         await cluster.finish()
         print(f"{len(cluster.ledger.transfers):,} transfers were audited on every member and client")
         print("embedded node: open the old version's directory and its backup", flush=True)
-        await Embedded(nodes, trees).run(newer_format)
+        await Embedded(nodes, trees).run(old_format, new_format)
 
 
 def _revision(name: str) -> revisions.Revision:
