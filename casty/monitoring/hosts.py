@@ -1,7 +1,7 @@
 """Combines the shard tables and the hosts' own counts into an overview of the distributed actor types. Pure.
 
-Both come from other nodes. A node of version 0.4 reports neither, and a faulty one may report anything, so
-entries of the wrong shape are skipped here, and the rest of the report can rely on the result.
+Both come from other nodes, and a faulty one may report anything, so entries of the wrong shape are skipped
+here, and the rest of the report can rely on the result.
 """
 
 from __future__ import annotations

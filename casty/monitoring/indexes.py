@@ -1,7 +1,7 @@
 """Reads the secondary indexes from a node's status. Pure.
 
-A node of version 0.4 reports none, and a faulty one may report anything, so entries of the wrong shape are
-skipped here, and the rest of the report can rely on the result.
+A faulty node may report anything, so entries of the wrong shape are skipped here, and the rest of the report
+can rely on the result.
 """
 
 from __future__ import annotations

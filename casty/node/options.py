@@ -100,7 +100,7 @@ class NodeOptions:
     def __post_init__(self) -> None:
         if self.node_id is not None:
             checked_node_id(checked_text("node_id", self.node_id))
-        if self.node_id == ANY_HOST:  # a peer may still have this id, which Casty 0.4 allowed
+        if self.node_id == ANY_HOST:  # the protocol allows this id, so only a node's own is refused
             raise ValueError(f"the node id {ANY_HOST!r} is reserved for distributed actors; choose another")
         checked_cluster_name(checked_text("cluster", self.cluster))
         for name in ("member", "join_only", "replace_lost_disks", "accept_unreadable"):

@@ -188,9 +188,8 @@ class SegmentedLog:
         if self._ends_after and self._ends_after <= before.covered_index:
             self._ends_after = Index(0)
             rolls = True
-        # The previous release can still use the directory until this one adds application data to it.
-        if self._format != FORMAT and any(change.entries or change.snapshot for change in changes):
-            self._format = FORMAT
+        # A segment of an older format is never extended, because its header would misdescribe the new records.
+        if self._format != FORMAT:
             rolls = True
         grows = rolls or end > self._segment.size
         claims = self._directory.claims
@@ -262,7 +261,8 @@ class SegmentedLog:
     def _roll(self, metadata: Metadata) -> None:
         full = self._segment
         header = segment_header(self._owner, full.number + 1, full.chain.checksum, metadata)
-        self._segment = begin_segment(self._directory, self._sizes, header._replace(format=self._format))
+        self._segment = begin_segment(self._directory, self._sizes, header)
+        self._format = FORMAT
         full.close()
         self._directory.rename(open_name(full.number), closed_name(full.number))
 

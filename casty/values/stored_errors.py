@@ -85,7 +85,7 @@ def _record_of(kind: Any) -> DataclassCodec:
     for base in reversed(kind.__mro__):
         if base not in ApplicationError.__mro__:
             hints |= dict.fromkeys(annotations_of(base), Any)
-    # Casty 0.4 checks either all annotations of an error or none, and marks violations only if it checks.
+    # Casty 0.4 checked either all annotations of an error or none, and marked violations only if it checked.
     # Checking just the resolvable ones would make some of the errors that it stored unreadable.
     resolved = hints_of(kind)
     if resolved.keys() >= hints.keys():

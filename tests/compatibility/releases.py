@@ -1,4 +1,4 @@
-"""Locates the fixtures of each minor release. This module also runs against 0.3."""
+"""Locates the fixtures of each minor release."""
 
 from __future__ import annotations
 

@@ -51,10 +51,7 @@ class Get(casty.Query[Any]):
 class Charge(casty.Job[str]):
     label: str
     timeout = 100.0
-    if hasattr(casty.Job, "retry_delay"):
-        retry_delay = 200.0
-    else:  # this module also runs against 0.3
-        pause = 200.0
+    retry_delay = 200.0
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ import pytest
 
 import casty
 from casty.log.apply.snapshot_format import read_chunks, read_contents
-from casty.raft.types import Entry, EntryKind, HardState, Index, Term, Write
+from casty.raft.types import HardState, Term, Write
 from casty.replicated.store.keys import CHANGES, TOMBSTONES
 from casty.replicated.store.state_machine import Store
 from casty.storage import snapshots
@@ -114,18 +114,12 @@ def segment_formats() -> list[int]:
     return [unpack_segment_header(scan_one(data)[0].payload).format for data in segments]
 
 
-async def test_a_directory_keeps_its_format_until_an_entry_is_appended(virtual_time: None) -> None:
-    """A member that was upgraded alone starts and may vote, and must still be able to return to 0.3."""
+async def test_new_records_go_to_a_segment_of_the_current_format(virtual_time: None) -> None:
     V0_3.unpack_directory()
     before = segment_formats()
     assert set(before) == {5}
     for _ in range(2):
         with closing(FileStorage.open(DATA, None)) as storage:
             found = storage.load()
-            term = Term(found.hard_state.term + 1)
-            storage.write([Write(1, HardState(term))])
-            assert segment_formats() == before
-            entry = Entry(term, EntryKind.NOOP, b"")
-            storage.write([Write(2, first_index=Index(found.last_index + 1), entries=(entry,))])
-        before = segment_formats()
-        assert before[-2:] == [5, FORMAT]
+            storage.write([Write(1, HardState(Term(found.hard_state.term + 1)))])
+        assert segment_formats() == [*before, FORMAT]

@@ -2,8 +2,6 @@
 
 The program runs in virtual time, so every time in the data lies at the start of 1970. When a release stores a
 new kind of record, write one here and check it in `test_releases.py`, or for an archive, in `test_archives.py`.
-
-The fixtures of 0.3 were written by copying this directory into a checkout of that release.
 """
 
 from __future__ import annotations
@@ -12,18 +10,14 @@ import asyncio
 import json
 import logging
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 import casty.testing
 from casty import ApplicationError, DistributedActorSystem, JobContext
 from casty.testing import Cluster, run
-from tests.compatibility.releases import CURRENT, Release, read_directory, write_zip
-from tests.compatibility.shop import BACKUP_TIME, Charge, Get, Print, Ship, cli, setup
-
-IS_0_5_OR_LATER = Release(0, 5) <= CURRENT
-
-if IS_0_5_OR_LATER:
-    from tests.compatibility import write_since_0_5
+from tests.compatibility import write_since_0_5
+from tests.compatibility.releases import CURRENT, read_directory, write_zip
+from tests.compatibility.shop import BACKUP_TIME, Charge, Get, Print, Ship, cli
 
 
 async def handle(job: Charge | Ship, ctx: JobContext) -> str:
@@ -72,8 +66,7 @@ async def write_limited_jobs(system: DistributedActorSystem) -> None:
 async def save_directory(node: DistributedActorSystem) -> None:
     """Archive the node's files as a crash would leave them: a snapshot, and the log that follows it."""
     files = read_directory()
-    if IS_0_5_OR_LATER:
-        files |= write_since_0_5.read_mapped_files()
+    files |= write_since_0_5.read_mapped_files()
     write_zip(CURRENT.directory, files)
 
 
@@ -85,12 +78,11 @@ async def save_job_ids(system: DistributedActorSystem) -> None:
 
 async def main() -> None:
     cluster = Cluster()
-    system = await cluster.start(1, write_since_0_5.setup if IS_0_5_OR_LATER else setup)
+    system = await cluster.start(1, write_since_0_5.setup)
     await cluster.run_on("n1", lambda node: node.append_command(f"written by {CURRENT}"))
     await system.ref("cart/full").ask("fill")
     await cli(system, "actors", "migrate", "cart")
-    if IS_0_5_OR_LATER:
-        await write_since_0_5.write_first_product(system)
+    await write_since_0_5.write_first_product(system)
 
     # An erasure removes replies and tombstones, so it has to precede the ones that should stay.
     await system.ref("cart/keys").ask("add", idempotency_key="erased")
@@ -109,12 +101,10 @@ async def main() -> None:
     await system.ref("cart/sender").ask("send paused/inbox first")
     await system.ref("cart/sender").ask("send paused/inbox second")
     await system.ref("cart/sender").ask("send cart/dead checkout")
-    if Release(0, 3) < CURRENT:
-        await write_limited_jobs(system)
-    if IS_0_5_OR_LATER:
-        await write_since_0_5.write_other_products(system)
-        await write_since_0_5.write_long_job_key(system)
-        await write_since_0_5.write_host(system)
+    await write_limited_jobs(system)
+    await write_since_0_5.write_other_products(system)
+    await write_since_0_5.write_long_job_key(system)
+    await write_since_0_5.write_host(system)
 
     await asyncio.sleep(BACKUP_TIME - cluster.now.timestamp())
     await system.ref("cart/timers").ask("schedule")
@@ -131,10 +121,7 @@ if __name__ == "__main__":
     if any(file.exists() for file in CURRENT.files):
         sys.exit(f"{CURRENT} already has fixtures. If it has not been released yet, delete {names} and retry.")
     logging.disable()  # The dead letters and failed attempts are intended.
-    with ExitStack() as stack:
-        if Release(0, 3) < CURRENT:
-            stack.enter_context(casty.testing.expect_failure(Exception, match="cart is empty|gave up"))
+    with casty.testing.expect_failure(Exception, match="cart is empty|gave up"):
         run(main)
-    if IS_0_5_OR_LATER:
-        run(write_since_0_5.write_archive)
+    run(write_since_0_5.write_archive)
     print(f"Wrote {names}.")

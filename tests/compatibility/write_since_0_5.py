@@ -1,4 +1,4 @@
-"""The steps of `write.py` that need Casty 0.5 or later."""
+"""The steps of `write.py` for the kinds of data that Casty 0.5 introduced."""
 
 from __future__ import annotations
 

@@ -27,11 +27,6 @@ def host_leases_of(member: DistributedActorSystem) -> dict[str, int]:
     return {name: grant.token for name, grant in grants.items() if name.startswith("$host/")}
 
 
-def remove_shard_tables(member: DistributedActorSystem) -> None:
-    """Make a member answer as Casty 0.4 does, which has no actor `$shards`."""
-    del parts_of(member).engine.registry.built_in["$shards"]
-
-
 async def tell_built_in(system: DistributedActorSystem, address: str, *message: object) -> Any:
     """Send an array to a built-in replicated actor, and return its reply or raise its error."""
     actors = parts_of(system).replica_client

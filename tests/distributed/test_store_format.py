@@ -13,7 +13,7 @@ from casty.replicated.leases.actor import LeaseActor
 from casty.testing import Cluster
 from tests.cluster.harness import client, free_port, node
 from tests.cluster.test_restores import recover
-from tests.distributed.inside import host_leases_of, remove_shard_tables, tables_of, tell_built_in
+from tests.distributed.inside import host_leases_of, tables_of, tell_built_in
 from tests.distributed.rooms import Journal, Where, host_of, room
 
 ADVICE = "casty activate-format 5"
@@ -46,12 +46,12 @@ async def test_nothing_is_written_before_the_format_is_active(
     assert await host_of(room(system, "a")) == host
 
 
-async def test_a_host_asks_an_older_leader_for_no_lease(
+async def test_a_host_asks_for_no_lease_before_the_format_is_active(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SHARD-6: The leader has no tables and would grant any lease, like one of Casty 0.4."""
+    """SHARD-6: The host does not rely on the leader's refusal, so this leader would grant any lease."""
     monkeypatch.setattr(LeaseActor, "_check_host", lambda *arguments: None)
-    system = await cluster.start(1, remove_shard_tables, store_format=4)
+    system = await cluster.start(1, store_format=4)
     await cluster.add_node(Journal().host)
     await asyncio.sleep(5)
     await assert_calls_fail_at_once(system)

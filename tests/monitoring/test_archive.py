@@ -74,7 +74,7 @@ async def test_an_outage_is_visible_until_it_ends_and_does_not_stop_a_deploy(
 
 
 def report_with(**archives: dict[str, Any] | None) -> Report:
-    """Return a report on three voters, led by n1, and the learner n4. Members that are not named run 0.4."""
+    """Return a report on three voters, led by n1, and the learner n4. Unnamed members report no archive."""
     members = test_report.rows("n1", "n2", "n3", learner="n4")
     nodes = test_report.cluster("n1", "n2", "n3", "n4", members=members)
     for node_id, archive in archives.items():

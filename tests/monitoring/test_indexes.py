@@ -182,7 +182,7 @@ def test_a_deploy_waits_for_a_running_build_which_is_not_a_failure(state: str, c
     assert report.can_continue_deploy("n2") is can_continue
     assert not report.stops_deploy("n2")
     assert report.exit_status == 0
-    assert report.can_continue_deploy("n3"), "a member of version 0.4 reports no indexes"
+    assert report.can_continue_deploy("n3"), "n3 reports no indexes"
 
 
 def test_a_deploy_does_not_wait_for_a_leader_of_version_0_4() -> None:

@@ -143,7 +143,7 @@ class Erasure:
             REPLIES: self._erase_replies,
             IDEMPOTENCY: self._erase_record,
             EXPIRY: self._erase_expiry,
-            # A leader running 0.3 removes tombstones without their pointers, which contain the actors' keys.
+            # Old stores can hold pointers without a tombstone, and a pointer contains its actor's key.
             store_keys.TOMBSTONES: lambda key, _: _deletion(key),
             DUE: self._erase_due_key,
         }

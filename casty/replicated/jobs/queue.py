@@ -456,8 +456,7 @@ class JobQueue(SystemActor):
         wait = job.seconds_until_failure(self._now)
         if wait > 0:
             if job.has_slot:
-                # The key's next job may start now, so this one must be neither retried nor revived. The
-                # error and the serial say so in terms that a leader running Casty 0.4 also obeys.
+                # The key's next job may start now, so this one must be neither retried nor revived.
                 job.error = self._final_error(job)
                 job.prevent_revival()
                 self._order.release(entry.effective_key, job)

@@ -67,7 +67,6 @@ class Checkpoint(NamedTuple):
 
 
 def _saved_version() -> str:
-    # Version 0.4 interprets whatever follows its own version, so the layout is a part of this string.
     return f"{MINOR_VERSION}/{_LAYOUT}"
 
 

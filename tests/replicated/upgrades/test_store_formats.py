@@ -1,4 +1,4 @@
-"""Store formats: this release in a cluster with a stand-in for Casty 0.4, which supports only format 4."""
+"""Store formats: this release in a cluster with a stand-in for one that lacks the newest format."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ async def test_a_late_rollback_stops_the_member_and_loses_nothing(
 
 @pytest.fixture
 def previous_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every node and command support only format 4, as Casty 0.4 does."""
+    """Make every node and command support only format 4."""
     monkeypatch.setattr(store_formats, "supported", lambda: (4,))
 
 
