@@ -254,7 +254,8 @@ def _parts_with_tables(node: Node) -> list[object]:
     of_leader = engine.pipeline, engine.timers, engine.outbox, engine.leases
     for_others = (
         engine.reads,
-        engine.reads._observers,
+        engine.observed_queries,
+        engine.observers,
         parts.mesh.clients,
         dispatcher,
         *dispatcher._callers.values(),

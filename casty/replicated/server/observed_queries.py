@@ -1,0 +1,136 @@
+"""Answers `observe` requests: queries that wait until their result may have changed (spec REPLICA-11).
+
+Each response carries a *version*, which identifies the state that the query read. The observer sends it back
+with its next request, which is parked until the version changes or the long poll times out.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, NamedTuple
+
+from casty.errors import CastyError
+from casty.node.node import Node
+from casty.raft.types import Millis
+from casty.replicated.protocol.requests import (
+    UNCHANGED,
+    ObserveRequest,
+    Response,
+)
+from casty.replicated.scheduling.observers import Keys, Observers
+from casty.replicated.scheduling.request_queues import REQUEST_BYTES, QueuedFrame
+from casty.replicated.server.queries import EncodedQuery, QueryRunner, invalid_address_error
+from casty.replicated.store import ids
+from casty.replicated.store import keys as store_keys
+from casty.replicated.store.clock import LogClock
+from casty.replicated.store.state_machine import Store
+from casty.values.packing import pack
+
+CACHE_BYTES_MAX: Final = 16 << 20
+"""The size of the response cache shared by observers. It fits the largest reply and is cleared every second."""
+
+_DIGEST_PREFIX: Final = b"#"
+
+
+class _CachedResponse(NamedTuple):
+    """A cached response to an observed query, with the keys and version of the actors that it read."""
+
+    keys: Keys
+    version: bytes
+    time: Millis
+    response: Response
+
+
+class ObservedQueries:
+    """Answers or parks `observe` requests, and caches responses so that many observers cost one query."""
+
+    def __init__(
+        self, node: Node, store: Store, clock: LogClock, observers: Observers, runner: QueryRunner
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._observers = observers
+        self._runner = runner
+        self._cache: dict[EncodedQuery, _CachedResponse] = {}
+        self._cache_bytes = 0
+        node.on_tick(self._clear_cache)
+
+    def answer(self, frame: QueuedFrame, request: ObserveRequest) -> bool:
+        """Answer an `observe` request, or hold it until an observed actor changes.
+
+        Observers with the same query and context share one response.
+        """
+        number, address, message, context, known = request
+        keys: Keys = (store_keys.actor_key(address),)
+        query = (address, message, context)
+        version = self._version_of(keys)
+        cached = self._cache.get(query)
+        if not store_keys.is_address(address):  # check before parking: an invalid address may be huge
+            frame.refuse_name(number, invalid_address_error(address))
+        elif (forbidden := frame.caller.check_role(address, message)) is not None:
+            # Check first: the observer could otherwise be given another caller's response.
+            self._relay(frame, request, version, forbidden)
+        elif version == known:
+            self._park(frame, request, keys)
+        elif (
+            cached is not None
+            and cached.time >= frame.arrived
+            and cached.version == self._version_of(cached.keys)
+        ):
+            self._respond_if_changed(frame, request, cached)
+        elif (
+            result := self._runner.run(frame, query, partial(self._relay, frame, request, version))
+        ) is not None:
+            keys = tuple(store_keys.actor_key(each) if isinstance(each, str) else each for each in result.read)
+            cached = self._versioned(keys, self._version_of(keys), Response(result.status, result.data))
+            if self._cache_bytes > CACHE_BYTES_MAX:
+                self._clear_cache()
+            self._cache[query] = cached
+            self._cache_bytes += REQUEST_BYTES * len(keys) + len(message) + len(result.data)
+            self._respond_if_changed(frame, request, cached)
+        return True
+
+    def _version_of(self, keys: Keys) -> bytes:
+        """Return an actor's revision or, for several actors, a digest that cannot equal any revision."""
+        if len(keys) == 1:
+            return store_keys.version_of(self._store.data.get(keys[0]))
+        return _DIGEST_PREFIX + ids.derive(keys, [self._version_of((key,)) for key in keys])
+
+    def _versioned(self, keys: Keys, version: bytes, response: Response) -> _CachedResponse:
+        """Add its version to a response, and record which store keys it depends on."""
+        return _CachedResponse(
+            keys, version, self._clock.now(), Response(response.status, pack((version, response.data)))
+        )
+
+    def _relay(
+        self, frame: QueuedFrame, request: ObserveRequest, revision: bytes, outcome: Response | CastyError
+    ) -> None:
+        """Pass a refusal, or the outcome of a forwarded query, to the observer.
+
+        We don't know which actors the query read, so the response itself is hashed into the version.
+        """
+        if isinstance(outcome, Response):
+            version = _DIGEST_PREFIX + ids.derive(revision, outcome)
+            self._respond_if_changed(
+                frame, request, self._versioned((store_keys.actor_key(request.address),), version, outcome)
+            )
+        else:
+            frame.respond(request.id, outcome)
+
+    def _respond_if_changed(self, frame: QueuedFrame, request: ObserveRequest, cached: _CachedResponse) -> None:
+        """Send a response, unless the observer already has its version. In that case, park the request."""
+        if cached.version == request.known_version:
+            self._park(frame, request, cached.keys)
+        else:
+            frame.respond(request.id, cached.response)
+
+    def _park(self, frame: QueuedFrame, request: ObserveRequest, keys: Keys) -> None:
+        """Hold a request until one of `keys` changes. If it has already waited, answer "unchanged" instead."""
+        if frame.may_wait:
+            self._observers.add(keys, frame, request)
+        else:
+            frame.respond(request.id, Response(UNCHANGED))
+
+    def _clear_cache(self) -> None:
+        self._cache.clear()
+        self._cache_bytes = 0
