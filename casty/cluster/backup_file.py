@@ -105,10 +105,11 @@ def open_archive(
     scratch: Path | None = None,
     on_progress: coverage.OnProgress = coverage.ignore_progress,
 ) -> Generator[tuple[BackupFile, Position]]:
-    """Yield the store that a restore of `target` would have before its pause, and the point that it reached.
+    """Rebuild the store from an archive up to `target`, and yield it with the position that was reached.
 
-    The store is kept in nameless files in the directory `scratch`, by default the temporary directory, and
-    needs up to twice its size there. Commands for the apply callback are ignored.
+    Unlike a restore, this does not pause the actors. The store is kept in anonymous files in the directory
+    `scratch`, by default the temporary directory, and needs up to twice its size there. Commands for the apply
+    callback are ignored.
 
     Raises OSError as `restore` does, and ValueError if the checksums match but the content is invalid.
     """
@@ -121,20 +122,20 @@ def open_archive(
             file.flush()
             offset, size = base.contents.store
             chunks = read_chunks(lambda at, count: os.pread(file.fileno(), count, at), offset, size)
-            index = BlockIndex.scan(_reporting(chunks, size, on_progress))
-            store.replace(_map_of(file, offset, index), base.revision, base.time)
+            index = BlockIndex.scan(_with_progress(chunks, size, on_progress))
+            store.replace(_open_paged_map(file, offset, index), base.revision, base.time)
         for entries in replay.log():
             for entry in filter(is_batch, entries):
                 store.apply(entry.data)
                 if store.data.size > CHANGES_BYTES_MAX:
-                    store.move(_merged(store, scratch, on_progress))
+                    store.move(_merge_to_file(store, scratch, on_progress))
         snapshot = base.snapshot._replace(last_included_index=replay.index)
         yield BackupFile(snapshot, store.data.uncached(), store.time, base.contents.callback), replay.position
     finally:
         store.data.release()
 
 
-def _reporting(chunks: Iterable[bytes], total: int, on_progress: coverage.OnProgress) -> Iterator[bytes]:
+def _with_progress(chunks: Iterable[bytes], total: int, on_progress: coverage.OnProgress) -> Iterator[bytes]:
     done = 0
     for chunk in chunks:
         yield chunk
@@ -142,7 +143,7 @@ def _reporting(chunks: Iterable[bytes], total: int, on_progress: coverage.OnProg
         on_progress(f"indexing: {in_units(done)} of {in_units(total)}")
 
 
-def _merged(store: Store, scratch: Path | None, on_progress: coverage.OnProgress) -> OrderedMap:
+def _merge_to_file(store: Store, scratch: Path | None, on_progress: coverage.OnProgress) -> OrderedMap:
     """Write a store's contents to a new temporary file, and return a map that reads from it."""
     index = BlockIndex(store.head())
     with tempfile.TemporaryFile(dir=scratch) as file:
@@ -152,10 +153,10 @@ def _merged(store: Store, scratch: Path | None, on_progress: coverage.OnProgress
             index.add(block)
             on_progress(f"merging the log into the backup: {in_units(index.offsets[-1])}")
         file.flush()
-        return _map_of(file, 0, index)
+        return _open_paged_map(file, 0, index)
 
 
-def _map_of(file: IO[bytes], start: int, index: BlockIndex) -> OrderedMap:
+def _open_paged_map(file: IO[bytes], start: int, index: BlockIndex) -> OrderedMap:
     """Return a map of the store at offset `start` in a file, which stays open until the map is released."""
     if not index.first_keys:
         return SortedMap()

@@ -211,7 +211,7 @@ class _View:
         actor_type, key = split_address(address)
         for keys, state in stored_indexes(self._data, actor_type):
             if state.covers(store_keys.actor_key(address)):
-                yield [keys.name, f"{len(keys.listed_for(self._data, key)):,}"]
+                yield [keys.name, f"{len(keys.values_of(self._data, key)):,}"]
             else:
                 yield [keys.name, "not added yet"]
 

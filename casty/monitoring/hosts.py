@@ -27,17 +27,17 @@ class HostState(StrEnum):
 
     OK = "ok"
     LEAVING = "is leaving"
-    SILENT = "does not answer"
+    UNREACHABLE = "does not answer"
 
 
 class Host(NamedTuple):
-    """One node's part of a distributed actor type."""
+    """The state of one node that hosts a distributed actor type, and how much of the type it runs."""
 
     state: HostState
     shards: int
     """The number of shards that the table assigns to the node."""
     actors: int | None
-    """The number of actors that run on the node, or None if it did not say."""
+    """The number of actors that run on the node, or None if it did not report one."""
 
 
 class DistributedType(NamedTuple):
@@ -55,7 +55,7 @@ class DistributedType(NamedTuple):
         return {"hosts": hosts, "unhosted": self.unhosted, "needs_attention": self.unhosted > 0}
 
 
-def overview(tables: object, hosting: Mapping[str, object]) -> dict[str, DistributedType]:
+def summarize_hosts(tables: object, hosting: Mapping[str, object]) -> dict[str, DistributedType]:
     """Return the types that have a shard table or that some node offers to host, sorted by name.
 
     Args:
@@ -75,7 +75,7 @@ def overview(tables: object, hosting: Mapping[str, object]) -> dict[str, Distrib
                 continue
             state = HostState.OK
             if node_id not in counts:
-                state = HostState.SILENT
+                state = HostState.UNREACHABLE
             elif fields.get("is_leaving") is True:
                 state = HostState.LEAVING
             own = counts.get(node_id, {}).get(name, {})
@@ -85,11 +85,12 @@ def overview(tables: object, hosting: Mapping[str, object]) -> dict[str, Distrib
 
 
 def host_ids(types: Iterable[DistributedType]) -> list[str]:
-    """Return the ids of the nodes that host any of these types, but no more than a node can know."""
+    """Return the sorted ids of the nodes that host any of these types, at most `PEERS_MAX` of them."""
     return sorted({node_id for each in types for node_id in each.hosts})[:PEERS_MAX]
 
 
 def _by_type(value: object) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield the name and fields of each valid entry in an untrusted map that is keyed by actor type."""
     for name, fields in islice(fields_of(value).items(), TYPES_MAX):
         if type(name) is str and is_type_name(name):
             yield name, fields_of(fields)

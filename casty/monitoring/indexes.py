@@ -12,8 +12,9 @@ from typing import Any, Final, NamedTuple, cast
 from casty.network.roles import fields_of
 
 INDEXES_MAX: Final = 4096
+"""The maximum number of indexes that are read from one status response."""
 TEXT_CHARACTERS_MAX: Final = 2000
-"""The maximum number of indexes that are read from one response, and the maximum length of each text."""
+"""The length to which each string in a status response is truncated."""
 
 
 class BuildState(StrEnum):
@@ -52,7 +53,7 @@ class IndexReport(NamedTuple):
         return {**self._asdict(), "needs_attention": self.state is BuildState.STUCK}
 
 
-def indexes_in(reported: object) -> dict[str, IndexReport]:
+def parse_indexes(reported: object) -> dict[str, IndexReport]:
     """Parse the field `indexes` of a status. The result is keyed by full name, such as "user.by_email"."""
     if not isinstance(reported, list):
         return {}

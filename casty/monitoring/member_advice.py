@@ -7,7 +7,7 @@ from typing import Any
 
 from casty.base.text import in_units, printable
 from casty.monitoring.formatting import sentence
-from casty.monitoring.report import LONG, Report, State
+from casty.monitoring.report import RESTORED_INDEX_MIN, Report, State
 from casty.replicated.upgrades.compatibility_check import describe_unreadable
 
 
@@ -31,7 +31,7 @@ def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
     lag = report.lag(node_id)
     match state:
         case State.BEHIND:
-            if lag < LONG:
+            if lag < RESTORED_INDEX_MIN:
                 return f"Its lag is {lag:,}. Wait until that is 0."
             return "Wait until its lag is 0."
         case State.CUT_OFF:

@@ -12,8 +12,8 @@ from typing import Any, Final, Literal, NamedTuple
 from casty.base.histogram import Histogram
 from casty.cluster.admin import members_of, status
 from casty.cluster.parts import Parts
-from casty.monitoring.hosts import overview
-from casty.monitoring.indexes import BuildState, indexes_in
+from casty.monitoring.hosts import summarize_hosts
+from casty.monitoring.indexes import BuildState, parse_indexes
 from casty.raft.events import Role
 from casty.raft.notices import Campaigning, Following, Leading
 from casty.replicated.store import keys as store_keys
@@ -268,7 +268,7 @@ def _collect_distributed(parts: Parts, now: Mapping[str, Any]) -> Sample:
     }
     # A node that does not receive the log has no current tables, and would report every shard as unhosted.
     if "shards" in now and parts.raft_host.cluster.gets_log:
-        types = overview(now["shards"], {now["node"]: hosting})
+        types = summarize_hosts(now["shards"], {now["node"]: hosting})
         sample["distributed_hosts"] = {name: len(each.hosts) for name, each in types.items()}
         sample["distributed_unhosted_shards"] = {name: each.unhosted for name, each in types.items()}
     return sample
@@ -277,7 +277,7 @@ def _collect_distributed(parts: Parts, now: Mapping[str, Any]) -> Sample:
 def _collect_indexes(now: Mapping[str, Any]) -> Sample:
     if now["role"] != "leader":
         return {}  # only the leader builds indexes, and knows whether a build is stuck
-    indexes = indexes_in(now.get("indexes"))
+    indexes = parse_indexes(now.get("indexes"))
     return {
         "index_complete": {name: each.state is BuildState.COMPLETE for name, each in indexes.items()},
         "index_build_ratio": {name: each.percent / 100 for name, each in indexes.items()},

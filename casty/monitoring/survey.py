@@ -31,7 +31,7 @@ async def survey(parts: Parts) -> Report:
     end = loop.time() + CATCH_UP_SECONDS
     while True:
         report = Report(nodes, committed, asker.relays, parts.mesh.routes.running_duplicates(loop.time()))
-        if len(report.clusters) > 1 or not report.may_settle or loop.time() >= end:
+        if len(report.clusters) > 1 or not report.may_be_transient or loop.time() >= end:
             return await _with_non_member_hosts(parts, report)
         await asyncio.sleep(PAUSE_SECONDS)
         nodes = await asker.statuses()

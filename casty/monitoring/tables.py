@@ -10,7 +10,7 @@ from casty.monitoring.archive import ArchiveReport
 from casty.monitoring.formatting import duration
 from casty.monitoring.hosts import DistributedType
 from casty.monitoring.indexes import IndexReport
-from casty.monitoring.report import LONG, Report
+from casty.monitoring.report import RESTORED_INDEX_MIN, Report
 
 NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
 HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
@@ -65,7 +65,7 @@ def _row(report: Report, node_id: str) -> tuple[str, ...]:
         _number(status.get("term")),
         commit,
         applied,
-        "all" if (lag or 0) >= LONG else _number(lag),
+        "all" if (lag or 0) >= RESTORED_INDEX_MIN else _number(lag),
         snapshot,
     )
     disk = "yes" if status["disk"] else "memory"
@@ -84,8 +84,8 @@ def _number(number: int | None) -> str:
 def _index(report: Report, index: int | None) -> str:
     """Format a log index, omitting leading digits that all the very large indexes in the table share."""
     indexes = (status.get(name, 0) for status in report.nodes.values() if status for name in INDEXES)
-    starts = {each // 10**9 for each in indexes if each >= LONG}
-    if index is None or index < LONG or len(starts) > 1:
+    starts = {each // 10**9 for each in indexes if each >= RESTORED_INDEX_MIN}
+    if index is None or index < RESTORED_INDEX_MIN or len(starts) > 1:
         return _number(index)
     return f"…{index % 10**9:011,}"
 

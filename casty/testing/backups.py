@@ -20,7 +20,7 @@ from casty.replicated.indexes.evaluator import Evaluator
 from casty.replicated.store.pending import View
 from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS, ScanResult
 from casty.testing.cluster import Setup
-from casty.testing.index_trial import index_problems
+from casty.testing.index_dry_run import index_problems
 from casty.testing.virtual_time import ADDRESS, run
 
 

@@ -1,7 +1,8 @@
-"""Refuse client values that are cheap by their decoding cost, but slow to hash, compare or convert (CLIENT-6).
+"""Refuse client values that are quick to decode, but slow to hash, compare or convert (CLIENT-6).
 
-These limits apply only when a value arrives from a client or worker. Stored values and log entries are exempt,
-because an earlier release may have accepted them.
+`packing.decoding_cost` estimates work from the encoded bytes, so it cannot see attacks such as hash flooding.
+The limits here apply only when a value arrives from a client or worker. Stored values and log entries are
+exempt, because an earlier release may have accepted them.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ CONVERTED_LENGTH_MAX: Final = 256
 MODEL_EXPONENT_MAX: Final = 400
 """The maximum exponent of a Decimal in a pydantic model. It covers the range of floats."""
 
-_FLAT: Final = frozenset({*TEXTS, int, bool})
-"""Types that have no parts, and whose hash is the hash of their content."""
+_SCALARS: Final = frozenset({*TEXTS, int, bool})
+"""Key types that contain no other values, and so need no check beyond their own hash."""
 _SEQUENCES: Final[frozenset[type]] = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS: Final[frozenset[type]] = frozenset({dict, defaultdict, Counter})
 
 
-class ClientTables:
+class LimitedCollectionBuilder:
     """Builds the dicts and sets of a client's values. Raises `TooSlowError` if one would be slow to build."""
 
     def __init__(self) -> None:
@@ -53,6 +54,7 @@ class ClientTables:
         """Replacements for the decoders of sets in `DECODERS`."""
 
     def map_of(self, pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+        """Build a dict from decoded key-value pairs, after checking that inserting the keys will be fast."""
         keys = [key for key, _ in pairs]
         if TEXTS.issuperset(map(type, keys)):  # their hashes are randomized
             return dict(pairs)
@@ -71,19 +73,19 @@ def _check_keys(keys: list[Any], charge_probes: Callable[[Sequence[object]], Non
         hashes = list(map(hash, keys))
     except TypeError:
         return  # `check_keys` reports keys that are not hashable
-    _check_shared_hashes(keys, hashes)
-    if not _FLAT.issuperset(map(type, keys)):
+    _check_hash_collisions(keys, hashes)
+    if not _SCALARS.issuperset(map(type, keys)):
         for key in keys:
-            if type(key) not in _FLAT:
+            if type(key) not in _SCALARS:
                 _check_set_depth(key)
         # `check_keys` builds a second table, in which keys that differ only in their NaNs collide.
-        _check_shared_hashes(keys, list(map(content_hash, keys)))
+        _check_hash_collisions(keys, list(map(content_hash, keys)))
     charge_probes(keys)
 
 
-def _check_shared_hashes(keys: list[Any], hashes: list[int]) -> None:
+def _check_hash_collisions(keys: list[Any], hashes: list[int]) -> None:
     """Raise `TooSlowError` unless the keys that share a hash are few, and quick to compare."""
-    if not _has_repeats(hashes):
+    if not _has_duplicates(hashes):
         return
     for _, positions in groupby(sorted(range(len(keys)), key=hashes.__getitem__), hashes.__getitem__):
         group = [keys[at] for at in positions]
@@ -94,23 +96,28 @@ def _check_shared_hashes(keys: list[Any], hashes: list[int]) -> None:
 
 
 def _is_slow_to_compare(keys: list[Any]) -> bool:
-    """Return whether comparing these keys converts numbers to Decimals, or meets more shared hashes."""
+    """Return whether equality tests among keys that share a hash could be slow.
+
+    They are if a Decimal may be compared with a float, a complex number or a big integer, which must be
+    converted first, or if a key contains a frozenset with hash collisions of its own.
+    """
     parts: list[Any] = [part for key in keys for part in parts_of(key)]
     if Decimal in map(type, parts) and any(map(_is_slow_to_convert, parts)):
         return True
-    return any(_has_repeats(map(hash, part)) for part in parts if part.__class__ is frozenset)
+    return any(_has_duplicates(map(hash, part)) for part in parts if part.__class__ is frozenset)
 
 
 def _is_slow_to_convert(part: object) -> bool:
     return isinstance(part, (float, complex)) or (isinstance(part, int) and part.bit_length() > 64)
 
 
-def _has_repeats(hashes: Iterable[int]) -> bool:
+def _has_duplicates(hashes: Iterable[int]) -> bool:
     ascending = sorted(hashes)  # a set of the hashes could itself be flooded
     return any(map(int.__eq__, ascending, ascending[1:]))
 
 
 def _check_set_depth(key: object, depth_left: int = SET_DEPTH_MAX) -> None:
+    """Raise `TooSlowError` if a key nests frozensets more than `depth_left` levels deep."""
     for part in parts_of(key, enter_sets=False):
         kind: type = type(part)
         if kind is frozenset:
@@ -118,7 +125,7 @@ def _check_set_depth(key: object, depth_left: int = SET_DEPTH_MAX) -> None:
                 raise TooSlowError(f"a key or element nests more than {SET_DEPTH_MAX} frozensets; use tuples")
             elements: Any = part
             for element in elements:
-                if type(element) not in _FLAT:
+                if type(element) not in _SCALARS:
                     _check_set_depth(element, depth_left - 1)
 
 
@@ -148,11 +155,11 @@ def with_conversion_limits(codec: DataclassCodec, decode: Callable[[Any], object
         return decode
 
     def decode_within_limits(fields: dict[Any, Any]) -> object:
-        for part in _contents(fields):
-            if type(part) is Decimal and _is_extreme(part):
+        for part in _walk(fields):
+            if type(part) is Decimal and _has_huge_exponent(part):
                 raise TooSlowError(f"{codec.name} has a Decimal with an exponent beyond ±{MODEL_EXPONENT_MAX}")
         for name in mismatched_fields(codec, fields):
-            if any(map(_is_long_collection, _contents(fields[name]))):
+            if any(map(_is_long_collection, _walk(fields[name]))):
                 raise TooSlowError(
                     f"the field {name!r} of {codec.name} does not match its annotation, and has too many items "
                     f"to convert (more than {CONVERTED_LENGTH_MAX}); send the annotated type"
@@ -162,7 +169,7 @@ def with_conversion_limits(codec: DataclassCodec, decode: Callable[[Any], object
     return decode_within_limits
 
 
-def _is_extreme(number: Decimal) -> bool:
+def _has_huge_exponent(number: Decimal) -> bool:
     exponent = number.as_tuple().exponent
     return isinstance(exponent, int) and max(-exponent, number.adjusted()) > MODEL_EXPONENT_MAX
 
@@ -172,8 +179,11 @@ def _is_long_collection(value: Any) -> bool:
     return is_collection and len(value) > CONVERTED_LENGTH_MAX
 
 
-def _contents(value: object) -> Iterator[Any]:
-    """Yield `value` and everything in its collections. Records are not entered; they were checked already."""
+def _walk(value: object) -> Iterator[Any]:
+    """Yield `value` and, recursively, the items of its collections.
+
+    The fields of dataclasses and models are skipped, because they were checked when those were decoded.
+    """
     parts: list[Any] = [value]
     while parts:
         part = parts.pop()

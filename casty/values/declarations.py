@@ -21,7 +21,11 @@ class UndeclaredTypeError(UnknownTypeError):
 
 
 class Declarations:
-    """The classes in the application's declarations, their subclasses, and whatever those declare in turn."""
+    """The set of classes that clients may send.
+
+    It starts with the classes that the application registers or names in the types of its messages, replies and
+    jobs. It also includes, transitively, their subclasses and the classes in their annotations.
+    """
 
     def __init__(self) -> None:
         self._classes: set[type] = set()
@@ -45,7 +49,10 @@ class Declarations:
         return name in self._names
 
     def _follow_declarations(self) -> None:
-        """Add everything that the declared classes lead to, including subclasses that were imported since."""
+        """Add the subclasses and annotated types of all declared classes, until no new class turns up.
+
+        Subclasses are looked up again on every call, because more may have been imported.
+        """
         for cls in list(self._classes):
             self._add_subclasses(cls)
         while self._pending:

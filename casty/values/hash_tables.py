@@ -39,11 +39,11 @@ class ProbeBudget:
     """Counts the probes that the dicts and sets of one value need. Raises `TooSlowError` at the limit."""
 
     def __init__(self) -> None:
-        self._left = PROBES_MAX
+        self._remaining = PROBES_MAX
 
-    def renew(self) -> None:
-        """Start counting for another value."""
-        self._left = PROBES_MAX
+    def reset(self) -> None:
+        """Restore the full budget, before decoding another value."""
+        self._remaining = PROBES_MAX
 
     def charge_dict(self, keys: Sequence[object]) -> None:
         """Count the probes for inserting `keys` into a dict, in order."""
@@ -56,7 +56,7 @@ class ProbeBudget:
             # A dict doubles when it is two thirds full, and inserts its keys again in their original order.
             size *= 2
             capacity = 2 * size // 3
-            self._fill(hashes[:capacity], size, 1)
+            self._simulate_inserts(hashes[:capacity], size, 1)
 
     def charge_set(self, elements: Sequence[object]) -> None:
         """Count the probes for adding `elements` to a set, both in order and sorted by hash.
@@ -66,28 +66,33 @@ class ProbeBudget:
         if len(elements) <= SMALL_TABLE_KEYS:
             return
         hashes = list(map(hash, elements))
-        self._fill_set(hashes)
+        self._simulate_set(hashes)
         ascending = sorted(hashes)
         if ascending != hashes:
-            self._fill_set(ascending)
+            self._simulate_set(ascending)
 
-    def _fill_set(self, hashes: list[int]) -> None:
+    def _simulate_set(self, hashes: list[int]) -> None:
+        """Count the probes for adding elements with these hashes to an empty set, including every resize."""
         size = 8
         present: list[int] = []
         while True:
             # A set grows when it is three fifths full, and reinserts its elements in slot order.
             capacity = (3 * (size - 1) + 4) // 5
             present += hashes[len(present) : capacity]
-            slots = self._fill(present, size, _SET_SLOTS_PER_PROBE)
+            slots = self._simulate_inserts(present, size, _SET_SLOTS_PER_PROBE)
             if len(present) < capacity:
                 return
             present = [present[at] for at in sorted(range(capacity), key=slots.__getitem__)]
             growth = 2 if capacity > _SET_DOUBLES_ABOVE else 4
             size = 1 << (growth * capacity).bit_length()
 
-    def _fill(self, hashes: list[int], size: int, slots_per_probe: int) -> list[int]:
-        """Return the slot of each hash in a table of `size` slots."""
-        left = self._left + len(hashes)
+    def _simulate_inserts(self, hashes: list[int], size: int, slots_per_probe: int) -> list[int]:
+        """Insert hashes into a simulated table of `size` slots, and return the slot that each one takes.
+
+        Each probe examines `slots_per_probe` adjacent slots. Failed probes are charged to the budget, and
+        `TooSlowError` is raised when it runs out.
+        """
+        remaining = self._remaining + len(hashes)
         mask = size - 1
         is_used = bytearray(size)
         slots: list[int] = []
@@ -100,13 +105,13 @@ class ProbeBudget:
                     slot = is_used.find(0, start, start + slots_per_probe)
                     if slot >= 0:
                         break
-                left -= 1
-                if left < 0:
+                remaining -= 1
+                if remaining < 0:
                     raise TooSlowError("its keys or elements crowd the same slots of a hash table; send a list")
                 perturb >>= _PERTURB_SHIFT
                 start = (5 * start + perturb + 1) & mask
                 slot = start
             is_used[slot] = 1
             slots.append(slot)
-        self._left = min(self._left, left)
+        self._remaining = min(self._remaining, remaining)
         return slots

@@ -1,4 +1,4 @@
-"""Detect cheaply that the annotations of some classes may now resolve to other classes than before."""
+"""Detect cheaply whether the cached result of resolving some classes' annotations may be out of date."""
 
 from __future__ import annotations
 

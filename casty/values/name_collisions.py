@@ -6,9 +6,10 @@ from collections.abc import Iterable
 
 
 def collision_advice(actual: type, expected: Iterable[type]) -> str:
-    """Return a suffix for the error that says that `actual` is not a subclass of any `expected` class.
+    """Return text to append to a type error if a name collision explains it, and otherwise "".
 
-    The suffix is empty unless `actual` or one of its bases has the same name as an expected class.
+    There is a collision if `actual` or one of its bases has the same name as one of the `expected` classes, but
+    is a different class.
     """
     for wanted in expected:
         for found in actual.__mro__:

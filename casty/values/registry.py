@@ -330,7 +330,7 @@ class TypeRegistry:
         return self.codec_named(name)
 
     def declare_named(self, name: str) -> None:
-        """Let clients name an accepted class, and the classes that it declares."""
+        """Let clients send the class with this wire name, its subclasses and the classes in its annotations."""
         self._declarations.add(self.class_named(name))
 
     def class_named(self, name: str) -> type:

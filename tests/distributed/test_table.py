@@ -42,8 +42,8 @@ def test_shards_settle_evenly_and_move_only_as_needed(seed: int) -> None:
         table = table.with_free_shards_assigned(new_token)
         for host, quota in table.quotas().items():
             owned = [(number, table.tokens[number]) for number in range(SHARDS) if table.owners[number] == host]
-            table = table.with_given_up(owned[quota:]).with_free_shards_assigned(new_token)
-            assert table.with_given_up(owned[quota:]) == table, "a retried message must change nothing"
+            table = table.with_released(owned[quota:]).with_free_shards_assigned(new_token)
+            assert table.with_released(owned[quota:]) == table, "a retried message must change nothing"
         counts = Counter(table.owners)
         assert counts == table.quotas()
         assert max(counts.values()) - min(counts.values()) <= 1

@@ -111,7 +111,7 @@ def test_verify_summarizes_each_index(indexed: Path, capsys: pytest.CaptureFixtu
     ("prefix", "error"),
     [
         (BY_EMAIL.entries, "differ from those listed"),
-        (BY_EMAIL.listings, "differ from those listed"),
+        (BY_EMAIL.reverse_entries, "differ from those listed"),
         (BY_EMAIL.state, "6 keys of an index that does not exist"),
     ],
 )

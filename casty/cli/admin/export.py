@@ -14,7 +14,7 @@ from typing import Final
 from casty.archive.bucket import open_bucket
 from casty.base.disk import Disk
 from casty.base.platform import absolute
-from casty.cli.admin.archives import describe_position, printable_lines, target_of
+from casty.cli.admin.archives import describe_position, parse_target, printable_lines
 from casty.cli.admin.export_tables import export_store
 from casty.cli.admin.interrupts import interrupt_on_sigterm
 from casty.cli.admin.progress import ProgressLine
@@ -38,7 +38,7 @@ class _ExportError(Exception):
 def run_export(arguments: argparse.Namespace) -> int:
     """Export a backup, print a summary, and return the exit status."""
     try:
-        target = target_of(arguments.backup, arguments)
+        target = parse_target(arguments.backup, arguments)
         source = absolute(arguments.backup, "the backup") if target is None else open_bucket(arguments.backup)
         database_path = absolute(arguments.database, "the database")
     except ValueError as error:
@@ -115,7 +115,10 @@ def _new_database(path: Path) -> Generator[sqlite3.Connection]:
 
 
 def _publish(unfinished: Path, path: Path) -> None:
-    """Durably give a finished database its name. Unlike a rename, a link never replaces another file."""
+    """Durably give a finished database its final name, or raise `_ExportError` if that name is taken.
+
+    This uses a hard link, because a rename would silently replace an existing file.
+    """
     try:
         os.link(unfinished, path)
     except FileExistsError:

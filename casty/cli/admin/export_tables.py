@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable, text_of
-from casty.cli.admin.export_values import Cell, cell_of
+from casty.cli.admin.export_values import Cell, to_cell
 from casty.replicated.admin import inspection
 from casty.replicated.api.table_state import split_row
 from casty.replicated.store.keys import UNKNOWN_SUFFIX, Attributes, attributes_of, table_prefix
@@ -24,7 +24,7 @@ KEY_COLUMN: Final = "_key"
 """The column that holds the actor's key, in every table of actors or rows."""
 
 CATALOG: Final = "_attributes"
-"""The table that says in which table and column each attribute is."""
+"""The name of the table that maps each attribute to its table and column in the export."""
 
 _RESERVED_PREFIX: Final = b"sqlite_"
 
@@ -57,15 +57,15 @@ def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Ca
         ValueError: The store contains an actor or row that cannot be decoded.
         sqlite3.Error: The database cannot be written.
     """
-    actor_types = [_survey(data, name, on_progress) for name in inspection.actor_types(data)]
-    layouts = _create_tables(database, actor_types)
+    actor_types = [_find_attributes(data, name, on_progress) for name in inspection.actor_types(data)]
+    statements = _create_tables(database, actor_types)
     total = Totals(sum(each.actors for each in actor_types), sum(each.rows for each in actor_types))
     done = count(1)
 
     def advance() -> None:
         on_progress(f"exporting: {next(done):,} of {total.actors + total.rows:,} actors and rows")
 
-    for name, layout in layouts.items():
+    for name, inserts in statements.items():
         for address, attributes in _actors(data, name):
             key = address.partition("/")[2]
             cells: dict[str, Cell] = {}
@@ -74,9 +74,9 @@ def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Ca
                     cells[attribute] = _cell(address, attribute, stored)
                     continue
                 for row in _rows(data, address, attribute, stored):
-                    database.execute(layout.row_inserts[attribute], (key, *row))
+                    database.execute(inserts.row_inserts[attribute], (key, *row))
                     advance()
-            for statement, columns in layout.actor_inserts:
+            for statement, columns in inserts.actor_inserts:
                 database.execute(statement, (key, *map(cells.get, columns)))
             advance()
     return total
@@ -87,7 +87,10 @@ def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Ca
 
 @dataclass
 class _ActorType:
-    """The attributes that occur in the actors of one type. One attribute can be in both sets."""
+    """The attributes that occur in the actors of one type, and the numbers of actors and table rows.
+
+    An attribute is in both sets if it is a `Table` in some actors and a plain value in others.
+    """
 
     name: str
     value_attributes: set[str] = field(default_factory=set[str])
@@ -96,7 +99,8 @@ class _ActorType:
     rows: int = 0
 
 
-def _survey(data: OrderedMap, name: str, on_progress: Callable[[str], None]) -> _ActorType:
+def _find_attributes(data: OrderedMap, name: str, on_progress: Callable[[str], None]) -> _ActorType:
+    """Scan the actors of the type `name` to collect their attribute names, and count them and their rows."""
     found = _ActorType(name)
     for address, attributes in _actors(data, name):
         for attribute, stored in attributes.items():
@@ -111,7 +115,10 @@ def _survey(data: OrderedMap, name: str, on_progress: Callable[[str], None]) -> 
 
 
 def _actors(data: OrderedMap, name: str) -> Iterator[tuple[str, Attributes]]:
-    """Yield the address and attributes of each actor of a type. Unknown attributes get their plain names."""
+    """Yield the address and attributes of each actor of the type `name`.
+
+    An attribute that the actor's class no longer has is stored with `UNKNOWN_SUFFIX`, which is removed here.
+    """
     for address, record in inspection.actors(data, name).page(sys.maxsize):
         try:
             attributes = _checked_attributes(record)
@@ -135,7 +142,7 @@ def _checked_attributes(record: bytes) -> Attributes:
 
 def _cell(address: str, attribute: str, stored: bytes) -> Cell:
     try:
-        return cell_of(stored)
+        return to_cell(stored)
     except Exception as error:
         raise UnreadableActorError(address, f"the attribute {attribute!r}", error) from error
 
@@ -144,7 +151,7 @@ def _rows(data: OrderedMap, address: str, attribute: str, table: int) -> Iterato
     """Yield the key and value of each row in one of an actor's tables, in the table's order."""
     for _, row in data.with_prefix(table_prefix(address, table)):
         try:
-            key, value = map(cell_of, split_row(row))
+            key, value = map(to_cell, split_row(row))
         except Exception as error:
             raise UnreadableActorError(address, f"a row in the table {attribute!r}", error) from error
         yield key, value
@@ -153,7 +160,7 @@ def _rows(data: OrderedMap, address: str, attribute: str, table: int) -> Iterato
 # -------------------------------------------------------------------------------------------------- the schema
 
 
-class _Layout(NamedTuple):
+class _InsertStatements(NamedTuple):
     """The INSERT statements for one actor type. The first parameter of each is the actor's key."""
 
     actor_inserts: list[tuple[str, Sequence[str]]]
@@ -162,43 +169,48 @@ class _Layout(NamedTuple):
     """The statement for the rows of each `Table` attribute."""
 
 
-class _Namespace:
-    """Assigns names that SQLite accepts and can tell apart, although it ignores the case of ASCII letters."""
+class _NameAllocator:
+    """Allocates valid SQLite identifiers that are unique even though SQLite ignores ASCII case."""
 
     def __init__(self, reserved: str) -> None:
-        self._taken = {_folded(reserved)}
+        self._taken = {_fold_case(reserved)}
 
     def assign(self, wanted: Iterable[str]) -> list[str]:
-        """Return a name for each wanted name. Suffixes are chosen last, so that they cause no collision."""
-        names = [_legal(name) for name in wanted]
+        """Return a unique identifier for each wanted name, in order, adding a suffix such as "_2" if needed.
+
+        Suffixes are chosen last, so that a suffixed name never displaces one that was wanted as it is.
+        """
+        names = [_sanitize_name(name) for name in wanted]
         collisions = [position for position, name in enumerate(names) if not self._claim(name)]
         for position in collisions:
-            candidates = (_legal(f"{names[position]}_{number}") for number in count(2))
+            candidates = (_sanitize_name(f"{names[position]}_{number}") for number in count(2))
             names[position] = next(filter(self._claim, candidates))
         return names
 
     def _claim(self, name: str) -> bool:
-        is_free = _folded(name) not in self._taken
-        self._taken.add(_folded(name))
+        is_free = _fold_case(name) not in self._taken
+        self._taken.add(_fold_case(name))
         return is_free
 
 
-def _folded(name: str) -> bytes:
+def _fold_case(name: str) -> bytes:
     return name.encode().lower()
 
 
-def _legal(name: str) -> str:
+def _sanitize_name(name: str) -> str:
     """Escape control characters, which SQL or a terminal would interpret, and avoid SQLite's own prefix."""
     escaped = printable(name)
-    return f"_{escaped}" if _folded(escaped).startswith(_RESERVED_PREFIX) else escaped
+    return f"_{escaped}" if _fold_case(escaped).startswith(_RESERVED_PREFIX) else escaped
 
 
 def _quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def _create_tables(database: sqlite3.Connection, actor_types: Sequence[_ActorType]) -> dict[str, _Layout]:
-    """Create the tables and fill the catalog. Return the layout of each actor type, by its name."""
+def _create_tables(
+    database: sqlite3.Connection, actor_types: Sequence[_ActorType]
+) -> dict[str, _InsertStatements]:
+    """Create the tables and fill the catalog. Return the INSERT statements of each actor type, by name."""
     limits = (sqlite3.SQLITE_LIMIT_COLUMN, sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
     attributes_max = min(map(database.getlimit, limits)) - 1  # the key takes one column
     actor_tables = [
@@ -207,28 +219,30 @@ def _create_tables(database: sqlite3.Connection, actor_types: Sequence[_ActorTyp
         for attributes in list(batched(sorted(each.value_attributes), attributes_max)) or [()]
     ]
     row_tables = [(each.name, attribute) for each in actor_types for attribute in sorted(each.table_attributes)]
-    namespace = _Namespace(reserved=CATALOG)
+    namespace = _NameAllocator(reserved=CATALOG)
     actor_table_names = namespace.assign(name for name, _ in actor_tables)
     row_table_names = namespace.assign(f"{name}.{attribute}" for name, attribute in row_tables)
 
-    layouts = {each.name: _Layout([], {}) for each in actor_types}
-    describe = _create_table(database, CATALOG, ["actor_type", "attribute", "table_name", "column_name"])
+    statements = {each.name: _InsertStatements([], {}) for each in actor_types}
+    insert_into_catalog = _create_table(
+        database, CATALOG, ["actor_type", "attribute", "table_name", "column_name"]
+    )
     # The columns of values have no declared type, so SQLite converts nothing: the text "007" stays text.
     for (name, attributes), table in zip(actor_tables, actor_table_names, strict=True):
-        columns = _Namespace(reserved=KEY_COLUMN).assign(attributes)
+        columns = _NameAllocator(reserved=KEY_COLUMN).assign(attributes)
         insert = _create_table(database, table, [f"{KEY_COLUMN} TEXT PRIMARY KEY", *map(_quoted, columns)])
-        layouts[name].actor_inserts.append((insert, attributes))
-        database.execute(describe, (name, None, table, KEY_COLUMN))
+        statements[name].actor_inserts.append((insert, attributes))
+        database.execute(insert_into_catalog, (name, None, table, KEY_COLUMN))
         for attribute, column in zip(attributes, columns, strict=True):
-            database.execute(describe, (name, attribute, table, column))
+            database.execute(insert_into_catalog, (name, attribute, table, column))
     for (name, attribute), table in zip(row_tables, row_table_names, strict=True):
         insert = _create_table(database, table, [f"{KEY_COLUMN} TEXT", "key", "value"])
-        layouts[name].row_inserts[attribute] = insert
-        database.execute(describe, (name, attribute, table, None))
+        statements[name].row_inserts[attribute] = insert
+        database.execute(insert_into_catalog, (name, attribute, table, None))
         # Building the index after the rows would sort them in a temporary file, in another directory.
         (index,) = namespace.assign([f"{table} by actor"])
         database.execute(f"CREATE INDEX {_quoted(index)} ON {_quoted(table)} ({KEY_COLUMN})")
-    return layouts
+    return statements
 
 
 def _create_table(database: sqlite3.Connection, name: str, definitions: Sequence[str]) -> str:

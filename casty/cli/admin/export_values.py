@@ -21,7 +21,7 @@ from casty.values.records import LOOSE, UNSET
 type Cell = int | float | str | bytes | None
 """A value that SQLite stores unchanged."""
 
-type _Plain = Cell | list[_Plain] | dict[str, _Plain]
+type _Converted = Cell | list[_Converted] | dict[str, _Converted]
 type _Pairs = tuple[tuple[Any, Any], ...]
 
 TYPE_FIELD: Final = "$type"
@@ -33,12 +33,12 @@ _SHORT_INTEGER_BITS: Final = 4096
 _JSON: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=bytes.hex)
 
 
-def cell_of(stored: bytes) -> Cell:
-    """Convert an encoded value (spec VALUE-1) to a native SQLite value, or to JSON text if it has parts.
+def to_cell(stored: bytes) -> Cell:
+    """Convert an encoded value (spec VALUE-1) to an SQLite value. Collections and records become JSON text.
 
     Raises ValueError, or another exception of the decoder, if `stored` is not a valid value.
     """
-    value = _plain(_unpack(stored), is_nested=False)
+    value = _convert(_unpack(stored), is_nested=False)
     if isinstance(value, list | dict):
         return _JSON.encode(value)
     return value
@@ -49,7 +49,7 @@ def _unpack(data: bytes) -> object:
     return unpack_pairs(data, extension)
 
 
-def _plain(value: object, *, is_nested: bool = True) -> _Plain:
+def _convert(value: object, *, is_nested: bool = True) -> _Converted:
     """Convert an unpacked value. `is_nested` says whether the result will be part of a JSON document."""
     if value is None or isinstance(value, str | bytes | bool):
         return value
@@ -60,68 +60,69 @@ def _plain(value: object, *, is_nested: bool = True) -> _Plain:
         needs_text = math.isnan(value) or (is_nested and math.isinf(value))
         return json.dumps(value) if needs_text else value
     if is_array(value):
-        return [_plain(item) for item in value]
+        return [_convert(item) for item in value]
     if value.__class__ is tuple:
-        return _mapping(cast("_Pairs", value))
+        return _convert_map(cast("_Pairs", value))
     if isinstance(value, tuple):
         code, body = cast("tuple[int, bytes]", value)
-        return _extension(code, body if code in p.EXT_RAW else _unpack(body))
+        return _convert_extension(code, body if code in p.EXT_RAW else _unpack(body))
     raise ValueError(f"{shown(value)} is not a type of the protocol")
 
 
-def _mapping(pairs: _Pairs) -> _Plain:
+def _convert_map(pairs: _Pairs) -> _Converted:
     """Convert a map to a JSON object, or to `[key, value]` pairs if its keys cannot be distinct names."""
-    items = [[_plain(key), _plain(value)] for key, value in pairs]
+    items = [[_convert(key), _convert(value)] for key, value in pairs]
     named = {str(key): value for key, value in items if type(key) in (str, int)}
     if len(named) == len(items):
         return named
     return list(items)
 
 
-def _extension(code: int, body: Any) -> _Plain:
+def _convert_extension(code: int, body: Any) -> _Converted:
+    """Convert a msgpack extension value, such as a dataclass, a set or a date, given its code and body."""
     match code:
         case p.EXT_DATACLASS:
-            return _record(*array_of(body, str, tuple))
+            return _convert_record(*array_of(body, str, tuple))
         case p.EXT_REF:
             node_id, name = array_of(body, str, str)
             return {"node": node_id, "name": name}
         case p.EXT_TUPLE | p.EXT_SET | p.EXT_FROZENSET | p.EXT_COUNTER | p.EXT_COMPLEX:
-            return _plain(body)
+            return _convert(body)
         case p.EXT_ENUM | p.EXT_MEMBER | p.EXT_DEFAULTDICT:
             _, content = array_of(body, object, object)
-            return _plain(content)
+            return _convert(content)
         case p.EXT_DEQUE:
             items, _ = array_of(body, list, object)
-            return _plain(items)
+            return _convert(items)
         case p.EXT_DATETIME | p.EXT_TIME:
             moment = cast("datetime | time", DECODERS[code](body))
             text = moment.isoformat(timespec="microseconds")
             zone = body[2]
             return text if zone is None else f"{text}[{zone}]"
         case p.EXT_TIMEDELTA:
-            return _duration(cast("timedelta", DECODERS[code](body)))
+            return _format_duration(cast("timedelta", DECODERS[code](body)))
         case p.EXT_DATE | p.EXT_DECIMAL | p.EXT_UUID:
             return str(DECODERS[code](body))
         case p.EXT_BIGINT:
-            return _plain(DECODERS[code](body))
+            return _convert(DECODERS[code](body))
         case _:
             raise ValueError(f"extension code {code} is not defined by the protocol")
 
 
-def _record(class_name: str, fields: _Pairs) -> _Plain:
+def _convert_record(class_name: str, fields: _Pairs) -> _Converted:
     """Convert a dataclass or model to a JSON object, including the fields that have their default."""
-    record: dict[str, _Plain] = {TYPE_FIELD: class_name}
+    record: dict[str, _Converted] = {TYPE_FIELD: class_name}
     for stored_name, value in fields:
         if stored_name in (UNSET, LOOSE):
             continue
         name = stored_name.removesuffix(OPTIONAL)
         if name in record:
             raise ValueError(f"the class {shown(class_name)} has two fields named {shown(name)}")
-        record[name] = _plain(value if name == stored_name else _unpack(value))
+        record[name] = _convert(value if name == stored_name else _unpack(value))
     return record
 
 
-def _duration(value: timedelta) -> str:
+def _format_duration(value: timedelta) -> str:
     """Format a timedelta as an exact ISO 8601 duration in seconds, such as "PT90.5S"."""
     sign = "-" if value < timedelta() else ""
     seconds, microseconds = divmod(abs(value // timedelta(microseconds=1)), 1_000_000)

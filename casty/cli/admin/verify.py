@@ -20,7 +20,7 @@ from casty.replicated.jobs.queue_view import StoredQueue
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX
 from casty.replicated.store.change_index import FeedState
-from casty.replicated.store.index_keys import decode_listing, stored_indexes
+from casty.replicated.store.index_keys import decode_reverse_entry, stored_indexes
 from casty.replicated.store.keys import (
     ACTORS,
     DEAD,
@@ -112,9 +112,11 @@ def _index_lines(data: OrderedMap, records: Callable[[bytes], Iterator[tuple[byt
         for key, value in records(keys.prefix):
             orphans -= 1
             size += len(key) + len(value)
-            if key.startswith(keys.listings):
-                owner = key.removeprefix(keys.listings)
-                difference -= sum(hash(keys.holders_of(values) + owner) for values in decode_listing(value))
+            if key.startswith(keys.reverse_entries):
+                owner = key.removeprefix(keys.reverse_entries)
+                difference -= sum(
+                    hash(keys.entry_prefix(values) + owner) for values in decode_reverse_entry(value)
+                )
             else:
                 entries += 1
                 difference += hash(key)

@@ -1,7 +1,8 @@
-"""Tracks whether this member is replaying, and so could not serve calls as the leader (spec REQUEST-11).
+"""Tracks whether this member is still replaying its log into the store (spec REQUEST-11).
 
-A replay begins when the member starts or receives a snapshot, and ends the first time that its store catches
-up. Nothing else begins one, so load alone never makes a member count as replaying, however far it lags.
+A member that is replaying could not serve calls if it became the leader. A replay begins when the member starts
+or receives a snapshot, and finishes the first time that its store catches up. A member that later falls behind
+under load does not count as replaying, however far it lags.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from casty.raft.node import Raft
 
 
 class Replay:
-    """The state of this member's replay. `on_change` is called whenever `is_active` changes."""
+    """Tracks whether this member is replaying its log. `on_change` is called whenever `is_active` changes."""
 
     def __init__(self, loop: RaftLoop, applier: Applier, on_change: Callable[[], None]) -> None:
         self.is_active = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from casty.log.host import RaftHost
 from casty.replicated.leader.admission import Priority
-from casty.replicated.leader.format_choice import obstacles
+from casty.replicated.leader.format_choice import blocking_members
 from casty.replicated.leader.pipeline import Pipeline
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Writes
@@ -18,7 +18,7 @@ def activate(host: RaftHost, pipeline: Pipeline, number: int, pending: PendingSt
         return None
     if number < active:
         return f"format {active} is already active; to go back, restore a backup from before its activation"
-    reasons = ", ".join(map(str, obstacles(host, number)))
+    reasons = ", ".join(map(str, blocking_members(host, number)))
     if reasons:
         return f"{reasons}; every member must be running a release that supports it"
     writes = Writes()

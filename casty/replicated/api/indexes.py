@@ -73,7 +73,7 @@ class Index[*V]:
 
     @cached_property
     def entry_check(self) -> Check:
-        """The check of an entry against the method's return annotation, which is resolved on first use."""
+        """Checks entries against the method's return annotation, which is resolved on first use."""
         return _row_check(_entry_hint(hints_of(self.method).get("return")))
 
 
@@ -81,7 +81,7 @@ type AnyIndex = Index[*tuple[Any, ...]]
 
 
 def _entry_hint(returned: object) -> object:
-    """Return the type of one entry, given an index method's return type, or `Any` if that does not tell."""
+    """Return the type of one entry, given an index method's return type, or `Any` if it is unknown."""
     if isinstance(returned, TypeAliasType):
         returned = value_of(returned)
     match get_args(returned):
@@ -240,7 +240,7 @@ class EntrySource(Protocol):
 
 
 class Selection(NamedTuple):
-    """The store keys that an `Entries` covers."""
+    """The range of store keys, from `start` up to but excluding `stop`, that an `Entries` object reads."""
 
     prefix: bytes
     """The common prefix, which includes the values that `where` has fixed."""
@@ -253,6 +253,7 @@ class Selection(NamedTuple):
         return cls(prefix, (), prefix, prefix + LAST)
 
     def within(self, start: bytes, stop: bytes) -> Selection:
+        """Return the intersection of this selection with a range of store keys."""
         return self._replace(start=max(start, self.start), stop=min(stop, self.stop))
 
 
@@ -313,9 +314,11 @@ class Entries[*V]:
         return Entries(self._source, self._selection.within(prefix + first, prefix + last))
 
     def _require_comparable(self, subject: str, prefix: bytes, bound: bytes) -> None:
-        """Reject an encoded time that sorts before or after all the entries with `prefix`, whatever its value.
+        """Raise TypeError if `bound` is one kind of time, and the entries with `prefix` have only others.
 
-        Type checkers cannot tell a naive datetime from an aware one, and accept either as a date.
+        Dates, naive datetimes and aware datetimes sort apart, so such a bound would select everything or
+        nothing. Type checkers cannot catch the mistake: they see no difference between naive and aware
+        datetimes, and accept either as a date. `subject` names the argument in the error.
         """
         tag = bound[:1]
         if tag not in _TIME_KINDS or self._has_entries(prefix + tag):

@@ -26,7 +26,11 @@ class IndexChanges:
         """For each call of `add`, the number of its step and what `_changes` held for its keys before."""
 
     def add(self, step: int, changes: Mapping[bytes, bytes | None]) -> None:
-        """Record the index writes of the transaction's step with the zero-based number `step`."""
+        """Record the index writes of one step, so that `roll_back` can undo them.
+
+        A step is one actor's handling of a message within the transaction. Steps are numbered from zero. A
+        value of None in `changes` deletes the key.
+        """
         self._undo.append((step, {key: self._changes.get(key) for key in changes}))
         self._changes.update({key: value or _DELETED for key, value in changes.items()})
 
@@ -44,7 +48,10 @@ class IndexChanges:
         return changed or None
 
     def read(self, start: bytes, stop: bytes) -> OrderedMap:
-        """Return a map that has the current values within a non-empty range of index keys."""
+        """Return a view of the store that includes this transaction's index writes from `start` to `stop`.
+
+        The range must not be empty. Outside it, the view may lack the transaction's writes.
+        """
         if not self._undo:
             return self._data
         changes = {key: value or None for key, value in self._changes.items(start, stop)}

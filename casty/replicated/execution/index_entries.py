@@ -112,6 +112,7 @@ def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: Val
 
 
 def _call_method(declared: DeclaredIndex, actor: object, key: str) -> list[object]:
+    """Call an index method with a restricted `self.context`, and return its entries, not yet validated."""
     context = object.__getattribute__(actor, "context")
     object.__setattr__(actor, "context", _IndexContext(key))
     try:
@@ -156,11 +157,14 @@ def describe_without_values(error: BaseException) -> str:
     return f"{type(error).__qualname__} at {frame.f_code.co_filename}:{line}"
 
 
-def other_holder(data: OrderedMap, keys: IndexKeys, key: str, entries: ActorEntries) -> str | None:
-    """Return the key of an actor other than `key` that has one of `entries` in a unique index, if any."""
+def find_duplicate(data: OrderedMap, keys: IndexKeys, key: str, entries: ActorEntries) -> str | None:
+    """Return the key of another actor that has one of `entries` in a unique index, or None.
+
+    `key` is the key of the actor that `entries` belong to. Its own stored entries are not duplicates.
+    """
     for values in entries:
-        prefix = keys.holders_of(values)
+        prefix = keys.entry_prefix(values)
         found = data.first(prefix)
-        if found is not None and (holder := found[len(prefix) :].decode()) != key:
-            return holder
+        if found is not None and (owner := found[len(prefix) :].decode()) != key:
+            return owner
     return None

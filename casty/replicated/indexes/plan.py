@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 from casty.base.sorted_map import OrderedMap
-from casty.replicated.execution.index_entries import DeclaredIndex, other_holder
+from casty.replicated.execution.index_entries import DeclaredIndex, find_duplicate
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.index_keys import (
     COMPLETE,
@@ -23,13 +23,16 @@ from casty.wire import store_formats
 type NewRevision = Callable[[], bytes]
 
 
-class Obstacle(NamedTuple):
-    """Why an actor cannot be added to an index, and the remedy. The text contains no indexed value."""
+class BuildError(NamedTuple):
+    """Why an actor cannot be added to an index, and the remedy. It is returned, not raised.
+
+    The text is shown to operators, so it never contains an indexed value.
+    """
 
     reason: str
 
 
-type Outcome = ActorEntries | Obstacle
+type EntriesOrError = ActorEntries | BuildError
 """The result of computing an actor's entries."""
 
 
@@ -78,14 +81,18 @@ def next_actor(data: OrderedMap, actor_type: str, position: bytes) -> bytes | No
 
 
 def replace_entries(
-    data: OrderedMap, keys: IndexKeys, state: IndexState, key: str, entries: Outcome
-) -> Writes | Obstacle:
-    """Return the writes that give the actor `key` these entries, unless an obstacle prevents that."""
-    if isinstance(entries, Obstacle):
+    data: OrderedMap, keys: IndexKeys, state: IndexState, key: str, entries: EntriesOrError
+) -> Writes | BuildError:
+    """Return the writes that replace the entries of the actor `key` in one index.
+
+    Return a `BuildError` instead if `entries` is one, or if the index is unique and another actor already has
+    one of the entries.
+    """
+    if isinstance(entries, BuildError):
         return entries
-    if state.is_unique and (holder := other_holder(data, keys, key, entries)) is not None:
-        other = store_keys.address_of(keys.actor_type, holder)
-        return Obstacle(
+    if state.is_unique and (owner := find_duplicate(data, keys, key, entries)) is not None:
+        other = store_keys.address_of(keys.actor_type, owner)
+        return BuildError(
             f"it has the same entry as {other}; change or delete one of the two, with a message or with "
             "`casty actors set` or `casty actors delete`"
         )

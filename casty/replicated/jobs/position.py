@@ -1,4 +1,4 @@
-"""`Position`: where a waiting job stands in the order of its queue. Pure."""
+"""`Position`: the sort key that orders the waiting jobs of a queue. Pure."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Position(NamedTuple):
 
     @property
     def since(self) -> int:
-        """When the job took this position, as Unix time in milliseconds."""
+        """When the job started to wait at this position, as Unix time in milliseconds."""
         return time_of(self.encoded)
 
     @property
@@ -37,5 +37,5 @@ class Position(NamedTuple):
 
     @property
     def scan_after(self) -> bytes:
-        """The key at which to start a scan of the later positions."""
+        """The smallest key that sorts after this position, at which a scan of the later ones starts."""
         return self.encoded + b"\0"

@@ -16,8 +16,8 @@ _RESERVED_LEASES: Final = lease_messages.PREFIX + "$"
 _NOT_A_WORKER: Final = failure(NOT_PERMITTED, "a worker needs a certificate with the role worker or member")
 
 
-def refusal_of_kind(sender: Owner, kind: str) -> Response | SerializationError | None:
-    """Return the answer to a kind of request that `sender` may never use, or None if the kind is allowed."""
+def check_request_kind(sender: Owner, kind: str) -> Response | SerializationError | None:
+    """Return the refusal to send if the role of `sender` forbids this kind of request, and otherwise None."""
     if kind == FORWARD and not sender.is_member:
         return SerializationError(f"a request of the kind {FORWARD} needs the role member")
     if kind == HEARTBEAT and not sender.may_work:
@@ -25,8 +25,8 @@ def refusal_of_kind(sender: Owner, kind: str) -> Response | SerializationError |
     return None
 
 
-def refusal_of_message(sender: Owner, address: str, message: bytes) -> Response | None:
-    """Return the answer to a message or query that `sender` may not send, or None if it is allowed.
+def check_message(sender: Owner, address: str, message: bytes) -> Response | None:
+    """Return the refusal to send if the role of `sender` forbids this message or query, and otherwise None.
 
     Only the built-in actors restrict their operations (spec JOB-1, LEASE-1).
     """

@@ -18,7 +18,7 @@ from casty.network.quotas import Quota, Usage
 from casty.network.send_queue import SendQueue
 from casty.node.endpoint import TICK_SECONDS, Endpoint
 from casty.raft.types import Millis
-from casty.replicated.protocol.permissions import refusal_of_message
+from casty.replicated.protocol.permissions import check_message
 from casty.replicated.protocol.requests import (
     FRAME_BYTES,
     ITEM_BYTES,
@@ -245,7 +245,7 @@ class Caller:
 
     def check_role(self, address: str, message: bytes) -> Response | None:
         """Return the refusal of a message that the caller's role forbids, or None. Call it before decoding."""
-        refused = refusal_of_message(self.owner, address, message)
+        refused = check_message(self.owner, address, message)
         if refused is not None:
             self.quota.refuse("role", refused.data.decode())
         return refused

@@ -15,7 +15,7 @@ from casty.network.x509 import Caller as Certified
 from casty.node.node import Node
 from casty.replicated.leader.client_writes import ClientWrites
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
-from casty.replicated.protocol.permissions import refusal_of_kind
+from casty.replicated.protocol.permissions import check_request_kind
 from casty.replicated.protocol.requests import (
     FEED,
     HEARTBEAT,
@@ -128,7 +128,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
     def _refusal(self, frame: QueuedFrame) -> Response | CastyError | None:
         kind = frame.requests.kind
         quota = frame.caller.quota
-        forbidden = refusal_of_kind(frame.caller.owner, kind)
+        forbidden = check_request_kind(frame.caller.owner, kind)
         if forbidden is not None:
             quota.refuse("role", f"a request of the kind {kind} needs another role")
             return forbidden

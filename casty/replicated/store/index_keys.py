@@ -3,7 +3,10 @@
 Key                                Value
 b type 0 index                     the revision of the index's last change, and its `IndexState`
 q type 0 index 0 + values 0 key    an entry: its encoded values and the key of its actor
-q type 0 index 0 - key             the values of all entries of that actor, to delete them without user code
+q type 0 index 0 - key             a reverse entry: the encoded values of all entries of that actor
+
+In these keys, `0` is a zero byte, `key` is the key of an actor, and the spaces are not stored. Reverse entries
+let Casty delete an actor's entries without running the application's code.
 
 An index holds the entries of exactly those actors whose store keys sort before the position in its state.
 """
@@ -30,7 +33,7 @@ type ActorEntries = Mapping[bytes, bytes]
 
 
 class IndexState(NamedTuple):
-    """How far an index is built."""
+    """The stored state of an index: whether it is unique, and how far its build has progressed."""
 
     is_unique: bool
     position: bytes = NOT_STARTED
@@ -57,9 +60,16 @@ class IndexState(NamedTuple):
 
 
 class IndexKeys:
-    """Locates one index in the store."""
+    """Builds the store keys of one index.
 
-    __slots__ = ("actor_type", "entries", "listings", "name", "prefix", "state")
+    Attributes:
+        state: The key of the index's `IndexState`.
+        prefix: The prefix of all its entries and reverse entries.
+        entries: The prefix of its entries.
+        reverse_entries: The prefix of its reverse entries.
+    """
+
+    __slots__ = ("actor_type", "entries", "name", "prefix", "reverse_entries", "state")
 
     def __init__(self, actor_type: str, name: str) -> None:
         self.actor_type = actor_type
@@ -67,7 +77,7 @@ class IndexKeys:
         self.state = INDEX_STATES + f"{actor_type}\0{name}".encode()
         self.prefix = INDEX_ENTRIES + f"{actor_type}\0{name}\0".encode()
         self.entries = self.prefix + b"+"
-        self.listings = self.prefix + b"-"
+        self.reverse_entries = self.prefix + b"-"
 
     def __str__(self) -> str:
         return f"{self.actor_type}.{self.name}"
@@ -77,19 +87,19 @@ class IndexKeys:
         value = data.get(self.state)
         return None if value is None else IndexState.decode(value)
 
-    def holders_of(self, values: bytes) -> bytes:
-        """Return the prefix of the entries that have these encoded values. An actor's key completes it."""
+    def entry_prefix(self, values: bytes) -> bytes:
+        """Return the key prefix of the entries with these encoded values. The actor's key follows it."""
         return self.entries + values + END_OF_VALUES
 
-    def listed_for(self, data: OrderedMap, key: str) -> list[bytes]:
+    def values_of(self, data: OrderedMap, key: str) -> list[bytes]:
         """Return the encoded values of each stored entry of the actor `key`, in order."""
-        return decode_listing(data.get(self.listings + key.encode()))
+        return decode_reverse_entry(data.get(self.reverse_entries + key.encode()))
 
     def entries_of(self, data: OrderedMap, key: str) -> dict[bytes, bytes]:
         """Return the stored entries of the actor `key`, in the form of `ActorEntries`."""
         suffix = key.encode()
-        listed = self.listed_for(data, key)
-        return {values: data.get(self.holders_of(values) + suffix) or b"" for values in listed}
+        all_values = self.values_of(data, key)
+        return {values: data.get(self.entry_prefix(values) + suffix) or b"" for values in all_values}
 
     def changes(
         self, read: Callable[[bytes], bytes | None], key: str, entries: ActorEntries
@@ -97,16 +107,16 @@ class IndexKeys:
         """Return the writes that replace the stored entries of the actor `key` with `entries`."""
         suffix = key.encode()
         changes: dict[bytes, bytes | None] = {}
-        old_listing = read(self.listings + suffix)
-        new_listing = pack(sorted(entries)) if entries else None
-        if new_listing != old_listing:
-            changes[self.listings + suffix] = new_listing
-            for values in decode_listing(old_listing):
+        old_reverse_entry = read(self.reverse_entries + suffix)
+        new_reverse_entry = pack(sorted(entries)) if entries else None
+        if new_reverse_entry != old_reverse_entry:
+            changes[self.reverse_entries + suffix] = new_reverse_entry
+            for values in decode_reverse_entry(old_reverse_entry):
                 if values not in entries:
-                    changes[self.holders_of(values) + suffix] = None
+                    changes[self.entry_prefix(values) + suffix] = None
         # Values that sort alike can still differ, as one instant does in two time zones, so compare every row.
         for values, row in entries.items():
-            entry_key = self.holders_of(values) + suffix
+            entry_key = self.entry_prefix(values) + suffix
             if read(entry_key) != row:
                 changes[entry_key] = row
         return changes
@@ -117,9 +127,9 @@ class IndexKeys:
         writes.delete_prefix(self.prefix)
 
 
-def decode_listing(listing: bytes | None) -> list[bytes]:
-    """Return the encoded values in the stored list of one actor's entries."""
-    return [] if listing is None else cast("list[bytes]", unpack(listing))
+def decode_reverse_entry(stored: bytes | None) -> list[bytes]:
+    """Decode a reverse entry into the encoded values of each of its actor's entries. None has no entries."""
+    return [] if stored is None else cast("list[bytes]", unpack(stored))
 
 
 def stored_indexes(data: OrderedMap, actor_type: str | None = None) -> list[tuple[IndexKeys, IndexState]]:

@@ -11,7 +11,7 @@ from typing import Final
 from casty.base.sorted_map import OrderedMap
 from casty.replicated.execution.index_entries import DeclaredIndex
 from casty.replicated.indexes.evaluator import Evaluator
-from casty.replicated.indexes.plan import Obstacle, Outcome
+from casty.replicated.indexes.plan import BuildError, EntriesOrError
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.keys import ACTORS
 from casty.replicated.store.pending import View
@@ -23,8 +23,8 @@ FAILURES_MAX: Final = 3
 """The number of failures after which an index method is no longer called, since each may be a timeout."""
 
 
-class _Holders:
-    """The first actor seen with each entry of a unique index.
+class _EntryOwners:
+    """Finds duplicates in unique indexes, by remembering the first actor that had each entry.
 
     The entries may not fit in memory, so they go to a temporary SQLite database, which has a cache of a few
     megabytes and disappears when it is closed. It holds only hashes of the values.
@@ -32,45 +32,47 @@ class _Holders:
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("")
-        self._database.execute("CREATE TABLE holders (entry BLOB PRIMARY KEY, address TEXT) WITHOUT ROWID")
+        self._database.execute("CREATE TABLE owners (entry BLOB PRIMARY KEY, address TEXT) WITHOUT ROWID")
 
     def claim(self, entry: bytes, address: str) -> str | None:
         """Record that an actor has an entry, and return the address of an earlier actor that has it too."""
         digest = hashlib.blake2b(entry, digest_size=16).digest()
-        if self._database.execute("INSERT OR IGNORE INTO holders VALUES (?, ?)", (digest, address)).rowcount:
+        if self._database.execute("INSERT OR IGNORE INTO owners VALUES (?, ?)", (digest, address)).rowcount:
             return None
-        (holder,) = self._database.execute("SELECT address FROM holders WHERE entry = ?", (digest,)).fetchone()
-        return str(holder)
+        (owner,) = self._database.execute("SELECT address FROM owners WHERE entry = ?", (digest,)).fetchone()
+        return str(owner)
 
     def close(self) -> None:
         self._database.close()
 
 
-class _Trial:
-    """The obstacles that one index has met so far."""
+class _DryRun:
+    """Collects the failures and duplicates that a build of one index would run into."""
 
-    def __init__(self, declared: DeclaredIndex, holders: _Holders) -> None:
+    def __init__(self, declared: DeclaredIndex, owners: _EntryOwners) -> None:
         self.declared = declared
         self.failures: list[str] = []
-        self._holders = holders
+        self._owners = owners
         self._duplicates = 0
         self._listed_duplicates: list[str] = []
 
-    def add(self, address: str, outcome: Outcome) -> None:
-        if isinstance(outcome, Obstacle):
+    def add(self, address: str, outcome: EntriesOrError) -> None:
+        """Record the result of computing the entries of the actor at `address`."""
+        if isinstance(outcome, BuildError):
             self.failures.append(f"{address}: {outcome.reason}")
             return
         if not self.declared.definition.is_unique:
             return
         prefix = self.declared.keys.entries
-        holders = [self._holders.claim(prefix + values, address) for values in outcome]
-        holder = next(filter(None, holders), None)
-        if holder is not None:
+        owners = [self._owners.claim(prefix + values, address) for values in outcome]
+        owner = next(filter(None, owners), None)
+        if owner is not None:
             self._duplicates += 1
             if len(self._listed_duplicates) < DUPLICATES_LISTED:
-                self._listed_duplicates.append(f"{address} has the same entry as {holder}")
+                self._listed_duplicates.append(f"{address} has the same entry as {owner}")
 
     def problems(self) -> Iterator[str]:
+        """Yield the lines that report this index's failures and duplicates, if it has any."""
         keys = self.declared.keys
         if self.failures:
             rest = "; the remaining actors were not tried" if len(self.failures) == FAILURES_MAX else ""
@@ -98,15 +100,15 @@ def index_problems(
     Returns:
         The lines of a report, which name actors but no indexed values.
     """
-    with closing(_Holders()) as holders:
-        trials = [_Trial(declared, holders) for declared in indexes]
+    with closing(_EntryOwners()) as owners:
+        dry_runs = [_DryRun(declared, owners) for declared in indexes]
         for start, stop in store_keys.ranges_with(ACTORS, indexes[0].keys.actor_type, ""):
             for key, _ in view.data.items(start, stop):
-                running = [trial for trial in trials if len(trial.failures) < FAILURES_MAX]
+                running = [dry_run for dry_run in dry_runs if len(dry_run.failures) < FAILURES_MAX]
                 if not running or skipped.get(key) is not None:
                     continue
                 address = key[len(ACTORS) :].decode()
-                outcomes = evaluator.evaluate(view, address, [trial.declared for trial in running])
-                for trial, outcome in zip(running, outcomes, strict=True):
-                    trial.add(address, outcome)
-    return [line for trial in trials for line in trial.problems()]
+                outcomes = evaluator.evaluate(view, address, [dry_run.declared for dry_run in running])
+                for dry_run, outcome in zip(running, outcomes, strict=True):
+                    dry_run.add(address, outcome)
+    return [line for dry_run in dry_runs for line in dry_run.problems()]
