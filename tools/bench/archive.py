@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from child import Child, read_line, start
 
-from bench import export
+from bench import backups
 from bench.counters import IN_FLIGHT, KEYS, for_each
 from bench.large_store import LIMIT_BYTES, POLL_SECONDS, Archive
 from bench.peers.casty_shop import Account, Audit, Transfer
@@ -93,7 +93,7 @@ async def wait_for_backup(archive: Path) -> None:
 
 async def restore(source: Path, directory: Path) -> int:
     """Run `casty restore` on a backup file or an archive, and return the command's peak RSS in bytes."""
-    usage = await run_in_thread(export.run_casty, "restore", str(source), str(directory), "--node-id", "n1")
+    usage = await run_in_thread(backups.run_casty, "restore", str(source), str(directory), "--node-id", "n1")
     return usage.peak_bytes
 
 
@@ -232,7 +232,7 @@ async def measure_memory(keys: int, record: Callable[[Figure], None]) -> None:
         backup = Path(folder, "backup")
         directory = Path(folder, "data")
         archive = create_archive(folder)
-        await export.generate(Path(folder, "template"), backup, count)
+        await backups.generate(Path(folder, "template"), backup, count)
         status = await run_in_thread(backup.stat)
         record(Figure(f"{keys:,} keys: size of the store", status.st_size / 1e9, None, "GB"))
         file_peak = await restore(backup, directory)
@@ -275,7 +275,7 @@ async def serve(options: dict[str, Any]) -> None:
     The line `stop` is answered after a graceful shutdown.
     """
     system = DistributedActorSystem("127.0.0.1", 0, **options)
-    export.setup(system)
+    backups.setup(system)
     system.replicate("account", Account)
     async with system:
         print(system.listen, flush=True)

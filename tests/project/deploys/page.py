@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import Final, Literal, NamedTuple
 
-from stress.checkouts import EXAMPLES
+from tests.support import DOCS
 
-REFERENCE: Final = (EXAMPLES.parent / "reference" / "schema-changes.md").read_text(encoding="utf-8")
-GUIDE: Final = (EXAMPLES.parent / "guides" / "deploys.md").read_text(encoding="utf-8")
+REFERENCE: Final = (DOCS / "reference" / "schema-changes.md").read_text(encoding="utf-8")
+GUIDE: Final = (DOCS / "guides" / "deploys.md").read_text(encoding="utf-8")
 
 type Deploy = Literal["works", "is refused", "does harm"]
 type Rollback = Literal["works", "needs more", "is refused"]

@@ -14,9 +14,9 @@ from aiohttp import web
 
 from casty import Changed, Client, UpToDate
 from shop import Checkout, Summary
-from stress.checkouts.books import Books, Inventory
-from stress.checkouts.providers import Providers
 from stress.nodes import CheckError
+from tests.project.deploys.books import Books, Inventory
+from tests.project.deploys.providers import Providers
 from tests.project.deploys.versions import Version
 
 ACCOUNTS: Final = "stock/tea", "stock/cup", "wallet/ann"

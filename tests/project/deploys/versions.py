@@ -17,7 +17,7 @@ from typing import Any, Final, override
 from unittest.mock import patch
 
 from casty import ApplicationError
-from stress.checkouts import EXAMPLES
+from tests.examples.pages import EXAMPLES
 
 _LOADED: Final[dict[Version, dict[str, ModuleType]]] = {}
 _ENTERED: Final = ContextVar[Mapping[str, ModuleType]]("the modules of a version")

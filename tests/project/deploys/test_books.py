@@ -1,51 +1,18 @@
-"""Tests of `python tools/stress checkouts`: short runs, and the audit of their results."""
+"""Tests of the audit of the shop's books."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import astuple, replace
-from itertools import islice
-from pathlib import Path
 
 import pytest
 
 from shop import Checkout, Summary
-from stress.checkouts.books import Books, Inventory, Parcel, Payment
-from stress.checkouts.run import KILL_PROBABILITIES, draw_plan
-from tests.support import ROOT
-
-SEED = 94
-ROUNDS = 2
+from tests.project.deploys.books import Books, Inventory, Parcel, Payment
 
 DELIVERED = Summary("ann", "delivered", 1.0, "", "")
 CANCELLED = replace(DELIVERED, status="cancelled")
-
-
-def short_run(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, str(ROOT / "tools" / "stress"), "checkouts", *options]
-    command += ["--seed", str(SEED), "--rounds", str(ROUNDS), "--keep", str(folder)]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_a_short_run_passes(tmp_path: Path) -> None:
-    """[ACTOR-76, ACTOR-78, ACTOR-80, ACTOR-81, ACTOR-83]"""
-    victims = {victim for planned in islice(draw_plan(SEED), ROUNDS) for victim in planned.victims}
-    assert victims == KILL_PROBABILITIES.keys()
-    ended = short_run(tmp_path)
-    assert (ended.returncode, ended.stderr) == (0, ""), ended.stdout
-    assert "delivered" in ended.stdout and "cancelled" in ended.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_a_short_run_finds_a_worker_that_gives_each_attempt_a_new_key(tmp_path: Path) -> None:
-    ended = short_run(tmp_path, "--random-keys")
-    assert ended.returncode == 1 and "is cancelled, and has the charges" in ended.stdout, ended.stdout
 
 
 type Mistake = Callable[[Books, Inventory], object]

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from stress.checkouts.books import Books, Parcel, Payment
+from tests.project.deploys.books import Books, Parcel, Payment
 
 FAULTS: Final = "is slow", "fails", "hangs", "acts and fails", "acts and hangs"
 FAULT_PROBABILITY: Final = 0.3

@@ -1,4 +1,4 @@
-"""The `export` group, which measures the memory and CPU time of `casty export` on a large backup.
+"""Generates a large backup for the `archive` group, and measures the `casty` commands that read it.
 
 Filling a store with messages would take too long, so the backup is generated from copies of one real actor
 and one real row. Half of its keys are actors, and half are the rows of a single table.
@@ -7,29 +7,22 @@ and one real row. Half of its keys are actors, and half are the rows of a single
 from __future__ import annotations
 
 import os
-import sqlite3
 import sys
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import batched, chain
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from bench.internals import engine_of
 from bench.large_store import Archive, row_name, snapshot_of
-from bench.results import Figure
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, embedded
-from casty.base.threads import run_in_thread
 from casty.log.entries import MARK
 from casty.replicated.store.keys import ROWS, actor_key
 from casty.storage import snapshots
 from casty.values.packing import pack_values
-
-MEMORY_MIB_MAX: Final = 200
 
 
 @dataclass(frozen=True)
@@ -55,16 +48,6 @@ def setup(system: DistributedActorSystem) -> None:
     system.replicate("order", Order)
 
 
-async def measure(keys: int, show: Callable[[Figure], None]) -> None:
-    """Export a backup of `keys` actors and rows in another process, and call `show` with each figure."""
-    count = keys // 2
-    with tempfile.TemporaryDirectory() as folder:
-        backup = Path(folder, "backup")
-        await generate(Path(folder, "template"), backup, count)
-        for figure in await run_in_thread(run_export, backup, count):
-            show(figure)
-
-
 class Usage(NamedTuple):
     """The resources that a process has used."""
 
@@ -83,23 +66,6 @@ def run_casty(*arguments: str) -> Usage:
         raise RuntimeError(f"`casty {arguments[0]}` exited with status {os.waitstatus_to_exitcode(status)}")
     peak_bytes = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
     return Usage(usage.ru_utime + usage.ru_stime, peak_bytes)
-
-
-def run_export(backup: Path, count: int) -> list[Figure]:
-    """Run `casty export`, check that both tables have `count` rows, and return the command's costs."""
-    database = backup.with_name("export.db")
-    usage = run_casty("export", str(backup), str(database))
-    with closing(sqlite3.connect(database)) as connection:
-        for table in ("order", "archive.rows"):
-            (found,) = connection.execute(f'SELECT count(*) FROM "{table}"').fetchone()
-            if found != count:
-                raise RuntimeError(f"the exported table {table} has {found:,} of {count:,} rows")
-    return [
-        Figure(f"{2 * count:,} actors and rows: size of the backup", backup.stat().st_size / 1e9, None, "GB"),
-        Figure("export: size of the database", database.stat().st_size / 1e9, None, "GB"),
-        Figure("export: CPU time", usage.cpu_seconds, None, "s"),
-        Figure("export: peak RSS", usage.peak_bytes / 2**20, MEMORY_MIB_MAX, "MiB"),
-    ]
 
 
 async def generate(template: Path, backup: Path, count: int) -> None:
