@@ -104,7 +104,8 @@ def test_every_module_that_a_page_names_exists() -> None:
         for top in ("casty", "conformance", "spec", "tests", "tools")
         for path in (ROOT / top).rglob("*.py")
     ]
-    text = (DOCS / "internals" / "architecture.md").read_text() + (ROOT / "CONTRIBUTING.md").read_text()
+    pages = [DOCS / "internals" / name for name in ("architecture.md", "checks.md", "releases.md")]
+    text = "".join(page.read_text() for page in [ROOT / "CONTRIBUTING.md", *pages])
     named = re.findall(r"(?<![\w/.…*])\w[\w/]*\.py\b", text)
     assert "parts.py" in " ".join(named)
     assert [name for name in named if not any(module.endswith(f"/{name}") for module in modules)] == []
