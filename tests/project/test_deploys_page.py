@@ -21,8 +21,8 @@ from casty.cli.admin import repairs
 from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.testing import Cluster, run
 from tests.project.deploys.page import CLAIMS, CODE
+from tests.project.deploys.providers import Providers
 from tests.project.deploys.rows import ROWS
-from tests.project.deploys.traffic import SteadyProviders
 from tests.project.deploys.trial import NODES, try_row
 from tests.project.deploys.versions import Version, side_by_side
 
@@ -40,7 +40,7 @@ class Simulated:
 
     operator: DistributedActorSystem
 
-    def __init__(self, folder: Path, providers: SteadyProviders) -> None:
+    def __init__(self, folder: Path, providers: Providers) -> None:
         self.folder = folder
         self.cluster = Cluster()
         self.providers = providers
@@ -109,7 +109,7 @@ class Simulated:
 
 
 @asynccontextmanager
-async def simulated(folder: Path, providers: SteadyProviders) -> AsyncIterator[Simulated]:
+async def simulated(folder: Path, providers: Providers) -> AsyncIterator[Simulated]:
     site = Simulated(folder, providers)
     try:
         yield site

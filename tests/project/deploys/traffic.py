@@ -7,10 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import astuple, dataclass
 from itertools import count, cycle
-from random import Random
-from typing import Any, Final, NamedTuple, override
-
-from aiohttp import web
+from typing import Any, Final, NamedTuple
 
 from casty import Changed, Client, UpToDate
 from shop import Checkout, Summary
@@ -40,18 +37,6 @@ class Scenario(NamedTuple):
 
 SCENARIOS: Final = Scenario(), Scenario(card="stolen", end="cancelled"), Scenario(end="cancelled")
 HELD: Final = Scenario(card="held", waits_at="paying"), Scenario(address="held", waits_at="booking"), Scenario()
-
-
-class SteadyProviders(Providers):
-    """Providers that fail only requests with the card or address "held", and only while `is_holding` is set."""
-
-    is_holding = False
-
-    @override
-    async def answer(self, action: str, key: str, body: dict[str, Any]) -> web.Response:
-        if self.is_holding and "held" in body.values():
-            return web.Response(status=503)
-        return self.act(action, key, body)
 
 
 @dataclass(frozen=True)
@@ -89,7 +74,7 @@ def plain(summary: Any) -> Summary:
 class Traffic:
     def __init__(self) -> None:
         self._books = Books()
-        self.providers = SteadyProviders(self._books, Random(0), lambda parcel: None)
+        self.providers = Providers(self._books)
         self._numbers = count()
         self._scenarios: dict[str, Scenario] = {}
         self._ended: dict[str, Summary] = {}

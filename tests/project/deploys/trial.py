@@ -10,8 +10,9 @@ from typing import Final, Protocol
 from casty import CastyError, Client
 from stress.nodes import CheckError
 from tests.project.deploys.page import Deploy, Result
+from tests.project.deploys.providers import Providers
 from tests.project.deploys.rows import Clients, Migrate, Row, Step
-from tests.project.deploys.traffic import WAIT_SECONDS, Caller, SteadyProviders, Traffic
+from tests.project.deploys.traffic import WAIT_SECONDS, Caller, Traffic
 from tests.project.deploys.versions import Version
 
 NODES: Final = "n1", "n2", "n3"
@@ -40,7 +41,7 @@ class Site(Protocol):
     def connect(self) -> Client: ...
 
 
-type NewSite = Callable[[SteadyProviders], AbstractAsyncContextManager[Site]]
+type NewSite = Callable[[Providers], AbstractAsyncContextManager[Site]]
 
 
 async def try_row(row: Row, new_site: NewSite, note: Callable[[str], object]) -> Result:
