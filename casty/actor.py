@@ -1,4 +1,4 @@
-"""The actor API: `Actor`, `ActorRef`, `Group`, `Context`, and the mailbox and supervision settings."""
+"""The actor API: `Actor`, `ActorRef`, `Context`, and the mailbox and supervision settings."""
 
 from __future__ import annotations
 
@@ -425,120 +425,6 @@ class ActorRef[M](ABC):
         return f"<ActorRef {self}>"
 
 
-class Group[M](ABC):
-    """A named, cluster-wide set of actors for load balancing and broadcast, from `ActorSystem.group`.
-
-    An actor leaves automatically when it stops or its node disconnects. Membership is eventually consistent:
-    changes reach other nodes after a short delay. Use a group only in its actor system's event loop.
-
-    Example:
-        >>> import asyncio
-        >>> from casty import Actor, ActorSystem
-        >>> class Doubler(Actor[int]):
-        ...     async def receive(self, msg, ctx):
-        ...         ctx.reply(2 * msg)
-        >>> async def main():
-        ...     async with ActorSystem() as system:
-        ...         pool = system.group("doublers", Doubler)
-        ...         for _ in range(3):
-        ...             pool.join(await system.spawn(Doubler))
-        ...         print(await pool.next().ask(21))
-        >>> asyncio.run(main())
-        42
-    """
-
-    __slots__ = ("__weakref__", "name")
-
-    name: str
-
-    @abstractmethod
-    def join(self, ref: ActorRef[M]) -> None:
-        """Add an actor to the group, unless it is already a member or has stopped.
-
-        Args:
-            ref: An actor on this node.
-
-        Raises:
-            ValueError: The actor is not local, or the group already has 10,000 members on this node.
-        """
-
-    @abstractmethod
-    def leave(self, ref: ActorRef[M]) -> None:
-        """Remove an actor from the group, if it is a member.
-
-        Args:
-            ref: An actor on this node.
-
-        Raises:
-            ValueError: The actor is not local.
-        """
-
-    @property
-    @abstractmethod
-    def refs(self) -> tuple[ActorRef[M], ...]:
-        """The group members known to this node, sorted the same way on every node."""
-
-    @abstractmethod
-    def next(self) -> ActorRef[M]:
-        """Pick a group member in round-robin order.
-
-        Returns:
-            The next member.
-
-        Raises:
-            ActorNotFoundError: The group is empty.
-        """
-
-    @abstractmethod
-    def by_key(self, key: str | bytes | int) -> ActorRef[M]:
-        """Pick a group member by rendezvous hashing (GROUP-2).
-
-        When a member joins or leaves, only the keys that it gains or loses are reassigned. Nodes learn of
-        the change at different times, so two members can receive messages for the same key at once.
-
-        Args:
-            key: The routing key, such as a user id.
-
-        Returns:
-            The member that is assigned to the key. Nodes that know the same members pick the same one.
-
-        Raises:
-            ActorNotFoundError: The group is empty.
-            TypeError: The key is not a `str`, `bytes` or `int`.
-        """
-
-    @abstractmethod
-    async def send_all(self, msg: M) -> None:
-        """Broadcast a message to every member of the group.
-
-        Args:
-            msg: The message to deliver.
-
-        Raises:
-            SerializationError: The message cannot be encoded for another node.
-            MessageTooLargeError: The encoded message exceeds the frame size limit.
-            RuntimeError: Called outside the actor system's event loop.
-        """
-
-    @abstractmethod
-    async def wait(self, count: int = 1, *, timeout: float | None = None) -> tuple[ActorRef[M], ...]:
-        """Wait until the group has enough members.
-
-        Args:
-            count: Minimum number of members.
-            timeout: Seconds to wait, or `None` to wait indefinitely.
-
-        Returns:
-            All current members.
-
-        Raises:
-            TimeoutError: Too few members joined in time.
-            SystemStoppedError: The actor system is shutting down.
-            TypeError: An argument has the wrong type.
-            ValueError: `count` or `timeout` is out of range.
-        """
-
-
 class Spawner(Protocol):
     """Provides the `spawn` method of `ActorSystem` and `Context`."""
 
@@ -668,10 +554,6 @@ class System(Spawner, RefFactory, Protocol):
     async def lookup[T](
         self, name: str, actor: type[Receiver[T]], *, timeout: float | None = 2.0
     ) -> ActorRef[T]: ...
-    @overload
-    def group(self, name: str, actor: None = None) -> Group[Any]: ...
-    @overload
-    def group[T](self, name: str, actor: type[Actor[T]]) -> Group[T]: ...
     async def stop(self, ref: ActorRef[Any], *, timeout: float | None = 5.0) -> None: ...
     async def shutdown(self) -> None: ...
 

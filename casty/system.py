@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Self, cast, get_origin, overload
 from casty.actor import (
     Actor,
     ActorRef,
-    Group,
     Interceptor,
     Mailbox,
     Receiver,
@@ -32,7 +31,7 @@ from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import ActorNotFoundError, SystemStoppedError
 from casty.runtime.local_ref import LocalRef
 from casty.runtime.message_types import class_name
-from casty.runtime.registry import Registry, check_name
+from casty.runtime.registry import Registry
 from casty.runtime.tracing import create_tracing
 from casty.values.registry import ADVICE_ON_SCRIPTS
 
@@ -193,33 +192,6 @@ class ActorSystem(Spawner, RefFactory):
             raise ActorNotFoundError(f"there is no actor named {name!r}")
         return ref
 
-    @overload
-    def group(self, name: str, actor: None = None) -> Group[Any]: ...
-    @overload
-    def group[T](self, name: str, actor: type[Actor[T]]) -> Group[T]: ...
-    def group(self, name: str, actor: type[Actor[Any]] | None = None) -> Group[Any]:
-        """Get or create a named group of actors.
-
-        An empty group is freed once nothing refers to it. In a cluster, this happens one to two minutes after
-        its last use.
-
-        Args:
-            name: The group's name.
-            actor: The members' class, which tells type checkers what messages they accept.
-
-        Returns:
-            The group. Repeated calls return the same object for as long as you hold a reference to it.
-
-        Raises:
-            TypeError: An argument has the wrong type.
-            ValueError: The name is invalid.
-            RuntimeError: Called outside the system's event loop.
-        """
-        check_name(checked_text("a group's name", name), "group")
-        _check_actor_class("group", actor)
-        self._registry.check_loop()
-        return self._registry.groups.group(name)
-
     async def stop(self, ref: ActorRef[Any], *, timeout: float | None = 5.0) -> None:
         """Stop an actor gracefully: drain its mailbox, stop its children, then run `on_stop`.
 
@@ -299,7 +271,6 @@ class ActorSystem(Spawner, RefFactory):
     def _refuse_work(self) -> None:
         """Refuse new top-level actors (shutdown phase 1)."""
         self._registry.is_closed = True
-        self._registry.groups.end()
 
     async def _announce_leave(self) -> None:
         """In a cluster, notify the peers that this node is leaving (shutdown phase 2)."""
@@ -317,7 +288,7 @@ class ActorSystem(Spawner, RefFactory):
         Raise TypeError if the actor that was found does not have the expected class, `actor`.
         """
         checked_text("an actor's name", name)
-        _check_actor_class("lookup", actor)
+        _check_actor_class(actor)
         self._registry.check_loop()
         cell = self._registry.find_live(name)
         if cell is None:
@@ -338,11 +309,11 @@ def registry_of(system: ActorSystem) -> Registry:
     return system._registry  # pyright: ignore[reportPrivateUsage] (the one way in)
 
 
-def _check_actor_class(call: str, actor: object) -> None:
+def _check_actor_class(actor: object) -> None:
     """Raise TypeError unless `actor` is None or a (possibly parameterized) actor class."""
     kind = cast("object", get_origin(actor) or actor)
     if kind is not None and not (isinstance(kind, type) and issubclass(kind, Receiver)):
-        raise TypeError(f"{call} takes a name and an Actor class, not {shown_value(actor)}")
+        raise TypeError(f"lookup takes a name and an Actor class, not {shown_value(actor)}")
 
 
 def check_class(name: str, expected: type[Receiver[Any]] | None, found: str) -> None:

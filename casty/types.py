@@ -1,6 +1,6 @@
 """Types of the objects that Casty returns. You need to import them only for annotations."""
 
-from casty.actor import Envelope, Group, Supervision
+from casty.actor import Envelope, Supervision
 from casty.client.blocking import BlockingClient, BlockingRef
 from casty.cluster.admin import Member
 from casty.cluster.probe import NodeHealth
@@ -15,7 +15,6 @@ __all__ = [
     "Change",
     "DeadLetter",
     "Envelope",
-    "Group",
     "Lease",
     "LogPosition",
     "Member",

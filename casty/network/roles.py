@@ -67,6 +67,7 @@ FRAMES: Final[Mapping[int, Role]] = {
 }
 
 OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
+    # "group" is always refused. Clients may send it so that they get the real reason, not a permission error.
     "$actors": {"watch": CLIENT, "group": CLIENT, "hosting": CLIENT},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot", "chains"), ADMINISTRATOR) | {"status": CLIENT},
     "$log": {"read": CLIENT},
@@ -115,6 +116,6 @@ def role_for(actor: str, message: object, sender: str | None) -> Role:
     op = fields.get("op")
     if type(op) is not str:
         return MEMBER
-    if actor == "$actors" and op in ("watch", "group") and fields.get("node") != sender:
+    if actor == "$actors" and op == "watch" and fields.get("node") != sender:
         return MEMBER  # the request would replace another node's subscription
     return OPERATIONS.get(actor, {}).get(op, MEMBER)

@@ -1,1 +1,1 @@
-"""Messaging, lookups, watches and groups for actors on other nodes. Independent of Raft."""
+"""Messaging, lookups and watches for actors on other nodes. Independent of Raft."""

@@ -1,4 +1,4 @@
-"""Internal actors that serve other nodes: the `Service` base class, and `$actors` (spec WATCH-1, GROUP-1)."""
+"""Internal actors that serve other nodes: the `Service` base class, and `$actors` (spec WATCH-1)."""
 
 from __future__ import annotations
 
@@ -14,18 +14,23 @@ from casty.errors import CastyError, OverloadedError
 from casty.node.options import checked_node_id
 from casty.remote.watches import ACTOR
 from casty.runtime.context import MessageContext
-from casty.runtime.registry import Registry, check_name
+from casty.runtime.registry import Registry
 
 OPEN_MAX: Final = 100_000
-"""Maximum number of pending long polls per operation, so that a peer cannot exhaust this node's memory."""
+"""Maximum number of pending long polls, so that a peer cannot exhaust this node's memory."""
 
 SWEEP_SIZE_MIN: Final = 64
 
 LAST_ANSWERS_SECONDS: Final = 0.5
 """How long shutdown waits to answer pending watches. Only an actor that refuses to stop takes this long."""
 
+GROUPS_REMOVED: Final = (
+    "Casty 0.6 replaced actor groups with distributed actors and jobs, so there are no groups"
+)
+"""The error for a Casty 0.5 node that asks for the members of a group. That node logs it as a warning."""
+
 type PollKey = tuple[str, object]
-"""Identifies a long poll by the requesting node and the actor or group that it concerns."""
+"""Identifies a long poll by the requesting node and the actor that it concerns."""
 
 
 class Service(Actor[dict[str, Any]]):
@@ -54,10 +59,7 @@ class Service(Actor[dict[str, Any]]):
 
 
 class LongPolls:
-    """Tracks the pending long-poll requests for one service operation.
-
-    Each operation has its own limit on pending requests, so a busy operation cannot starve the others.
-    """
+    """Tracks the pending long-poll requests of a service, and limits their number."""
 
     def __init__(self, service: Service, registry: Registry) -> None:
         self._service = service
@@ -71,7 +73,7 @@ class LongPolls:
         """Reply once `find` returns, failing any earlier poll with the same key."""
         if key in self.open:
             earlier, task = self.open.pop(key)
-            earlier.fail(CastyError("this request was replaced by a newer request for the same watch or group"))
+            earlier.fail(CastyError("this request was replaced by a newer request for the same watch"))
             task.cancel()
         self._enforce_limit()
         task = self._service.reply_later(ctx, find())
@@ -97,7 +99,7 @@ class LongPolls:
 
 
 class ActorService(Service):
-    """The `$actors` service, through which peers watch this node's actors and poll its groups.
+    """The `$actors` service, through which peers watch this node's actors.
 
     It also tells `casty status` how many distributed actors the node hosts, by calling `hosting`.
     """
@@ -107,7 +109,6 @@ class ActorService(Service):
         self._registry = registry
         self._hosting = hosting
         self.watches = LongPolls(self, registry)
-        self.groups = LongPolls(self, registry)
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
@@ -116,15 +117,14 @@ class ActorService(Service):
                 # Key by cell, so that watching a successor does not replace a watch that is about to fire.
                 cell = self._registry.find(address)
                 self.watches.answer((node_id, cell), ctx, partial(self._end_of, address))
-            case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
-                checked_node_id(node_id)
-                check_name(name, "group")
-                self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
+            case {"op": "group"}:
+                # Raising would log a failure of this actor each time that the peer retries.
+                cast("MessageContext", ctx).fail(CastyError(GROUPS_REMOVED))
             case {"op": "hosting"}:
                 ctx.reply(self._hosting())
             case _:
                 raise ValueError(
-                    f"{ACTOR} accepts only 'watch', 'group' and 'hosting' requests with their required fields, "
+                    f"{ACTOR} accepts only 'watch' and 'hosting' requests with their required fields, "
                     f"not {shown(msg)}"
                 )
 
@@ -134,14 +134,6 @@ class ActorService(Service):
             return ["unknown", f"there is no actor {address}{self._registry.on_node()}"]
         event = await cell.ref.terminated()
         return [event.reason, event.text]
-
-    async def _members_of(self, name: str, known: int) -> list[Any]:
-        groups = self._registry.groups
-        while True:
-            number, members = groups.members_here(name)
-            if number != known:
-                return [number, members]
-            await groups.changed(name)
 
     async def on_stop(self) -> None:
         """Give pending watch requests time to report that local actors have stopped, then cancel the rest."""

@@ -13,7 +13,6 @@ import asyncio
 import inspect
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
@@ -22,13 +21,6 @@ type AnyTask = asyncio.Task[Any]
 
 class Worker(Protocol):
     """The interface that deadlock detection requires from the `Cell` that runs an actor."""
-
-    task: AnyTask | None
-
-
-@dataclass(slots=True)
-class Subtask:
-    """Wraps a helper task so that it can appear in the wait-for graph like an actor."""
 
     task: AnyTask | None
 

@@ -32,7 +32,6 @@ from casty.errors import (
 from casty.runtime.cell import LIVE, NESTED_MAX, Cell, stop_gracefully
 from casty.runtime.construction import construct, set_context
 from casty.runtime.context import MessageContext
-from casty.runtime.groups import Groups
 from casty.runtime.host import Host
 from casty.runtime.local_ref import CheckedRef, LocalRef, TracedRef, apply_overflow_policy
 from casty.runtime.mailbox import BoundedMailbox, mailbox_factory
@@ -71,7 +70,6 @@ class Registry(Host["Cell"]):
         self._cells: dict[str, Cell] = {}
         self._reserved_types: set[str] = set()
         """The distributed actor types that this node hosts. An actor named `type/key` would intercept calls."""
-        self.groups = Groups(self)
         self._fallback: Callable[[str, Envelope], bool] = lambda address, envelope: False
         """Handler for remote messages to unknown addresses. It returns whether it accepted the message."""
 
@@ -246,15 +244,15 @@ class Registry(Host["Cell"]):
             self.refuse(address, envelope, error)
 
 
-def check_name(name: str, of: str = "actor") -> None:
-    """Raise TypeError or ValueError unless `name` is a valid actor or group name."""
+def check_name(name: str) -> None:
+    """Raise TypeError or ValueError unless `name` is a valid actor name."""
     size = len(checked_text("an actor's name", name).encode(errors="replace"))
     if not 1 <= size <= NAME_BYTES_MAX:
-        raise ValueError(f"the {of} name {name[:40]!r} has {size} bytes; 1 to {NAME_BYTES_MAX} are allowed")
+        raise ValueError(f"the actor name {name[:40]!r} has {size} bytes; 1 to {NAME_BYTES_MAX} are allowed")
     if name.startswith("@"):
-        raise ValueError(f"the {of} name {name!r} starts with '@', which is reserved for anonymous actors")
+        raise ValueError(f"the actor name {name!r} starts with '@', which is reserved for anonymous actors")
     if not name.isprintable() and any(unicodedata.category(char) in ("Cc", "Cs") for char in name):
-        raise ValueError(f"the {of} name {name!r} contains a control character or an unpaired surrogate")
+        raise ValueError(f"the actor name {name!r} contains a control character or an unpaired surrogate")
 
 
 def unhandled_error(

@@ -1,4 +1,4 @@
-// What do other nodes learn of the actors here? $actors tells ends and members of groups. $probes spawns probes.
+// What do other nodes learn of the actors here? $actors reports when they terminate. $probes spawns probes.
 
 import { randomBytes } from 'node:crypto';
 import { UnhandledMessage } from './actors.mjs';
@@ -10,9 +10,7 @@ const isName = (name) => /^[^@\p{Cc}][^\p{Cc}]*$/u.test(name) && Buffer.byteLeng
 export class Directory {
   #actors;
   #uid = BigInt(`0x${randomBytes(6).toString('hex')}`); // no number of an earlier process comes again
-  #groups = new Map(); // name to {number, members}; a group without members is not there
-  #number = 0n;
-  #asks = new Map(); // by node, op and subject: {op, subject, known, resolve, reject}
+  #watches = new Map(); // by watching node and actor: {name, resolve, reject}
 
   constructor(actors) {
     this.#actors = actors;
@@ -20,52 +18,16 @@ export class Directory {
 
   /** A message for $actors; a promise where the answer comes later. */
   handle(message) {
-    const [op, node, known] = ['op', 'node', 'known'].map((field) => message.get(field));
-    const subject = message.get(op === 'watch' ? 'actor' : 'group');
-    const isAsk = op === 'watch' || (op === 'group' && typeof known === 'bigint');
-    if (!isAsk || typeof subject !== 'string' || typeof node !== 'string') {
-      throw new UnhandledMessage('expected the op watch or group, with its fields');
+    const [op, node, name] = ['op', 'node', 'actor'].map((field) => message.get(field));
+    if (op !== 'watch' || typeof name !== 'string' || typeof node !== 'string') {
+      throw new UnhandledMessage('expected the op watch, with its fields');
     }
-    if (op === 'watch' && !this.#actors.has(subject)) return ['unknown', 'there is no such actor'];
+    if (!this.#actors.has(name)) return ['unknown', 'there is no such actor'];
     return new Promise((resolve, reject) => {
-      const place = JSON.stringify([node, op, subject]);
-      this.#asks.get(place)?.reject(new Error('a later ask has replaced this one'));
-      this.#asks.set(place, { op, subject, known, resolve, reject });
-      this.#tellMembers(subject);
+      const key = JSON.stringify([node, name]);
+      this.#watches.get(key)?.reject(new Error('a later ask has replaced this one'));
+      this.#watches.set(key, { name, resolve, reject });
     });
-  }
-
-  #answer(op, subject, value, isDue = () => true) {
-    for (const [place, ask] of this.#asks) {
-      if (ask.op !== op || ask.subject !== subject || !isDue(ask)) continue;
-      this.#asks.delete(place);
-      ask.resolve(value);
-    }
-  }
-
-  // -------------------------------------------------------------------------------------------------- groups
-
-  #tellMembers(group) {
-    const { number, members } = this.#groups.get(group) ?? { number: 0n, members: [] };
-    this.#answer('group', group, [number, [...members]], ({ known }) => known !== number); // GROUP-1
-  }
-
-  #change(group, name, joins) {
-    const members = new Set(this.#groups.get(group)?.members);
-    if (members.has(name) === joins || (joins && members.size >= LIMITS.groupMembers)) return;
-    if (joins) members.add(name);
-    else members.delete(name);
-    this.#number += 1n;
-    if (members.size) this.#groups.set(group, { number: this.#number, members });
-    else this.#groups.delete(group);
-    this.#tellMembers(group);
-  }
-
-  /** The node shuts down: its members must get no more work. */
-  leave() {
-    const groups = [...this.#groups.keys()];
-    this.#groups.clear();
-    for (const group of groups) this.#tellMembers(group);
   }
 
   // -------------------------------------------------------------------------------------------------- probes
@@ -84,20 +46,22 @@ export class Directory {
 
   #probe(name, value, request) {
     if (!(request instanceof Dict)) throw new UnhandledMessage('expected a map with op'); // MSG-12
-    const [op, group] = [request.get('op'), request.get('group')];
+    const op = request.get('op');
     if (op === 'value') return value;
-    if ((op === 'join' || op === 'leave') && typeof group === 'string') this.#change(group, name, op === 'join');
-    else if (op === 'stop') this.#end(name, 'stopped', '');
+    if (op === 'stop') this.#end(name, 'stopped', '');
     else {
       this.#end(name, 'failed', 'an unknown request');
-      throw new Error('a probe takes the op value, join, leave or stop');
+      throw new Error('a probe takes the op value or stop');
     }
     return null;
   }
 
   #end(name, reason, text) {
     this.#actors.end(name);
-    for (const group of [...this.#groups.keys()]) this.#change(group, name, false);
-    this.#answer('watch', name, [reason, text]); // WATCH-1
+    for (const [key, watch] of this.#watches) {
+      if (watch.name !== name) continue;
+      this.#watches.delete(key);
+      watch.resolve([reason, text]); // WATCH-1
+    }
   }
 }

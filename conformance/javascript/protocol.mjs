@@ -18,7 +18,6 @@ export const LIMITS = {
   peers: 1024,
   boots: 32,
   members: 64,
-  groupMembers: 10_000,
   pingIdleMs: 1000,
   oneWayMs: 1000,
   pingDeadMs: 5000,

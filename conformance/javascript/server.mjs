@@ -168,7 +168,6 @@ export class Node {
 
   /** Tells all nodes (PEER-17), and lets another one lead, if this one does (TRANSFER-3). */
   leave() {
-    this.directory.leave();
     for (const conn of this.network.opened()) conn.send('PEER_LIST', { peers: [], leaving: true }, this.disk.node.node);
     return new Promise((left) => {
       this.#left = left;

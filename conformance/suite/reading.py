@@ -36,7 +36,7 @@ _PAGES: Final = {
 _SECTIONS: Final = {
     ("cluster.md", "Light clients"): "light",
     ("cluster.md", "Roles"): "roles",
-    ("messaging.md", "Watches and groups"): "actors",
+    ("messaging.md", "Watches"): "actors",
     ("raft.md", "Reads"): "reads",
     ("raft.md", "Snapshots"): "snapshot",
     ("raft.md", "Sequences"): BACKGROUND,

@@ -171,15 +171,11 @@ async def test_raft_reports_the_state_of_the_node() -> None:
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []
 
 
-async def test_a_probe_joins_and_leaves_a_group_and_stops_on_request() -> None:
-    async with served() as (leader, peer):
+async def test_a_probe_returns_its_value_and_stops_on_request() -> None:
+    async with served() as (_, peer):
         spawned = await peer.ask("$probes", {"op": "spawn", "name": "probe", "value": 7})
         address = spawned["value"]
         assert (await peer.ask(address, {"op": "value"}))["value"] == 7
-        await peer.ask(address, {"op": "join", "group": "room"})
-        assert len(leader.group("room").refs) == 1
-        await peer.ask(address, {"op": "leave", "group": "room"})
-        assert not leader.group("room").refs
         await peer.ask(address, {"op": "stop"})
         assert "value" not in await peer.ask(address, {"op": "value"})
 

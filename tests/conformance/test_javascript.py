@@ -14,7 +14,7 @@ import pytest
 
 import conformance
 from casty.cli.node.services import Probe
-from tests.cluster.harness import BOUND, CLUSTER, client, until, within
+from tests.cluster.harness import BOUND, CLUSTER, client, within
 from tests.conformance.nodes import case_runner
 
 FOLDER = Path(conformance.__file__).parent / "javascript"
@@ -62,8 +62,8 @@ def test_node_survives_damaged_and_lost_disks(run: Callable[[str], str], id: str
     assert run(id) == "PASS"
 
 
-async def test_groups_and_watches_work_between_the_implementations() -> None:
-    """[WATCH-1] [GROUP-1] [KV-10] A Python node uses actors that live on the JavaScript node."""
+async def test_watches_work_between_the_implementations() -> None:
+    """[WATCH-1] [KV-10] A Python node uses actors that live on the JavaScript node."""
     settings = {"CF_EXIT_ON_EOF": "1", "CF_CLUSTER": CLUSTER, "CF_N": "1", "CF_NODE_ID": "js"}
     process = await asyncio.create_subprocess_exec(
         *("node", str(FOLDER / "node.mjs")),
@@ -80,14 +80,10 @@ async def test_groups_and_watches_work_between_the_implementations() -> None:
             await probes_of_js.ask({"op": "spawn", "name": "p", "value": ("x", 1)}, timeout=BOUND)
             probe = await within(system.lookup("p", Probe))
             assert await probe.ask({"op": "value"}, timeout=BOUND) == ("x", 1)
-            probes = system.group("probes", Probe)
-            await probe.send({"op": "join", "group": "probes"})
-            assert await within(probes.wait()) == (probe,)
             end = asyncio.create_task(probe.terminated())
             await asyncio.sleep(0)
-            await probes.send_all({"op": "stop"})
+            await probe.send({"op": "stop"})
             assert (await within(end)).reason == "stopped"
-            await until(lambda: not probes.refs)
     finally:
         process.stdin.close()
         await within(process.communicate())

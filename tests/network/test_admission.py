@@ -170,6 +170,8 @@ async def test_in_flight_asks_and_watches_have_quotas(ca: Authority, monkeypatch
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, peer_of(n1, "web", tls=other) as web:
         await n1.spawn(Silent, name="silent")
+        for number in range(10):
+            await n1.spawn(Silent, name=f"watched-{number}")
         pools = mesh_of(n1).admission._pools
         async with peer_of(n1, "greedy", tls=greedy) as peer, peer_of(n1, "twin", tls=greedy) as twin:
             peer.send(*[frame(p.ASK_REQ, "silent", {"id": n, "message": "answer"}) for n in range(8)])
@@ -177,8 +179,8 @@ async def test_in_flight_asks_and_watches_have_quotas(ca: Authority, monkeypatch
             assert pools[0].used == 0
             for number in range(10):
                 peer.say(p.ASK_REQ, "silent", {"id": number, "message": 1, "timeout_ms": 3_600_000})
-                group = {"op": "group", "group": f"g{number}", "known": 0, "node": "greedy"}
-                peer.say(p.ASK_REQ, "$actors", {"id": 100 + number, "message": group})
+                watch = {"op": "watch", "actor": f"watched-{number}", "node": "greedy"}
+                peer.say(p.ASK_REQ, "$actors", {"id": 100 + number, "message": watch})
             assert (await peer.ask("silent", "answer", 10))["error_type"] == "OverloadedError"
             assert (await peer.ask("$actors", {"op": "watch"}, 11))["code"] == "MAILBOX_FULL"
             assert [(await each.ask("silent", "answer"))["value"] for each in (web, twin)] == [1, 1]
@@ -460,9 +462,8 @@ async def test_client_text_cannot_forge_a_log_line(caplog: pytest.LogCaptureFixt
         peer.say(p.LOOKUP_REQ, address, {"id": 1})
         assert (await peer.next()).payload["found"] is False
         assert refused(n1) == {"name": 4}
-        for group, node_id in ((FORGED, "peer"), ("g", FORGED)):
-            asked = {"op": "group", "group": group, "known": 0, "node": node_id}
-            assert (await peer.ask("$actors", asked))["error_type"] == "ValueError"
+        watch = {"op": "watch", "actor": "a", "node": FORGED}
+        assert (await peer.ask("$actors", watch))["error_type"] == "ValueError"
         assert (await peer.ask("length/a\u2028INFO forged", FORGED))["error_type"] == "ValueError"
     assert "ValueError: x" in caplog.text
     assert not [line for line in caplog.text.splitlines() if line.startswith("INFO forged")]

@@ -173,7 +173,7 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
             monkeypatch.setitem(mesh_of(n1)._handlers, kind, lambda _, message: reached.append(message))
         messages: list[tuple[str, object]] = [(actor, {"op": op}) for actor, op in CALLS]
         messages += [("$actors", {"op": "relay"}), ("$actors", {"op": "spawn"}), ("$log", {"op": "execute"})]
-        messages += [("$actors", {"op": op, "node": "n2"}) for op in ("watch", "group")]
+        messages += [("$actors", {"op": "watch", "node": "n2"})]
         messages += [(QUEUE, ["take", 1])]  # the member would run it in its own session
         messages += [("$cluster", {"op": "new"}), ("$cluster", {"op": []}), ("$log", 1), ("$new", {"op": "a"})]
         for actor, message in messages:

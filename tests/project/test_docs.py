@@ -165,13 +165,13 @@ async def guide_node() -> None:
         assert system.node_id == "node-1"
 
 
-async def guide_groups() -> None:
-    names = namespace(blocks(GUIDE)["groups"][0])
+async def guide_spawning() -> None:
+    names = namespace(blocks(GUIDE)["spawning"][0])
     async with pair() as (a, b):
         for system in (a, b):
             await names["setup"](system)
-        assert await names["resize"](a, ["a", "b"], ["cat", "dog"]) == ["small cat", "small dog"]
-        assert {ref.node_id for ref in a.group("resizers").refs} == {"a", "b"}
+        assert await names["resize"](a, "b", ["cat", "dog"]) == ["small cat", "small dog"]
+        assert (await a.lookup("resizer")).node_id == "b"
 
 
 async def guide_register() -> None:
@@ -370,7 +370,7 @@ GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
     "supervision": guide_supervision,
     "watch": guide_watch,
     "node": guide_node,
-    "groups": guide_groups,
+    "spawning": guide_spawning,
     "register": guide_register,
     "log": guide_log,
     "snapshot": guide_snapshot,

@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
-from casty.remote.groups import RemoteGroups
 from casty.remote.messaging import RemoteMessaging
 
 
 def messaging_of(system: DistributedActorSystem) -> RemoteMessaging:
     return parts_of(system).remote
-
-
-def remote_groups_of(system: DistributedActorSystem) -> RemoteGroups:
-    return parts_of(system).remote_groups

@@ -143,12 +143,6 @@ class Greeter(Actor[str]):
             ctx.stop()
 
 
-async def send_to_all(ctx: Context[Any], greeter: ActorRef[str]) -> None:
-    ctx.system.group("all").join(greeter)
-    for _ in range(3):
-        await ctx.system.group("all").send_all("greet")
-
-
 async def wait_for_its_end(ctx: Context[Any], greeter: ActorRef[str]) -> None:
     await greeter.send("last")
     await greeter.terminated()
@@ -159,7 +153,6 @@ type Wait = Callable[[Context[Any], ActorRef[str]], Awaitable[object]]
 WAITS: dict[str, Wait] = {
     "ask": lambda ctx, greeter: greeter.ask("greet", timeout=None),
     "stop": lambda ctx, greeter: ctx.system.stop(greeter, timeout=None),
-    "send_all": send_to_all,
     "terminated": wait_for_its_end,
 }
 
@@ -202,20 +195,3 @@ async def test_starting_child_can_overfill_its_parents_mailbox_without_deadlock(
         assert await parent.ask("list") == ["hello"] * 3
     (line,) = logged(caplog)
     assert "parent is full, and the actors are deadlocked: parent -> child -> parent" in line
-
-
-async def test_a_cancelled_send_to_all_withdraws_the_messages_that_wait() -> None:
-    """[ACTOR-5], [ACTOR-55]"""
-    async with ActorSystem(mailbox_size=1) as system:
-        group = system.group("all")
-        refs = [await system.spawn(Recorder) for _ in range(2)]
-        pauses = [await make_busy(ref) for ref in refs]
-        for ref in refs:
-            group.join(ref)
-        await group.send_all("first")
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(group.send_all("second"), 1)
-        await asyncio.sleep(1)
-        for ref, pause in zip(refs, pauses, strict=True):
-            pause.go.set()
-            assert await ref.ask("list") == ["first"]

@@ -44,7 +44,7 @@ from casty import (
 )
 from casty.actor import Spawner, System
 from casty.testing import Probe
-from casty.types import BlockingClient, BlockingRef, Change, DeadLetter, Group, Lease, LogPosition
+from casty.types import BlockingClient, BlockingRef, Change, DeadLetter, Lease, LogPosition
 from tests.typing.messages import (
     AliasCounter,
     Book,
@@ -139,17 +139,6 @@ def referring(system: DistributedActorSystem) -> None:
     assert_type(system.ref("tally/1"), ReplicatedRef[Any])
     assert_type(system.ref("tally/1", Tally), ReplicatedRef[Increment | ReadCount])
     assert_type(system.ref("tally/1", ReplicatedActor[Increment]), ReplicatedRef[Increment])
-
-
-async def grouping(system: DistributedActorSystem) -> None:
-    counters = system.group("counters", Counter)
-    assert_type(counters, Group[Increment | GetCount])
-    counters.join(await system.spawn(Counter))
-    assert_type(await counters.next().ask(GetCount()), int)
-    await counters.by_key("a").send(Increment())
-    await counters.send_all(Increment())
-    assert_type(await counters.wait(2, timeout=1.0), tuple[ActorRef[Increment | GetCount], ...])
-    assert_type(system.group("others"), Group[Any])
 
 
 async def appending(system: DistributedActorSystem) -> None:

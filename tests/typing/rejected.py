@@ -104,13 +104,6 @@ class Replying(Actor[GetCount | Increment]):
                 ctx.reply(3, to=msg)  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]
 
 
-async def grouping(system: DistributedActorSystem, foreign: ActorRef[Foreign]) -> None:
-    counters = system.group("counters", Counter)
-    counters.join(foreign)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    await counters.send_all(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    counters.by_key(1.5)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-
-
 async def replicating(system: DistributedActorSystem) -> None:
     system.replicate("tally", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     system.replicate("tally", Tally())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]

@@ -74,7 +74,7 @@ SLEEP_MAX = 3600
 
 
 class Probe(Actor[dict[str, Any]]):
-    """A test actor, spawned by `$probes`, that joins groups, leaves them and stops on request."""
+    """A test actor, spawned by `$probes`, that returns its value or stops on request."""
 
     def __init__(self, value: Any = None) -> None:
         self._value = value
@@ -84,14 +84,10 @@ class Probe(Actor[dict[str, Any]]):
         match msg:
             case {"op": "value"}:
                 answer = self._value
-            case {"op": "join", "group": str(name)}:
-                ctx.system.group(name).join(ctx.self_ref)
-            case {"op": "leave", "group": str(name)}:
-                ctx.system.group(name).leave(ctx.self_ref)
             case {"op": "stop"}:
                 ctx.stop()
             case _:
-                error = f"a probe takes an op: value, join, leave or stop; not {shown(msg)}"
+                error = f"a probe takes an op: value or stop; not {shown(msg)}"
                 raise ValueError(error)
         ctx.reply(answer)
 

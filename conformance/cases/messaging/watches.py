@@ -1,4 +1,4 @@
-"""Cases for `$actors`, through which nodes watch and find actors on each other (WATCH-1, GROUP-1)."""
+"""Cases for `$actors`, through which nodes watch and find actors on each other (WATCH-1)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def probes_are_spawned(env: CaseEnv) -> None:
     when: a client spawns a probe with the name p and a value, and one without a name. Then it spawns another p
     expect: the first spawn returns the name p and the second a generated id, and both probes reply with their
         values. The second p gets ACTOR_FAILED, and the first keeps its value
-    why: the cases for watches and groups use these actors
+    why: the cases for watches use these actors
     """
     _, client = await start_with_client(env)
     (await _spawn(client, "p", [1, {"a": None}])).expect(value="p")
@@ -143,42 +143,6 @@ async def asks_queued_for_a_stopped_actor_are_answered(env: CaseEnv) -> None:
         if code not in ((None,) if op == "stop" else ("ACTOR_STOPPED", "ACTOR_NOT_FOUND")):
             wanted = "a reply" if op == "stop" else "ACTOR_STOPPED (MSG-3)"
             raise received.failure(f"{wanted} to the op {op}", f"{code}", "code")
-
-
-@case("M-22", "GROUP-1", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)
-async def members_of_groups_are_reported(env: CaseEnv) -> None:
-    """A node reports every change to the set of its actors that belong to a group.
-
-    given: the probes p and q on n1
-    when: a client polls a group's members, each time passing the last version number it received. p joins,
-        q joins, p leaves, and q stops
-    expect: no response until something changes; then [p], [p, q] and [q], each with a new version number;
-        finally no members and version 0
-    why: other nodes route work to the group's members
-    """
-    _, client = await start_with_client(env)
-    await _spawn_probes(client, "p", "q")
-    known = 0
-    numbers = {0}
-    for name, op, members in (
-        ("p", "join", ["p"]),
-        ("q", "join", ["p", "q"]),
-        ("p", "leave", ["q"]),
-        ("q", "stop", []),
-    ):
-        request = {"op": "group", "group": "g", "known": known, "node": client.peer.node_id}
-        id = client.send_ask("$actors", request)
-        await _expect_unanswered(client, id)
-        client.send_ask(name, {"op": op, "group": "g"})
-        received = await client.connection.receive("ASK_RES", id=id)
-        match received.get("value"):
-            case [int(number), [*found]] if sorted(map(str, found)) == members:
-                known = number
-            case other:
-                raise received.failure(f"[number, {members}] after {op} of {name}", repr(other), "value")
-        if known in numbers if members else known:
-            raise received.failure("a new number, and 0 without members", str(known), "value")
-        numbers.add(known)
 
 
 @case("M-23", "PEER-17", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)

@@ -147,7 +147,7 @@ class Flusher(Actor[str]):
 
 
 class Worker(Actor[str]):
-    """A member of an actor group that replies with its own name."""
+    """An actor for other nodes to watch, which replies with its own name."""
 
     def __init__(self, node: Node, label: str) -> None:
         self._node = node

@@ -20,7 +20,6 @@ from tests.simulation.apps import hostile
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.rooms import HOOK_SECONDS, STOP_TIMEOUT
-from tests.simulation.apps.workloads import GROUP
 from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 RECONNECT_SECONDS = 8.0
@@ -208,20 +207,6 @@ def require_equal_states(world: World) -> None:
             world.fail("members have equal states", f"{node.name} has {len(found)} commands; wrong: {wrong}")
 
 
-def require_accurate_groups(world: World) -> None:
-    """Require that every node lists exactly the running actors as members of the group."""
-    for node in world.running(world.nodes) if "groups" in world.plan.work else ():
-        names: list[str] = []
-
-        async def list_members(node: Node, names: list[str] = names) -> None:
-            refs = await node.started.group(GROUP).wait(len(world.workers), timeout=1.0)
-            names += sorted(str(ref.name) for ref in refs)
-
-        world.retry_on("a group has all its members", node.host, list_members)
-        if names != world.workers:
-            world.fail("a group has only its members", f"{node.name} has {names}; expected {world.workers}")
-
-
 def require_one_connection(world: World) -> None:
     """Require that each light client has one connection, to the leader, and that members keep no stale ones."""
     expected = [(world.name_of(host), world.name_of(world.leader or host)) for host in world.light_clients]
@@ -279,9 +264,9 @@ def sizes(world: World) -> Counter[str]:
 def require_no_leaks(world: World, before: Counter[str]) -> None:
     """Require that task counts and collection sizes return to about their values in `before`.
 
-    The allowance covers the task and the ask that a group or an observer needs for each other node.
+    The allowance covers the task and the ask that a watch or an observer needs for each other node.
     """
-    allowed = SLACK + 3 * len(world.hosts) * (1 + ("groups" in world.plan.work))
+    allowed = SLACK + 3 * len(world.hosts) * (1 + ("watches" in world.plan.work))
     deadline = world.clock.now + LIVENESS_SECONDS
     while grown := [(name, size) for name, size in sizes(world).items() if size > before[name] + allowed]:
         if world.clock.now > deadline:

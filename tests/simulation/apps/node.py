@@ -59,7 +59,7 @@ class Node(Program):
         self.ledger = Ledger(self) if self.is_member and "callback" in self.features else None
         self.singleton: ActorRef[str] | None = None
         self.workers: list[str] = []
-        """The names of this node's actors in the group."""
+        """The names of this node's running `Worker` actors."""
         self.hosts_rooms = False
         self.room_refs: dict[str, ActorRef[Visit | Reminder]] = {}
         """The refs to rooms that this node has received in replies, by key."""

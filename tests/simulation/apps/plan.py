@@ -10,7 +10,7 @@ from typing import NamedTuple
 from casty.testing.sim.faults import FAULTS
 from casty.testing.sim.network import Quality
 
-USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "groups", "echoes", "changes")
+USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "watches", "echoes", "changes")
 """The names in `workloads.USERS`, except "rooms" and "articles", which have their own seeds."""
 CALLS = ("cancels", "large results", "unreadable results", "refusals", "transactions", "keys", "jobs")
 """Optional features that vary the calls that the workloads make."""

@@ -73,7 +73,6 @@ def _simulate(world: World) -> None:
         article_events.require_nothing_left(world)
     health.require_equal_states(world)
     bank_events.require_settled(world)
-    health.require_accurate_groups(world)
     health.require_status(world, down=[])
     health.require_one_connection(world)
     health.require_no_leaks(world, sizes)

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
 RACE_SECONDS = 2.0
-GROUP = "workers"
 ASK_SECONDS_MAX = 15.0
 """The bound for an ask without a timeout. By then, an unresponsive peer has been disconnected."""
 
@@ -125,19 +124,20 @@ async def echo(node: Node, to: Host, padding: int = 0, timeout: float | None = N
         node.world.violate("an ask gets its own reply", f"{node.name} has asked {ref}, and got {answer!r}")
 
 
-async def groups(node: Node, rng: Random) -> None:
-    """Keep replacing this node's actor in the group, while asking and watching the group's actors."""
+async def watches(node: Node, rng: Random) -> None:
+    """Keep replacing this node's `Worker`, while asking and watching the workers of all nodes."""
     if node.is_light:
         return
     system = node.started
-    group = node.started.group(GROUP, Worker)
     for number in count():
         name = f"worker-{node.name}-{node.host.boots}-{number}"
-        group.join(worker := await system.spawn(Worker, name=name, node=node, label=name))
+        worker = await system.spawn(Worker, name=name, node=node, label=name)
         for _ in range(3):
             if not await _wait_for_next_call(node, rng):
                 return
-            node.start_task(_ask_and_watch(node, group.next()))
+            running = [(owner.name, each) for owner in node.world.programs.values() for each in owner.workers]
+            node_id, address = rng.choice(running)
+            node.start_task(_ask_and_watch(node, system.ref(address, node=node_id)))
         await system.stop(worker)
 
 
@@ -187,7 +187,7 @@ USERS = {
     "leases": leases,
     "lease races": lease_races,
     "singleton": singleton,
-    "groups": groups,
+    "watches": watches,
     "accounts": accounts,
     "echoes": echoes,
     "changes": feed_readers.changes,

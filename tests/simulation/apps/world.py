@@ -417,5 +417,5 @@ class World(Computers[Node]):
 
     @property
     def workers(self) -> list[str]:
-        """The sorted names of the group's running actors."""
+        """The sorted names of the running `Worker` actors."""
         return sorted(name for node in self.programs.values() for name in node.workers)

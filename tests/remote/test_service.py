@@ -1,0 +1,69 @@
+"""The `$actors` service: its limit on pending watches, and the requests that it refuses."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import cast
+
+import pytest
+
+from casty import ActorFailedError, DistributedActorSystem
+from casty.remote.service import ActorService
+from casty.remote.watches import ACTOR
+from casty.testing import Probe
+from tests.cluster.harness import client, meshed, pair, until, within
+from tests.network.inside import node_of
+from tests.support import logged, until_it_waits
+
+
+async def test_pending_watches_are_limited_and_those_of_lost_nodes_are_freed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """WATCH-1: Peers cannot exhaust a node's memory with watches, even if they come and go."""
+    monkeypatch.setattr("casty.remote.service.OPEN_MAX", 100)
+    async with client(node_id="a") as a:
+        cell = node_of(a).registry.find(ACTOR)
+        assert cell is not None
+        pending = cast("ActorService", cell.actor).watches.open
+        for number in range(101):
+            await a.spawn(Probe[str], name=f"p{number}")
+
+        async def watch(watcher: DistributedActorSystem, count: int) -> None:
+            await meshed(a, watcher)
+            for number in range(count):
+                request = {"op": "watch", "actor": f"p{number}", "node": watcher.node_id}
+                asking = asyncio.create_task(watcher.ref(ACTOR, node="a").ask(request, timeout=None))
+                asking.add_done_callback(lambda done: done.exception())
+            await until(lambda: sum(node_id == watcher.node_id for node_id, _ in pending) == count)
+
+        for number in range(4):
+            async with client(a, node_id=f"b{number}") as b:
+                await watch(b, 90)
+        async with client(a, node_id="b") as b:
+            await watch(b, 100)
+            with pytest.raises(
+                ActorFailedError, match=r"100 requests to \$actors are already pending on node a"
+            ):
+                await b.ref(ACTOR, node="a").ask({"op": "watch", "actor": "p100", "node": "b"})
+
+
+async def test_request_for_a_group_is_refused_without_harm_to_the_connection(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """MSG-3: Casty 0.5 logs ACTOR_FAILED and backs off. It would hide or quickly retry some other errors."""
+    async with pair() as (a, b):
+        probe = await b.spawn(Probe[str], name="probe")
+        # This watch would report "unreachable" if the connection closed.
+        terminated = await until_it_waits(a.ref("probe", node="b").terminated())
+        request = {"op": "group", "group": "workers", "known": 0, "node": "a"}
+        with pytest.raises(ActorFailedError, match=r"replaced actor groups with distributed actors and jobs"):
+            await a.ref(ACTOR, node="b").ask(request)
+        await b.stop(probe)
+        assert (await within(terminated)).reason == "stopped"
+    assert logged(caplog) == []
+
+
+async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
+    async with pair() as (a, _):
+        with pytest.raises(ActorFailedError, match=r"\$actors accepts only 'watch' and 'hosting'"):
+            await a.ref(ACTOR, node="b").ask({"op": "spawn"})
