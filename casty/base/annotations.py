@@ -151,7 +151,7 @@ def _resolvable_parts(annotation: object, scope: _Scope) -> Iterator[object]:
 
 
 def _components(annotation: object) -> list[object]:
-    """Split a generic type or a union into its origin and arguments. Text is split into text."""
+    """Split a generic type or a union into its origin and arguments. A string annotation yields strings."""
     if isinstance(annotation, ForwardRef):
         return [annotation.__forward_arg__]
     if (origin := typing.get_origin(annotation)) is not None:

@@ -1,7 +1,8 @@
-"""Combines the shard tables and the hosts' own counts into an overview of the distributed actor types. Pure.
+"""Summarizes which nodes host each distributed actor type, and how many shards and actors each has. Pure.
 
-Both come from other nodes, and a faulty one may report anything, so entries of the wrong shape are skipped
-here, and the rest of the report can rely on the result.
+Shard owners come from the cluster's shard tables, and each host reports its own number of actors. A faulty node
+may report anything, so malformed entries are skipped here, and the rest of the status report can rely on the
+result.
 """
 
 from __future__ import annotations

@@ -130,7 +130,7 @@ def _check_set_depth(key: object, depth_left: int = SET_DEPTH_MAX) -> None:
 
 
 def check_flag(codec: EnumCodec, value: object) -> None:
-    """Raise `TooSlowError` if `value`, the encoded value or names of a flag, has too many bits.
+    """Raise `TooSlowError` if a client's `enum.Flag` value has too many bits. `value` is its wire form.
 
     A `Flag` class keeps every value that it has seen in a dict, which wide integers could flood.
     """

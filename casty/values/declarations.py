@@ -35,14 +35,14 @@ class Declarations:
         """Classes whose annotations have not been read yet. Nodes without clients never need them."""
 
     def add(self, cls: type) -> None:
-        """Declare a class."""
+        """Allow clients to send instances of `cls`, its subclasses and the classes in its annotations."""
         if cls not in self._classes:
             self._classes.add(cls)
             self._names.add((cls.__module__, cls.__qualname__))
             self._pending[cls] = None
 
     def includes(self, cls: type) -> bool:
-        """Return whether `cls` is declared."""
+        """Return whether clients may send instances of `cls`."""
         name = cls.__module__, cls.__qualname__
         if name not in self._names:
             self._follow_declarations()

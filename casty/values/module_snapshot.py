@@ -9,7 +9,7 @@ type Namespace = Mapping[str, object]
 
 
 class ModuleSnapshot:
-    """The state of the modules that define some classes and their bases.
+    """Records the modules of some classes, to detect when the classes' annotations must be resolved again.
 
     An annotation is resolved in such a module. Its meaning changes when a missing name is defined or imported
     later, or when a class is redefined, as by a reload or in a notebook.
@@ -32,7 +32,11 @@ class ModuleSnapshot:
         self._sizes = list(sizes.values())
 
     def is_current(self) -> bool:
-        """Return whether no module was imported, no name was added and none of the classes was redefined."""
+        """Return whether annotations that were resolved when this snapshot was taken can still be used.
+
+        They cannot if, since then, any module has been imported, one of the classes has been redefined, or a
+        name has been added to one of their modules.
+        """
         if len(sys.modules) != self._module_count:
             return False
         if any(len(namespace) != size for namespace, size in self._sizes):

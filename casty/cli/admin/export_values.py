@@ -50,7 +50,10 @@ def _unpack(data: bytes) -> object:
 
 
 def _convert(value: object, *, is_nested: bool = True) -> _Converted:
-    """Convert an unpacked value. `is_nested` says whether the result will be part of a JSON document."""
+    """Convert an unpacked msgpack value to an SQLite value, or to a list or dict that can be written as JSON.
+
+    `is_nested` says whether the result will be inside a JSON document, where infinities must become text.
+    """
     if value is None or isinstance(value, str | bytes | bool):
         return value
     if isinstance(value, int):
@@ -131,7 +134,10 @@ def _format_duration(value: timedelta) -> str:
 
 
 def _decimal_of(value: int) -> Decimal:
-    """Convert an integer of any length. `str` refuses long ones, and `Decimal` alone takes quadratic time."""
+    """Convert an integer of any length to a `Decimal`, so that it can be formatted as text.
+
+    `str` refuses long integers, and passing one directly to `Decimal` takes quadratic time.
+    """
     if value.bit_length() <= _SHORT_INTEGER_BITS:
         return Decimal(value)
     low_bits = value.bit_length() // 2

@@ -94,7 +94,7 @@ def _entry_hint(returned: object) -> object:
 
 
 def _row_check(entry: object) -> Check:
-    """Build the check for entries of type `entry` in their stored form, which is always a plain tuple."""
+    """Build a type check for index entries annotated as `entry`. Named tuples are checked as plain tuples."""
     origin = get_origin(entry) or entry
     arguments = get_args(entry)
     if isinstance(origin, TypeAliasType):
@@ -314,7 +314,7 @@ class Entries[*V]:
         return Entries(self._source, self._selection.within(prefix + first, prefix + last))
 
     def _require_comparable(self, subject: str, prefix: bytes, bound: bytes) -> None:
-        """Raise TypeError if `bound` is one kind of time, and the entries with `prefix` have only others.
+        """Raise TypeError if `bound` is a date or datetime of another kind than the entries with `prefix`.
 
         Dates, naive datetimes and aware datetimes sort apart, so such a bound would select everything or
         nothing. Type checkers cannot catch the mistake: they see no difference between naive and aware

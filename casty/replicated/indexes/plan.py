@@ -24,7 +24,7 @@ type NewRevision = Callable[[], bytes]
 
 
 class BuildError(NamedTuple):
-    """Why an actor cannot be added to an index, and the remedy. It is returned, not raised.
+    """Explains why an actor cannot be added to an index, and how to fix that. It is returned, not raised.
 
     The text is shown to operators, so it never contains an indexed value.
     """
@@ -85,8 +85,8 @@ def replace_entries(
 ) -> Writes | BuildError:
     """Return the writes that replace the entries of the actor `key` in one index.
 
-    Return a `BuildError` instead if `entries` is one, or if the index is unique and another actor already has
-    one of the entries.
+    Return a `BuildError` instead if the entries could not be computed, or if the index is unique and another
+    actor already has one of them.
     """
     if isinstance(entries, BuildError):
         return entries

@@ -55,7 +55,7 @@ class IndexState(NamedTuple):
         return self.position == COMPLETE
 
     def covers(self, actor_key: bytes) -> bool:
-        """Return whether writes must maintain the entries of the actor with this store key."""
+        """Return whether the build has passed the actor with this store key, so writes must index it."""
         return actor_key < self.position
 
 
@@ -92,11 +92,11 @@ class IndexKeys:
         return self.entries + values + END_OF_VALUES
 
     def values_of(self, data: OrderedMap, key: str) -> list[bytes]:
-        """Return the encoded values of each stored entry of the actor `key`, in order."""
+        """Return the sorted values under which this index lists the actor `key`, one encoding per entry."""
         return decode_reverse_entry(data.get(self.reverse_entries + key.encode()))
 
     def entries_of(self, data: OrderedMap, key: str) -> dict[bytes, bytes]:
-        """Return the stored entries of the actor `key`, in the form of `ActorEntries`."""
+        """Return this index's entries for the actor `key`, as a map from encoded values to stored rows."""
         suffix = key.encode()
         all_values = self.values_of(data, key)
         return {values: data.get(self.entry_prefix(values) + suffix) or b"" for values in all_values}
@@ -128,7 +128,14 @@ class IndexKeys:
 
 
 def decode_reverse_entry(stored: bytes | None) -> list[bytes]:
-    """Decode a reverse entry into the encoded values of each of its actor's entries. None has no entries."""
+    """Decode the record that lists which entries one actor has in an index.
+
+    Args:
+        stored: The actor's reverse entry, or None if the store has none for it.
+
+    Returns:
+        The sortable encoding of each entry's values, in index order.
+    """
     return [] if stored is None else cast("list[bytes]", unpack(stored))
 
 
