@@ -32,6 +32,10 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # Shells start background jobs with SIGINT ignored. The programs that the tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# By default, the garbage collector runs after 700 allocations. A test's nodes then reach the oldest generation
+# before the test ends, and only a scan of the whole heap can free them.
+gc.set_threshold(20_000, 5, 10)
+
 settings.register_profile(  # the same examples in every run, however slow the machine is
     "casty",
     deadline=None,
@@ -47,8 +51,7 @@ def pytest_collection() -> Generator[None, object, object]:
     """Hide the objects created during collection from the garbage collector.
 
     They live until the end of the run, yet every full collection would scan them again. That took a fifth of
-    the
-    run time of tests that allocate many objects.
+    the run time of tests that allocate many objects.
     """
     gc.disable()
     try:

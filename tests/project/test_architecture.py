@@ -57,6 +57,11 @@ def _tree(module: str) -> ast.Module:
     return syntax_tree(MODULES[module])
 
 
+@cache
+def _docstring(module: str) -> str:
+    return ast.get_docstring(_tree(module)) or ""
+
+
 def _statements(node: ast.AST) -> Iterator[ast.AST]:
     """Yield all statements below `node`, skipping expressions because they make up most of the tree."""
     for child in ast.iter_child_nodes(node):
@@ -111,7 +116,7 @@ def _reachable(start: str, edges: dict[str, set[str]]) -> set[str]:
 
 
 def _is_pure(module: str) -> bool:
-    first_paragraph = (ast.get_docstring(_tree(module)) or "").partition("\n\n")[0]
+    first_paragraph = _docstring(module).partition("\n\n")[0]
     return module.startswith(PURE_PACKAGES) or "Pure." in first_paragraph.split()
 
 
@@ -128,7 +133,7 @@ def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk() -> None:
 
 def test_each_module_says_what_question_it_answers() -> None:
     """Every module has a docstring."""
-    assert [name for name in MODULES if not ast.get_docstring(_tree(name))] == []
+    assert [name for name in MODULES if not _docstring(name)] == []
 
 
 def _public() -> Iterator[tuple[str, object]]:

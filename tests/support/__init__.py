@@ -138,9 +138,12 @@ def for_each[T](
     return decorate
 
 
-@functools.cache
 def syntax_tree(path: Path) -> ast.Module:
-    """Parse a Python file, caching the result for all tests that inspect source code."""
+    """Parse a Python file.
+
+    The result is not cached: the trees of all modules have a million nodes, which every full garbage
+    collection would scan for the rest of the run.
+    """
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
