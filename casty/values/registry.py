@@ -363,7 +363,10 @@ class TypeRegistry:
         """Return the serializable classes defined in the trusted subset of `modules`, by wire name."""
         found: dict[str, type] = {}
         packages = packages - {"casty"}
-        for name in modules:
+        # A program can have thousands of modules, and comparing prefixes rules out most of them cheaply.
+        prefixes = (*(self._trusted or packages), *_MAINS)
+        candidates = [name for name in modules if name.startswith(prefixes)]
+        for name in candidates:
             if not self._is_trusted(f"{_name_to_import(name)}:", packages):
                 continue
             module = sys.modules.get(name)
