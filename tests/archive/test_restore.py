@@ -417,6 +417,7 @@ def test_backup_that_is_replaced_during_a_restore_is_refused(history: History) -
         list(replay.backup())
 
 
+@pytest.mark.extended
 def test_damage_at_the_end_of_a_large_backup_is_found(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -122,6 +122,7 @@ def test_recover_must_be_confirmed_by_typing_the_node_id(
     assert "left by an earlier recovery" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_recovery_preserves_log_indexes_and_actor_state(has_snapshot: bool, tmp_path: Path) -> None:
     """[RESTORE-2] Old indexes survive repeated recoveries, the actors keep their state, and new indexes are

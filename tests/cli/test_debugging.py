@@ -32,6 +32,7 @@ def application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("ask.py").write_text(ASK)
 
 
+@pytest.mark.extended
 def test_pdb_steps_through_receive(capfd: pytest.CaptureFixture[str]) -> None:
     """[ACTOR-85] A pause in the debugger that exceeds the default time limit is neither interrupted
     nor logged.

@@ -192,6 +192,7 @@ def test_the_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         assert ended.value.code == status
 
 
+@pytest.mark.extended
 async def test_a_node_of_this_library_joins_one_in_another_process(tmp_path: Path) -> None:
     """[LAUNCH-1] The other process finds this node through the seeds on its command line."""
     async with (
@@ -205,6 +206,7 @@ async def test_a_node_of_this_library_joins_one_in_another_process(tmp_path: Pat
         assert await there.wait() == 0
 
 
+@pytest.mark.extended
 async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> None:
     """[LAUNCH-7] [HELLO-9] With `--tls-check-node-id`, the node refuses a peer whose certificate names another
     node id.

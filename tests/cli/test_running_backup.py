@@ -49,6 +49,7 @@ async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[
     return b"".join(items), state and json.loads(state)
 
 
+@pytest.mark.extended
 async def test_several_backups_run_at_once(cluster: Cluster, tmp_path: Path) -> None:
     """Concurrent backups may even share a file. Each one pins its snapshot, but only for a limited time."""
     system = await cluster.start(1, Members(Large))

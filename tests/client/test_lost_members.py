@@ -12,6 +12,7 @@ from casty.testing import Cluster
 from casty.types import Lease
 
 
+@pytest.mark.extended
 async def test_lease_is_lost_when_a_diskless_cluster_restarts(cluster: Cluster) -> None:
     """A cluster without disks reuses tokens after a restart.
 

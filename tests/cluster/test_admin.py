@@ -45,6 +45,7 @@ def is_settled(system: Any) -> bool:
     return has_vote(system) and all(member.role == "voter" for member in system.members)
 
 
+@pytest.mark.extended
 async def test_any_node_can_add_and_remove_members() -> None:
     """MEMBERS-8, MEMBERS-9: New nodes catch up before they vote. Even a non-member node can request
     a change.
@@ -101,6 +102,7 @@ async def test_the_leader_can_remove_itself() -> None:
         assert voters(rest[0]) == [identity_of(each).node_id for each in rest]
 
 
+@pytest.mark.extended
 async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> None:
     """MEMBERS-6, MEMBERS-8: The node receives the log at once, but votes only after a membership change."""
     async with cluster(each=durable(tmp_path)) as nodes:
@@ -143,6 +145,7 @@ async def test_a_learner_has_the_log_and_no_vote_until_it_is_promoted() -> None:
             assert voters(n2) == ["n2"]
 
 
+@pytest.mark.extended
 async def test_restarted_in_memory_member_becomes_a_voter_again_automatically() -> None:
     """MEMBERS-12, [ACTOR-38]: A restarted in-memory member is a new server, and is a voter once it is ready."""
     async with AsyncExitStack() as started, cluster() as nodes:

@@ -385,6 +385,7 @@ async def test_trusted_modules_count_as_registration(cluster: Cluster) -> None:
     assert await peers.non_member.ref("echo", node="n1").ask(Forged()) == "Settings"
 
 
+@pytest.mark.extended
 async def test_classes_from_members_and_stored_data_need_no_declaration(cluster: Cluster) -> None:
     """[ACTOR-108] Members may send and store any class imported from the application's packages, without
     registering it.
@@ -406,6 +407,7 @@ class Receipt:
     number: int
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("failing_actors")
 async def test_a_result_waits_in_its_worker_until_a_member_declares_its_class(cluster: Cluster) -> None:
     """[ACTOR-108] JOB-5: The leader hands leadership to the upgraded member, and the job runs only once."""

@@ -97,6 +97,7 @@ async def test_error_for_a_second_embedded_node_names_the_alternatives(tmp_path:
         assert await system.ref("counter/a", Counter).ask(1) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.real_time
 async def test_node_waits_for_the_lock_and_port_of_another_process(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

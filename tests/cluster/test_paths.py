@@ -144,6 +144,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("program", "words"),
     [

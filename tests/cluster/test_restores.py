@@ -80,6 +80,7 @@ async def test_restored_cluster_issues_new_sessions_and_fencing_tokens(
         assert tokens[0] < tokens[1] < await token(n1)
 
 
+@pytest.mark.extended
 async def test_client_refuses_a_different_cluster_at_its_seed_address(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

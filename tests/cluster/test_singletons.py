@@ -327,6 +327,7 @@ async def test_a_singleton_can_be_declared_before_the_start(virtual_time: None) 
     assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.extended
 async def test_asks_that_a_stopping_instance_never_handled_go_to_the_next_one() -> None:
     """[ACTOR-54] During a graceful handover, no ask fails and each is handled exactly once."""
     handled: list[int] = []

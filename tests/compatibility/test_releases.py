@@ -138,6 +138,7 @@ async def test_attributes_and_tables_can_be_read_and_rewritten(saved: Saved) -> 
         await check()
 
 
+@pytest.mark.extended
 async def test_timers_fire_and_can_be_cancelled(saved: Saved) -> None:
     async with saved.start() as system:
         await system.ref("cart/cancelled").ask("cancel")
@@ -163,6 +164,7 @@ async def test_a_pause_holds_messages_and_jobs_until_it_is_lifted(saved: Saved) 
         assert await events(system, "paused/finished") == [f"done: by {saved.release}"]
 
 
+@pytest.mark.extended
 async def test_open_jobs_finish_and_can_be_cancelled(saved: Saved) -> None:
     async with saved.start() as system:
         await system.ref("cart/unwanted").ask("cancel")
@@ -246,6 +248,7 @@ async def test_a_feed_with_repeated_tombstones_continues(saved: Saved) -> None:
         assert seen == [("gone", 1), ("back", casty.Deleted)]
 
 
+@pytest.mark.extended
 async def test_sessions_stay_open_until_they_have_been_idle_for_an_hour(saved: Saved) -> None:
     async with saved.start(after=3500) as system:
         assert store_of(system).data.count(SESSIONS) == 2
@@ -253,6 +256,7 @@ async def test_sessions_stay_open_until_they_have_been_idle_for_an_hour(saved: S
         assert store_of(system).data.count(SESSIONS) == 0
 
 
+@pytest.mark.extended
 async def test_open_jobs_keep_their_ids(saved: Saved) -> None:
     ids = json.loads(saved.release.job_ids.read_text())
     del ids["cart/overdue"]  # This job is a dead letter.
@@ -266,6 +270,7 @@ async def test_open_jobs_keep_their_ids(saved: Saved) -> None:
             assert await system.ref(actor).ask(Get("job_id")) == job_id
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("saved", since(Release(0, 4)), ids=str, indirect=True)
 async def test_a_running_job_keeps_its_progress_and_its_key(saved: Saved) -> None:
     async with saved.start() as system:
@@ -342,6 +347,7 @@ async def test_a_stuck_build_continues_once_the_duplicate_is_removed(saved: Save
         assert await find(system, "by_barcode") == [(1, "a"), (2, "b"), (3, "c"), (4, "d")]
 
 
+@pytest.mark.extended
 @since_0_5
 async def test_a_host_keeps_its_shards_until_its_lease_expires(saved: Saved) -> None:
     async with saved.start() as system:
@@ -360,6 +366,7 @@ async def test_a_host_keeps_its_shards_until_its_lease_expires(saved: Saved) -> 
         assert token > int(old_token)
 
 
+@pytest.mark.extended
 @since_0_5
 async def test_a_new_job_waits_for_the_stored_jobs_with_the_same_long_key(saved: Saved) -> None:
     started: list[str] = []

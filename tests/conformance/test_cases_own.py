@@ -84,6 +84,7 @@ CLEAN = ("env", "-i", f"PATH={os.defpath}")
 """A command prefix that clears the environment, including the variables of the launch contract."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "command",
     [(*CLEAN, *NODE, "--config", "{config}"), (*CLEAN, *NODE, *PLACEHOLDERS)],

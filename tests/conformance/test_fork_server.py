@@ -99,6 +99,7 @@ def facts_of(process: NodeProcess) -> Any:
         return json.loads([*lines][-1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "form", ["python SCRIPT", "python -u -X utf8 SCRIPT", "python facts.py", "python -m facts", "SCRIPT"]
 )
@@ -198,6 +199,7 @@ def test_child_process_leaked_by_the_node_fails_the_case(
     assert run_case(case, replace(settings, command=tuple(command)), fork_server=server).state is State.PASS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("id", "layer", "options", "is_forked"),
     [
@@ -258,6 +260,7 @@ def test_other_commands_are_not_treated_as_python_programs(command: str) -> None
         ForkServer(command.split(), ["json"], SECONDS)
 
 
+@pytest.mark.extended
 def test_only_the_reference_node_is_preloaded_by_default(command: list[str], tmp_path: Path) -> None:
     assert preload(casty(), None, 4.0) == (("casty.cli.node.preload",) if sys.platform == "linux" else ())
     older = tmp_path / "casty"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from conformance.history.checker import check
 from conformance.history.operation import Operation
 from conformance.history.page import DRAWN_MAX, page
@@ -68,6 +70,7 @@ def test_empty_history_renders_a_valid_page() -> None:
     assert "ok" not in Outline(page([])).classes
 
 
+@pytest.mark.extended
 def test_the_page_of_a_long_history_shows_the_part_with_the_wrong_answer() -> None:
     history = [Operation(1, "get", f"k{at}", None, at, at + 0.5, "ok") for at in range(DRAWN_MAX + 500)]
     history[7].value = "never written"

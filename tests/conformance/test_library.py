@@ -51,6 +51,7 @@ def broken_property(failure: Failure | None) -> Property:
     return failure.error.broken
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "variation", ["ordered", "replicates-before-sync", "abstains-after-restart", "shows-leader-as-vote"]
 )
@@ -72,6 +73,7 @@ def test_bug_is_reported_under_the_property_that_it_breaks(bug: str, broken: Pro
     assert broken_property(explore(tmp_path, toy(bug), trials=100)) == broken
 
 
+@pytest.mark.extended
 def test_library_that_commits_nothing_is_stuck_but_not_unsafe(tmp_path: Path) -> None:
     """[LIBRARY-7]."""
     failure = explore(tmp_path, toy("drops-commands"), trials=1)
@@ -80,6 +82,7 @@ def test_library_that_commits_nothing_is_stuck_but_not_unsafe(tmp_path: Path) ->
     assert not failure.is_unsafe
 
 
+@pytest.mark.extended
 def test_directed_schedule_finds_a_leader_that_counts_old_acknowledgments(tmp_path: Path) -> None:
     """[LIBRARY-4] The same schedule reaches its target with a correct library, which passes."""
     failure = explore(tmp_path, toy("counts-old-acknowledgments"), 5, stale_acknowledgment, size=5)

@@ -62,6 +62,7 @@ def broken(check: Callable[[], object]) -> str:
     return ""
 
 
+@pytest.mark.extended
 @given(st.sets(st.sampled_from(SERVERS), min_size=1), st.sets(st.sampled_from(SERVERS)))
 def test_of_two_halves_of_a_cluster_at_most_one_is_a_quorum(voters: set[Server], some: set[Server]) -> None:
     members = Configuration(bytes(16), tuple(voters))

@@ -304,6 +304,7 @@ def test_the_replay_command_is_quoted_and_stays_on_one_line() -> None:
     assert shlex.split(last_line)[-2:] == ["replay", artifacts]
 
 
+@pytest.mark.extended
 def test_recorded_input_can_be_replayed_to_another_node(folder: Path, capsys: Any) -> None:
     kept = str(folder / "cases" / "E-06")
     assert main(["replay", kept, "--as-script", "n1"]) == 0

@@ -207,6 +207,7 @@ def test_tree_shows_the_readable_part_of_a_broken_frame() -> None:
     assert [line.path for line in lines[3:]] == ["", "id", "x", "x[0]"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 @examples(12)
 @given(st.data())
@@ -222,6 +223,7 @@ def test_every_field_is_in_the_tree_with_its_bytes(kind: str, drawn: st.DataObje
     )
 
 
+@pytest.mark.extended
 @examples()
 @given(VALUES)
 def test_any_value_is_summarized_in_one_short_line(value: Any) -> None:

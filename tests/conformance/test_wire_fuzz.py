@@ -52,6 +52,7 @@ def answered(frame: Frame, first: bool | None) -> None:
     assert all(0 <= line.start <= line.end <= frame.size for line in tree(frame))
 
 
+@pytest.mark.extended
 @examples(400)
 @given(
     st.sampled_from([*TYPE_NAMES, 0, 200]),
@@ -65,6 +66,7 @@ def test_any_payload_decodes_or_raises_a_documented_error(
     answered(Frame(type, name, payload), first)
 
 
+@pytest.mark.extended
 @examples(400)
 @given(
     st.sampled_from(WIRES),

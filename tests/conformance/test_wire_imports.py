@@ -74,6 +74,7 @@ def test_the_codec_loads_without_the_library() -> None:
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.extended
 @for_each("rule", RULES.values(), ids=lambda rule: rule.id)
 def test_rule_gives_its_location_in_the_specification(rule: Rule) -> None:
     """A location such as `spec/raft.md#vote-3` leads to a heading that is followed by the rule's text."""

@@ -88,6 +88,7 @@ def test_plain_values_are_packed_as_others_pack_them(value: Any) -> None:
     assert pack(value) == msgpack.packb(value)
 
 
+@pytest.mark.extended
 @examples()
 @given(CONFIGURATIONS)
 def test_a_configuration_round_trips(configuration: Configuration) -> None:

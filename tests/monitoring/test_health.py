@@ -37,6 +37,7 @@ async def start(cluster: Cluster) -> DistributedActorSystem:
     return test
 
 
+@pytest.mark.extended
 async def test_member_stays_ready_without_quorum_but_needs_a_leader_after_restart(cluster: Cluster) -> None:
     test = await start(cluster)
     for name in ("n1", "n2"):
@@ -61,6 +62,7 @@ async def health_of(system: DistributedActorSystem) -> NodeHealth:
     return system.health()
 
 
+@pytest.mark.extended
 async def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log(cluster: Cluster) -> None:
     await start(cluster)
     await commit(cluster, 10.0)
@@ -110,6 +112,7 @@ async def test_member_that_cannot_apply_the_log_is_live_but_not_ready(cluster: C
     await cluster.run_on("n2", impair)
 
 
+@pytest.mark.extended
 async def test_removed_stopping_or_failed_node_is_not_ready(cluster: Cluster) -> None:
     async def leave(system: DistributedActorSystem) -> None:
         ending = asyncio.create_task(system.shutdown())

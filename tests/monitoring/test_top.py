@@ -44,6 +44,7 @@ async def test_actors_top_finds_the_largest_actors_for_any_scan_step_size(
     assert all(0 < size - 1000 * sizes[address] < 3000 for address, size in largest)
 
 
+@pytest.mark.extended
 async def test_actors_top_ranks_busiest_actors_over_the_last_minute(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from tests.mutants.edits import Edit
 from tests.mutants.table import Mutant
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", [State.SKIP, State.UNSUPPORTED, State.INCOMPLETE, State.FAIL])
 def test_mutation_report_lists_skipped_and_failed_cases(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

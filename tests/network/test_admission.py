@@ -122,6 +122,7 @@ async def test_idle_sockets_from_one_host_do_not_evict_handshakes_of_other_hosts
         await Peer(reader, writer).greet(**LIGHT)
 
 
+@pytest.mark.extended
 @pytest.mark.event_loops
 @pytest.mark.needs("loopback")
 async def test_idle_sockets_from_many_hosts_do_not_evict_a_handshake_in_progress(ca: Authority) -> None:
@@ -138,6 +139,7 @@ async def test_idle_sockets_from_many_hosts_do_not_evict_a_handshake_in_progress
         await peer.greet(**LIGHT)
 
 
+@pytest.mark.extended
 @pytest.mark.real_time
 async def test_client_identity_with_the_most_connections_loses_one(
     ca: Authority, monkeypatch: pytest.MonkeyPatch
@@ -396,6 +398,7 @@ async def test_expensive_frames_on_many_connections_do_not_starve_others(
         assert all(events.index(number) < events.index(number + 1) for number in (0, 2, 4))
 
 
+@pytest.mark.extended
 @pytest.mark.real_time
 async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
     ca: Authority, monkeypatch: pytest.MonkeyPatch

@@ -20,6 +20,7 @@ from tests.support.peers import Listener, congested, dialling, peer_of
 from tests.support.steady_loop import block
 
 
+@pytest.mark.extended
 @pytest.mark.event_loops
 async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
     """MSG-6: A loop of sends that never waits must not block other tasks."""
@@ -42,6 +43,7 @@ async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
         assert await keeper.until(20_000) == list(range(20_000))
 
 
+@pytest.mark.extended
 async def test_messages_and_asks_wait_in_one_queue() -> None:
     """MSG-2, MSG-10: Large and small messages arrive in the order of the calls."""
     async with pair() as (a, b):
@@ -84,6 +86,7 @@ async def test_blocked_senders_are_released_when_a_stalled_peer_disconnects() ->
         assert all("closed before the message was sent" in letter.reason for letter in letters)
 
 
+@pytest.mark.extended
 async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -164,6 +167,7 @@ async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> N
         assert len(messaging_of(a).asks) == 0
 
 
+@pytest.mark.extended
 async def test_many_small_messages_wait_and_none_is_lost() -> None:
     """MSG-10."""
     async with congested() as congestion:

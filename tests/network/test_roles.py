@@ -370,6 +370,7 @@ class Replier(Actor[Any]):
         ctx.reply(await msg[0].ask(msg[1]))
 
 
+@pytest.mark.extended
 @pytest.mark.real_time
 async def test_calls_by_role_and_their_log(ca: Authority, caplog: pytest.LogCaptureFixture) -> None:
     """A node with the client role can call actors but not administer.

@@ -80,6 +80,7 @@ def test_disk_error_exits_with_its_status_and_one_log_line(
     run(main(), timeout=100)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mode", "under", "reason"),
     [

@@ -54,6 +54,7 @@ def is_free(address: str, directory: str) -> bool:
     return True
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", FORK_METHODS)
 async def test_a_forked_child_holds_nothing_of_a_killed_node(method: str, tmp_path: Path) -> None:
     """[ACTOR-39], STORE-16, PERSIST-5: Forking does not disturb a node.

@@ -71,6 +71,7 @@ process.run(main(), settings_from(parse(["node"]), {}), lambda: print("stopped")
 """
 
 
+@pytest.mark.extended
 def test_a_signal_cancels_startup_at_its_next_await() -> None:
     """[LAUNCH-4] A fast startup cannot overtake the signal, and a second signal does not interrupt cleanup."""
     command = [sys.executable, "-c", FAST_STARTUP]
@@ -119,6 +120,7 @@ async def signal_until_exit(target: NodeProcess, number: signal.Signals) -> int:
     return exit_task.result()
 
 
+@pytest.mark.extended
 async def test_the_end_of_standard_input_is_noticed_while_a_node_starts(tmp_path: Path) -> None:
     """LAUNCH-4: A node whose launcher has died exits without first finishing a slow startup."""
     data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))

@@ -395,6 +395,7 @@ VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
 """The guide tests that start their own virtual time, and so must run outside an event loop."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", VIRTUAL_TESTS)
 def test_the_guide_s_tests_pass(name: str) -> None:
     VIRTUAL_TESTS[name]()

@@ -361,6 +361,7 @@ async def changes(cluster: Cluster) -> None:
         assert await copied(other, {"d": 4}) == [("d", 96, None)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", TESTS)
 def test_the_code_does_what_the_page_says(name: str) -> None:
     run(lambda: TESTS[name](Cluster()), timeout=4000)

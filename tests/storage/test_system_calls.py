@@ -10,7 +10,7 @@ import pytest
 
 from tests.storage.directories import output_of
 
-pytestmark = pytest.mark.needs("strace")
+pytestmark = [pytest.mark.needs("strace"), pytest.mark.extended]
 
 SCRIPT = """
 import os, sys
@@ -88,7 +88,6 @@ def count(lines: list[str], call: str) -> int:
     return sum(line.startswith(f"{call}(") for line in lines)
 
 
-@pytest.mark.extended
 def test_each_write_is_one_write_and_one_fdatasync(calls: list[str]) -> None:
     """[STORE-8] A write is a `pwrite` and then an `fdatasync` of the same file, and more only if it starts a
     segment.
@@ -159,7 +158,6 @@ for index in range(1, 9):
 """
 
 
-@pytest.mark.extended
 def test_nothing_is_written_after_a_failed_fdatasync(tmp_path: Path) -> None:
     """[STORE-11] After a single EIO from the kernel, nothing more is written or synced."""
     trace = tmp_path / "trace"

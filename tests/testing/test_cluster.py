@@ -70,6 +70,7 @@ async def test_replicated_state_survives_killing_and_restarting_the_leader(clust
     assert await system.ref("total").ask(3) == 6
 
 
+@pytest.mark.extended
 async def test_a_partition_lasts_until_it_is_healed(cluster: Cluster) -> None:
     system = await cluster.start(3, prepare)
     leader = await cluster.leader()
@@ -94,6 +95,7 @@ async def test_the_test_can_use_actors_on_all_nodes(cluster: Cluster) -> None:
     assert (await probe.expect_terminated(greeter, timeout=30)).reason == "unreachable"
 
 
+@pytest.mark.extended
 async def test_a_client_follows_the_leader(cluster: Cluster) -> None:
     """A client uses the cluster's name by default, and the test does not have to close it."""
     await cluster.start(3, prepare, cluster="shop")
@@ -316,6 +318,7 @@ async def test_added_node_runs_its_own_setup_and_suffers_faults_like_a_member(cl
     assert await cluster.run_on(name, add_one) == 3
 
 
+@pytest.mark.extended
 async def test_added_member_votes_and_has_the_clock_of_the_others(cluster: Cluster) -> None:
     """A cluster that has grown from one member to three survives the loss of the first."""
 

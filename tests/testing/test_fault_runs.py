@@ -186,6 +186,7 @@ def test_run_with_faults_detects_an_injected_library_bug(
         run_with_faults(prepare, operation, seeds=range(20), seconds=5)
 
 
+@pytest.mark.extended
 def test_run_with_faults_propagates_an_actor_failure() -> None:
     with pytest.raises(ActorFailedError, match="no debts"):
         run_with_faults(prepare, lambda system, random: system.ref("account/a").ask(-1), seeds=[1], seconds=1)

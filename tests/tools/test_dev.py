@@ -172,6 +172,7 @@ def test_changed_requirements_are_installed(checkout: Path, machine: dict[str, s
     assert errors_of(checkout, machine, "demo") == ""
 
 
+@pytest.mark.extended
 def test_two_calls_at_the_same_time_create_one_environment(checkout: Path, machine: dict[str, str]) -> None:
     """CI starts several steps in parallel. Two installations in one environment destroy each other's files."""
     shutil.rmtree(checkout / ".venv")

@@ -209,6 +209,7 @@ def test_keys_chosen_to_collide_do_not_hang_the_decoder(code: int) -> None:
             codec.decode(msgpack.packb(value))
 
 
+@pytest.mark.extended
 def test_large_maps_and_sets_of_ordinary_keys_are_read() -> None:
     """[VALUE-1] The guard against hash collisions has no false positives on ordinary keys."""
     for value in (

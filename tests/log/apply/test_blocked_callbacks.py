@@ -17,6 +17,7 @@ def warnings_about_callbacks(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [line for line in caplog.messages if "has been running for" in line]
 
 
+@pytest.mark.extended
 async def test_timeouts_and_warnings_name_an_apply_callback_that_waits_for_a_lock(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -61,6 +61,7 @@ def member(
     return made
 
 
+@pytest.mark.extended
 async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """ACTOR-36, SNAP-8: The snapshot is read, sent, written and restored in chunks, including after
     a restart.

@@ -111,6 +111,7 @@ async def test_no_deposit_is_lost_or_duplicated_when_the_leader_stops() -> None:
         assert local == account
 
 
+@pytest.mark.extended
 async def test_lookup_finds_replicated_actors() -> None:
     """[ACTOR-45]."""
     async with member_and_client() as (member, outside):

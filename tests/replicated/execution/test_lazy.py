@@ -43,6 +43,7 @@ def recreate_value(self: Scripted, ctx: Context) -> None:
     self.value = 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Scripted, Mixed, WithDefault, WithSlot, Answering])
 async def test_a_program_sees_all_attributes(world: World, kind: type[Scripted]) -> None:
     """[ACTOR-43]"""
@@ -59,6 +60,7 @@ async def test_a_program_sees_all_attributes(world: World, kind: type[Scripted])
     assert state == ([1], 5, 0)
 
 
+@pytest.mark.extended
 async def test_an_unused_attribute_keeps_its_bytes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-43]"""
     encoded = calls_of(monkeypatch, ValueCodec, "encode")
@@ -117,6 +119,7 @@ async def test_an_unreadable_attribute_fails_only_the_messages_that_use_it(
     assert await world.ask("it", read(lambda self, ctx: self.notes == [Removed(1)]))
 
 
+@pytest.mark.extended
 async def test_stored_record_does_not_depend_on_attribute_access_order(world: World) -> None:
     """REPLICA-6"""
 
@@ -137,6 +140,7 @@ async def test_stored_record_does_not_depend_on_attribute_access_order(world: Wo
     assert stored(leader, b"a")[b"ait"] == record
 
 
+@pytest.mark.extended
 async def test_a_dict_assigned_to_a_table_attribute_is_converted(world: World) -> None:
     """[ACTOR-95]"""
     await world.start()
@@ -144,6 +148,7 @@ async def test_a_dict_assigned_to_a_table_attribute_is_converted(world: World) -
     assert await world.ask("it", read(lambda self, ctx: type(self.rows).__name__)) == "Table"
 
 
+@pytest.mark.extended
 async def test_getattr_of_a_mixin_still_handles_unknown_attributes(world: World) -> None:
     """[ACTOR-43]"""
 

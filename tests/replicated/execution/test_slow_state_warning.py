@@ -55,6 +55,7 @@ async def visitor(cluster: Cluster, client: Client, caplog: pytest.LogCaptureFix
     return Visitor(client, leader.work, caplog)
 
 
+@pytest.mark.extended
 async def test_a_slow_state_is_reported_once(visitor: Visitor) -> None:
     """[ACTOR-43] The warning appears even if messages to smaller actors of the same class come in between."""
     await visitor.visit(5000, [0])

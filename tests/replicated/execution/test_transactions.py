@@ -104,6 +104,7 @@ def message_for(steps: list[Step]) -> Do:
     return do(run)
 
 
+@pytest.mark.extended
 @seeds(3)
 async def test_random_transactions_match_a_reference_model(client: Client, seed: int) -> None:
     """[ACTOR-76], REPLICA-16: The random transactions use savepoints, and ask, stop and recreate actors
@@ -122,6 +123,7 @@ async def test_random_transactions_match_a_reference_model(client: Client, seed:
     assert {f"it/{key}": await client.ref(f"it/{key}").ask(rows) async for key in client.keys("it")} == model
 
 
+@pytest.mark.extended
 async def test_failed_nested_ask_rolls_back_its_timers_and_messages(client: Client) -> None:
     """[ACTOR-76] The test also checks that a nested ask overtakes a send, returns a copy, and works while the
     caller iterates over a table.
@@ -149,6 +151,7 @@ async def test_failed_nested_ask_rolls_back_its_timers_and_messages(client: Clie
     assert [key async for key in client.keys("it")] == ["a", "c"]
 
 
+@pytest.mark.extended
 async def test_cyclic_too_deep_and_read_only_nested_asks_fail_with_clear_errors(client: Client) -> None:
     """[ACTOR-76]."""
     back = do(lambda self, ctx: ctx.ref("it/a").ask(ADD))
@@ -161,6 +164,7 @@ async def test_cyclic_too_deep_and_read_only_nested_asks_fail_with_clear_errors(
         await client.ref("it/a").ask(read(lambda self, ctx: ctx.ref("it/b").ask(ADD)))
 
 
+@pytest.mark.extended
 async def test_an_observer_follows_each_actor_that_its_query_has_read(client: Client) -> None:
     """[ACTOR-76], [ACTOR-60] The observer follows actors that do not exist yet, and never sees half a
     transaction.
@@ -197,6 +201,7 @@ class Shop(Actor[str]):
         raise SoldOutError(msg, left=self.asked)
 
 
+@pytest.mark.extended
 async def test_application_error_is_delivered_like_a_reply(
     cluster: Cluster, system: DistributedActorSystem, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -226,6 +231,7 @@ class Refuser(Actor[str]):
         refuse_with(msg)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("attribute", ["unserializable", "huge"])
 async def test_unserializable_application_error_arrives_as_the_base_class(
     cluster: Cluster,
@@ -250,6 +256,7 @@ async def test_unserializable_application_error_arrives_as_the_base_class(
     assert "raised SoldOutError, which cannot be sent" in caplog.text
 
 
+@pytest.mark.extended
 async def test_caller_without_the_error_class_gets_plain_application_error(client: Client) -> None:
     """[ACTOR-77], VALUE-9: The fallback applies if a stored response outlives its error class, or if the class
     is
@@ -279,6 +286,7 @@ class Secret(Do, Internal):
     pass
 
 
+@pytest.mark.extended
 async def test_only_actors_send_internal_messages(system: DistributedActorSystem, client: Client) -> None:
     """[ACTOR-79]."""
     secret = Secret(ADD.script)
@@ -296,6 +304,7 @@ async def test_only_actors_send_internal_messages(system: DistributedActorSystem
     assert [await client.ref(name).ask(COUNT) for name in ("it/a", "it/b")] == [2, 1]
 
 
+@pytest.mark.extended
 async def test_repeated_idempotency_key_returns_the_first_response(
     cluster: Cluster, system: DistributedActorSystem, client: Client
 ) -> None:

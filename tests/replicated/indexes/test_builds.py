@@ -94,6 +94,7 @@ async def test_a_duplicate_stops_the_build_until_it_is_removed(cluster: Cluster)
     assert [await each.ask(Runs()) for each in directories] == [2, 1]
 
 
+@pytest.mark.extended
 async def test_nothing_is_stored_before_format_5_is_active(cluster: Cluster) -> None:
     """[ACTOR-120]"""
     system = await cluster.start(3, App(UniquePerson), store_format=4)
@@ -107,6 +108,7 @@ async def test_nothing_is_stored_before_format_5_is_active(cluster: Cluster) -> 
     assert await emails(system) == [("a", "1")]
 
 
+@pytest.mark.extended
 async def test_embedded_waits_for_the_build_or_explains_why_it_is_stuck(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -268,6 +270,7 @@ async def test_a_build_that_runs_out_of_space_is_stuck_until_space_is_freed(
     assert {each.state for each in status(cluster.systems["n1"]).values()} == {"complete"}
 
 
+@pytest.mark.extended
 async def test_embedded_logs_the_progress_of_a_long_build(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

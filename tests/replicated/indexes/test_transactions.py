@@ -77,6 +77,7 @@ async def test_selections_and_pages_match_a_sorted_list(cluster: Cluster, is_pag
     assert engine_of(cluster.systems["n1"]).store.data.is_paged == is_paged
 
 
+@pytest.mark.extended
 async def test_a_duplicate_reaches_a_client_and_changes_nothing(cluster: Cluster) -> None:
     """[ACTOR-119] The constraint holds from a new cluster's first write, and a deletion frees a value."""
     await cluster.start(3, App(UniquePerson))
@@ -116,6 +117,7 @@ async def test_a_failed_step_rolls_back_its_entries(cluster: Cluster) -> None:
     assert await run(system, outer) == await emails(system) == [("a", "1"), ("moved", "4")]
 
 
+@pytest.mark.extended
 async def test_an_observer_sees_changes_to_an_index(cluster: Cluster) -> None:
     """[ACTOR-117]"""
     system = await cluster.start(3, App(UniquePerson))

@@ -149,6 +149,7 @@ async def test_workers_share_the_rate_limit(cluster: Cluster, monkeypatch: pytes
     assert [time - times[0] for time in times] == pytest.approx([0, 0.5, 1, 1.5, 2, 2.5], abs=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rate", [3, 10, 15, 50])
 async def test_job_starts_stay_near_the_rate_limit_in_every_second(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, rate: int

@@ -142,6 +142,7 @@ async def test_size_error_not_raised_by_report_progress_is_retried(cluster: Clus
     assert await board.ask(Outcomes()) == {"a": 2}
 
 
+@pytest.mark.extended
 async def test_a_full_store_refuses_progress_but_not_heartbeats(cluster: Cluster) -> None:
     """[ACTOR-102], [ACTOR-103] Progress may not use the reserve that lets queues drain."""
 

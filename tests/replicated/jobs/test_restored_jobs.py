@@ -144,6 +144,7 @@ async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pyte
     assert sorted(causes) == ["job", "open", "sent message", "timer"]
 
 
+@pytest.mark.extended
 async def test_job_cancelled_after_a_restore_reports_may_have_acted(virtual_time: None) -> None:
     """[ACTOR-81], JOB-5: The restore loses the record of any attempts made after the backup."""
     async with running() as system:

@@ -35,6 +35,7 @@ def burst(client: Client, message: object, timeout: float | None) -> asyncio.Fut
     return asyncio.gather(*calls, return_exceptions=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["message", "query"])
 async def test_late_calls_are_shed_and_counted(
     cluster: Cluster, client: Client, work: Script, kind: str
@@ -50,6 +51,7 @@ async def test_late_calls_are_shed_and_counted(
     assert node_of(leader).refused["shed"] == BURST - answered
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timeout", [3, None])
 async def test_a_burst_with_a_long_timeout_succeeds(
     client: Client, work: Script, timeout: float | None
@@ -57,6 +59,7 @@ async def test_a_burst_with_a_long_timeout_succeeds(
     assert await burst(client, do(work), timeout) == [None] * BURST
 
 
+@pytest.mark.extended
 async def test_calls_behind_a_full_window_are_shed_locally(
     client: Client, work: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,6 +70,7 @@ async def test_calls_behind_a_full_window_are_shed_locally(
     assert await client.ref("it").ask(COUNT) == outcomes.count(None)
 
 
+@pytest.mark.extended
 async def test_queries_queued_behind_messages_are_shed_before_their_timeout(
     client: Client, work: Script
 ) -> None:
@@ -79,6 +83,7 @@ async def test_queries_queued_behind_messages_are_shed_before_their_timeout(
     assert loop.time() - started < 0.93
 
 
+@pytest.mark.extended
 async def test_a_late_retry_gets_the_original_reply(client: Client, work: Script) -> None:
     actor = client.ref("it")
     assert await actor.ask(ADD, idempotency_key="k") == 1
@@ -89,6 +94,7 @@ async def test_a_late_retry_gets_the_original_reply(client: Client, work: Script
     assert reply == 1
 
 
+@pytest.mark.extended
 async def test_a_shed_send_is_logged_as_lost(
     client: Client, work: Script, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -99,6 +105,7 @@ async def test_a_shed_send_is_logged_as_lost(
     assert caplog.text.count("is lost: OverloadedError") == BURST - handled > 0
 
 
+@pytest.mark.extended
 async def test_waiting_for_a_new_leader_is_not_overload(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

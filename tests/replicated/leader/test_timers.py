@@ -205,6 +205,7 @@ class WithoutNumbers(ReplicatedActor[str]):
     receive: Any = Journal.receive
 
 
+@pytest.mark.extended
 async def test_unreadable_timer_does_not_block_other_work(cluster: Cluster) -> None:
     """[ACTOR-61], [ACTOR-71], REPLICA-14: The timer fires once a version can read its message again."""
     versions: list[type[ReplicatedActor[Any]]] = [Journal]

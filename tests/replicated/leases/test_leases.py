@@ -306,6 +306,7 @@ async def test_stopped_node_holds_no_lease(system: DistributedActorSystem) -> No
         await using
 
 
+@pytest.mark.extended
 async def test_a_removed_member_loses_its_leases_and_a_learner_holds_one(cluster: Cluster) -> None:
     """[ACTOR-50], [ACTOR-51] The removed member loses its leases although it could keep renewing them as a
     client.

@@ -49,6 +49,7 @@ async def test_an_observer_follows_the_actor_over_failovers(world: World, is_mem
     assert seen == [0, 1, 21]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("failing_actors")
 async def test_each_kind_of_change_wakes_an_observer(client: Client) -> None:
     """[ACTOR-60], REPLICA-4: Row changes, the completion of a failed timer, and deletion all count
@@ -120,6 +121,7 @@ async def test_one_change_with_many_observers_does_not_block_the_event_loop(
     assert await updates == [1] * len(browsers)
 
 
+@pytest.mark.extended
 async def test_a_shared_answer_is_never_older_than_its_observer(client: Client) -> None:
     """[ACTOR-60], REPLICA-11: Neither the state nor the time of a shared reply predates the observer."""
     ref, time = client.ref("it", Scripted), read(lambda self, ctx: ctx.time)

@@ -150,6 +150,7 @@ def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:
     assert bench.run()[2:] == [(Kind.CLIENTS, 0), (Kind.CLIENTS, 1)]
 
 
+@pytest.mark.extended
 async def test_scheduler_continues_after_a_step_raises(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -134,6 +134,7 @@ async def test_a_client_that_opens_many_sessions_ends_only_its_own(
         assert (await web.message(session, 1, "it", ADD)).status == OK
 
 
+@pytest.mark.extended
 async def test_a_certificate_with_many_connections_gets_no_more_turns(tmp_path: Path) -> None:
     """[ACTOR-71], REPLICA-15."""
     async with secured(tmp_path) as cluster:

@@ -106,6 +106,7 @@ async def test_a_lease_outlasts_a_leader_whose_callback_is_behind(cluster: Clust
     await asyncio.gather(holding, restarting)
 
 
+@pytest.mark.extended
 async def test_snapshot_captures_store_and_callback_state_at_the_same_index(cluster: Cluster) -> None:
     """[ACTOR-43], [ACTOR-74], REQUEST-5: The two agree although the store was ahead of the apply callback. A
     restart keeps the log positions.

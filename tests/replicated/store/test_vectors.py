@@ -189,6 +189,7 @@ class Outcomes(ReplicatedActor[Outcome]):
                 ctx.reply(self.seen)
 
 
+@pytest.mark.extended
 async def test_leader_resumes_the_jobs_stored_in_a_test_vector(cluster: Cluster) -> None:
     """JOB-1, JOB-3, JOB-5, VALUE-9: The waiting job completes, and the actor gets both outcomes."""
     batch = Batch.decode(bytes.fromhex(BY_ID["STORE-JOBS"]["entries"][0]["data"]))

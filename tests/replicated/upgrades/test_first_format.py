@@ -52,6 +52,7 @@ async def formats_of(cluster: Cluster) -> set[int]:
     return set(map(format_of, cluster.systems.values()))
 
 
+@pytest.mark.extended
 async def test_a_cluster_with_replicated_actors_activates_as_it_forms(unaided: Cluster) -> None:
     """[ACTOR-106], FORMAT-2: A member that is down at the first write then makes no difference."""
     system = await unaided.start(3, setup)
@@ -60,6 +61,7 @@ async def test_a_cluster_with_replicated_actors_activates_as_it_forms(unaided: C
     assert await formats_of(unaided) == {5}
 
 
+@pytest.mark.extended
 async def test_the_activation_is_a_batch_of_its_own_before_the_first_write(unaided: Cluster) -> None:
     """[ACTOR-106], FORMAT-2: An application with an apply callback gets no batch until it writes one."""
     system = await unaided.start(3, with_callback, trusted_modules=NO_MODULES)
@@ -93,6 +95,7 @@ async def test_a_cluster_that_has_appended_a_command_keeps_format_4(
     assert await formats_of(unaided) == {4}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("returns", "expected"), [(True, 5), (False, 4)])
 async def test_the_first_write_waits_briefly_for_an_absent_member(
     unaided: Cluster, returns: bool, expected: int
@@ -112,6 +115,7 @@ async def test_the_first_write_waits_briefly_for_an_absent_member(
     assert await formats_of(unaided) == {expected}
 
 
+@pytest.mark.extended
 async def test_a_member_of_the_previous_release_prevents_the_activation(
     unaided: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,12 +139,14 @@ async def test_a_member_of_the_previous_release_prevents_the_activation(
     assert await formats_of(unaided) == {4}
 
 
+@pytest.mark.extended
 async def test_a_test_cluster_has_the_newest_format_whatever_it_runs(cluster: Cluster) -> None:
     """[ACTOR-106]"""
     await cluster.start(3, with_callback)
     assert set(map(format_of, cluster.systems.values())) == {5}
 
 
+@pytest.mark.extended
 async def test_a_feature_is_reported_until_its_format_is_active(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -141,6 +141,7 @@ async def test_leader_stores_name_collisions_when_its_first_class_is_registered(
     assert NAME_COLLISIONS + b"Parcel" in stored(world.cluster.systems[leader], NAME_COLLISIONS)
 
 
+@pytest.mark.extended
 async def test_leader_stores_name_collisions_that_appear_later(world: World) -> None:
     """[VALUE-11]"""
     await start(world, version("a:Parcel"))
@@ -196,6 +197,7 @@ async def test_a_result_of_another_type_waits(world: World) -> None:
     assert await ask(client) == [b"loose", 1]
 
 
+@pytest.mark.extended
 async def test_leadership_moves_to_the_version_that_knows_a_new_enum_member(world: World) -> None:
     """[ACTOR-62], [ACTOR-94] The new version has also moved the enum to another module, and rows keyed by the
     enum

@@ -110,11 +110,13 @@ def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
     run_or_fail(range(2549, 2550))
 
 
+@pytest.mark.extended
 def test_a_leader_may_hand_over_to_a_server_whose_disk_has_just_become_an_old_copy() -> None:
     """[TRANSFER-1] The transfer is valid, because the target acknowledged the whole log before it lost data."""
     run_or_fail(range(107447, 107448))
 
 
+@pytest.mark.extended
 def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None:
     """[MEMBERS-14] A fresh server can join a second cluster after the first is gone, though both were in term
     1.

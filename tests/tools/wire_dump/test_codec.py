@@ -36,6 +36,7 @@ def test_the_vectors_have_every_type() -> None:
     assert kinds >= set(range(1, 20)) - {9, 10, 11}
 
 
+@pytest.mark.extended
 @for_each("vector", INVALID, ids=id_of)
 def test_invalid_vectors_keep_their_error_or_their_bytes(vector: Vector) -> None:
     """A round trip through JSON does not change whether a frame passes validation."""

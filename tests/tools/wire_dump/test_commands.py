@@ -58,6 +58,7 @@ def test_times_are_relative_absolute_or_differences(tool: Tool) -> None:
     assert tool(capture, "-t", "abs").lines[1].startswith("1970-01-01 00:00:01.004000")
 
 
+@pytest.mark.extended
 def test_colours_are_for_terminals_unless_an_option_overrides_it(tool: Tool) -> None:
     """By default, output is coloured only on a terminal, and not with NO_COLOR or TERM=dumb."""
     assert "\x1b[" not in tool(TRACE, "-c", 5).out
@@ -133,6 +134,7 @@ def test_filters_times_and_counts_limit_the_output(tool: Tool) -> None:
     assert tool(TRACE, "-c", 0).lines == []
 
 
+@pytest.mark.extended
 def test_redaction_hides_values_in_all_frames(tool: Tool) -> None:
     """A redacted value appears in no output format, while frames still show their original sizes."""
     plain = tool(TRACE, "-d", 3).out
@@ -298,6 +300,7 @@ def test_the_tool_ends_quietly_when_its_reader_ends() -> None:
         assert process.wait(timeout=200) == 0
 
 
+@pytest.mark.extended
 def test_tool_runs_without_casty_and_pytest() -> None:
     """wire-dump must run where neither the Casty library nor pytest can be imported."""
     code = (

@@ -25,6 +25,7 @@ from wire_dump.text import Style
 INPUTS = 700 if SEEDS_FACTOR > 1 else 300
 
 
+@pytest.mark.extended
 @seeds(2)
 def test_damaged_inputs_are_read_to_their_end(seed: int) -> None:
     """A short run of the wire-dump fuzzer reads every corrupted input without an exception or a hang."""

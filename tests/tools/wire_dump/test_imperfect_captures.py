@@ -79,6 +79,7 @@ def assert_true_answers(tool: Tool, rng: random.Random, traffic: list[Sent]) -> 
                 assert all(frame in found for frame in run), f"frames were lost with {faults}"
 
 
+@pytest.mark.extended
 @seeds(12)
 def test_imperfect_capture_of_a_real_cluster_gives_true_answers(tool: Tool, seed: int) -> None:
     assert_true_answers(tool, random.Random(seed), recorded_traffic())

@@ -78,6 +78,7 @@ async def exchange(port: int, *sent: bytes) -> bytes:
         return received
 
 
+@pytest.mark.extended
 async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> None:
     """The relay forwards bytes unchanged, and its output, capture and trace all contain the same frames."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
@@ -98,6 +99,7 @@ async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> 
         assert len(kept) == 6
 
 
+@pytest.mark.extended
 async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
     """`live` prints only the frames that match `-f`, and exits after `-c` of them."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
@@ -151,6 +153,7 @@ async def test_replay_finds_no_difference_in_equal_answers(tmp_path: Path) -> No
     assert out.count("APPEND_ENTRIES_RES") == 2
 
 
+@pytest.mark.extended
 async def test_replay_names_the_fields_that_differ(tmp_path: Path) -> None:
     """`replay --diff` prints each changed field with the number of its request, and exits with status 1."""
     out, status = await replayed(tmp_path, 4, "--diff")
