@@ -27,7 +27,7 @@ PASSES_MAX: Final = 8
 WRITTEN_BYTES_MAX = 16 << 20
 """The memory used to track keys that another version wrote. Beyond it, the store is searched for them."""
 
-_LAYOUT: Final = 3
+_LAYOUT: Final = 4
 
 
 class Checkpoint(NamedTuple):
