@@ -13,6 +13,7 @@ from casty.replicated.execution.attribute_types import shared_object
 from casty.replicated.store.keys import NO_METADATA, UNKNOWN_SUFFIX, TypeMetadata, looks_renamed
 from casty.values.dataclass_codec import listed
 from casty.values.migration import StoredValues
+from casty.values.stored_names import rename_advice
 
 _MIGRATE: Final = "the static method `migrate(stored: dict) -> dict`"
 
@@ -73,11 +74,7 @@ class Migration:
             raise self._mismatch_error(mismatches)
         kept = [key for name, key in keys.items() if name in unread and name not in values]
         if looks_renamed([*(keys.get(name, name) for name in values), *kept], self._class.attributes):
-            if self._class.migrate is None:
-                remedy = "define"
-            else:
-                remedy = "rename or remove the old attributes in"
-            raise self._error(f"that looks like a rename, so {remedy} {_MIGRATE}")
+            raise self._rename_error({*values, *unread})
         is_converted |= not names.issuperset(values)
         new = self._class.attributes - values.keys()
         if new:
@@ -164,6 +161,16 @@ class Migration:
         if not issubclass(kind, dict) or not all(type(name) is str for name in cast("Values", result)):
             raise self._error(f"`migrate` returned {kind.__name__}; expected a dict keyed by attribute name")
         return dict(cast("Values", result))
+
+    def _rename_error(self, found: set[str]) -> ShapeError:
+        """Build the error for a record whose attribute names, `found`, include unknown ones and lack others."""
+        missing = [self._class.stored_names.in_code(name) for name in self._class.attributes - found]
+        advice = rename_advice(missing, found - self._class.attributes)
+        if self._class.migrate is None:
+            remedy = "define"
+        else:
+            remedy = "rename or remove the old attributes in"
+        return self._error(f"that looks like a rename. {advice}. Otherwise, {remedy} {_MIGRATE}")
 
     def _mismatch_error(self, mismatches: Mapping[str, str]) -> ShapeError:
         name, why = next(iter(mismatches.items()))

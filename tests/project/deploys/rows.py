@@ -17,14 +17,7 @@ class Migrate:
     name: str
 
 
-@dataclass(frozen=True)
-class Clients:
-    """A step that switches the clients to `version`."""
-
-    version: Version
-
-
-type Step = Version | Migrate | Clients
+type Step = Version | Migrate
 
 
 @dataclass(frozen=True)
@@ -59,6 +52,12 @@ def migrating(version: Version, kind: str, *lines: str) -> Version:
 
 def renaming(version: Version, kind: str, old: str, new: str) -> Version:
     return migrating(version, kind, f"if {old!r} in stored:", f"    stored[{new!r}] = stored.pop({old!r})")
+
+
+def storing_as(version: Version, kind: str, **names: str) -> Version:
+    """Decorate the class `kind` with `stored_as`, which gets `names` as its arguments."""
+    decorator = f"from casty import stored_as\n@stored_as(**{names!r})\n"
+    return version.sub(rf"(?m)^(@.*\n)*class {kind}\b", decorator + r"\g<0>")
 
 
 def converting(version: Version, kind: str, name: str, is_old: str, new: str) -> Version:
@@ -121,6 +120,11 @@ COUNTED: Final = attribute(SHOP, "pieces", "0", "self.pieces = sum(cart.items.va
 NOTED: Final = attribute(SHOP, "note", '""', 'self.note = "thank you"')
 NUMBERED: Final = attribute(SHOP, "number", "uuid4()", "pass")
 AVAILABLE: Final = SHOP.edit("self.count", "self.available")
+EUROS: Final = (
+    SHOP.edit("self.cents = cents", "self.euros = cents / 100")
+    .sub(r"self.cents ([+-])= (\w+)", r"self.euros \1= \2 / 100")
+    .edit("self.cents", "round(self.euros * 100)")
+)
 PAID: Final = SHOP.edit("self.credit", "self.paid")
 
 STRICT: Final = method(
@@ -244,7 +248,6 @@ WITH_TOTAL: Final = SHOP.after("problem: str", "credit: int = 0").edit(
     "self.tracking, self.problem)", "self.tracking, self.problem, self.credit)"
 )
 REASON: Final = SHOP.edit("    problem: str", "    reason: str")
-READS_BOTH: Final = renaming(REASON, "Summary", "problem", "reason")
 
 # ------------------------------------------------------------------------------------------------- the rows
 
@@ -260,10 +263,12 @@ ROWS: Final = {
         NUMBERED, remedy=(migrating(NUMBERED, "Order", 'stored.setdefault("number", None)'),)
     ),
     "remove an attribute": Row(SHOP, old=COUNTED),
-    "rename an attribute": Row(
-        AVAILABLE,
-        remedy=(method(AVAILABLE, "Stock", without_imports(CODE["migrate"])),),
-        undo=(renaming(SHOP, "Stock", "available", "count"),),
+    "rename an attribute": Row(AVAILABLE, remedy=(storing_as(AVAILABLE, "Stock", available="count"),)),
+    "replace an attribute with one in another unit": Row(
+        SHOP,
+        old=EUROS,
+        remedy=(method(SHOP, "Wallet", without_imports(CODE["migrate"])),),
+        undo=(migrating(EUROS, "Wallet", 'if "cents" in stored: stored["euros"] = stored.pop("cents") / 100'),),
     ),
     "add an attribute after an earlier deploy has removed another": Row(
         NOTED, past=COUNTED, remedy=(migrating(NOTED, "Order", 'stored.pop("pieces", None)'),)
@@ -301,12 +306,17 @@ ROWS: Final = {
         old=RECEIPT,
         remedy=(migrating(RECEIPT_WITH_ID, "Receipt", 'stored.setdefault("id", UUID(int=0))'),),
     ),
-    "rename or remove a field": Row(
+    "rename a field": Row(
         STREET := SHOP.edit("    card: str\n    address: str", "    card: str\n    street: str")
         .edit('address=""', 'street=""')
         .edit("cart.address", "cart.street"),
-        remedy=(renaming(STREET, "Checkout", "address", "street"),),
-        undo=(renaming(SHOP, "Checkout", "street", "address"),),
+        remedy=(storing_as(STREET, "Checkout", street="address"),),
+    ),
+    "remove a field": Row(
+        BLANK := RECEIPT.edit("name: str", "pass").edit("Receipt(cart.customer)", "Receipt()"),
+        old=RECEIPT,
+        remedy=(migrating(BLANK, "Receipt", 'stored.pop("name", None)'),),
+        undo=(migrating(RECEIPT, "Receipt", 'stored.setdefault("name", "")'),),
     ),
     "change the type of a field": Row(
         NAMES,
@@ -353,7 +363,7 @@ ROWS: Final = {
         )
     ),
     "add a field with a default to a reply": Row(WITH_TOTAL),
-    "rename a field of a reply": Row(REASON, remedy=(Clients(READS_BOTH), READS_BOTH)),
+    "rename a field of a reply": Row(REASON, remedy=(storing_as(REASON, "Summary", reason="problem"),)),
     "set a timer with a new message type": Row(REMINDED, undo=(REMINDING, SHOP)),
     "remove a message type": Row(SHOP, old=REMINDED, remedy=(REMINDING, SHOP)),
     "add a job class": Row(SCREENED, undo=(SCREENING, SHOP), orders_may_wait=True),

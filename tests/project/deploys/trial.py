@@ -11,7 +11,7 @@ from casty import CastyError, Client
 from stress.nodes import CheckError
 from tests.project.deploys.page import Deploy, Result
 from tests.project.deploys.providers import Providers
-from tests.project.deploys.rows import Clients, Migrate, Row, Step
+from tests.project.deploys.rows import Migrate, Row, Step
 from tests.project.deploys.traffic import WAIT_SECONDS, Caller, Traffic
 from tests.project.deploys.versions import Version
 
@@ -90,7 +90,7 @@ async def _running(row: Row, new_site: NewSite, note: Callable[[str], object]) -
         caller = await stack.enter_async_context(traffic.caller(site.connect, first))
         await traffic.open(caller)
         await traffic.visit(caller)
-        shop = _Shop(site, traffic, caller, first, stack, note)
+        shop = _Shop(site, traffic, caller, first, note)
         shop.orders_may_wait = row.orders_may_wait
         if row.past is not None:
             await shop.follow((row.old,))
@@ -109,16 +109,14 @@ class _Shop:
         traffic: Traffic,
         caller: Caller,
         version: Version,
-        stack: AsyncExitStack,
         note: Callable[[str], object],
     ) -> None:
         self.may_break = self.orders_may_wait = False
         self._site = site
         self._traffic = traffic
         self._caller = caller
-        """The long-running client, which stays on its version unless a `Clients` step replaces it."""
+        """The long-running client, which stays on the first version."""
         self._version = version
-        self._stack = stack
         self._note = note
 
     async def follow(self, steps: tuple[Step, ...], *, is_rollback: bool = False) -> None:
@@ -128,9 +126,6 @@ class _Shop:
             match step:
                 case Migrate(name):
                     await self._site.migrate(name)
-                case Clients(version):
-                    caller = self._traffic.caller(self._site.connect, version)
-                    self._caller = await self._stack.enter_async_context(caller)
                 case Version():
                     if not await self.deploy(step, is_rollback=is_rollback):
                         raise CheckError(f"step {number} of the remedy was refused")

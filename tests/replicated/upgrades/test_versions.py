@@ -91,7 +91,7 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
     for migrate, why in (
         (dict.popitem, "returned tuple"),
         (lambda stored: rename(stored) | {"c": stored["notes"]}, "self.notes and self.c are the same list"),
-        (None, "looks like a rename, so define"),
+        (None, "looks like a rename. If only the name changed"),
     ):
         await world.deploy(program(version(migrate, b=Table(), notes=[])))
         text = f"it cannot be read: it has the attributes 'a', 'notes', and It has 'b', 'notes': .*{why}"

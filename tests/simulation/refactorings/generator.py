@@ -259,6 +259,7 @@ class ProgramGenerator:
     def _changes_of_part(self, what: str, owner: Class, number: int, hint: Hint) -> Iterator[Change]:
         part = owner.parts[number]
         yield f"rename {what}", number, partial(setattr, part, "name", self._name("renamed"))
+        yield f"use stored_as for {what}", number, partial(part.rename_in_code, self._name("renamed"))
         yield f"remove {what}", number, partial(owner.parts.pop, number)
         if hint != part.hint:
             yield f"retype {what}", number, partial(setattr, part, "hint", hint)

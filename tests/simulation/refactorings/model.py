@@ -95,7 +95,7 @@ class Reading:
         return True
 
     def _compare_names(self, number: int, theirs: Part, mine: Part) -> None:
-        self.is_promised &= theirs.name == mine.name or number in self.reader.remedied
+        self.is_promised &= theirs.stored_name == mine.stored_name or number in self.reader.remedied
 
     def _instance(self, writer: Program, instance: Instance) -> object:
         theirs = writer.classes[instance.number].parts
@@ -196,6 +196,8 @@ def _shape(program: Program, hint: Hint) -> set[object]:
             return {(member.name, member.value) for member in program.types[hint]}
         case int():
             inner = (_shape(program, part.hint) for part in program.classes[hint].parts.values())
-            return {program.types[hint]._fields}.union(*inner)
+            parts = program.classes[hint].parts.values()
+            stored_names = {part.name: part.stored_name for part in parts}
+            return {tuple(stored_names[name] for name in program.types[hint]._fields)}.union(*inner)
         case _:
             return set()

@@ -28,7 +28,7 @@ from enum import Enum, Flag, IntEnum, auto
 from typing import NamedTuple
 from uuid import UUID, uuid4
 from pydantic import BaseModel, Field
-from casty import ApplicationError, Done, Failed, Job, ReplicatedActor, Table
+from casty import ApplicationError, Done, Failed, Job, ReplicatedActor, Table, stored_as
 from tests.simulation.refactorings.steps import Look, Stepper
 import shop
 """
@@ -72,6 +72,17 @@ class Part:
     container: str = ""
     """The attribute's container type: "list", "dict", "Counter", "Table", or "" for a plain value."""
     key: Hint = "int"
+    stored_as: str = ""
+    """The former name that the part keeps with `casty.stored_as`, if any."""
+
+    @property
+    def stored_name(self) -> str:
+        return self.stored_as or self.name
+
+    def rename_in_code(self, name: str) -> None:
+        """Rename the part, and keep its stored name."""
+        self.stored_as = self.stored_name
+        self.name = name
 
 
 @dataclass
@@ -212,6 +223,8 @@ class Program:
         each = self.classes[number]
         before = self.other[number].parts if number in self.other else each.parts
         job = ["Job[object]"] * (each.role == "job")
+        if stored_names := {part.name: part.stored_as for part in each.parts.values() if part.stored_as}:
+            yield f"@stored_as(**{stored_names})"
         if each.kind == "actor":
             message = self._hint(self.number_of("message"))
             outcome = self._hint(self.number_of("job"))
@@ -265,7 +278,7 @@ class Program:
             elif old and owner.kind != "actor":
                 lines.append(f"stored.pop({old.name!r}, None)")
         if lines or owner.drops_unknown_names:
-            names = [part.name for part in owner.parts.values()]
+            names = [part.stored_name for part in owner.parts.values()]
             result = (
                 f"{{key: stored[key] for key in {names} if key in stored}}"
                 if owner.drops_unknown_names
