@@ -95,6 +95,8 @@ def errors() -> Iterator[str]:
     yield "Casty's errors derive from `CastyError`; arrows in the table mark subclasses. Derive your business"
     yield "errors from `ApplicationError`, which is not a `CastyError`. See the"
     yield "[API reference](api/exceptions.md) for full descriptions and attributes.\n"
+    yield "Casty raises one `ApplicationError` itself: `DuplicateError`, if a message would give two actors"
+    yield "the same entry in a unique index. The message then has no effect.\n"
     yield "`error.effect` tells you whether the failed call took effect:\n"
     yield "- **no**: the call had no effect and never will. You can safely retry."
     yield "- **maybe**: some or all of the call may have run, or may run later. Retry only idempotent calls."

@@ -26,7 +26,7 @@ from tests.support import DOCS
 pytestmark = pytest.mark.extended
 
 PAGE = (DOCS / "guides" / "model.md").read_text()
-BLOCKS = "unique", "lists", "join", "cascade", "bulk"
+BLOCKS = "unique", "lists", "tenants", "join", "cascade", "bulk"
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def blog() -> SimpleNamespace:
 
 def declare(blog: SimpleNamespace, system: DistributedActorSystem) -> None:
     """Register the guide's actor classes on a member, so that `user/ann` addresses a `User`, and so on."""
-    for name in "User", "Login", "Article", "Tags", "Home", "Cleanup", "Importer":
+    for name in "User", "Login", "Article", "Tags", "WebPage", "Tenant", "Home", "Cleanup", "Importer":
         system.replicate(name.lower(), getattr(blog, name))
 
 
@@ -100,6 +100,15 @@ async def test_a_cursor_continues_a_list_although_articles_are_added(
     assert (len(first.rows), first.total, second.total) == (20, 25, 26)
     assert [int(key) for _, key in first.rows + second.rows] == list(reversed(range(25)))
     assert [key for _, key in (await client.ref("tags").ask(blog.Tagged("raft"))).rows] == ["3"]
+
+
+async def test_a_slug_is_unique_and_listed_within_its_tenant(cluster: Cluster, blog: SimpleNamespace) -> None:
+    system = await cluster.start(1, partial(declare, blog))
+    for key, slug in ("acme/1", "home"), ("acme/2", "about"), ("acme2/1", "home"):
+        await system.ref(f"webpage/{key}").ask(blog.SetSlug(slug))
+    with pytest.raises(DuplicateError):
+        await system.ref("webpage/acme/3").ask(blog.SetSlug("home"))
+    assert await system.ref("tenant/acme").ask(blog.ListSlugs()) == ["about", "home"]
 
 
 async def test_an_observed_join_follows_the_index_and_the_actors(

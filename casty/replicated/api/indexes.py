@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
-from datetime import date, datetime
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from itertools import islice
-from types import EllipsisType, GenericAlias, MethodType, NoneType, UnionType
+from types import EllipsisType, GenericAlias, MethodType, UnionType
 from typing import (
     Any,
     Final,
@@ -18,18 +17,17 @@ from typing import (
     Self,
     TypeAliasType,
     Union,  # pyright: ignore[reportDeprecated]
-    Unpack,
     cast,
     final,
     get_args,
     get_origin,
     overload,
 )
-from uuid import UUID
 
 from casty.base.annotations import hints_of, signature_of, value_of
 from casty.base.arguments import shown_value
 from casty.base.sorted_map import OrderedMap, end_of
+from casty.replicated.api.index_columns import VALUE_TYPES, Column, is_unpacked, plain_value
 from casty.replicated.api.table_keys import sort_key
 from casty.replicated.api.table_state import LAST
 from casty.replicated.store.index_keys import END_OF_VALUES
@@ -40,12 +38,13 @@ from casty.values.records import is_named_tuple
 ENTRY_BYTES_MAX: Final = 2048
 """The maximum encoded size of one entry's values, which become part of a store key."""
 
-_VALUE_TYPES: Final = frozenset({str, bytes, int, bool, UUID, date, datetime, NoneType})
-
 _COLLECTIONS: Final = (list, set, frozenset, Collection, Generator, Iterable, Iterator, Sequence)
 
 _TIME_KINDS: Final = {b"d": "a date", b"l": "a naive datetime", b"m": "an aware datetime"}
 """The kinds of time that cannot be compared with each other, by the first byte of their `sort_key`."""
+
+_KINDS: Final = {b"s": "a str", b"b": "a bytes object", b"i": "an int", b"u": "a UUID"} | _TIME_KINDS
+"""All kinds of value except `None`, by the first byte of their `sort_key`."""
 
 
 @final
@@ -59,6 +58,7 @@ class Index[*V]:
         _check_method(method)
         self.method = method
         self.is_unique = is_unique
+        self._columns: dict[int, Column] = {}
 
     @overload
     def __get__(self, instance: None, owner: type | None = None) -> Self: ...
@@ -74,7 +74,17 @@ class Index[*V]:
     @cached_property
     def entry_check(self) -> Check:
         """Checks entries against the method's return annotation, which is resolved on first use."""
-        return _row_check(_entry_hint(hints_of(self.method).get("return")))
+        return _row_check(self._annotated_entry)
+
+    def column(self, position: int) -> Column:
+        """Return the annotated type of the values at a position of the entries."""
+        if position not in self._columns:
+            self._columns[position] = Column(self._annotated_entry, position)
+        return self._columns[position]
+
+    @cached_property
+    def _annotated_entry(self) -> object:
+        return _entry_hint(hints_of(self.method).get("return"))
 
 
 type AnyIndex = Index[*tuple[Any, ...]]
@@ -106,7 +116,7 @@ def _row_check(entry: object) -> Check:
         hints = hints_of(origin)
         fields: tuple[str, ...] = cast("Any", origin)._fields
         return check_of(GenericAlias(tuple, tuple(hints.get(name, Any) for name in fields)))
-    if any(get_origin(value) is Unpack or getattr(value, "__unpacked__", False) for value in arguments):
+    if any(map(is_unpacked, arguments)):
         return check_of(Any)  # `check_of` would count the unpacked values as one
     return check_of(entry)
 
@@ -140,8 +150,8 @@ def index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
 
     Args:
         method: A method that returns or yields the actor's entries, at most 1,000. Each is a tuple of `str`,
-            `bytes`, `int`, `bool`, `UUID`, `date`, `datetime` or `None` values. An actor without entries is
-            not in the index.
+            `bytes`, `int`, `bool`, `UUID`, `date`, `datetime` or `None` values. Members of a `StrEnum` or
+            `IntEnum` count as their values. An actor without entries is not in the index.
 
     Returns:
         The index, to be passed to `ctx.index`. On an instance, it can still be called as a method.
@@ -193,14 +203,15 @@ def encode_value(value: object) -> bytes:
 
     Raises TypeError if the type is not supported. The error names only the type, never the value.
     """
+    value = plain_value(value)
     if type(value) is str or type(value) is bytes:
         return sort_key(value[:ENTRY_BYTES_MAX])
-    if type(value) in _VALUE_TYPES:
+    if type(value) in VALUE_TYPES:
         return sort_key(value)
     if isinstance(value, Enum):
-        advice = "use the member's `name` or `value`, because an enum's order can change between versions"
+        advice = "use the member's `name` or `value`, or derive the enum from StrEnum or IntEnum"
     elif isinstance(value, float | Decimal):
-        advice = "convert it to an int of a fixed unit, such as cents or milliseconds"
+        advice = "convert it to an int of a fixed unit, such as `round(price * 100)` for cents"
     else:
         advice = "expected str, bytes, int, bool, UUID, date, datetime or None"
     raise TypeError(f"an index cannot hold a value of type {type(value).__qualname__}; {advice}")
@@ -282,18 +293,21 @@ class Entries[*V]:
             The matching entries, without their first value. Another `where` thus matches the next value.
 
         Raises:
-            TypeError: An index cannot hold a value of this type.
+            TypeError: An index cannot hold a value of this type, or the index method declares another type.
         """
+        encoded = encode_value(value)
+        self._require_annotated_type("the argument of where()", value, encoded)
         selection = self._selection
-        prefix = selection.prefix + encode_value(value)
+        prefix = selection.prefix + encoded
         selection = selection._replace(prefix=prefix, fixed_values=(*selection.fixed_values, value))
         return Entries(self._source, selection.within(prefix, prefix + LAST))
 
     def range[A, *R](self: Entries[A, *R], start: A | None = None, stop: A | None = None) -> Entries[A, *R]:
         """Select the entries whose first value is at least `start` and less than `stop`.
 
-        Values of different types sort by type, with `None` first. Dates, naive datetimes and aware datetimes
-        are three different types.
+        A range with a bound selects only values of the bound's type. As in SQL, it never includes `None`;
+        select those entries with `where(None)`. Dates, naive datetimes and aware datetimes are three different
+        types.
 
         Args:
             start: The inclusive lower bound, or `None` for no bound.
@@ -303,29 +317,66 @@ class Entries[*V]:
             The matching entries.
 
         Raises:
-            TypeError: An index cannot hold a value of this type, or a bound is a date or a datetime and the
-                entries have only other kinds of time.
+            TypeError: The bounds differ in type, or cannot be compared with the entries.
         """
+        bounds = [self._encode_bound(bound) for bound in (start, stop) if bound is not None]
+        if not bounds:
+            return self
+        tag = bounds[0][:1]
+        if bounds[-1][:1] != tag:
+            raise TypeError(
+                f"the bounds of range() are {_KINDS[tag]} and {_KINDS[bounds[-1][:1]]}, "
+                "but must have the same type"
+            )
         prefix = self._selection.prefix
-        first = b"" if start is None else encode_value(start)
-        last = LAST if stop is None else encode_value(stop)
-        self._require_comparable("the bound of range()", prefix, first)
-        self._require_comparable("the bound of range()", prefix, last)
+        first = tag if start is None else bounds[0]
+        last = end_of(tag) if stop is None else bounds[-1]
         return Entries(self._source, self._selection.within(prefix + first, prefix + last))
 
-    def _require_comparable(self, subject: str, prefix: bytes, bound: bytes) -> None:
-        """Raise TypeError if `bound` is a date or datetime of another kind than the entries with `prefix`.
+    def _next_column(self) -> Column:
+        """Return the column that `where` and `range` select by."""
+        return self._source.definition().column(len(self._selection.fixed_values))
+
+    def _encode_bound(self, bound: object) -> bytes:
+        """Encode a bound of `range`. Raise TypeError if it cannot be compared with the entries."""
+        subject = "the bound of range()"
+        encoded = encode_value(bound)
+        # Without an annotation, only the entries can tell which type is right.
+        kinds = _TIME_KINDS if self._next_column().is_known else _KINDS
+        self._require_comparable(subject, self._selection.prefix, encoded, kinds)
+        self._require_annotated_type(subject, bound, encoded)
+        return encoded
+
+    def _require_annotated_type(self, subject: str, value: object, encoded: bytes) -> None:
+        """Raise TypeError if the index method's annotation rules out the type of `value` in the next column.
+
+        Python does not enforce annotations, so a type that some entry has is accepted regardless.
+        """
+        column = self._next_column()
+        tag = encoded[:1]
+        if value is None or column.may_hold(value) or self._has_entries(self._selection.prefix + tag):
+            return
+        method = self._source.definition().method
+        raise TypeError(
+            f"{subject} is {_KINDS[tag]}, but {method.__qualname__} declares {column} for that value of its "
+            "entries; convert it first"
+        )
+
+    def _require_comparable(
+        self, subject: str, prefix: bytes, bound: bytes, kinds: Mapping[bytes, str]
+    ) -> None:
+        """Raise TypeError if `bound` is of one of `kinds`, and the entries with `prefix` only of others.
 
         Dates, naive datetimes and aware datetimes sort apart, so such a bound would select everything or
         nothing. Type checkers cannot catch the mistake: they see no difference between naive and aware
         datetimes, and accept either as a date. `subject` names the argument in the error.
         """
         tag = bound[:1]
-        if tag not in _TIME_KINDS or self._has_entries(prefix + tag):
+        if tag not in kinds or self._has_entries(prefix + tag):
             return
-        for other, kind in _TIME_KINDS.items():
+        for other, kind in kinds.items():
             if self._has_entries(prefix + other):
-                raise TypeError(f"{subject} is {_TIME_KINDS[tag]}, but must be {kind} like the entries")
+                raise TypeError(f"{subject} is {kinds[tag]}, but must be {kind} like the entries")
 
     def _has_entries(self, prefix: bytes) -> bool:
         return self._source.read(prefix, end_of(prefix)).first(prefix) is not None
@@ -378,8 +429,17 @@ class Entries[*V]:
             else:
                 start = data.key_at(start, offset)
         items = islice(data.items(start, stop, reverse=reverse), limit)
-        rows = [tuple(self._source.decode(row)[len(fixed_values) :]) for _, row in items]
+        rows = [self._decode_row(row)[len(fixed_values) :] for _, row in items]
         return cast("list[tuple[*V, str]]", rows)
+
+    def _decode_row(self, row: bytes) -> tuple[object, ...]:
+        *values, actor_key = self._source.decode(row)
+        return *self._with_enum_members(values), actor_key
+
+    def _with_enum_members(self, values: Iterable[object]) -> tuple[object, ...]:
+        """Return an entry's values, with enum members wherever the index method declares an enum."""
+        index = self._source.definition()
+        return tuple(index.column(position).restore(value) for position, value in enumerate(values))
 
     def _position_of(self, row: object) -> bytes:
         """Return the store key of a cursor. Raise TypeError if `page` cannot have returned such a row."""
@@ -395,11 +455,11 @@ class Entries[*V]:
             )
         position = self._selection.prefix
         for encoded in encoded_values:
-            self._require_comparable("a value of `after`", position, encoded)
+            self._require_comparable("a value of `after`", position, encoded, _TIME_KINDS)
             position += encoded
         index = self._source.definition()
         fixed_values = self._selection.fixed_values
-        if not index.entry_check.fits((*fixed_values, *values)):
+        if not index.entry_check.fits(self._with_enum_members((*fixed_values, *values))):
             types = ", ".join(type(item).__qualname__ for item in items)
             raise TypeError(
                 f"`after` has the types ({types}), which do not match the return annotation of "

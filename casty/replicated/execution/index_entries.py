@@ -14,6 +14,7 @@ from typing import Final, NoReturn, cast
 from casty.base.sorted_map import OrderedMap
 from casty.errors import SerializationError, StorageError
 from casty.replicated.api.actor import ReplicatedContext
+from casty.replicated.api.index_columns import plain_value
 from casty.replicated.api.indexes import ENTRY_BYTES_MAX, AnyIndex, Index, encode_entry
 from casty.replicated.execution.transaction import UnreadableError
 from casty.replicated.store.index_keys import ActorEntries, IndexKeys
@@ -93,7 +94,7 @@ def compute_entries(declared: DeclaredIndex, actor: object, key: str, codec: Val
                 f"returned an entry of type {type(entry).__qualname__}; "
                 "return a list of tuples, such as [(self.email,)]",
             )
-        values = cast("tuple[object, ...]", entry)
+        values = [plain_value(value) for value in cast("tuple[object, ...]", entry)]
         try:
             encoded = encode_entry(values)
         except TypeError as error:

@@ -8,7 +8,7 @@ import itertools
 import random
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
-from enum import Enum
+from enum import Enum, IntEnum, StrEnum
 from typing import Any, NamedTuple
 
 import msgpack
@@ -218,6 +218,82 @@ async def test_a_bound_of_another_kind_of_time_is_rejected(cluster: Cluster) -> 
             entries.range(stop=NOON.date())
 
     await run(system, select)
+
+
+class Level(IntEnum):
+    LOW = 1
+    HIGH = 2
+
+
+class Status(StrEnum):
+    OPEN = "open"
+
+
+MIXED_VALUES: dict[str, int | str | None] = {"none": None, "number": 5, "text": "m"}
+
+
+class Typed(UniquePerson):
+    @casty.index
+    def by_value(self) -> list[tuple[int | str | None]]:
+        return [(MIXED_VALUES[self.email],)]
+
+    @casty.index
+    def by_anything(self) -> Any:
+        return self.by_value()
+
+    @casty.index
+    def by_status(self) -> list[tuple[Status, Level | None]]:
+        return [(Status.OPEN, Level.HIGH)]
+
+
+async def test_a_range_selects_only_values_of_the_type_of_its_bounds(cluster: Cluster) -> None:
+    """[ACTOR-121] A sweep of what has expired must not find what never expires."""
+    system = await cluster.start(1, App(Typed))
+
+    async def select(ctx: Any) -> None:
+        entries = ctx.index("person", Typed.by_value)
+        unannotated = ctx.index("person", Typed.by_anything)
+        with pytest.raises(TypeError, match=r"is a date, but Typed.by_value declares int \| str \| None"):
+            entries.range(NOON.date())
+        with pytest.raises(TypeError, match=r"where\(\) is a bytes object"):
+            entries.where(b"m")
+        with pytest.raises(TypeError, match="are an int and a str"):
+            entries.range(1, "z")
+
+        await update(ctx, "none", "none")
+        await update(ctx, "number", "number")
+        assert len(entries.range("a")) == 0
+        with pytest.raises(TypeError, match="is a str, but must be an int"):
+            unannotated.range("a")
+
+        await update(ctx, "text", "text")
+        for each in entries, unannotated:
+            assert each.range(stop=9).page(9) == each.range(0).page(9) == [(5, "number")]
+            assert each.range(stop="z").page(9) == each.range("a").page(9) == [("m", "text")]
+            assert each.where(None).page(9) == [("none",)]
+            assert len(each.range()) == 3
+
+    await run(system, select)
+
+
+async def test_enum_members_are_indexed_as_their_values(cluster: Cluster) -> None:
+    """[ACTOR-117] The stored row names no enum, so a version without the class can read it."""
+    system = await cluster.start(1, App(Typed))
+    await update(system, 1, "none")
+    await update(system, 2, "text")
+
+    async def read(ctx: Any) -> None:
+        entries = ctx.index("person", Typed.by_status)
+        first, second = entries.page(2)
+        assert first[0] is Status.OPEN
+        assert first[1] is Level.HIGH
+        assert entries.page(2, after=first) == entries.page(2, after=("open", 2, "1")) == [second]
+        assert len(entries.where(Status.OPEN).range(Level.HIGH)) == len(entries.where("open").range(2)) == 2
+        assert len(entries.where(Status.OPEN).range(stop=Level.HIGH)) == 0
+
+    await run(system, read)
+    rows = stored(cluster.systems["n1"], b"qperson\0by_status\0+").values()
+    assert [msgpack.unpackb(row) for row in rows] == [["open", 2, "1"], ["open", 2, "2"]]
 
 
 class Dated(UniquePerson):
