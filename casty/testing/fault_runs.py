@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, SystemStoppedError
-from casty.log.apply.snapshot_format import SnapshotData
+from casty.raft.types import Index
 from casty.testing.cluster import Cluster, Setup
 from casty.testing.failures import is_caused_by_fault
 from casty.testing.recorder import Recorder
@@ -210,7 +210,8 @@ async def _states(system: DistributedActorSystem) -> _States:
     parts = parts_of(system)
     states = _States(system.last_applied, b"".join(parts.engine.store.snapshot() or ()), None)
     if (callbacks := parts.raft_host.applier.callbacks).has_snapshots:
-        return states._replace(callback=SnapshotData(None, await callbacks.create()).whole())
+        snapshot = await callbacks.create(Index(system.last_applied), None)
+        return states._replace(callback=snapshot.whole())
     return states
 
 
