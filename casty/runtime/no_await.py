@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from types import CoroutineType
+from traceback import walk_tb
+from types import CoroutineType, FrameType
 from typing import Final, NoReturn, cast
+
+from casty.base.exceptions import text_of
+from casty.errors import ApplicationError
 
 WAITS: Final = (
     "a replicated actor must not wait: its `receive` cannot sleep, create tasks or otherwise use asyncio. "
-    "Use ctx.ref(name) to ask other replicated actors, and a job for any other asynchronous work"
+    "Use ctx.ref(name) to ask other replicated actors, and a job for I/O or any other asynchronous work"
 )
 
 
@@ -38,8 +42,44 @@ def run_without_await(awaitable: Awaitable[object]) -> None:
         for _ in awaitable.__await__():
             awaitable.close()  # close it here, so that its cleanup code cannot reach the loop either
             raise RuntimeError(WAITS)
+    except ApplicationError:
+        raise
+    except Exception as error:
+        if _comes_from_waiting(error):
+            raise RuntimeError(
+                f"{WAITS} (the call failed with {type(error).__name__}: {text_of(error)})"
+            ) from error
+        raise
     finally:
         asyncio._set_running_loop(loop)
+
+
+def _comes_from_waiting(error: BaseException) -> bool:
+    """Return whether an error that does not say so was caused by an attempt to use asyncio.
+
+    Many I/O libraries look up the current task before they touch the loop. There is none in `receive`, so each
+    fails in its own obscure way, and may then wrap that error in another.
+    """
+    if _is_refusal(error):
+        return False
+    seen: set[int] = set()
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in seen:
+        seen.add(id(cause))
+        if _is_refusal(cause) or any(_needs_task(frame) for frame, _ in walk_tb(cause.__traceback__)):
+            return True
+        cause = cause.__cause__
+    return False
+
+
+def _is_refusal(error: BaseException) -> bool:
+    return type(error) is RuntimeError and text_of(error) == WAITS
+
+
+def _needs_task(frame: FrameType) -> bool:
+    """Return whether a frame's code looks up the current task, or belongs to anyio, which httpx builds on."""
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    return package == "anyio" or "current_task" in frame.f_code.co_names
 
 
 def refuse_await(loop: asyncio.AbstractEventLoop | None) -> None:

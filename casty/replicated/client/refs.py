@@ -112,7 +112,10 @@ class TracedClusterRef[M](ClusterRef[M]):
 
 
 class ForeignRef[M](ActorRef[M]):
-    """A reference to an ordinary actor that a client or replicated actor can pass on, but cannot call."""
+    """A reference to an ordinary actor that a client or replicated actor can pass on, but cannot call.
+
+    Its methods raise when they are called, so that a forgotten `await` cannot hide the error.
+    """
 
     __slots__ = ("_node_id", "_why")
 
@@ -125,13 +128,13 @@ class ForeignRef[M](ActorRef[M]):
     def node_id(self) -> str:
         return self._node_id
 
-    async def send(self, msg: M) -> NoReturn:
+    def send(self, msg: M) -> NoReturn:
         self._refuse()
 
     def _ask(self, msg: M, timeout: float | None) -> NoReturn:
         self._refuse()
 
-    async def terminated(self) -> NoReturn:
+    def terminated(self) -> NoReturn:
         self._refuse()
 
     def _refuse(self) -> NoReturn:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Coroutine
 from typing import Any, Final, NoReturn, cast
 
 from casty.actor import Timer
@@ -14,7 +15,7 @@ from casty.replicated.api.jobs import Done, Failed, Job, JobHandle
 from casty.replicated.execution.invocation import Invocation, checked_address
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.context import encode_context
-from casty.replicated.protocol.handles import StoredJob, StoredTimer, running
+from casty.replicated.protocol.handles import StoredJob, StoredTimer, current, running
 from casty.replicated.protocol.job_messages import SETTINGS, Entry, Limits
 from casty.replicated.protocol.replies import reply_in
 from casty.replicated.protocol.requests import Owner
@@ -42,23 +43,38 @@ JOB_SHARE: Final = 8
 
 
 class TransactionRef[M](ReplicatedRef[M]):
-    """A reference used inside `receive`: `ask` joins the transaction, and `send` uses the outbox."""
+    """A reference used inside `receive`: `ask` joins the transaction, and `send` uses the outbox.
+
+    Both register their coroutine with the running invocation, which fails unless they are awaited.
+    """
 
     __slots__ = ()
 
     def __init__(self, address: str) -> None:
         self.address = address
 
+    def send(self, msg: M, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:  # pyright: ignore[reportIncompatibleMethodOverride] (returns the same coroutine)
+        return self._expect_await(super().send(msg, idempotency_key=idempotency_key), "send", msg)
+
     async def _send(self, msg: M, key: str | None) -> None:
         Effects(_sender_without(key)).send(self, msg)
 
-    async def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Any:
+    def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Coroutine[Any, Any, Any]:
+        return self._expect_await(self._ask_in_transaction(msg, key), "ask", msg)
+
+    async def _ask_in_transaction(self, msg: M, key: str | None) -> Any:
         return _sender_without(key).ask(self, msg)
+
+    def _expect_await[R](self, call: Coroutine[Any, Any, R], method: str, msg: M) -> Coroutine[Any, Any, R]:
+        invocation = cast("Invocation | None", current.get())
+        if invocation is not None and not invocation.has_ended:
+            invocation.ref_calls.append((call, method, self.address, type(msg)))
+        return call
 
     def observe(self, query: Any) -> NoReturn:
         raise RuntimeError(WAITS)
 
-    async def terminated(self) -> NoReturn:
+    def terminated(self) -> NoReturn:
         raise RuntimeError(WAITS)
 
 

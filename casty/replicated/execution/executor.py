@@ -281,6 +281,8 @@ class Executor:
         else:
             with self._tracing.around("receive", context.self_ref, message):
                 run_without_await(actor.receive(message, context))
+        if invocation.ref_calls:
+            invocation.check_awaited()
         if invocation.answer is None and invocation.has_caller:
             _check_reply_is_optional(actor_class.kind, type(message))
         if invocation.is_read_only:

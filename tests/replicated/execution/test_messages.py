@@ -43,6 +43,18 @@ def raising(name: str, base: type[BaseException]) -> Script:
     return script
 
 
+async def sleep_with_timeout(self: Scripted, ctx: Context) -> None:
+    async with asyncio.timeout(1):
+        await asyncio.sleep(1)
+
+
+async def call_library_that_wraps_errors(self: Scripted, ctx: Context) -> None:
+    try:
+        await sleep_with_timeout(self, ctx)
+    except Exception as error:
+        raise ConnectionError("request failed") from error
+
+
 MISTAKES: dict[str, tuple[Script, str]] = {
     "raises": (raise_after_reply, "ValueError: no"),
     "exits": (lambda self, ctx: sys.exit(3), "SystemExit: 3"),
@@ -61,6 +73,17 @@ MISTAKES: dict[str, tuple[Script, str]] = {
     "reply": (lambda self, ctx: self.rows, r"the reply cannot be sent.*use dict\(table\)"),
     "too large": (lambda self, ctx: self.notes.append(bytes(1 << 24)), "MessageTooLargeError"),
     "sleeps": (lambda self, ctx: asyncio.sleep(1), "must not wait"),
+    "needs a task": (sleep_with_timeout, "must not wait.*a job for I/O"),
+    "wraps errors": (call_library_that_wraps_errors, "a job for I/O.*ConnectionError: request failed"),
+    "forgets to await ask": (
+        lambda self, ctx: bool(ctx.ref("it/b").ask(NOTES)),
+        r"it/a called ask\(Read\) on it/b but never awaited it",
+    ),
+    "forgets to await send": (
+        lambda self, ctx: bool(ctx.self_ref.send(note("lost"))),
+        r"it/a called send\(Do\) on it/a but never awaited it",
+    ),
+    "forgets to await terminated": (lambda self, ctx: bool(ctx.self_ref.terminated()), "must not wait"),
     "asks": (lambda self, ctx: ctx.self_ref.ask(NOTES), "ReentrancyError"),
     "ordinary actor": (lambda self, ctx: ctx.ref("payments"), "enqueue a job"),
     "invalid name": (
@@ -76,8 +99,8 @@ MISTAKES: dict[str, tuple[Script, str]] = {
 
 
 async def test_a_message_that_fails_changes_nothing(world: World) -> None:
-    """[ACTOR-42], [ACTOR-43], [ACTOR-75], REPLICA-1, REPLICA-14: A failed message leaves no state, row, sent
-    message or timer behind.
+    """[ACTOR-41], [ACTOR-42], [ACTOR-43], [ACTOR-75], REPLICA-1, REPLICA-14: A failed message leaves no state,
+    row, sent message or timer behind.
     """
     await world.start()
     await world.ask("it/a", note(0))
