@@ -21,9 +21,9 @@ type _Scope = dict[str, Any]
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
 
-    def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
         """Return a callable's signature. Raise TypeError or ValueError if it has none."""
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
     def annotations_of(owner: Callable[..., object]) -> dict[str, Any]:
         """Return the annotations of a function or a class, without its bases. Some may be unevaluated."""
@@ -35,9 +35,9 @@ if sys.version_info >= (3, 14):
 
 else:
 
-    def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
         """Return a callable's signature. Raise TypeError or ValueError if it has none."""
-        return inspect.signature(function)
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
 
     def annotations_of(owner: Callable[..., object]) -> dict[str, Any]:
         """Return the annotations of a function or a class, without its bases. Some may be unevaluated."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
 from typing import Any, cast, overload
+
+from casty.base.annotations import signature_of
 
 SECONDS_MAX = 1e9
 """Longest accepted duration, about thirty years. Callers who want no limit should pass None."""
@@ -107,6 +109,23 @@ def checked_callable(name: str, value: object) -> None:
     if not callable(value):
         msg = f"{name} must be a function or another callable, not {shown_value(value)}"
         raise TypeError(msg)
+
+
+def check_parameters(name: str, function: Callable[..., object], *arguments: str) -> None:
+    """Raise TypeError if `function` cannot be called with the positional arguments that `arguments` names."""
+    checked_callable(name, function)
+    try:
+        # A decorator may supply some of the arguments, so only the outermost signature counts.
+        signature = signature_of(function, follow_wrapped=False)
+    except (TypeError, ValueError):  # some functions written in C have no signature
+        return
+    try:
+        signature.bind(*arguments)
+    except TypeError as error:
+        shown = getattr(function, "__qualname__", None) or shown_value(function)
+        raise TypeError(
+            f"{name} must take the arguments ({', '.join(arguments)}), but {shown} does not: {error}"
+        ) from None
 
 
 def shown_value(value: object) -> str:
