@@ -281,6 +281,10 @@ def guide_expect_failure() -> None:
     in_virtual_time("model", "expect_failure", "test_an_oversized_sale_is_rolled_back")
 
 
+def guide_rehearse_deploy() -> None:
+    in_virtual_time("model", "rehearse_deploy", "test_sales_survive_a_deploy")
+
+
 def guide_advance() -> None:
     in_virtual_time("job", "advance", "test_an_invoice_gives_up")
 
@@ -387,6 +391,7 @@ VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
     "test_cluster": guide_test_cluster,
     "advance": guide_advance,
     "expect_failure": guide_expect_failure,
+    "rehearse_deploy": guide_rehearse_deploy,
     "faults": guide_faults,
     "check_backup": guide_check_backup,
     "distributed": guide_distributed,

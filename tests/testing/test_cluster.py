@@ -9,6 +9,8 @@ import subprocess
 import sys
 from collections.abc import AsyncGenerator, Coroutine
 from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import wraps
 from typing import Any
 
 import pytest
@@ -18,10 +20,13 @@ from casty import (
     Context,
     DistributedActorSystem,
     HandshakeError,
+    Job,
+    JobContext,
     NotExecutedError,
     ReplicatedActor,
     ReplicatedContext,
     SystemStoppedError,
+    connect,
 )
 from casty.base import platform
 from casty.testing import Cluster, Probe, run
@@ -407,3 +412,49 @@ async def test_kill_also_closes_the_tasks_that_cleanup_code_starts(cluster: Clus
     await cluster.run_on("n1", start_work)
     await cluster.kill("n1")
     assert [inspect.getcoroutinestate(each) for each in cleanups] == [inspect.CORO_CLOSED]
+
+
+class TotalAsText(ReplicatedActor[int]):
+    """A version of `Total` that cannot read its state."""
+
+    def __init__(self) -> None:
+        self.value: list[str] = []
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.value.append(str(msg))
+
+
+@pytest.mark.extended
+async def test_restart_with_a_new_setup_rehearses_a_refused_deploy_and_its_rollback(cluster: Cluster) -> None:
+    total = (await cluster.start(3, prepare)).ref("total", Total)
+    await total.ask(50)
+    with pytest.raises(TimeoutError, match=r"n1 is not ready.*total"):
+        await cluster.restart("n1", lambda system: system.replicate("total", TotalAsText))
+    await cluster.restart("n1")
+    await asyncio.sleep(10)
+    assert not cluster.systems["n1"].health().is_ready, "a plain restart keeps the new version"
+    await cluster.restart("n1", prepare)
+    await cluster.restart("n2")
+    assert await total.ask(0) == 50
+
+
+@dataclass
+class Mail(Job[None]):
+    pass
+
+
+async def test_every_form_of_worker_checks_the_parameters_of_its_handler(cluster: Cluster) -> None:
+    async def without_ctx(job: Mail) -> None: ...
+    async def with_database(job: Mail, ctx: JobContext, database: str) -> None: ...
+
+    @wraps(with_database)
+    async def decorated(job: Mail, ctx: JobContext) -> None:
+        await with_database(job, ctx, "mail")
+
+    system = DistributedActorSystem("127.0.0.1", 0, [], 1)
+    owners: list[Any] = [system, connect(["127.0.0.1:1"]), cluster]
+    for owner in owners:
+        for handler in (without_ctx, with_database):
+            with pytest.raises(TypeError, match=rf"arguments \(job, ctx\), but .*{handler.__name__} does not"):
+                owner.worker(Mail, handler)
+        owner.worker(Mail, decorated)
