@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from typing import Any
 
 from casty.base.text import printable
@@ -41,8 +40,6 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     if archive := report.archive:
         yield from (f"\n{text}" for text in _archive_warnings(archive, report.leader))
     yield from (f"\n{note}" for note in _notes(report))
-    yield from (f"\n{note}" for note in _unmet_format_notes(report))
-    yield from (f"\n{note}" for note in _format_notes(report, options))
     yield from (f"\n{text}" for text in pause_warnings(report.paused, options))
     outbox = report.outbox
     if outbox is not None and outbox["needs_attention"]:
@@ -80,33 +77,10 @@ def _notes(report: Report) -> Iterator[str]:
         yield f"The cluster's time is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
 
 
-def _unmet_format_notes(report: Report) -> Iterator[str]:
-    """Describe each feature that a node uses and that the active store format does not allow."""
-    unmet: dict[str, int] = {}
-    for status in report.nodes.values():
-        unmet |= (status or {}).get("needs_format", {})
-    for feature, number in sorted(unmet.items()):
-        yield f"{store_formats.advice(feature, number)}."
-
-
 def _active_format(report: Report) -> int:
     """Return the highest store format that a member reports as active."""
     statuses = [report.nodes[node_id] or {} for node_id in report.members]
     return max(int(status.get("format", store_formats.INITIAL)) for status in statuses)
-
-
-def _format_notes(report: Report, options: str) -> Iterator[str]:
-    """Describe the active store format and those of each member, if any member supports a newer one."""
-    statuses = {node_id: report.nodes[node_id] or {} for node_id in report.members}
-    active = _active_format(report)
-    supported: dict[str, list[int]] = {node_id: each.get("formats", []) for node_id, each in statuses.items()}
-    newest = max(chain([active], *supported.values()))
-    if newest == active:
-        return
-    members = (f"{node_id}: {store_formats.describe(each) or 'unknown'}" for node_id, each in supported.items())
-    yield f"Store format {active} is active. The members support these formats: {'; '.join(members)}."
-    if all(newest in each for each in supported.values()):
-        yield f"Once you no longer need to roll back, run:\n  casty activate-format {newest}{options}"
 
 
 def archive_summary(archive: ArchiveReport) -> str:
@@ -186,11 +160,12 @@ def _stuck_build(name: str, index: IndexReport, options: str) -> str:
 
 
 def _unhosted_warnings(report: Report) -> Iterator[str]:
-    """Describe each distributed actor type that lacks hosts, unless the store format is the reason."""
-    if _active_format(report) < store_formats.DISTRIBUTED_ACTORS:
-        return
+    """Describe each distributed actor type that lacks hosts."""
     for name, each in report.distributed.items():
-        if each.unhosted:
+        if _active_format(report) < store_formats.DISTRIBUTED_ACTORS:
+            feature = f"The distributed actor type {name!r}"
+            yield f"{store_formats.explain_unavailable(feature)}."
+        elif each.unhosted:
             yield (
                 f"Distributed actors of type {name!r} have no host for {each.unhosted} of {SHARDS} shards, so "
                 "calls to them wait or fail. Start a node that distributes the type, or check the log of one "

@@ -23,7 +23,7 @@ class BuildState(StrEnum):
     COMPLETE = "complete"
     BUILDING = "building"
     STUCK = "stuck"
-    NEEDS_FORMAT = "needs store format 5"
+    NEEDS_UPGRADE = "needs an upgraded leader"
     NEEDS_LEADER = "needs a leader that declares it"
 
 
@@ -31,7 +31,7 @@ _REPORTED_STATES: Final = {
     "complete": BuildState.COMPLETE,
     "building": BuildState.BUILDING,
     "stuck": BuildState.STUCK,
-    "waiting": BuildState.NEEDS_FORMAT,
+    "waiting": BuildState.NEEDS_UPGRADE,
 }
 
 

@@ -7,10 +7,8 @@ written, so this release can always recognize data that it must leave alone.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final, Protocol
 
-from casty.base.text import shown
 from casty.errors import UnusableStorageError
 from casty.values.packing import pack
 
@@ -43,13 +41,9 @@ def supported() -> tuple[int, ...]:
     return (INITIAL, DISTRIBUTED_ACTORS)
 
 
-def checked(name: str, number: int) -> int:
-    """Return the argument `name`, or raise TypeError or ValueError unless it is a supported format."""
-    if type(number) is not int:
-        raise TypeError(f"{name} must be an integer, not {shown(number)}")
-    if number not in supported():
-        raise ValueError(f"{name} is {number}, but this release supports only formats {describe(supported())}")
-    return number
+def newest() -> int:
+    """Return the format that a leader of this release activates (spec FORMAT-2)."""
+    return max(supported())
 
 
 def machine_name(number: int) -> str:
@@ -80,25 +74,20 @@ def in_snapshot(head: bytes) -> int:
     return decode(record.removeprefix(_RECORD_PREFIX))
 
 
-def describe(numbers: Iterable[int]) -> str:
-    """List formats for a message, such as "4 and 5"."""
-    return " and ".join(map(str, numbers))
-
-
-def advice(feature: str, number: int) -> str:
-    """Return the message that says that `feature` needs an inactive format, and how to activate it."""
+def explain_unavailable(feature: str) -> str:
+    """Return the message for a feature that the active format does not allow yet."""
     return (
-        f"{feature} needs store format {number}, which is not active. Once every member supports it and you no "
-        f"longer need to roll back, run `casty activate-format {number}`, or in embedded mode pass "
-        f"store_format={number}"
+        f"{feature} is unavailable until the cluster is upgraded: it needs a leader that is ready and runs "
+        "Casty 0.6 or later, and every member must run 0.5 or later"
     )
 
 
 def require_supported(number: int) -> None:
     """Raise UnusableStorageError unless this release supports the format (spec FORMAT-3)."""
     if number not in supported():
+        known = " and ".join(map(str, supported()))
         raise UnusableStorageError(
             f"the data has store format {number}, but this release of Casty supports only format "
-            f"{describe(supported())}. Keep the files, and use them with a release that supports "
+            f"{known}. Keep the files, and use them with a release that supports "
             f"format {number}"
         )

@@ -15,12 +15,10 @@ import pytest
 from casty import DistributedActorSystem
 from casty.cli.main import main
 from casty.testing import check_backup, run
-from casty.wire import store_formats
 from tests.compatibility import catalog, shop
 from tests.compatibility.catalog import Find
 from tests.compatibility.releases import DATA, RELEASES, Release, write_directory
 from tests.compatibility.shop import Get
-from tests.replicated.inside import store_of
 
 
 class State(NamedTuple):
@@ -129,11 +127,7 @@ def test_a_node_starts_from_the_selected_state(state: State, archive: Path, tmp_
             await system.wait_ready()
             assert commands == state.commands
             assert await system.ref("cart/counted").ask(Get("count")) == state.cart_count
-            active_format = store_formats.active_in(store_of(system).data)
-            if state.product is None:
-                assert active_format == 4
-            else:
-                assert active_format >= 5
-                assert await system.ref("product/a").ask(Find("by_name")) == [(state.product, "a")]
+            products = await system.ref("product/a").ask(Find("by_name"))
+            assert products == ([] if state.product is None else [(state.product, "a")])
 
     run(check)

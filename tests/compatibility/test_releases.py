@@ -290,11 +290,11 @@ async def find(system: DistributedActorSystem, index: str, *prefix: object) -> A
     return await system.ref("product/a").ask(Find(index, prefix))
 
 
-async def test_the_store_format_stays_as_it_was(saved: Saved) -> None:
-    expected = {Release(0, 3): 4, Release(0, 4): 4, Release(0, 5): 5}
+async def test_the_first_write_activates_the_newest_store_format(saved: Saved) -> None:
+    """[ACTOR-106]"""
     async with saved.start() as system:
         await system.ref("cart/new").ask("add")
-        assert store_formats.active_in(store_of(system).data) == expected[saved.release]
+        assert store_formats.active_in(store_of(system).data) == store_formats.newest()
 
 
 @since_0_5

@@ -11,14 +11,13 @@ from unittest.mock import patch
 from casty import DistributedActorSystem, JobContext
 from casty.archive import decisions
 from casty.base import platform
-from casty.cluster.system import parts_of
 from casty.testing.sim.files import SimulatedDisk
-from casty.wire import store_formats
 from tests.archive.faulty_bucket import FaultyBucket
 from tests.compatibility import catalog, shop
 from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Publish, Till
 from tests.compatibility.releases import CURRENT, DATA, MAPPED_FILES, read_directory, write_directory, write_zip
 from tests.compatibility.shop import cli
+from tests.replicated.inside import allow_format_5, keep_format_4
 
 
 def setup(system: DistributedActorSystem) -> None:
@@ -86,7 +85,7 @@ async def write_archive() -> None:
             await sleep_until(15)
             await system.ref("cart/counted").ask("add")
             await sleep_until(25)
-            await cli(system, "activate-format", str(max(store_formats.supported())), "--yes")
+            allow_format_5(system)
             await system.ref("product/a").ask(Describe("apple", 1, VALUES))
             await sleep_until(35)
             await system.ref("cart/counted").ask("add")
@@ -115,7 +114,7 @@ async def archiving_node(directory: Path) -> AsyncGenerator[DistributedActorSyst
     system = DistributedActorSystem(
         "127.0.0.1", 0, [], 1, node_id="n1", persistence_dir=directory, archive="s3://backups/shop"
     )
-    parts_of(system).engine.pipeline.first_format.number = min(store_formats.supported())
+    keep_format_4(system)
     setup(system)
     async with system:
         await system.wait_ready()

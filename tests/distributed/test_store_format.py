@@ -15,8 +15,9 @@ from tests.cluster.harness import client, free_port, node
 from tests.cluster.test_restores import recover
 from tests.distributed.inside import host_leases_of, tables_of, tell_built_in
 from tests.distributed.rooms import Journal, Where, host_of, room
+from tests.replicated.inside import allow_format_5, keep_format_4
 
-ADVICE = "casty activate-format 5"
+ADVICE = "is unavailable until the cluster is upgraded"
 
 
 async def assert_calls_fail_at_once(system: DistributedActorSystem) -> None:
@@ -30,8 +31,8 @@ async def assert_calls_fail_at_once(system: DistributedActorSystem) -> None:
 async def test_nothing_is_written_before_the_format_is_active(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """[ACTOR-106] SHARD-6: The activation takes effect without a restart."""
-    system = await cluster.start(1, store_format=4)
+    """[ACTOR-106] SHARD-6: A call is enough to make a leader activate the format."""
+    system = await cluster.start(1, keep_format_4)
     host = await cluster.add_node(Journal().host)
     await asyncio.sleep(5)
     assert ADVICE in caplog.text
@@ -41,7 +42,7 @@ async def test_nothing_is_written_before_the_format_is_active(
         await tell_built_in(system, "$lease/$host/room/n9", "take", 0, "n9", bytes(16), bytes(16), 1000)
     assert not host_leases_of(cluster.systems["n1"])
     assert not tables_of(cluster.systems["n1"])
-    await cluster.activate_format(5)
+    allow_format_5(cluster.systems["n1"])
     assert await cluster.run_on(host, lambda node: host_of(room(node, "a"))) == host
     assert await host_of(room(system, "a")) == host
 
@@ -51,7 +52,7 @@ async def test_a_host_asks_for_no_lease_before_the_format_is_active(
 ) -> None:
     """SHARD-6: The host does not rely on the leader's refusal, so this leader would grant any lease."""
     monkeypatch.setattr(LeaseActor, "_check_host", lambda *arguments: None)
-    system = await cluster.start(1, store_format=4)
+    system = await cluster.start(1, keep_format_4)
     await cluster.add_node(Journal().host)
     await asyncio.sleep(5)
     await assert_calls_fail_at_once(system)

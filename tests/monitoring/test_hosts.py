@@ -27,6 +27,7 @@ from tests.cluster.harness import BOUND, node, until
 from tests.monitoring.test_metrics import scrape
 from tests.monitoring.test_redaction import KEY, paths_with_key
 from tests.network.test_tls import Authority, authority
+from tests.replicated.inside import keep_format_4
 from tests.support.browser import page_at
 
 LEASE_EXPIRY_SECONDS = 13
@@ -65,11 +66,15 @@ async def room_status(system: DistributedActorSystem) -> dict[str, Any]:
     return status
 
 
-async def test_status_asks_for_the_format_rather_than_a_host_before_the_activation(cluster: Cluster) -> None:
-    system = await cluster.start(1, host_rooms, store_format=4)
+async def test_status_asks_for_an_upgrade_rather_than_a_host_before_the_activation(cluster: Cluster) -> None:
+    def previous_release(system: DistributedActorSystem) -> None:
+        host_rooms(system)
+        keep_format_4(system)
+
+    system = await cluster.start(1, previous_release)
     await asyncio.sleep(1)
     text = format_report(await fetch_report(system), "")
-    assert "casty activate-format 5" in text
+    assert "'room' is unavailable until the cluster is upgraded" in text
     assert "Start a node" not in text
 
 
@@ -135,7 +140,7 @@ async def test_a_host_is_shown_as_leaving_while_its_actors_stop(cluster: Cluster
 
 
 def test_a_leader_of_version_0_4_reports_no_distributed_types() -> None:
-    """Such a leader has no shard tables. The note about the store format explains why nothing is hosted."""
+    """Such a leader has no shard tables."""
     nodes = test_report.cluster("n1", "n2", "n3")
     nodes["n2"] |= {"shards": {}, "hosting": {"room": {"shards": 0, "actors": 0}}}
     report = Report(nodes)

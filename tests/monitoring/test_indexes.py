@@ -18,6 +18,7 @@ from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.metrics import Collector
 from casty.monitoring.report import Report
+from casty.replicated.leader.pipeline import Pipeline
 from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from tests.cli import test_report
@@ -165,12 +166,15 @@ async def test_a_stuck_build_does_not_hold_up_its_fix_or_a_rollback(
 
 
 @pytest.mark.extended
-async def test_a_deploy_does_not_wait_for_an_index_that_needs_a_newer_store_format(cluster: Cluster) -> None:
-    """[ACTOR-120] The format can be activated only after the deploy."""
-    deploy = await start(cluster, User, "a", store_format=4)
+async def test_a_deploy_does_not_wait_for_an_index_that_needs_an_upgraded_leader(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-120] No member activates store format 5, so waiting would not help."""
+    monkeypatch.setattr(Pipeline, "format_refusal", lambda self: "the leader stands in for Casty 0.5")
+    deploy = await start(cluster, User, "a")
     for node_id in NODES:
         assert await restart(deploy, Indexed, node_id)
-    assert "user.by_email  needs store format 5" in format_report(await fetch_report(deploy.system), "")
+    assert "user.by_email  needs an upgraded leader" in format_report(await fetch_report(deploy.system), "")
 
 
 @pytest.mark.parametrize(("state", "can_continue"), [("building", False), ("complete", True)])

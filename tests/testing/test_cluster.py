@@ -407,6 +407,7 @@ async def test_kill_also_closes_the_tasks_that_cleanup_code_starts(cluster: Clus
 
     async def start_work(system: DistributedActorSystem) -> None:
         tasks.append(asyncio.create_task(work(asyncio.get_running_loop())))
+        await asyncio.sleep(0)  # a task that has not started has nothing to clean up
 
     await cluster.start(1)
     await cluster.run_on("n1", start_work)

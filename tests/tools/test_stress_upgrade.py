@@ -11,11 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from casty.raft.types import Entry, EntryKind, Term
 from stress import cli
 from stress.nodes import CheckError
 from stress.transfers.accounts import Statement
-from stress.upgrade import directories, revisions
+from stress.upgrade import revisions
 from stress.upgrade import run as upgrade
 from stress.upgrade.ledger import Ledger
 from stress.upgrade.revisions import RevisionError, Version
@@ -124,31 +123,6 @@ def test_the_audit_ignores_only_later_transfers(tmp_path: Path) -> None:
     del steps["timer", 1]
     assert ledger.differences({1}, statements) == [
         "account 0: the timer of transfer 1 happened 0 times; expected 1"
-    ]
-
-
-def test_only_a_newer_format_adds_the_phases_that_need_one() -> None:
-    same = {phase.title for phase in upgrade.phases(5, None)}
-    newer = {phase.title for phase in upgrade.phases(5, 6)}
-    assert "deploy an index and a distributed actor" in same
-    assert "activate format 5 while n3 is old" in same
-    assert not any(title.startswith("try to") for title in same)
-    assert same | {"activate format 6"} < newer
-
-
-def test_a_refusal_must_keep_the_snapshots_and_the_committed_entries() -> None:
-    entry = Entry(Term(1), EntryKind.COMMAND, b"a")
-    other = Entry(Term(2), EntryKind.COMMAND, b"a")
-    before = directories.Contents({"a": b"1", "b": b"2"}, {1: entry, 2: entry, 3: entry})
-    extended = before._replace(entries={1: entry, 2: entry, 3: other, 4: other})
-    assert directories.changes(before, extended, committed=2) == []
-    damaged = directories.Contents({"a": b"0", "c": b"2"}, {2: other})
-    assert directories.changes(before, damaged, committed=2) == [
-        "snapshot a",
-        "snapshot b",
-        "snapshot c",
-        "entry 1",
-        "entry 2",
     ]
 
 

@@ -15,7 +15,6 @@ from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.erase import erase
 from casty.cli.admin.members import change_members, transfer
-from casty.cli.admin.repairs import activate_format
 from casty.cli.admin.status import fetch_report, render_status, show_status
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
@@ -37,7 +36,6 @@ COMMANDS = {
     "transfer-leadership": transfer,
     "backup": back_up,
     "erase": erase,
-    "activate-format": activate_format,
     "actors": run_actors,
 }
 

@@ -18,7 +18,6 @@ from casty.base.platform import CHECKS
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
 from casty.cli.dev import breakpoints
-from casty.wire import store_formats
 
 SIZE: Final = 3
 """The smallest cluster that survives the loss of a node."""
@@ -165,22 +164,6 @@ class LocalCluster:
                     )
                 await asyncio.sleep(POLL_SECONDS)
             self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")
-
-    async def activate_newest_format(self) -> None:
-        """Activate the newest store format, unless the leader already has. Raise CommandError on failure."""
-        number = max(store_formats.supported())
-        leader = await self.leader()
-        if (await leader.status()).get("format") == number:
-            return
-        command = [sys.executable, "-m", "casty", "activate-format", str(number), "--yes"]
-        lines: list[str] = []
-        child = await Child.start([*command, "--seeds", self.seeds], {}, lines.append)
-        try:
-            await asyncio.wait([child.ended])
-        finally:
-            await child.end()
-        if child.ended.result() != 0:
-            raise CommandError("\n".join([f"could not activate store format {number}:", *lines]))
 
     def arguments_for(self, node: LocalNode) -> list[str]:
         """Return the `casty` command line that starts the node."""

@@ -16,8 +16,7 @@ from casty.cli.node.application import load
 from casty.cli.node.process import start_logging
 from casty.cli.node.run import create_system, serve
 from casty.cli.node.settings import settings_from
-from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.wire import store_formats
+from casty.cluster.system import DistributedActorSystem
 
 
 class InProcessNode:
@@ -67,10 +66,6 @@ class InProcessNode:
     async def _wait_ready(self, system: DistributedActorSystem) -> None:
         check_size(len(system.members), 1)
         await system.wait_ready()
-
-    async def activate_newest_format(self) -> None:
-        """Activate the newest store format."""
-        await parts_of(self._system).activate_format(max(store_formats.supported()))
 
     async def stop(self) -> None:
         """Shut the node down gracefully."""

@@ -122,7 +122,6 @@ class _Run:
             http=arguments.http,
             size=arguments.nodes,
         )
-        self._is_new = not is_data_directory(folder / "n1")
         """A new cluster gets the newest format at once, before its user can kill a node or append a command."""
         self._children: list[Child] = []
         self._status: asyncio.Future[int] | None = None
@@ -210,8 +209,6 @@ class _Run:
         takes_input = not commands or os.isatty(0)
         try:
             await cluster.start(cluster.nodes)
-            if self._is_new:
-                await cluster.activate_newest_format()
             leader = await cluster.leader()
             self._show("dev", f"the cluster is ready, and {leader.name} leads. CASTY_SEEDS={cluster.seeds}")
             if takes_input:
@@ -268,8 +265,6 @@ class _InProcessRun(_Run):
     @override
     async def _work(self, commands: list[list[str]]) -> None:
         ready = await self._node.start(self._fail)
-        if self._is_new:
-            await self._node.activate_newest_format()
         self._show("dev", f"n1 runs in this process with no time limit; its page is http://{ready['http']}/")
         self._show("dev", f"the cluster is ready; press Ctrl-C to stop it. CASTY_SEEDS={ready['listen']}")
         try:

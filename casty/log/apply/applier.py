@@ -93,8 +93,6 @@ class Applier:
         self.calls = ReentrancyGuard()
         self.is_active = False
         """Whether the application keeps replicated state on this node. If not, commands are only stored."""
-        self.has_history = False
-        """Whether the store has processed a command, a batch or a snapshot. If not, the cluster may be new."""
         self.snapshotter = Snapshotter(self.calls, schedule, save, self._snapshot_refusal, self._wake)
         self.needs_flush: Callable[[], bool] = lambda: False
         """Returns whether the store is out of memory, and a snapshot can be expected to free some."""
@@ -263,8 +261,6 @@ class Applier:
             index = Index(number)
             proposal = proposal_at(item, index)
             self._schedule.count(len(entry.data))
-            if entry.kind is EntryKind.COMMAND:
-                self.has_history = True
             if self._sources.skips.names(index):
                 self._skip(index, entry, proposal)
             elif is_batch(entry):
@@ -330,7 +326,6 @@ class Applier:
         if self._has_ended:
             return
         install()
-        self.has_history = True
         self.in_store.advance(index)
         self._callback.backlog.add(Restored(snapshot))
         for name in self._sources.skips.up_to(index):

@@ -146,7 +146,7 @@ def index[*V](method: Callable[[Any], Iterable[tuple[*V]]]) -> Index[*V]:
     anything.
 
     The method's name identifies the index. Rename the method when its meaning changes, so that Casty builds
-    the index again, and delete it to drop the index. Indexes need store format 5.
+    the index again, and delete it to drop the index.
 
     Args:
         method: A method that returns or yields the actor's entries, at most 1,000. Each is a tuple of `str`,

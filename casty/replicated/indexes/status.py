@@ -7,7 +7,6 @@ from typing import Literal, NamedTuple
 
 from casty.base.sorted_map import OrderedMap
 from casty.replicated.execution.index_entries import DeclaredIndex
-from casty.replicated.execution.indexing import feature_name
 from casty.replicated.store import keys as store_keys
 from casty.replicated.store.index_keys import IndexKeys, IndexState, stored_indexes
 from casty.replicated.store.keys import ACTORS
@@ -65,8 +64,8 @@ def _describe_stored(data: OrderedMap, keys: IndexKeys, state: IndexState) -> In
 def _describe_missing(data: OrderedMap, keys: IndexKeys, *, is_unique: bool) -> IndexStatus:
     total = _count_actors(data, keys.actor_type)
     if store_formats.active_in(data) < store_formats.INDEXES:
-        advice = store_formats.advice(feature_name(keys), store_formats.INDEXES)
-        return IndexStatus(keys.actor_type, keys.name, is_unique, "waiting", 0, total, reason=advice)
+        reason = store_formats.explain_unavailable(f"the index {keys}")
+        return IndexStatus(keys.actor_type, keys.name, is_unique, "waiting", 0, total, reason=reason)
     reason = "the build starts when a member that declares the index becomes the leader"
     return IndexStatus(keys.actor_type, keys.name, is_unique, "building", 0, total, reason=reason)
 

@@ -14,6 +14,7 @@ import pytest
 
 import casty
 from casty.replicated.indexes import manager
+from casty.replicated.leader.pipeline import Pipeline
 from casty.testing import Cluster
 from tests.cli.test_actors import casty as command
 from tests.processes.nodes import ALONE, BOUND
@@ -95,16 +96,20 @@ async def test_a_duplicate_stops_the_build_until_it_is_removed(cluster: Cluster)
 
 
 @pytest.mark.extended
-async def test_nothing_is_stored_before_format_5_is_active(cluster: Cluster) -> None:
-    """[ACTOR-120]"""
-    system = await cluster.start(3, App(UniquePerson), store_format=4)
-    await update(system, 1, "a")
-    with pytest.raises(casty.NotExecutedError, match="casty activate-format 5"):
-        await emails(system)
-    for member in cluster.systems.values():
-        assert not index_keys(member)
-        assert status(member)["by_email"].state == "waiting"
-    await cluster.activate_format(5)
+async def test_nothing_is_stored_before_format_5_is_active(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-106] [ACTOR-120] A leader that declares an index activates the format without a write."""
+    with monkeypatch.context() as patch:
+        patch.setattr(Pipeline, "format_refusal", lambda self: "the leader stands in for Casty 0.5")
+        system = await cluster.start(3, App(SharingPerson))
+        await update(system, 1, "a")
+        with pytest.raises(casty.NotExecutedError, match="is not built yet"):
+            await emails(system)
+        for member in cluster.systems.values():
+            assert not index_keys(member)
+            assert status(member)["by_email"].state == "waiting"
+    await cluster.restart(await cluster.leader())
     assert await emails(system) == [("a", "1")]
 
 

@@ -11,8 +11,9 @@ from zlib import crc32
 
 import pytest
 
-from casty import ChangeRefusedError, DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, StorageError
 from casty.base import platform
+from casty.cli.admin.repairs import ask
 from casty.cli.admin.run import COMMANDS
 from casty.cli.arguments import parse
 from casty.cli.main import main
@@ -85,47 +86,25 @@ def format_of(system: DistributedActorSystem) -> int:
 
 
 @pytest.mark.extended
-async def test_a_cluster_can_be_upgraded_and_rolled_back(cluster: Cluster, upgraded: set[str]) -> None:
-    """[ACTOR-106], FORMAT-1: Either release may lead, and upgrading every member activates nothing."""
-    system = await cluster.start(3, setup, store_format=4)
-    notes = system.ref("notes/1", Notes)
-    for change in (upgraded.add, upgraded.remove):
-        for name in MEMBERS:
-            change(name)
-            await cluster.restart(name)
-            await system.transfer_leadership(name)
-            await notes.ask(name)
-            status = await casty(system, "status")
-            assert ("Store format 4 is active" in status) == bool(upgraded)
-            assert ("n2: 4 and 5" in status) == ("n2" in upgraded)
-            assert ("casty activate-format 5" in status) == (len(upgraded) == 3)
-    assert await notes.ask("") == "n1n2n3" * 2
-
-
-@pytest.mark.extended
-async def test_activation_needs_every_member(cluster: Cluster, upgraded: set[str]) -> None:
-    """[ACTOR-106], FORMAT-2: The leader and learners count too, and activation cannot be undone."""
+async def test_a_member_that_lacks_the_format_prevents_its_activation(
+    cluster: Cluster, upgraded: set[str]
+) -> None:
+    """[ACTOR-106], FORMAT-1, FORMAT-2: It counts as the leader, as a learner, and while it is down."""
     upgraded.update(("n1", "n2"))
-    system = await cluster.start(3, setup, store_format=4)
-    await system.transfer_leadership("n3")
-    with pytest.raises(ChangeRefusedError, match="5: n3 does not support it;"):
-        await casty(system, "activate-format 5 --yes")
+    system = await cluster.start(3, setup)
+    notes = system.ref("notes/1", Notes)
+    for name in reversed(MEMBERS):
+        await system.transfer_leadership(name)
+        await notes.ask(name)
     await system.change_members(learners=["n3"])
-    with pytest.raises(ChangeRefusedError, match="5: n3 does not support it;"):
-        await casty(system, "activate-format 5 --yes")
+    await cluster.kill("n3")
+    answer = await ask(system, {"op": "activate", "format": 5}, 5.0)
+    assert answer["refusal"] == "n3 does not support it"
+    assert set(map(format_of, cluster.systems.values())) == {4}
     upgraded.add("n3")
     await cluster.restart("n3")
-    await cluster.kill("n3")
-    with pytest.raises(ChangeRefusedError, match="5: n3 is not connected;"):
-        await casty(system, "activate-format 5 --yes")
-    await cluster.restart("n3")
-    assert set(map(format_of, cluster.systems.values())) == {4}
-    for _ in range(2):
-        assert "Store format 5 is active." in await casty(system, "activate-format 5 --yes")
-    with pytest.raises(ChangeRefusedError, match="format 5 is already active"):
-        await casty(system, "activate-format 4 --yes")
-    assert set(map(format_of, cluster.systems.values())) == {5}
-    assert "activate-format" not in await casty(system, "status")
+    assert await notes.ask("") == "n3n2n1"
+    await until(lambda: set(map(format_of, cluster.systems.values())) == {5})
 
 
 @pytest.mark.extended
@@ -136,8 +115,7 @@ async def test_a_late_rollback_stops_the_member_and_loses_nothing(
     """[ACTOR-107], FORMAT-3."""
     upgraded.update(MEMBERS)
     is_paged = source == "paged snapshot"
-    system = await cluster.start(3, setup, store_format=4, max_store_size=1 << 20 if is_paged else 1 << 30)
-    await casty(system, "activate-format 5 --yes")
+    system = await cluster.start(3, setup, max_store_size=1 << 20 if is_paged else 1 << 30)
     for number in range(12):
         await system.ref(f"notes/{number}", Notes).ask("x" * 50_000)
     await asyncio.sleep(1)

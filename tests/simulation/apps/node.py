@@ -15,6 +15,7 @@ from casty.testing.sim.process import Process
 from casty.types import DeadLetter
 from tests.client.inside import client_parts
 from tests.cluster.inside import node_parts
+from tests.replicated.inside import keep_format_4
 from tests.simulation.apps import bank_clients, room_clients, workloads
 from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
@@ -25,6 +26,7 @@ from tests.simulation.apps.deliveries import add_deliveries, add_delivery_worker
 from tests.simulation.apps.engine import EngineHooks, watch_requests
 from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.jobs import add_workers
+from tests.simulation.apps.plan import KEEPS_FORMAT_4
 from tests.simulation.apps.rooms import Reminder, Visit
 
 if TYPE_CHECKING:
@@ -148,11 +150,8 @@ class Node(Program):
         add_hostile(system, self if self.is_member else None)
         if "articles" in plan.work:
             add_articles(system, self)
-            if plan.begins_with_format_4:  # declaring an index would otherwise activate format 5 at once
-                parts.engine.pipeline.first_format.number = 4
-        elif plan.begins_with_format_4 and self.host.boots == 1:
-            # Under pytest, the name collisions of other tests' classes would be a first write, and activate 5.
-            parts.engine.pipeline.first_format.number = 4
+        if KEEPS_FORMAT_4 in self.features:
+            keep_format_4(system)
         if self.host in world.rooms.hosts:
             room_clients.distribute(self, system)
         self.engine = EngineHooks(self, parts)

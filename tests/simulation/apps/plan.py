@@ -36,6 +36,9 @@ AROUND_ROOMS = ("restore", "restore", "recover", "deploy", "failover", "deaf lea
 ARTICLE_SEEDS = (24, 27, 29, 38)
 """The seeds with these remainders modulo `ARTICLE_PERIOD` simulate secondary indexes, and little else."""
 ARTICLE_PERIOD = 42
+KEEPS_FORMAT_4 = "keeps format 4"
+"""The feature of a version that, like Casty 0.5, does not activate store format 5 by itself."""
+
 ARTICLE_EVENTS = ("index activation", "index rollback", "index migration", "index repairs", "observed index")
 AROUND_ARTICLES = ("restore", "restore", "full disks", "full disks", "recover", "power cuts", "fall behind")
 """The other events that a seed with articles can draw."""

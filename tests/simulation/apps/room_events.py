@@ -7,11 +7,10 @@ import math
 from collections.abc import Generator
 from functools import partial
 
-from casty import ChangeRefusedError
-from casty.cli.admin.repairs import ask
 from casty.testing.sim.process import Host
 from tests.simulation.apps import health, room_clients
 from tests.simulation.apps.node import Node
+from tests.simulation.apps.plan import KEEPS_FORMAT_4
 from tests.simulation.apps.rooms import FLAKY, HOOK_SECONDS, KEYS, STOP_TIMEOUT
 from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
@@ -246,13 +245,8 @@ def watched_room(world: World) -> None:
 # ------------------------------------------------------------------------------------------------- store format
 
 
-def begin_with_format_4(world: World) -> None:
-    """Append a command before the first batch, so that the new cluster keeps store format 4."""
-    world.retry_on_leader("a new cluster accepts commands", lambda node: node.append(2.0))
-
-
 def format_activation(world: World) -> None:
-    """Distribute rooms under store format 4, where calls must fail at once, and then activate format 5."""
+    """Distribute rooms under store format 4, where calls must fail at once, and then upgrade the members."""
     health.become_healthy(world)
     world.healthy_since = math.inf
     for position in world.plan.room_hosts:
@@ -263,20 +257,10 @@ def format_activation(world: World) -> None:
     for host in world.nodes:
         began = world.clock.now
         failure = world.try_on(host, partial(room_clients.ask, key=KEYS[0]))
-        if "activate-format 5" not in str(failure) or world.clock.now > began + START_SECONDS:
+        if "until the cluster is upgraded" not in str(failure) or world.clock.now > began + START_SECONDS:
             world.fail("a call under format 4 fails at once, with advice", f"{world.name_of(host)}: {failure}")
-    activate_format(world)
-
-
-def activate_format(world: World) -> None:
-    """Activate store format 5, as `casty activate-format` does."""
-
-    async def activate(node: Node) -> None:
-        answer = await ask(node.started, {"op": "activate", "format": 5}, 5.0)
-        if answer.get("refusal"):
-            raise ChangeRefusedError(answer["refusal"])
-
-    world.retry_on_leader("a healthy cluster activates a format", activate)
+    world.roll_out(world.features[world.members[0]] - {KEEPS_FORMAT_4}, world.members)
+    require_service(world)
 
 
 EVENTS = (

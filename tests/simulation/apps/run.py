@@ -48,8 +48,6 @@ def _simulate(world: World) -> None:
     """Start the cluster, run the plan's events, and make the final checks."""
     for host in world.hosts:
         world.start(host)
-    if world.plan.begins_with_format_4:
-        room_events.begin_with_format_4(world)
     health.require_service(world)
     if "articles" in world.plan.work:
         article_events.begin(world)

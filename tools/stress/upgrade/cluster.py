@@ -11,7 +11,7 @@ from typing import Final
 from stress.nodes import CheckError, Nodes
 from stress.upgrade import process
 from stress.upgrade.ledger import Ledger, Reply
-from stress.upgrade.processes import FIRST_FORMAT, CommandError, Processes
+from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, Processes
 
 MEMBERS: Final = ("n1", "n2", "n3")
 CLIENTS: Final = {"old-client": "old", "new-client": "new"}
@@ -32,7 +32,7 @@ class Cluster(Processes):
         self._has_features = False
 
     async def form(self) -> None:
-        """Start all members on the old version with `FIRST_FORMAT`, and a client on each version."""
+        """Start all members on the old version, and a client on each version."""
         for name in MEMBERS:
             await self._start_member(name, "old")
         for name in MEMBERS:
@@ -40,8 +40,6 @@ class Cluster(Processes):
         # A snapshot includes the callback's state, and so the signature, only after the first command.
         await self._call(MEMBERS[0], "append", 1)
         await self._call(MEMBERS[0], "issue_cards")
-        # That command kept the cluster from choosing the newest format. If it did not, this activation fails.
-        await self.activate(FIRST_FORMAT, "old")
         for index, (name, version) in enumerate(CLIENTS.items()):
             files = str(self._nodes.folder / name)
             await self._start(
@@ -72,32 +70,17 @@ class Cluster(Processes):
         await self._wait_for_restore(name, {self._signature(sender) for sender in senders})
         await self._wait_until_ready(name)
 
-    async def activate(self, store_format: int, version: str) -> None:
-        """Activate a store format with a version's `casty` command. Raise CommandError if it fails."""
+    async def check_old_format(self) -> None:
+        """Check that Casty 0.5 has kept the old store format, as it does if the log begins with a command."""
+        for name in MEMBERS:
+            await self._check_format(name, OLD_FORMAT)
+
+    async def check_new_format(self) -> None:
+        """Check that a leader has activated the new store format, and that Casty 0.5's command agrees."""
+        for name in MEMBERS:
+            await self._check_format(name, NEW_FORMAT)
         options = ["--cluster", self._nodes.folder.name, "--seeds", ",".join(self._seeds())]
-        await self._casty(version, "activate-format", str(store_format), "--yes", *options)
-
-    async def activate_too_early(self, store_format: int, old_member: str) -> None:
-        """Check that the leader refuses to activate a store format while a member runs the old version."""
-        try:
-            await self.activate(store_format, "new")
-        except CommandError as error:
-            if f"{old_member} does not support it" not in str(error):
-                raise
-        else:
-            raise CheckError(f"store format {store_format} was activated although a member does not support it")
-
-    async def roll_back_too_late(self, name: str, store_format: int, *, snapshot: bool) -> None:
-        """Check that the old version refuses a member's data, and restart the member on the new version.
-
-        With `snapshot`, the activation is in the member's snapshot. Otherwise it is only in the log.
-        """
-        if snapshot:
-            await self._call(name, "snapshot")
-        settings = self._member_settings(name, "old")
-        await self._check_refusal(name, self._nodes.folder / name, store_format, "member", **settings)
-        await self._start_member(name, "new")
-        await self._wait_until_ready(name)
+        await self._casty("old", "activate-format", str(NEW_FORMAT), "--yes", *options)
 
     async def deploy_features(self) -> None:
         """Restart each member with indexes and a distributed actor, and use them."""

@@ -9,7 +9,7 @@ from stress.nodes import CheckError
 from stress.transfers.accounts import OPENING_BALANCE, Statement, Transfer
 from stress.upgrade.ledger import Reply
 from stress.upgrade.process import ACCOUNTS
-from stress.upgrade.processes import FIRST_FORMAT, Processes
+from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, Processes
 
 NAME: Final = "embedded"
 
@@ -20,15 +20,18 @@ DELAY_SECONDS: Final = 3600.0
 class Embedded(Processes):
     """The upgrade drill for a single embedded node, which it restarts alternately on both versions."""
 
-    async def run(self, old_format: int, new_format: int) -> None:
-        """Upgrade, roll back, activate `new_format`, and restore the old version's backup.
+    async def run(self, *, has_old_format: bool) -> None:
+        """Upgrade, roll back, deploy indexes, and restore the old version's backup.
 
         Args:
-            old_format: The newest store format that the old version supports.
-            new_format: The newest store format that the new version supports.
+            has_old_format: Whether the old version can start with the old store format.
         """
         replies: dict[Transfer, Reply] = {}
-        await self._open("old", "data", store_format=FIRST_FORMAT)
+        if has_old_format:
+            await self._open("old", "data", store_format=OLD_FORMAT)
+            await self._check_format(NAME, OLD_FORMAT)
+        else:
+            await self._open("old", "data")
         await self._call(NAME, "issue_cards")
         await self._transfer(replies)
         await self._call(NAME, "snapshot")
@@ -42,23 +45,20 @@ class Embedded(Processes):
         for version in ("new", "old"):
             await self._open(version, "data")
             statements = await self._verify(replies, statements)
+            await self._check_format(NAME, NEW_FORMAT)
             await self._stop(NAME)
 
-        await self._open("new", "data", store_format=new_format, has_features=True)
+        await self._open("new", "data", has_features=True)
         await self._check_features([NAME])  # before the transfers, which would supply missing entries
-        statements = await self._verify(replies, statements)
+        await self._verify(replies, statements)
         await self._check_features([NAME])
-        if new_format > old_format:
-            directory = self._nodes.folder / "data"
-            await self._check_refusal(NAME, directory, new_format, "embedded", directory=str(directory))
-            await self._open("new", "data", has_features=True)
-            await self._verify(replies, statements)
         await self._stop(NAME)
 
         await self._casty("new", "restore", backup, str(self._nodes.folder / "restored"), "--node-id", "n1")
         await self._open("new", "restored")
         await self._casty("new", "actors", "resume", "--seeds", self._nodes.running[NAME].listen)
         await self._verify(backed_up_replies, backed_up_statements)
+        await self._check_format(NAME, NEW_FORMAT)
         await self._stop(NAME)
 
     async def _open(self, version: str, directory: str, **options: object) -> None:

@@ -17,7 +17,7 @@ import random
 import sys
 import traceback
 from collections.abc import Awaitable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import astuple
 from functools import partial
 from pathlib import Path
@@ -26,7 +26,8 @@ from typing import Any, Final
 from child import read_line
 
 from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect, embedded
-from casty.errors import StorageError
+from casty.cluster.system import parts_of
+from casty.wire import store_formats
 from stress.nodes import EXPECTED, POLL_SECONDS, retry, until_answered
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
 from stress.upgrade import features
@@ -130,8 +131,8 @@ class Node(Process):
         """Ask a `features.Room` once, and return the outcome as `attempt` does."""
         return await attempt(self._system.ref(f"room/{room}", features.Room).ask(None))
 
-    async def last_applied(self) -> int:
-        return self._system.last_applied
+    async def store_format(self) -> int:
+        return store_formats.active_in(parts_of(self._system).engine.store.data)
 
     async def snapshot(self) -> None:
         await self._system.create_snapshot()
@@ -244,32 +245,11 @@ def create_member(
     return system, Member(system, signature)
 
 
-def open_embedded(
-    directory: str, *, has_features: bool = False, **options: Any
-) -> AbstractAsyncContextManager[DistributedActorSystem]:
+async def run_embedded(directory: str, *, has_features: bool = False, **options: Any) -> None:
     setup = partial(declare, has_features=has_features)
-    return embedded(directory, setup, port=0, transaction_timeout=0, **options)
-
-
-async def run_embedded(**settings: Any) -> None:
-    async with open_embedded(**settings) as system:
+    async with embedded(directory, setup, port=0, transaction_timeout=0, **options) as system:
         print(system.listen, flush=True)
         await Node(system).serve_commands()
-
-
-async def run_refusal(role: str, **settings: Any) -> None:
-    """Run a member or an embedded node that must refuse its data directory, and print its error."""
-    try:
-        if role == "member":
-            system, _ = create_member(**settings)
-            await system.serve()
-        else:
-            async with open_embedded(**settings):
-                pass
-    except StorageError as error:
-        print(repr(error), flush=True)
-    else:
-        print("no error", flush=True)
 
 
 async def run_member(**settings: Any) -> None:
@@ -294,8 +274,6 @@ def main() -> None:
             asyncio.run(run_member(**settings))
         case "embedded":
             asyncio.run(run_embedded(**settings))
-        case "refusal":
-            asyncio.run(run_refusal(**settings))
         case _:
             asyncio.run(run_client(**settings))
 

@@ -18,7 +18,7 @@ from child import Child, spawn
 
 from stress.nodes import CheckError, Nodes
 from stress.transfers.accounts import Statement
-from stress.upgrade import directories, process
+from stress.upgrade import process
 
 TOOLS: Final = Path(__file__).resolve().parents[2]
 
@@ -27,8 +27,11 @@ WAIT_SECONDS: Final = 90.0
 
 POLL_SECONDS: Final = 0.2
 
-FIRST_FORMAT: Final = 4
-"""The store format that a run starts with, because a cluster may have kept it through earlier upgrades."""
+OLD_FORMAT: Final = 4
+"""The store format that Casty 0.5 starts with here, because it may have kept it through earlier upgrades."""
+
+NEW_FORMAT: Final = 5
+"""The store format that a leader of Casty 0.6 or later activates by itself."""
 
 ROOMS: Final = 12
 """The number of distributed actors that a check calls."""
@@ -122,22 +125,11 @@ class Processes:
             output = path.read_text(encoding="utf-8", errors="replace").strip()
             raise CommandError(f"{title} exited with status {status}: {output}")
 
-    async def _check_refusal(
-        self, name: str, data: Path, store_format: int, role: str, **settings: object
-    ) -> None:
-        """Stop a node, and check that the old version refuses to open its directory `data` or to change it."""
-        committed = await self._call(name, "last_applied")
-        await self._stop(name)
-        before = directories.read(data)
-        if committed not in before.entries:
-            raise CheckError(f"{name} applied entry {committed}, but its log does not have it")
-        error = await self._launch(name, "old", "refusal", {"role": role, **settings})
-        await self._nodes.end([name], gracefully=True)
-        if f"has store format {store_format}," not in error:
-            raise CheckError(f"{name} (old) must refuse store format {store_format}, but reported: {error}")
-        changed = directories.changes(before, directories.read(data), committed)
-        if changed:
-            raise CheckError(f"{name} (old) refused its data, but changed {', '.join(changed[:20])}")
+    async def _check_format(self, name: str, expected: int) -> None:
+        """Raise CheckError unless a node's store has this format."""
+        found = await self._call(name, "store_format")
+        if found != expected:
+            raise CheckError(f"{name} ({self.versions[name]}) has store format {found}; expected {expected}")
 
     async def _check_features(self, names: Sequence[str]) -> None:
         """Wait until the indexes match their actors, and these nodes reach the same instance of each room."""

@@ -62,11 +62,11 @@ def version_in(tree: Path) -> Version:
     return version
 
 
-def newest_format(tree: Path) -> int:
-    """Return the newest store format that the `casty` package in a directory supports."""
-    program = "from casty.wire.store_formats import supported; print(max(supported()))"
+def keeps_old_format(tree: Path) -> bool:
+    """Return whether the `casty` package in a directory leaves store formats to the operator, as 0.5 does."""
+    program = "import casty, inspect; print('store_format' in inspect.signature(casty.embedded).parameters)"
     # `python -c` looks in the working directory first.
-    return int(subprocess.check_output([sys.executable, "-c", program], cwd=tree))
+    return subprocess.check_output([sys.executable, "-c", program], cwd=tree).strip() == b"True"
 
 
 def resolve(repository: Path, name: str) -> Revision:

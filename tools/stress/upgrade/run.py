@@ -9,9 +9,8 @@ transaction between two actors that writes to a table, sends a message, starts a
 Each version leads a mixed cluster, opens the other's data directories and installs the other's snapshot.
 One leader is killed with SIGKILL.
 
-The cluster starts with store format 4. During the second upgrade, while one member is still old, the test
-activates the newest format that both versions support. If the new version has a format that the old one lacks,
-the test activates that after the upgrade, and tries to roll back two members. It then deploys indexes and a
+Casty 0.5 starts the cluster with store format 4. The first leader of the new version must activate format 5 by
+itself, and the rollback runs under that format. After the second upgrade, the test deploys indexes and a
 distributed actor. Finally, an embedded node is upgraded and rolled back, and the new version restores a backup
 of the old one.
 
@@ -22,8 +21,7 @@ The test fails if, in any phase,
 - a transfer, message, timer or job result is lost or duplicated, or a timer fires early;
 - a transfer that either client resends with its idempotency key gets a different reply;
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
-- the leader activates a format that a member lacks;
-- the old version accepts data in the newer format, or changes a snapshot or a committed entry of that data;
+- the new version does not activate format 5, or `casty activate-format 5` of Casty 0.5 then fails;
 - an index differs from its actors, or a unique index accepts a value that the old version stored;
 - two members reach different instances of a distributed actor;
 - a process imports any module of Casty from the wrong tree.
@@ -43,7 +41,7 @@ from stress.nodes import Nodes
 from stress.upgrade import revisions
 from stress.upgrade.cluster import MEMBERS, Cluster
 from stress.upgrade.embedded import Embedded
-from stress.upgrade.processes import FIRST_FORMAT, TOOLS
+from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, TOOLS
 
 CHECKOUT: Final = TOOLS.parent
 
@@ -56,8 +54,10 @@ class Phase(NamedTuple):
     action: Callable[[Cluster], Awaitable[None]]
 
 
-UPGRADE_AND_ROLLBACK: Final = (
-    Phase("upgrade n1", "n1", lambda cluster: cluster.switch("n1", "new")),
+START: Final = Phase("start the old version", "n2", Cluster.form)
+FIRST_UPGRADE: Final = Phase("upgrade n1", "n1", lambda cluster: cluster.switch("n1", "new"))
+
+LATER_PHASES: Final = (
     Phase("send n1 a snapshot of the old version", "n2", lambda cluster: cluster.send_snapshot("n2", "n1")),
     Phase("upgrade the leader n2", "n3", lambda cluster: cluster.switch("n2", "new")),
     Phase("send n3 a snapshot of the new version", "n1", lambda cluster: cluster.send_snapshot("n1", "n3")),
@@ -67,60 +67,31 @@ UPGRADE_AND_ROLLBACK: Final = (
     ),
     Phase("roll back n2", "n1", lambda cluster: cluster.switch("n2", "old")),
     Phase("roll back the leader n1", "n1", lambda cluster: cluster.switch("n1", "old")),
+    Phase("upgrade the leader n1 again", "n2", lambda cluster: cluster.switch("n1", "new")),
+    Phase("upgrade the leader n2 again", "n3", lambda cluster: cluster.switch("n2", "new")),
+    Phase("upgrade n3 again", "n1", lambda cluster: cluster.switch("n3", "new")),
+    Phase("deploy an index and a distributed actor", "n3", Cluster.deploy_features),
 )
 
 
-def phases(old_format: int, newer_format: int | None) -> list[Phase]:
-    """Return the phases of a run. `newer_format` is the new version's store format, if the old one lacks it."""
-    result = [
-        Phase(f"start the old version with format {FIRST_FORMAT}", "n2", Cluster.form),
-        *UPGRADE_AND_ROLLBACK,
-        Phase("upgrade the leader n1 again", "n2", lambda cluster: cluster.switch("n1", "new")),
-        Phase("upgrade the leader n2 again", "n1", lambda cluster: cluster.switch("n2", "new")),
-        Phase(
-            f"activate format {old_format} while n3 is old",
-            "n3",
-            lambda cluster: cluster.activate(old_format, "new"),
-        ),
+def phases(*, has_old_format: bool) -> list[Phase]:
+    """Return the phases of a run. `has_old_format` is whether the old version starts with store format 4."""
+    if not has_old_format:
+        return [START, FIRST_UPGRADE, *LATER_PHASES]
+    return [
+        START,
+        Phase(f"check that the cluster has store format {OLD_FORMAT}", "n2", Cluster.check_old_format),
+        FIRST_UPGRADE,
+        Phase(f"check that n1 has activated store format {NEW_FORMAT}", "n1", Cluster.check_new_format),
+        *LATER_PHASES,
     ]
-    last_upgrade = Phase("upgrade n3 again", "n1", lambda cluster: cluster.switch("n3", "new"))
-    if newer_format is None:
-        result.append(last_upgrade)
-    else:
-        result += [
-            Phase(
-                f"try to activate format {newer_format} while n3 is old",
-                "n3",
-                lambda cluster: cluster.activate_too_early(newer_format, "n3"),
-            ),
-            last_upgrade,
-            Phase(
-                f"activate format {newer_format}", "n1", lambda cluster: cluster.activate(newer_format, "new")
-            ),
-            Phase(
-                "try to roll back n3, which has the activation in its log",
-                "n3",
-                lambda cluster: cluster.roll_back_too_late("n3", newer_format, snapshot=False),
-            ),
-            Phase(
-                "try to roll back n2, which has the activation in its snapshot",
-                "n2",
-                lambda cluster: cluster.roll_back_too_late("n2", newer_format, snapshot=True),
-            ),
-        ]
-    result.append(Phase("deploy an index and a distributed actor", "n3", Cluster.deploy_features))
-    return result
 
 
 async def run(folder: Path, old: Path, new: Path) -> None:
     """Upgrade from the `casty` package in `old` to the one in `new`: first a cluster, then an embedded node."""
     trees = {"old": old, "new": new}
-    old_format = revisions.newest_format(old)
-    new_format = revisions.newest_format(new)
-    newer_format = new_format if new_format > old_format else None
-    if newer_format is None:
-        print(f"the new version has no format after {old_format}, so this run tests no refusal")
-    plan = phases(old_format, newer_format)
+    has_old_format = revisions.keeps_old_format(old)
+    plan = phases(has_old_format=has_old_format)
     async with Nodes("upgrade", folder) as nodes:
         cluster = Cluster(nodes, trees)
         for number, phase in enumerate(plan, 1):
@@ -141,7 +112,7 @@ async def run(folder: Path, old: Path, new: Path) -> None:
         await cluster.finish()
         print(f"{len(cluster.ledger.transfers):,} transfers were audited on every member and client")
         print("embedded node: open the old version's directory and its backup", flush=True)
-        await Embedded(nodes, trees).run(old_format, new_format)
+        await Embedded(nodes, trees).run(has_old_format=has_old_format)
 
 
 def _revision(name: str) -> revisions.Revision:

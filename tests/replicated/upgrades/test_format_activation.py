@@ -1,0 +1,127 @@
+"""When a leader moves a cluster from store format 4 to 5."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from casty import DistributedActorSystem, ReplicatedContext, embedded
+from casty.cli.admin.repairs import ask
+from casty.replicated.store.state_machine import Writes
+from casty.replicated.upgrades.compatibility_check import CompatibilityCheck
+from casty.testing import Cluster
+from tests.replicated.inside import followers, keep_format_4, store_of
+from tests.replicated.upgrades.test_store_formats import Notes, format_of, setup
+
+pytestmark = pytest.mark.extended
+
+ACTIVATION = {b"$format": (5).to_bytes(8)}
+
+
+class Reminder(Notes):
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        if msg == "remind":
+            ctx.send_after(60, "due")
+        await super().receive(msg, ctx)
+
+
+def previous_release(system: DistributedActorSystem) -> None:
+    setup(system)
+    keep_format_4(system)
+
+
+@pytest.fixture(autouse=True)
+def _hide_name_collisions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the classes of other tests. The leader would record their name collisions, as its first write."""
+    monkeypatch.setattr("casty.values.relocation.Relocations.local_collisions", lambda self: {})
+
+
+async def formats_of(cluster: Cluster) -> set[int]:
+    await asyncio.sleep(2)
+    return set(map(format_of, cluster.systems.values()))
+
+
+async def test_only_a_write_activates_and_in_a_batch_of_its_own(cluster: Cluster) -> None:
+    """[ACTOR-106], FORMAT-2: Neither an election nor a command causes a batch."""
+
+    def with_callback(system: DistributedActorSystem) -> None:
+        setup(system)
+        system.set_apply_callback(lambda command: None)
+
+    system = await cluster.start(3, with_callback)
+    assert await cluster.run_on(await cluster.leader(), lambda member: member.append_command("a"))
+    await system.transfer_leadership((await followers(cluster))[0])
+    await asyncio.sleep(5)
+    store = store_of(cluster.systems["n1"])
+    assert store.revision == b""
+    batches: list[Writes | None] = []
+    store.subscribe(batches.append)
+    await system.ref("notes/1", Notes).ask("a")
+    assert await formats_of(cluster) == {5}
+    assert batches[0] is not None
+    assert batches[0].keys == ACTIVATION
+
+
+async def test_a_timer_activates_and_an_absent_member_does_not_prevent_it(cluster: Cluster) -> None:
+    """[ACTOR-106], FORMAT-2: The restarted leader has never heard from the absent member."""
+    old = {"n1", "n2", "n3"}
+
+    def either_release(system: DistributedActorSystem) -> None:
+        system.replicate("notes", Reminder)
+        if system.node_id in old:
+            keep_format_4(system)
+
+    system = await cluster.start(3, either_release)
+    await system.ref("notes/1", Notes).ask("remind")
+    await cluster.kill("n3")
+    old.clear()
+    for name in ("n1", "n2"):
+        await cluster.restart(name)
+    assert await formats_of(cluster) == {4}
+    await asyncio.sleep(60)
+    assert await formats_of(cluster) == {5}
+    await cluster.restart("n3")
+    assert await system.ref("notes/1", Notes).ask("") == "reminddue"
+    assert await formats_of(cluster) == {5}
+
+
+async def test_a_leader_that_has_not_passed_its_check_activates_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-106], FORMAT-2."""
+    releases = [previous_release, setup]
+    system = await cluster.start(1, lambda member: releases[0](member))
+    await system.ref("notes/1", Notes).ask("a")
+    del releases[0]
+    has_passed = True
+    monkeypatch.setattr(CompatibilityCheck, "has_passed", lambda self: has_passed)
+    await cluster.restart("n1")
+    has_passed = False
+    answer = await ask(system, {"op": "activate", "format": 5}, 5.0)
+    assert answer["refusal"] == "the leader, n1, has not passed its compatibility check"
+    assert await formats_of(cluster) == {4}
+    has_passed = True
+    await system.ref("notes/1", Notes).ask("b")
+    assert await formats_of(cluster) == {5}
+
+
+async def test_the_command_of_the_previous_release_gets_an_answer(cluster: Cluster) -> None:
+    """FORMAT-2: `casty activate-format` of Casty 0.5 sends these requests."""
+    system = await cluster.start(1, setup)
+    expected = {5: None, 4: "format 5 is already active", 6: "the leader does not support it"}
+    for number, refusal in expected.items():
+        answer = await ask(system, {"op": "activate", "format": number}, 5.0)
+        assert answer["refusal"] == refusal
+        assert await formats_of(cluster) == {5}
+
+
+async def test_an_embedded_directory_moves_to_format_5_by_itself(tmp_path: Path) -> None:
+    """[ACTOR-106]"""
+    async with embedded(tmp_path, previous_release) as system:
+        await system.ref("notes/1", Notes).ask("a")
+        assert format_of(system) == 4
+    async with embedded(tmp_path, setup) as system:
+        assert await system.ref("notes/1", Notes).ask("b") == "ab"
+        assert format_of(system) == 5
