@@ -7,9 +7,9 @@ An index is complete or unreadable, never stale (ACTOR-118). Three rules ensure 
 
 - Every write to an actor that an index covers updates the actor's entries in the same batch. Transactions do so
   in `casty.replicated.execution.indexing`, and repairs and migrations in `Indexes.add_changes`.
-- A leader that cannot compute the entries drops the index, or restarts its build, in that batch or earlier.
+- A leader that cannot compute the entries refuses the write, or drops the index or restarts its build first.
 - Only an index that covers all actors can be read.
 
-`plan` and `status` make the decisions, and are pure. `evaluator` runs the application's methods, and `manager`
-applies the results.
+`majority`, `plan` and `status` make the decisions, and are pure. `evaluator` runs the application's methods,
+and `manager` applies the results.
 """

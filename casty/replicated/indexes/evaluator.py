@@ -24,7 +24,7 @@ from casty.replicated.store.state_machine import REVISION_BYTES
 from casty.replicated.upgrades.scanner import StoreScanner
 
 _REMEDY = "deploy a fix, or repair the actor with `casty actors set` or `casty actors delete`"
-_UNREADABLE = BuildError(f"this version cannot read its state; {_REMEDY}")
+_UNREADABLE = BuildError("this version cannot read its state", _REMEDY)
 
 
 class Evaluator:
@@ -85,18 +85,16 @@ class Evaluator:
         names = b"".join([each.keys.prefix for each in indexes])
         marker = scanner.crash_marker(names + address.encode() + record[REVISION_BYTES:])
         if scanner.is_fatal(marker):
-            return BuildError(f"computing its entries has crashed this process twice; {_REMEDY}")
+            return BuildError("computing its entries has crashed this process twice", _REMEDY)
         scanner.set_running(marker)
         try:
             return self._executor.inspect(view, address, partial(_compute_all, indexes))
         except InspectionTimeoutError as error:
-            return BuildError(f"computing its entries {error}; {_REMEDY}")
+            return BuildError(f"computing its entries {error}", _REMEDY)
         except StorageError:  # a damaged block, which has already stopped the node
             raise
         except BaseException as error:  # the user's code may raise anything
-            build_error = BuildError(
-                f"computing its entries raised {describe_without_values(error)}; {_REMEDY}"
-            )
+            build_error = BuildError(f"computing its entries raised {describe_without_values(error)}", _REMEDY)
             return [build_error for _ in indexes]
         finally:
             scanner.set_running(0)
@@ -118,7 +116,7 @@ def _compute_all(indexes: Sequence[DeclaredIndex], invocation: Invocation) -> li
         try:
             outcome = compute_entries(declared, actor, invocation.key, environment.states)
         except InvalidIndexError as error:
-            outcome = BuildError(f"{error}; {_REMEDY}")
+            outcome = BuildError(str(error), _REMEDY)
         except UnreadableError:
             outcome = _UNREADABLE
         if transaction.unreadable is not None:  # the method may have caught the error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from casty.base.sorted_map import OrderedMap
@@ -14,7 +14,6 @@ from casty.replicated.store.index_keys import (
     ActorEntries,
     IndexKeys,
     IndexState,
-    stored_indexes,
 )
 from casty.replicated.store.keys import ACTORS
 from casty.replicated.store.state_machine import Writes
@@ -29,7 +28,14 @@ class BuildError(NamedTuple):
     The text is shown to operators, so it never contains an indexed value.
     """
 
-    reason: str
+    problem: str
+    remedy: str = ""
+    """How to let a build continue, unless `problem` already says so."""
+
+    @property
+    def reason(self) -> str:
+        """The problem and its remedy in one sentence."""
+        return f"{self.problem}; {self.remedy}" if self.remedy else self.problem
 
 
 type EntriesOrError = ActorEntries | BuildError
@@ -37,37 +43,57 @@ type EntriesOrError = ActorEntries | BuildError
 
 
 class Reconciliation(NamedTuple):
-    """The writes that make the stored indexes match the declared ones, and the indexes that they drop."""
+    """How a leader brings the stored indexes closer to the declared ones."""
 
     writes: Writes
     dropped: list[IndexKeys]
+    """The indexes that `writes` drop."""
+    kept: list[IndexKeys]
+    """The indexes that the leader does not declare, but may not drop."""
 
 
 def reconcile(
-    data: OrderedMap, declared: Iterable[DeclaredIndex], actor_types: Collection[str], new_revision: NewRevision
+    data: OrderedMap,
+    declared: Iterable[DeclaredIndex],
+    undeclared: Iterable[tuple[IndexKeys, IndexState]],
+    new_revision: NewRevision,
+    *,
+    may_drop: Callable[[IndexKeys, IndexState], bool],
+    has_passed: bool,
 ) -> Reconciliation:
-    """Drop the stored indexes that the leader cannot maintain, and create the missing ones.
+    """Drop the stored indexes that the leader lacks, and create the missing ones, as far as it may.
 
-    `actor_types` are the types that the leader declares. It cannot write actors of other types, so it keeps
-    their indexes.
+    Args:
+        data: The leader's pending state.
+        declared: The indexes that the leader declares.
+        undeclared: The stored indexes of the leader's actor types that it does not declare.
+        new_revision: Returns the revision for a write.
+        may_drop: Returns whether the voters allow an index to be dropped.
+        has_passed: Whether the leader has passed its compatibility check. Until then, it leaves the indexes of
+            stored actors alone.
     """
-    result = Reconciliation(Writes(), [])
+    result = Reconciliation(Writes(), [], [])
     if store_formats.active_in(data) < store_formats.INDEXES:
         return result
-    missing = {each.keys.state: each for each in declared}
-    for keys, state in stored_indexes(data):
-        wanted = missing.get(keys.state)
-        if wanted is not None and wanted.definition.is_unique == state.is_unique:
-            del missing[keys.state]
-        elif keys.actor_type in actor_types:
+    for keys, state in undeclared:
+        if has_passed and may_drop(keys, state):
             keys.drop_in(result.writes)
             result.dropped.append(keys)
-    for each in missing.values():
+        else:
+            result.kept.append(keys)
+    if result.kept:
+        # With this version's indexes beside those of another, no version could maintain them all.
+        return result
+    for each in declared:
         keys = each.keys
-        index = each.definition
-        has_actors = next_actor(data, keys.actor_type, NOT_STARTED) is not None
-        state = IndexState(index.is_unique, NOT_STARTED if has_actors else COMPLETE)
-        result.writes.keys[keys.state] = state.encode(new_revision())
+        is_unique = each.definition.is_unique
+        stored = keys.state_in(data)
+        if stored is not None and stored.is_unique == is_unique:
+            continue
+        if next_actor(data, keys.actor_type, NOT_STARTED) is None:
+            result.writes.keys[keys.state] = IndexState(is_unique, COMPLETE).encode(new_revision())
+        elif has_passed:
+            result.writes.keys[keys.state] = IndexState(is_unique, NOT_STARTED).encode(new_revision())
     return result
 
 

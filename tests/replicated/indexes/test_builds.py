@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import casty
+from casty.errors import ChangeRefusedError
 from casty.replicated.indexes import manager
 from casty.replicated.leader.pipeline import Pipeline
 from casty.testing import Cluster
@@ -197,7 +198,7 @@ def _one_step(step: Any) -> Any:
 
 @pytest.mark.extended
 async def test_repairs_update_the_entries_or_restart_the_build(cluster: Cluster) -> None:
-    """[ACTOR-89], [ACTOR-118] A repair succeeds even if it creates a duplicate or an unreadable value."""
+    """[ACTOR-89], [ACTOR-118] Only a forced repair may store a value that an index cannot hold."""
     system = await cluster.start(3, App(UniquePerson))
     for key in "123":
         await update(system, key, f"e{key}", "tag")
@@ -205,18 +206,45 @@ async def test_repairs_update_the_entries_or_restart_the_build(cluster: Cluster)
     await command(system, "casty actors delete person/3 --yes")
     assert status(cluster.systems[await cluster.leader()])["by_email"].state == "complete"
     assert await emails(system) == [("e2", "2"), ("set", "1")]
-    for value in ("""'"set"'""", "1.5 --force"):
-        await command(system, f"casty actors set person/2 email {value}")
-        with pytest.raises(casty.NotExecutedError, match="stuck"):
-            await emails(system)
-        await command(system, """casty actors set person/2 email '"fixed"' --force""")
-        await asyncio.sleep(2)
-        assert await emails(system) == [("fixed", "2"), ("set", "1")]
+    for value, reason in [
+        ("""'"set"'""", "person/1 has the same entry in the unique index person.by_email"),
+        ("""'"set"' --force""", "person/1 has the same entry"),
+        ("1.5", "With --force, the index is unusable until"),
+        (f"""'"{"x" * 5000}"'""", "returned an entry that is too large"),
+    ]:
+        with pytest.raises(ChangeRefusedError, match=reason):
+            await command(system, f"casty actors set person/2 email {value}")
+        assert await emails(system) == [("e2", "2"), ("set", "1")]
+    await command(system, "casty actors set person/2 email 1.5 --force")
+    with pytest.raises(casty.NotExecutedError, match="stuck"):
+        await emails(system)
+    await command(system, """casty actors set person/2 email '"fixed"' --force""")
+    await asyncio.sleep(2)
+    assert await emails(system) == [("fixed", "2"), ("set", "1")]
+
+
+@pytest.mark.extended
+async def test_writes_during_a_build_are_checked_against_the_existing_entries(cluster: Cluster) -> None:
+    """[ACTOR-119] The build is stuck at person/3, so it covers only the first two actors."""
+    app = App(Person)
+    system = await cluster.start(1, app)
+    for key, email in enumerate("abbd", 1):
+        await update(system, key, email)
+    await app.deploy(cluster, UniquePerson)
+    for key, email in [(3, "b"), (4, "a"), (5, "a")]:
+        with pytest.raises(casty.DuplicateError):
+            await update(system, key, email, "tag")
+    with pytest.raises(ChangeRefusedError, match="person/1 has the same entry"):
+        await command(system, """casty actors set person/4 email '"a"'""")
+    await command(system, """casty actors set person/3 email '"b"'""")  # an old duplicate blocks no repair
+    await update(system, 3, "c")
+    await asyncio.sleep(2)
+    assert await emails(system) == [("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]
 
 
 @pytest.mark.extended
 async def test_a_leader_without_the_type_keeps_its_indexes_until_it_is_retired(cluster: Cluster) -> None:
-    """[ACTOR-118] Such a leader can delete an actor's entries, but must restart the build after `set`."""
+    """[ACTOR-118] Such a leader can delete an actor's entries, but `set --force` restarts the build."""
     app = App(UniquePerson)
     system = await cluster.start(1, app, accept_unreadable=True)
     await update(system, 1, "a")
@@ -224,7 +252,7 @@ async def test_a_leader_without_the_type_keeps_its_indexes_until_it_is_retired(c
     await app.deploy(cluster, None)
     await command(system, "casty actors delete person/2 --yes")
     assert status(cluster.systems["n1"])["by_email"].state == "complete"
-    await command(system, """casty actors set person/1 email '"c"'""")
+    await command(system, """casty actors set person/1 email '"c"' --force""")
     assert status(cluster.systems["n1"])["by_email"].state == "building"
     await app.deploy(cluster, UniquePerson)
     assert await emails(system) == [("c", "1")]

@@ -1,0 +1,212 @@
+"""Indexes follow the majority of the voters while members run different versions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import product
+from typing import Any
+
+import pytest
+
+import casty
+from casty.errors import ChangeRefusedError
+from casty.raft.quorum import Group, Quorum
+from casty.raft.types import NodeId, ServerId, StoreId
+from casty.replicated.indexes.majority import Voter, may_drop
+from casty.replicated.store.index_keys import IndexKeys, IndexState
+from casty.testing import Cluster
+from casty.values.packing import pack, unpack
+from casty.wire.member_schema import ClassSchema, Schema
+from tests.cli.test_actors import casty as command
+from tests.replicated.indexes.people import Person, SharingPerson, UniquePerson, status, update
+from tests.replicated.inside import store_of
+
+NAMES = ("n1", "n2", "n3")
+
+
+def schema_with(indexes: Mapping[str, bool] | None) -> Schema:
+    person = ClassSchema("Person", None, frozenset(), migrates=False, indexes=indexes)
+    return Schema(frozenset(), {}, {"person": person})
+
+
+def test_indexes_are_advertised_after_the_fields_that_older_members_read() -> None:
+    """PEER-16: A class without indexes differs from one whose indexes are unknown."""
+    cases: list[tuple[dict[str, bool] | None, list[object]]] = [
+        (None, []),
+        ({}, [{}]),
+        ({"by_email": True}, [{"by_email": True}]),
+    ]
+    for indexes, trailing in cases:
+        schema = schema_with(indexes)
+        content: Any = unpack(schema.encode())
+        assert content[2]["person"] == ["Person", None, [], False, *trailing]
+        assert Schema.decode(schema.encode()) == schema
+    content = [[], {}, {"person": ["Person", None, [], False, "not a map"]}, [], {}]
+    assert Schema.decode(pack(content)) == schema_with(None)
+
+
+def test_an_index_is_dropped_only_with_a_majority_and_never_blocks_one() -> None:
+    """[ACTOR-118], REPLICA-19: Try all clusters of up to four voters whose leader lacks the index."""
+    lacking = Voter(schema_with({}), is_ready=True)
+    shared = Voter(schema_with({"by_email": False}), is_ready=True)
+    unready = lacking._replace(is_ready=False)
+    declaring = Voter(schema_with({"by_email": True}), is_ready=True)
+    unknown = Voter(schema_with(None), is_ready=True)
+    without_type = Voter(Schema(frozenset(), {}), is_ready=True)
+    choices = (lacking, shared, unready, declaring, unknown, without_type, None)
+    for size in range(1, 5):
+        servers = tuple(ServerId(NodeId(f"n{number}"), StoreId(bytes(16))) for number in range(size))
+        needed = size // 2 + 1
+        quorum = Quorum((Group(servers, needed),))
+        for others in product(choices, repeat=size - 1):
+            voters = {server: each for server, each in zip(servers, (lacking, *others), strict=True) if each}
+            is_dropped = may_drop(IndexKeys("person", "by_email"), IndexState(is_unique=True), voters, quorum)
+            maintainers = others.count(declaring) + others.count(unknown)
+            if len(voters) - maintainers < needed:
+                assert not is_dropped, others
+            elif not maintainers or 1 + others.count(lacking) + others.count(shared) >= needed:
+                assert is_dropped, others
+            else:
+                assert not is_dropped, "a member that has not passed its check must not tip the balance"
+
+
+class RenamedPerson(Person):
+    @casty.unique_index
+    def by_address(self) -> list[tuple[str]]:
+        return [(self.email,)]
+
+
+async def update_soon(system: Any, key: object, email: str) -> None:
+    """Update a person within 10 seconds, retrying only the errors that had no effect."""
+    async with asyncio.timeout(10):
+        while True:
+            with suppress(casty.NotExecutedError):
+                await update(system, key, email)
+                return
+            await asyncio.sleep(0.2)
+
+
+async def sign_up_twice(system: Any) -> None:
+    await update_soon(system, "ann", "ann")
+    with pytest.raises(casty.DuplicateError):
+        await update_soon(system, "stranger", "ann")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("down", [None, "n3", "n1"])
+@pytest.mark.parametrize(
+    ("old", "new", "names"),
+    [
+        (Person, RenamedPerson, ["by_address"]),
+        (UniquePerson, Person, []),
+        (UniquePerson, RenamedPerson, ["by_address"]),
+        (UniquePerson, SharingPerson, ["by_email"]),
+    ],
+    ids=["add", "remove", "rename", "loosen"],
+)
+async def test_changing_an_index_causes_no_lasting_outage(
+    cluster: Cluster, old: type[Person], new: type[Person], names: list[str], down: str | None
+) -> None:
+    """[ACTOR-118] Each member leads at each stage. n3 is down throughout, or n1 dies once it is upgraded."""
+    kinds = dict.fromkeys(NAMES, old)
+    system = await cluster.start(3, lambda member: member.replicate("person", kinds[str(member.node_id)]))
+    written = 0
+
+    async def write_under_each_leader() -> None:
+        nonlocal written
+        for leader in sorted(cluster.systems):
+            await system.transfer_leadership(leader)
+            await update_soon(system, written, str(written))
+            written += 1
+
+    await write_under_each_leader()
+    if down == "n3":
+        await cluster.kill(down)
+    for name in sorted(cluster.systems):
+        kinds[name] = new
+        await cluster.restart(name)
+        await write_under_each_leader()
+        if name == down:
+            await system.transfer_leadership(name)
+            await cluster.kill(name)
+            await asyncio.sleep(5)
+            await write_under_each_leader()
+    await asyncio.sleep(3)
+    member = cluster.systems["n2"]
+    assert {name: each.state for name, each in status(member).items()} == dict.fromkeys(names, "complete")
+    for name in names:
+        assert store_of(member).data.count(IndexKeys("person", name).entries) == written
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "stale", [(Person, Person), (RenamedPerson, Person), (Person, RenamedPerson), (SharingPerson, Person)]
+)
+async def test_a_stale_leader_neither_drops_nor_creates_an_index(
+    cluster: Cluster, stale: tuple[type[Person], type[Person]]
+) -> None:
+    """[ACTOR-118], [ACTOR-119] This holds even for types without actors."""
+    kinds: dict[str, tuple[type[Person], type[Person]]] = dict.fromkeys(NAMES, (UniquePerson, Person))
+
+    def setup(member: casty.DistributedActorSystem) -> None:
+        for name, kind in zip(("person", "guest"), kinds[str(member.node_id)], strict=True):
+            member.replicate(name, kind)
+
+    system = await cluster.start(3, setup)
+    kinds["n1"] = stale
+    await cluster.restart("n1")
+    await system.transfer_leadership("n1")
+    await asyncio.sleep(3)
+    assert list(status(cluster.systems["n2"])) == ["by_email", "by_tag"]
+    await sign_up_twice(system)
+
+
+class TagPerson(Person):
+    """A version that has `by_tag` like `UniquePerson`, but not `by_email`."""
+
+    @casty.index
+    def by_tag(self) -> list[tuple[str, str]]:
+        return [(tag, self.email) for tag in self.tags]
+
+
+class EmailPerson(Person):
+    """A version that has `by_email` like `UniquePerson`, but not `by_tag`."""
+
+    @casty.unique_index
+    def by_email(self) -> list[tuple[str]]:
+        return [(self.email,)]
+
+
+@pytest.mark.extended
+async def test_a_leader_without_a_successor_refuses_writes_and_repairs(cluster: Cluster) -> None:
+    """[ACTOR-118] A majority declares each index, but the only member that has both is down."""
+    kinds: dict[str, type[Person]] = dict.fromkeys(NAMES, UniquePerson)
+    system = await cluster.start(3, lambda member: member.replicate("person", kinds[str(member.node_id)]))
+    await update(system, "ann", "ann")
+    kinds.update(n1=TagPerson, n2=EmailPerson)
+    await cluster.restart("n1")
+    await cluster.restart("n2")
+    await system.transfer_leadership("n1")
+    await cluster.kill("n3")
+    await asyncio.sleep(3)
+    with pytest.raises(casty.NotExecutedError, match=r"lacks the index person\.by_email"):
+        await update(system, "stranger", "ann")
+    with pytest.raises(ChangeRefusedError, match=r"lacks the index person\.by_email"):
+        await command(system, """casty actors set person/ann email '"b"' --force""")
+    await cluster.restart("n3")
+    with pytest.raises(casty.DuplicateError):
+        await update_soon(system, "stranger", "ann")
+
+
+@pytest.mark.extended
+async def test_a_new_unique_index_holds_from_a_cold_start_with_a_member_down(cluster: Cluster) -> None:
+    """[ACTOR-119] No write slips in between the election and the creation of the index."""
+    kind = Person
+    system = await cluster.start(3, lambda member: member.replicate("person", kind))
+    await update(system, "a", "a")
+    for name in NAMES:
+        await cluster.kill(name)
+    kind = UniquePerson
+    await asyncio.gather(cluster.restart("n1"), cluster.restart("n2"), sign_up_twice(system))
