@@ -18,8 +18,8 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
 - Distributed actors: `rooms` has the actor and its model, `room_clients` calls and watches it, and
   `room_events` moves it between hosts. One seed in seven is devoted to them (`--only-with rooms`).
 - Secondary indexes: `articles` has the indexed actors and their model, `article_clients` edits and repairs
-  them, and `article_events` drops and rebuilds their indexes. About one seed in ten is devoted to them
-  (`--only-with articles`).
+  them, and `article_events` drops and rebuilds their indexes, and lets stale members lead. About one seed in
+  ten is devoted to them (`--only-with articles`).
 - Continuous backup: `bucket` is unreliable object storage, and `archive_model` checks every write and deletion
   against the committed logs in `histories`. `archive_events` has outages, failovers, erasures and passing days,
   and runs a `copied_cluster` beside the original. After each event, `archive_restores` restores to random times

@@ -138,11 +138,13 @@ async def read_all_articles(node: Node) -> dict[str, State]:
 # ------------------------------------------------------------------------------------------------------ repairs
 
 
-async def set_attribute(node: Node, key: str, attribute: str, value: object) -> None:
-    """Replace an attribute of an article if it exists, as `casty actors set` does."""
+async def set_attribute(node: Node, key: str, attribute: str, value: object, *, force: bool = False) -> None:
+    """Replace an attribute of an article, as `casty actors set` does. A refusal is a normal outcome."""
     encoded = _encode_literal(repr(value))
-    request = {"op": "set", "actor": address_of(key), "attribute": attribute, "value": encoded, "force": False}
+    request = {"op": "set", "actor": address_of(key), "attribute": attribute, "value": encoded, "force": force}
     answer = await repairs.ask(node.started, request, TIMEOUT)
+    if MARKER in answer.get("reason", ""):
+        node.world.violate("errors contain no indexed values", answer["reason"])
     node.world.counts[f"articles set: {answer.get('refusal', 'done')}"] += 1
 
 
@@ -155,17 +157,18 @@ async def delete(node: Node, key: str) -> None:
 async def repair_at_random(node: Node, rng: Random) -> None:
     """Delete an article or set one of its attributes, perhaps to a value that an index cannot accept."""
     key = rng.choice(HOT_KEYS)
+    force = rng.random() < 0.5
     match rng.choice(("delete", "slug", "slug", "tags", "score")):
         case "delete":
             await delete(node, key)
         case "slug":
-            await set_attribute(node, key, "slug", rng.choice(SLUGS))
+            await set_attribute(node, key, "slug", rng.choice(SLUGS), force=force)
         case "tags":
-            await set_attribute(node, key, "tags", rng.sample(TAGS, 2))
+            await set_attribute(node, key, "tags", rng.sample(TAGS, 2), force=force)
         case _ if POINTS not in node.world.used_features:
-            await set_attribute(node, key, "score", rng.choice((1, BAD_SCORE)))
+            await set_attribute(node, key, "score", rng.choice((1, BAD_SCORE)), force=force)
         case _:
-            await set_attribute(node, key, "points", rng.choice((1, BAD_SCORE)) * POINTS_PER_SCORE)
+            await set_attribute(node, key, "points", rng.choice((1, BAD_SCORE)) * POINTS_PER_SCORE, force=force)
 
 
 async def fix_invalid_articles(node: Node, rng: Random) -> None:

@@ -7,10 +7,13 @@ from contextlib import aclosing
 from functools import partial
 
 from casty.cli.admin import repairs
+from casty.testing.sim.faults import FAULTS, Faults
+from casty.testing.sim.process import Host
 from tests.replicated.inside import store_of
 from tests.simulation.apps import article_clients, health
 from tests.simulation.apps.articles import (
     ARTICLE,
+    BAD_SCORE,
     COLD_KEYS,
     HOT_KEYS,
     KEYS,
@@ -19,6 +22,7 @@ from tests.simulation.apps.articles import (
     NO_SLUG_INDEX,
     NO_TAG_INDEX,
     POINTS,
+    POINTS_PER_SCORE,
     SHARED_SLUGS,
     TAGS,
     Audit,
@@ -28,6 +32,7 @@ from tests.simulation.apps.articles import (
     State,
     expected_rows,
     index_names,
+    invalid_articles,
 )
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.plan import KEEPS_FORMAT_4
@@ -111,6 +116,8 @@ def index_rollback(world: World) -> None:
     world.roll_out(current.union(missing), world.members)
     _start_burst(world, 0.5)
     world.wait(1.0)
+    for key in HOT_KEYS[-2:]:  # this succeeds if the version allows shared slugs, and then stops the next build
+        world.try_on(world.nodes[-1], partial(article_clients.edit, message=Edit(key, State("twin"))))
     if world.faults is None and not index_names(current.union(missing)):
         _require_no_index_data(world, "a leader drops the indexes that it does not declare")
     if world.rng.random() < 0.5:
@@ -134,17 +141,96 @@ def index_migration(world: World) -> None:
 
 
 def index_repairs(world: World) -> None:
-    """Repair articles under writes, and then restart a build by giving two articles the same slug."""
+    """Repair articles under writes, and then restart a build by forcing a score that its method rejects."""
     host = world.nodes[-1]
     for _ in range(6):
         world.try_on(host, partial(article_clients.repair_at_random, rng=world.rng))
         world.try_on(host, partial(article_clients.audit, message=Audit(world.rng.getrandbits(32))))
         world.try_on(host, partial(article_clients.fix_invalid_articles, rng=world.rng))
-    for key in HOT_KEYS[-2:]:
-        world.try_on(host, partial(article_clients.edit, message=Edit(key, State())))
-        world.try_on(host, partial(article_clients.set_attribute, key=key, attribute="slug", value="twin"))
+    key = HOT_KEYS[-1]
+    attribute, scale = ("points", POINTS_PER_SCORE) if POINTS in world.used_features else ("score", 1)
+    world.try_on(host, partial(article_clients.edit, message=Edit(key, State())))
+    set_score = partial(article_clients.set_attribute, key=key, attribute=attribute, force=True)
+    world.try_on(host, partial(set_score, value=BAD_SCORE * scale))
     _disturb_build(world)
     world.try_on(host, partial(article_clients.audit, message=Audit(0)))
+
+
+def stale_members(world: World) -> None:
+    """Let a minority that lacks indexes lead, and then roll back a bare majority while the rest is down.
+
+    While a majority declares the unique index, no message or repair may create a duplicate, whatever the
+    faults. Once they stop, articles must be writable with either majority.
+    """
+    health.require_service(world)
+    require_service(world)
+    rng = world.rng
+    current = world.features[world.members[0]]
+    members = rng.sample(world.members, len(world.members))
+    minority = (len(members) - 1) // 2
+    versions = [current | {feature} for feature in (NO_SLUG_INDEX, SHARED_SLUGS, NO_TAG_INDEX)]
+    stale = members[:minority]
+    for host in stale:
+        world.roll_out(rng.choice(versions), [host])
+
+    kinds = tuple(kind for kind in FAULTS if rng.random() < 0.15)
+    if kinds:
+        world.faults = Faults(world, f"{world.plan.seed} stale members", kinds, 1.0, 1.0)
+        world.faults.start()
+    for _ in range(2):
+        _let_lead(world, rng.choice(stale))
+        _try_to_duplicate_a_slug(world)
+    health.require_service(world)
+
+    world.take_down(members[-minority:] if rng.random() < 0.5 else [])
+    _let_lead(world, rng.choice(stale))
+    _try_to_duplicate_a_slug(world)
+    _require_writes(world, "articles are writable beside a stale minority")
+    world.retry_on(SERVES, world.nodes[-1], _check_slugs)
+
+    world.take_down(host for host in members[-minority:] if host not in world.kept_down)
+    world.roll_out(rng.choice(versions), members[:-minority])
+    _require_writes(world, "a majority drops an index without waiting for the other members")
+    world.roll_out(current, members[:-minority])
+    world.bring_up()
+
+
+def _let_lead(world: World, host: Host) -> None:
+    """Try to transfer leadership to `host`. The transfer may fail, or be reversed at once."""
+    world.try_on(host, lambda node: node.started.transfer_leadership(node.name, timeout=2.0))
+    if world.leader is host:
+        world.counts["stale leaders"] += 1
+
+
+def _try_to_duplicate_a_slug(world: World) -> None:
+    """Try to give one article the slug of another, by a repair and by a message, and require that both fail."""
+    key, taken = COLD_KEYS[1], COLD_KEYS[-1]
+    force = world.rng.random() < 0.5
+    attempts = [
+        partial(article_clients.set_attribute, key=key, attribute="slug", value=taken, force=force),
+        partial(article_clients.edit, message=Edit(key, State(taken))),
+    ]
+    for attempt in world.rng.sample(attempts, 2):
+        world.try_on(world.nodes[-1], attempt)
+    _start_burst(world, 0.2)
+    world.wait(world.rng.uniform(0.2, 2.0))
+    world.try_on(world.nodes[-1], _check_slugs)
+
+
+async def _check_slugs(node: Node) -> None:
+    states = await article_clients.read_all_articles(node)
+    if duplicates := invalid_articles("by_slug", states):
+        guarantee = "no duplicate after a unique index was complete, while a majority declares it"
+        node.world.violate(guarantee, str({key: states[key].slug for key in duplicates}))
+
+
+def _require_writes(world: World, guarantee: str) -> None:
+    """Require that an edit which changes an article succeeds."""
+    key = COLD_KEYS[1]
+    for tags in (TAGS[:2], TAGS[:1]):  # at least one of the two is a change
+        world.retry_on(
+            guarantee, world.nodes[-1], partial(article_clients.edit, message=Edit(key, State(key, tags)))
+        )
 
 
 def observed_index(world: World) -> None:
@@ -205,4 +291,4 @@ def index_activation(world: World) -> None:
     require_service(world)
 
 
-EVENTS = (index_activation, index_rollback, index_migration, index_repairs, observed_index)
+EVENTS = (index_activation, index_rollback, index_migration, index_repairs, stale_members, observed_index)

@@ -39,7 +39,14 @@ ARTICLE_PERIOD = 42
 KEEPS_FORMAT_4 = "keeps format 4"
 """The feature of a version that, like Casty 0.5, does not activate store format 5 by itself."""
 
-ARTICLE_EVENTS = ("index activation", "index rollback", "index migration", "index repairs", "observed index")
+ARTICLE_EVENTS = (
+    "index activation",
+    "index rollback",
+    "index migration",
+    "index repairs",
+    "observed index",
+    "stale members",
+)
 AROUND_ARTICLES = ("restore", "restore", "full disks", "full disks", "recover", "power cuts", "fall behind")
 """The other events that a seed with articles can draw."""
 
@@ -65,6 +72,7 @@ FAULT_FREE = (
     *ROOM_EVENTS_WITHOUT_FAULTS,
     *ARCHIVE_EVENTS_WITHOUT_FAULTS,
     "observed index",
+    "stale members",
     "flood",
     "overload",
     "full disks",
@@ -327,6 +335,8 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rng.shuffle(rounds)
         if rng.random() < 0.3:
             rounds.insert(0, Round("index activation", ()))
+        if plan.size > 1:
+            rounds.append(Round("stale members", ()))
     if seed % ARCHIVE_PERIOD in ARCHIVE_SEEDS and "archive" not in without:
         has_disks = True
         plan = _with_archive(rng, plan)

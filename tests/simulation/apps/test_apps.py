@@ -60,6 +60,7 @@ def test_readable_indexes_match_their_actors() -> None:
     assert outcome.failure is None
     assert outcome.counts["indexes audited"] > 0
     assert outcome.counts["articles that stopped a build"] > 0
+    assert outcome.counts["stale leaders"] > 0
 
 
 @pytest.mark.slow

@@ -315,6 +315,8 @@ class World(Computers[Node]):
     def try_on(self, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> str | None:
         """Run `job` once on the host's node. Return None on success, or a description of the failure."""
         for node in self.running([host]):
+            if node.told_to_leave.done():
+                break  # the node has canceled its tasks, and would leave this one behind
             task = node.start_task(job(node))
             has_ended = partial(_has_ended, task, node.process)
             if self.faults is not None and not self.wait(LIVENESS_SECONDS, has_ended):
