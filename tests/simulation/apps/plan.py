@@ -324,7 +324,7 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rounds = [draw_round([event]) for event in rng.sample(ROOM_EVENTS_WITHOUT_FAULTS, 2)]
         rounds += [draw_round(events) for events in (ROOM_EVENTS_WITH_FAULTS, others)]
         rng.shuffle(rounds)
-        if rng.random() < 0.3:
+        if rng.random() < 0.3 and has_disks:  # the upgrade restarts every member
             rounds.insert(0, Round("format activation", ()))
     if seed % ARTICLE_PERIOD in ARTICLE_SEEDS and "articles" not in without:
         has_disks = True
