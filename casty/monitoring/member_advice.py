@@ -8,7 +8,7 @@ from typing import Any
 from casty.base.text import in_units, printable
 from casty.monitoring.formatting import sentence
 from casty.monitoring.report import RESTORED_INDEX_MIN, Report, State
-from casty.replicated.upgrades.compatibility_check import describe_unreadable
+from casty.replicated.upgrades.scan import describe_unreadable
 
 
 def advice_for(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
@@ -95,7 +95,7 @@ def check_progress(check: Mapping[str, Any]) -> str:
         return f"{progress}\n  {_UNCHECKED}"
     if check["is_ready"]:
         return progress
-    return f"{progress} It is not ready until this pass has finished."
+    return f"{progress} It is not ready until the check has finished."
 
 
 def _unreadable(check: Mapping[str, Any]) -> str:
@@ -107,7 +107,7 @@ def _unreadable(check: Mapping[str, Any]) -> str:
     lines.append("Start a version that reads them, or repair or delete them with `casty actors`.")
     if check.get("is_ready_unchecked"):
         lines.append(_UNCHECKED)
-    elif check.get("awaits_peer"):
+    elif check.get("awaits_peer"):  # sent only by Casty 0.5
         lines.append("It is not ready yet: another member is still checking whether it can read them.")
     elif not check["is_ready"]:
         lines.append(

@@ -18,7 +18,8 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.raft.types import Millis
 from casty.replicated.indexes.evaluator import Evaluator
 from casty.replicated.store.pending import View
-from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS, ScanResult
+from casty.replicated.upgrades.scan import Scan
+from casty.replicated.upgrades.scanner import JOBS, KINDS, NO_CLASS
 from casty.testing.cluster import Setup
 from casty.testing.index_dry_run import index_problems
 from casty.testing.virtual_time import ADDRESS, run
@@ -82,7 +83,7 @@ def check_backup(
 def _check(backup: BackupFile, name: str, setup: Setup) -> dict[str, int]:
     """Check an open backup as `check_backup` describes. `name` identifies it in the error message."""
 
-    async def main() -> tuple[ScanResult, list[str], bool]:
+    async def main() -> tuple[Scan, list[str], bool]:
         system = DistributedActorSystem(ADDRESS, 0, [], 1)
         try:
             done = setup(system)
@@ -91,7 +92,7 @@ def _check(backup: BackupFile, name: str, setup: Setup) -> dict[str, int]:
             parts = parts_of(system)
             engine = parts.engine
             view = View(backup.data, Millis(0))
-            findings = ScanResult(engine.scanner)
+            findings = Scan(engine.scanner)
             deque(findings.read_all(view), maxlen=0)
             problems = list(_problems(findings))
             evaluator = Evaluator(engine.executor, engine.scanner)
@@ -115,7 +116,7 @@ def _check(backup: BackupFile, name: str, setup: Setup) -> dict[str, int]:
     return counts
 
 
-def _problems(findings: ScanResult) -> Iterator[str]:
+def _problems(findings: Scan) -> Iterator[str]:
     for (name, kind), failed in sorted(findings.failed.items()):
         stored = findings.read[name, kind]
         examples = findings.examples[name, kind]

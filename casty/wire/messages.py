@@ -141,7 +141,7 @@ class Peers(NamedTuple):
     replaying: bool | None = None
     """True if the member's store has not caught up since it started or received a snapshot (REQUEST-11)."""
     verified: int | None = None
-    """The log index up to which the member knows that it can read every record of the store (CHECK-2)."""
+    """The log index up to which a member of Casty 0.5 can read the store. Ignored (CHECK-2)."""
 
 
 class LookupRequest(NamedTuple):

@@ -109,7 +109,7 @@ class Watched:
 async def watched(cluster: Cluster) -> AsyncIterator[Watched]:
     watched = Watched(cluster)
     watched.system = await cluster.start(
-        3, watched.setup, interceptor=watched.traces.spans, max_frame_size=1 << 17
+        3, watched.setup, interceptor=watched.traces.spans, max_frame_size=1 << 17, accept_unreadable=True
     )
     async with cluster.connect(interceptor=watched.traces.spans) as watched.client:
         watched.client.register_type(Unknown, "shop:NotOnMembers")

@@ -163,7 +163,9 @@ def test_a_dict_too_large_to_convert_can_be_moved_in_batches(monkeypatch: pytest
 
     async def main() -> None:
         cluster = Cluster()
-        system = await cluster.start(1, setup, max_frame_size=80_000, transaction_timeout=0)
+        system = await cluster.start(
+            1, setup, max_frame_size=80_000, transaction_timeout=0, accept_unreadable=True
+        )
         catalog = system.ref("catalog/1")
         await catalog.ask("fill")
 

@@ -24,7 +24,7 @@ from casty import (
 )
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.verify import verify
-from casty.replicated.upgrades.scanner import EXAMPLES_MAX
+from casty.replicated.upgrades.scan import EXAMPLES_MAX
 from casty.testing import Cluster, check_backup, expect_failure, run
 from casty.testing.cluster import Setup
 from tests.replicated.inside import store_of
@@ -86,7 +86,7 @@ def make_backup(file: Path) -> Path:
 
     async def main() -> None:
         cluster, versions = Cluster(), [version(is_first=True), version()]
-        system = await cluster.start(1, lambda member: versions.pop()(member))
+        system = await cluster.start(1, lambda member: versions.pop()(member), accept_unreadable=True)
         await system.ref("fair/1").ask("begin")
         await cluster.restart("n1")
         assert await cluster.run_on("n1", lambda member: member.append_command("note"))

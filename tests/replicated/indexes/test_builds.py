@@ -265,7 +265,7 @@ async def test_a_leader_without_the_type_keeps_its_indexes_until_it_is_retired(c
 async def test_a_migration_updates_the_entries(cluster: Cluster) -> None:
     """[ACTOR-118]"""
     app = App(UniquePerson)
-    system = await cluster.start(1, app)
+    system = await cluster.start(1, app, accept_unreadable=True)
     await update(system, 1, "a")
     await app.deploy(cluster, ShoutingPerson)
     await command(system, "casty actors migrate person")

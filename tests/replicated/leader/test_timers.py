@@ -209,7 +209,7 @@ class WithoutNumbers(ReplicatedActor[str]):
 async def test_unreadable_timer_does_not_block_other_work(cluster: Cluster) -> None:
     """[ACTOR-61], [ACTOR-71], REPLICA-14: The timer fires once a version can read its message again."""
     versions: list[type[ReplicatedActor[Any]]] = [Journal]
-    system = await cluster.start(1, lambda system: system.replicate("it", versions[-1]))
+    system = await cluster.start(1, lambda system: system.replicate("it", versions[-1]), accept_unreadable=True)
     refs = [system.ref(f"it/{key}") for key in "ab"]
     for ref in refs:
         await ref.ask("start")

@@ -75,8 +75,8 @@ def program(classes: Version) -> Setup:
     return setup
 
 
-async def start(world: World, classes: Version) -> None:
-    await world.start(program(classes), trusted_modules=[])
+async def start(world: World, classes: Version, **options: Any) -> None:
+    await world.start(program(classes), trusted_modules=[], **options)
     await asyncio.sleep(5)
 
 
@@ -115,7 +115,7 @@ async def test_classes_with_colliding_names_are_never_confused(world: World) -> 
     """[ACTOR-94], [VALUE-11] The classes stay distinct for a client that has only one of them, and after one is
     removed.
     """
-    await start(world, version("a:Parcel"))
+    await start(world, version("a:Parcel"), accept_unreadable=True)
     first, other = version("a:Parcel"), version("b:Parcel")
     await ask(client := connect(world, first), first["a:Parcel"](1))
     await deploy(world, first | other)

@@ -86,7 +86,7 @@ async def test_attributes_can_be_added_and_removed_without_loss(world: World) ->
 async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-61], [ACTOR-57] Asks fail, timers and sent messages wait up to a limit, and nothing is lost."""
     monkeypatch.setattr(client_writes, "OUTBOX_MAX", 1)
-    await world.start(program(version(a=Table({1: 2}), notes=[])))
+    await world.start(program(version(a=Table({1: 2}), notes=[])), accept_unreadable=True)
     await world.ask("it", do(lambda self, ctx: [bool(ctx.send_after(100 + n, note(n))) for n in range(2)]))
     for migrate, why in (
         (dict.popitem, "returned tuple"),
@@ -127,7 +127,7 @@ async def test_catching_an_exception_cannot_hide_another_actors_unreadable_state
             await ctx.ref("it").ask(TOUCH)
         self.notes.append("it has nothing")
 
-    await world.start(program(version(a=1)))
+    await world.start(program(version(a=1)), accept_unreadable=True)
     await world.ask("it", TOUCH)
     await world.deploy(program(version(b=1)))
     with pytest.raises(ActorFailedError, match="the state of it cannot be read"):
@@ -139,7 +139,7 @@ async def test_migrate_that_keeps_the_old_attribute_name_fails(world: World) -> 
     """[ACTOR-61] A `migrate` that copies an attribute without removing it is rejected, because it would restore
     the old value on every message.
     """
-    await world.start(program(version(a=1)))
+    await world.start(program(version(a=1)), accept_unreadable=True)
     await world.ask("it", TOUCH)
     await world.deploy(program(version(lambda stored: stored | {"b": stored["a"]}, b=0)))
     await world.ask("it", do(lambda self, ctx: setattr(self, "b", 2)))
@@ -156,7 +156,7 @@ async def test_migrate_that_keeps_the_old_attribute_name_fails(world: World) -> 
 
 async def after_deploy(world: World, old: Version, new: Version, change: Do = TOUCH) -> Any:
     """Write with `old`, deploy `new`, and return the actor's state after one message, or the error's text."""
-    await world.start(program(old))
+    await world.start(program(old), accept_unreadable=True)
     await world.ask("it", change)
     await world.deploy(program(new))
     try:
@@ -251,7 +251,7 @@ async def test_table_needs_migrate_when_its_key_type_changes(world: World, old: 
 
         return setup
 
-    await world.start(with_key(version(rows=Table())))
+    await world.start(with_key(version(rows=Table())), accept_unreadable=True)
     for name in "it", "it/empty":
         await world.ask(name, do(lambda self, ctx: self.rows.update({key(): 1})))
     await world.ask("it/empty", do(lambda self, ctx: self.rows.pop(key())))
@@ -311,7 +311,9 @@ async def test_timer_waits_without_retrying_while_state_conversion_is_too_large(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-61], [ACTOR-95] The timer fires after a deploy, or after its actor changes."""
-    await world.start(program(old := version(rows=Table(), notes=[])), max_frame_size=1 << 20)
+    await world.start(
+        program(old := version(rows=Table(), notes=[])), max_frame_size=1 << 20, accept_unreadable=True
+    )
     for name in "it", "it/deleted":
         for _ in range(3):
             await world.ask(name, do(lambda self, ctx: self.rows.update({len(self.rows): bytes(400_000)})))
@@ -339,7 +341,7 @@ async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> 
         next(limit for limit in limits if limit._is_running).interrupted_at = "migrate"
         raise TimeLimitExceeded
 
-    await world.start(program(old := version(a=1, notes=[])))
+    await world.start(program(old := version(a=1, notes=[])), accept_unreadable=True)
     await world.ask("it", do(lambda self, ctx: bool(ctx.send_after(100, note("rung")))))
     await world.deploy(program(version(spin, b=1, notes=[])))
     await asyncio.sleep(120)

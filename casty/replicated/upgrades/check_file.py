@@ -1,0 +1,177 @@
+"""The file `checked`, in which a data directory remembers the outcome of its compatibility check (ACTOR-96).
+
+The file is memory-mapped. It starts with a header of 64-bit slots:
+
+| Slot | Contents |
+|---|---|
+| 0 | The offset and size of the `CheckRecord`, 32 bits each. The offset counts from the end of the header. |
+| 1 | The crash marker of the work that is running, or 0. |
+| 2 to 15 | The markers of the work that was running when earlier processes crashed. |
+
+A new record never overlaps the current one, and slot 0 changes only after the record is on the disk. A power
+failure therefore leaves one of the two intact.
+
+Casty 0.5 uses the same header, but keeps the size and CRC of its own checkpoint in slot 0. It discards a record
+that it does not understand, so after a rollback the file never names a version that no longer ran last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple, cast
+from zlib import crc32
+
+from casty.base import platform
+from casty.base.disk import Disk
+from casty.base.logs import logger_of
+from casty.base.threads import run_in_thread
+from casty.values.packing import pack, unpack
+
+logger = logger_of(__name__)
+
+FILE: Final = "checked"
+
+_LOCATION: Final = 0
+_RUNNING: Final = 1
+_CRASHES: Final = 2
+_HEADER_BYTES: Final = 8 * 16
+_CRC_BYTES: Final = 4
+_BODY_BYTES_MAX: Final = 64 << 20
+
+_LAYOUT: Final = "record/1"
+_LAYOUT_OF_0_5: Final = "0.5/3"
+
+
+class CheckRecord(NamedTuple):
+    """What a data directory remembers about the last application version that passed the check in it."""
+
+    storage_id: bytes = b""
+    """The storage that the record describes. It says nothing about data that has since replaced it."""
+    passed: bytes = b""
+    """The encoded fingerprints with which that version started; empty if no version is known to have passed."""
+    verified: bytes = b""
+    """Its encoded fingerprints, if it has finished its background scan and could read everything."""
+    unreadable: Sequence[int] = ()
+    """The CRCs of the keys that it could not read. The keys themselves may be personal data."""
+
+
+class CheckFile:
+    """A member's check record and crash markers. They are only kept in memory until `open` is called."""
+
+    def __init__(self) -> None:
+        self.record = CheckRecord()
+        self._disk = Disk()
+        self._path: Path | None = None
+        self._header = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
+        self._location = slice(0, 0)
+        """The bytes after the header that the saved record occupies."""
+        self._saving: asyncio.Future[None] | None = None
+        self._fatal: set[int] = set()
+
+    def open(self, directory: Path) -> None:
+        """Load the previous process's record and crash markers. The directory must already be locked."""
+        self._disk = platform.current().disk or Disk()
+        self._path = directory / FILE
+        try:
+            self._map(0)
+            self.record = self._load_checkpoint_of_0_5() or self._load_record() or CheckRecord()
+        except OSError as error:
+            logger.warning("cannot open the compatibility check's file, so results will not be kept: %s", error)
+            self._path = None
+            return
+        header = self._header
+        if header[_RUNNING]:
+            header[_CRASHES:] = header[_RUNNING:-1]
+            header[_RUNNING] = 0
+        self._fatal = {marker for marker, count in Counter(header[_CRASHES:]).items() if marker and count > 1}
+
+    def _map(self, size: int) -> memoryview:
+        """Map the header and the `size` bytes that follow it, extending the file if necessary."""
+        assert self._path is not None, "the file is open"
+        memory = self._disk.map(self._path, _HEADER_BYTES + size)
+        self._header = memory[:_HEADER_BYTES].cast("Q")
+        return memory
+
+    def _read(self, location: slice) -> bytes:
+        """Return some of the bytes after the header, or none if a damaged slot points too far."""
+        if location.stop > _BODY_BYTES_MAX:
+            return b""
+        return bytes(self._map(location.stop)[_HEADER_BYTES:][location])
+
+    def _load_record(self) -> CheckRecord | None:
+        offset, size = divmod(self._header[_LOCATION], 1 << 32)
+        location = slice(offset, offset + size)
+        data = self._read(location)
+        checksum, payload = data[:_CRC_BYTES], data[_CRC_BYTES:]
+        if not payload or crc32(payload) != int.from_bytes(checksum):
+            return None
+        self._location = location
+        layout, *fields = cast("list[Any]", unpack(payload))
+        return CheckRecord(*fields) if layout == _LAYOUT else None
+
+    def _load_checkpoint_of_0_5(self) -> CheckRecord | None:
+        """Return the unreadable records that Casty 0.5 found, if it was the last to save to this file."""
+        size, checksum = divmod(self._header[_LOCATION], 1 << 32)
+        location = slice(0, size)
+        data = self._read(location)
+        if not data or crc32(data) != checksum:
+            return None
+        self._location = location
+        layout, *fields = cast("list[Any]", unpack(data))
+        if layout != _LAYOUT_OF_0_5:
+            return None
+        _, unreadable_keys = fields[-1]
+        return CheckRecord(storage_id=fields[0], unreadable=[crc32(key) for key in unreadable_keys])
+
+    async def save(self, record: CheckRecord) -> None:
+        """Replace the record durably. A failure is only logged, because the next start can repeat the check."""
+        if self._saving is not None and not self._saving.done():
+            await asyncio.wait([self._saving])  # its caller was cancelled, but its thread still writes
+        if record == self.record:
+            return
+        self.record = record
+        if self._path is None:
+            return
+        payload = pack([_LAYOUT, *record])
+        data = crc32(payload).to_bytes(_CRC_BYTES) + payload
+        offset = 0 if len(data) <= self._location.start else self._location.stop
+        location = slice(offset, offset + len(data))
+        try:
+            memory = self._map(max(location.stop, self._location.stop))
+        except OSError as error:
+            _log_failure_to_save(error)
+            return
+        self._saving = run_in_thread(self._write, self._path, memory, location, data)
+        await asyncio.shield(self._saving)
+
+    def _write(self, path: Path, memory: memoryview, location: slice, data: bytes) -> None:
+        """Write a record next to the current one, and then switch to it. This runs in a thread."""
+        header = memory[:_HEADER_BYTES].cast("Q")
+        body = memory[_HEADER_BYTES:]
+        previous = self._location
+        try:
+            body[location] = data
+            self._disk.sync_mapped(path, memory)
+            header[_LOCATION] = location.start << 32 | len(data)
+            self._location = location
+            self._disk.sync_mapped(path, memory)
+        except OSError as error:
+            _log_failure_to_save(error)
+            return
+        # A checkpoint of Casty 0.5 lists keys, which must not outlive the erasure of their actors.
+        body[previous] = bytes(previous.stop - previous.start)
+
+    def set_running(self, marker: int) -> None:
+        """Record which work is running, or 0 for none, where the next process will find it after a crash."""
+        self._header[_RUNNING] = marker
+
+    def is_fatal(self, marker: int) -> bool:
+        """Return whether the work with this marker has crashed the process twice."""
+        return marker in self._fatal
+
+
+def _log_failure_to_save(error: OSError) -> None:
+    logger.warning("cannot save the compatibility check, so the next start repeats it: %s", error)

@@ -1,0 +1,128 @@
+"""What the compatibility check decodes, and whether a leader may write meanwhile (ACTOR-96). Pure."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from casty.replicated.leader.write_hold import WriteHold
+from casty.replicated.upgrades.fingerprints import ChangedClasses, Fingerprints
+
+SAMPLE_RECORDS = 1000
+"""The records of each actor type and kind that a member without a ready peer looks at."""
+
+EDIT_SAMPLE_RECORDS: Final = 100
+"""The records of each actor type and kind that a member looks at if only a file differs from a peer's."""
+
+RETRY_SECONDS_MIN: Final = 1.0
+RETRY_SECONDS_MAX: Final = 30.0
+RETRY_FACTOR: Final = 10
+"""A member waits this many times as long as its last retry took, so retries use a tenth of its time at most."""
+
+
+class Selection(NamedTuple):
+    """A set of records to decode."""
+
+    changes: ChangedClasses | None
+    """Selects only the records that these classes affect. None selects every record."""
+    sample_size: int | None = None
+    """Limits the selection to this many records of each actor type and kind. None is no limit."""
+
+
+type Plan = list[Selection]
+
+EVERYTHING: Final = Selection(changes=None)
+
+
+def plan_without_peer(ours: Fingerprints, last_passed: Fingerprints | None) -> Plan:
+    """Return what a new version decodes before it writes, if no ready peer can take its place.
+
+    The whole application waits for this scan, so it is only a sample. An edited index method is the exception:
+    after one write with it, neither version would match all the entries of the index.
+
+    Args:
+        ours: The fingerprints of this version.
+        last_passed: Those of the last version that passed in the data directory, or None if unknown.
+    """
+    if last_passed is None:
+        return [Selection(None, SAMPLE_RECORDS)]
+    return _nonempty(
+        Selection(ours.changes_since(last_passed), SAMPLE_RECORDS),
+        Selection(ours.index_edits_since(last_passed)),
+    )
+
+
+def plan_for_peer(ours: Fingerprints, theirs: Fingerprints | None) -> Plan:
+    """Return what a member decodes to find the records that only a peer can read.
+
+    An edit elsewhere in the file of a hook rarely matters, and is frequent, so it costs only a sample.
+
+    Args:
+        ours: The fingerprints of this version.
+        theirs: Those of the peer, or None if it sends none that can be compared.
+    """
+    if theirs is None:
+        return [EVERYTHING]
+    if not ours.has_other_edits(theirs):
+        return _nonempty(Selection(ours.changes_since(theirs)))
+    return _nonempty(
+        Selection(ours.changes_since(theirs), EDIT_SAMPLE_RECORDS),
+        Selection(ours.without_files().changes_since(theirs.without_files())),
+    )
+
+
+def plan_for_background(ours: Fingerprints, verified: Fingerprints | None) -> Plan:
+    """Return what a member decodes after it has passed, to report its unreadable records.
+
+    Args:
+        ours: The fingerprints of this version.
+        verified: Those of the previous version if that could read everything, and otherwise None.
+    """
+    if verified is None:
+        return [EVERYTHING]
+    return _nonempty(Selection(ours.changes_since(verified)))
+
+
+def _nonempty(*selections: Selection) -> Plan:
+    return [selection for selection in selections if selection.changes]
+
+
+def write_hold(
+    *, has_ready_voter: bool, is_only_member: bool, needs_sample: bool, sample_refusal: str
+) -> WriteHold | None:
+    """Return what keeps a leader that has not passed from writing, or None if it may write.
+
+    Args:
+        has_ready_voter: Whether a voter that has passed can take over. The leader policy then transfers the
+            leadership to it within a few seconds (spec REQUEST-11).
+        is_only_member: Whether the cluster has no other member. The check then waits for nobody, so writes
+            can wait for all of it, and the first one can activate a store format.
+        needs_sample: Whether this version is new to the data directory, and has not passed a sample.
+        sample_refusal: Why the sample has failed; empty if it has not.
+    """
+    if has_ready_voter:
+        return WriteHold()
+    if is_only_member or needs_sample:
+        return WriteHold(sample_refusal)
+    return None
+
+
+class RetrySchedule:
+    """Decides when a member that has found unreadable records looks at them again.
+
+    It retries soon after anything has changed, so that a repair is noticed, and otherwise backs off
+    exponentially. The first attempt includes the scan itself, so its duration says nothing about a retry.
+    """
+
+    def __init__(self) -> None:
+        self._is_first = True
+        self._backoff = RETRY_SECONDS_MIN
+
+    def next_delays(self, attempt_seconds: float) -> tuple[float, float]:
+        """Return the seconds to wait after an attempt: if something has changed, and if nothing has."""
+        shortest = RETRY_SECONDS_MIN
+        if not self._is_first:
+            shortest = min(max(shortest, RETRY_FACTOR * attempt_seconds), RETRY_SECONDS_MAX)
+        longest = max(shortest, self._backoff)
+        self._is_first = False
+        self._backoff = min(2 * self._backoff, RETRY_SECONDS_MAX)
+        return shortest, longest

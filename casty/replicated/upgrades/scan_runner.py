@@ -1,0 +1,74 @@
+"""Runs scans of a member's store in short turns, between its other work (ACTOR-96)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from casty.node.node import Node
+from casty.replicated.scheduling.scheduler import TURN_SECONDS, TURN_STEPS, Kind, Scheduler
+from casty.replicated.store.pending import View
+from casty.replicated.store.state_machine import Store
+
+THROTTLE_FACTOR: Final = 12
+"""Under traffic, a background scan sleeps this many times as long as it works.
+
+Waking up costs time too, so a factor of nine would take more than a tenth of a core.
+"""
+
+QUIET_SECONDS: Final = 1.0
+"""A member has no traffic if it has neither served a request nor applied a batch for this long."""
+
+
+class ScanRunner:
+    """Gives a scan half of the time, or less than a tenth if nothing waits for it and the member is busy."""
+
+    def __init__(self, node: Node, store: Store, scheduler: Scheduler) -> None:
+        self._node = node
+        self._store = store
+        self._scheduler = scheduler
+        self._seen_revision = b""
+        self._last_write_time = 0.0
+
+    async def run(self, start: Callable[[View], Iterator[None]], *, is_background: bool = False) -> None:
+        """Run a scan to its end.
+
+        Args:
+            start: Returns the steps of the scan, given a view that follows the store.
+            is_background: Whether to throttle the scan while the member has traffic.
+
+        Raises:
+            StorageError: A block of the store is damaged, which has also stopped the node.
+        """
+        view = View(self._store.data, self._store.time)
+        steps = start(view)
+        while self._store.data:
+            seconds = await self._scheduler.run(Kind.CHECK, partial(self._run_turn, view, steps))
+            if seconds is None:
+                return
+            if is_background and self._has_traffic():
+                seconds *= THROTTLE_FACTOR
+            await asyncio.sleep(seconds)  # a loop that never sleeps starves the disk thread of the GIL
+
+    def _has_traffic(self) -> bool:
+        now = self._node.loop.time()
+        if self._store.revision != self._seen_revision:
+            self._seen_revision = self._store.revision
+            self._last_write_time = now
+        return now < max(self._last_write_time, self._scheduler.last_traffic_time) + QUIET_SECONDS
+
+    def _run_turn(self, view: View, steps: Iterator[None]) -> float | None:
+        """Advance a scan by one scheduler turn. Return the seconds spent, or None if the scan is complete.
+
+        The scan takes only one turn per time slice, because a message needs several slices and would be
+        delayed in each.
+        """
+        time = self._node.loop.time
+        began = time()
+        view.refresh(self._store.data.uncached(), self._store.time)
+        for number, _ in enumerate(steps, 1):
+            if number == TURN_STEPS or time() >= began + TURN_SECONDS:
+                return time() - began
+        return None

@@ -1,0 +1,56 @@
+"""The file in which a data directory remembers the last version that passed the compatibility check."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+
+from casty.base.disk import Disk
+from casty.replicated.upgrades.check_file import FILE, CheckFile, CheckRecord
+from casty.values.packing import pack
+
+
+def opened(directory: Path) -> CheckFile:
+    file = CheckFile()
+    file.open(directory)
+    return file
+
+
+async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96] Between two syncs, the header and the rest of the file may reach the disk in either order."""
+    synced: list[bytes] = []
+    monkeypatch.setattr(Disk, "sync_mapped", lambda disk, path, memory: synced.append(path.read_bytes()))
+    crashed = tmp_path / "crashed"
+    crashed.mkdir()
+    file = opened(tmp_path)
+    synced.append((tmp_path / FILE).read_bytes())
+    for size in (100, 5000, 10, 10, 9000):
+        old = file.record
+        new = CheckRecord(b"storage", bytes([len(synced)]) * size, unreadable=[size])
+        del synced[:-1]
+        await file.save(new)
+        for before, after in pairwise(synced):
+            for image in (before[:8] + after[8:], after[:8] + before[8:]):
+                (crashed / FILE).write_bytes(image)
+                assert opened(crashed).record in (old, new)
+        (crashed / FILE).write_bytes(synced[-1])
+        assert opened(crashed).record == new
+
+
+async def test_unreadable_keys_of_0_5_are_kept_only_as_checksums(tmp_path: Path) -> None:
+    """[ACTOR-96] The keys may be personal data."""
+    key = b"auser/ann@example.com"
+    checkpoint = pack(["0.5/3", b"storage", 7, [{}, {}, {}], b"revision", True, {}, [[], [key]]])
+    header = memoryview(bytearray(128)).cast("Q")
+    header[0] = len(checkpoint) << 32 | crc32(checkpoint)
+    (tmp_path / FILE).write_bytes(header.tobytes() + checkpoint)
+    file = opened(tmp_path)
+    assert file.record == CheckRecord(b"storage", unreadable=[crc32(key)])
+    await file.save(file.record._replace(passed=b"fingerprints"))
+    assert opened(tmp_path).record == file.record
+    assert key not in (tmp_path / FILE).read_bytes()

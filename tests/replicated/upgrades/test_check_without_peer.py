@@ -1,0 +1,273 @@
+"""The compatibility check of a node without a peer, and what a refused member leaves alone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, make_dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import casty
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext
+from casty.errors import UnusableStorageError
+from casty.replicated.upgrades import policy
+from casty.replicated.upgrades.scanner import STEP_ROWS
+from casty.testing import Cluster
+from casty.types import Lease
+from tests.cli.test_actors import casty as run_command
+from tests.replicated.inside import engine_of, stored, until
+
+pytestmark = pytest.mark.extended
+
+NODES = ("n1", "n2", "n3")
+
+
+class User(ReplicatedActor[str]):
+    def __init__(self) -> None:
+        self.email = ""
+
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        ctx.reply(self.email)
+        self.email = msg
+
+
+class WithAge(User):
+    def __init__(self) -> None:
+        self.email = ""
+        self.age = 0
+
+
+class Renamed(ReplicatedActor[str]):
+    def __init__(self) -> None:
+        self.address = ""
+
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        self.address = msg
+
+
+class Indexed(User):
+    @casty.unique_index
+    def by_email(self) -> list[tuple[str]]:
+        return [(self.email,)]
+
+
+class IndexedInLowerCase(User):
+    @casty.unique_index
+    def by_email(self) -> list[tuple[str]]:
+        return [(self.email.lower(),)]
+
+
+async def run_embedded(
+    directory: Path,
+    version: type[ReplicatedActor[str]],
+    *addresses: str,
+    after_start: Callable[[DistributedActorSystem], None] = lambda system: None,
+    **options: Any,
+) -> None:
+    """Start an embedded node, write to each address, and stop once the background scan has finished."""
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("user", version)
+
+    async with casty.embedded(directory, setup, transaction_timeout=0, **options) as system:
+        after_start(system)
+        for address in addresses:
+            await system.ref(address).ask(address, timeout=30)
+        await until(lambda: engine_of(system).check.is_done)
+
+
+async def test_last_version_that_passed_always_starts(tmp_path: Path) -> None:
+    """[ACTOR-96] What it cannot read does not count against the next version either."""
+    await run_embedded(tmp_path, User, "user/a")
+    for _ in range(2):
+        with pytest.raises(UnusableStorageError, match=r"user/a.*start once with accept_unreadable$"):
+            await run_embedded(tmp_path, Renamed)
+    await run_embedded(tmp_path, Renamed, "user/b", accept_unreadable=True)
+    await run_embedded(tmp_path, Renamed)
+    with pytest.raises(UnusableStorageError, match="user/b"):
+        await run_embedded(tmp_path, User)
+    await run_embedded(tmp_path, User, accept_unreadable=True)
+    await run_embedded(tmp_path, WithAge)
+
+
+async def test_directory_without_saved_fingerprints_samples_every_type(tmp_path: Path) -> None:
+    """[ACTOR-96] As after a restore."""
+    await run_embedded(tmp_path, User, "user/a")
+    (tmp_path / "checked").unlink()
+    with pytest.raises(UnusableStorageError, match="may always have been unreadable"):
+        await run_embedded(tmp_path, Renamed)
+    await run_embedded(tmp_path, User)
+
+
+async def test_version_that_the_sample_let_through_restarts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96] It may have written what the previous version cannot read."""
+    await run_embedded(tmp_path, User, "user/a")
+    with monkeypatch.context() as patch:
+        patch.setattr(policy, "SAMPLE_RECORDS", 0)
+        await run_embedded(tmp_path, Renamed, "user/b")
+    await run_embedded(tmp_path, Renamed)
+
+
+async def test_type_declared_after_the_start_does_not_count_as_missing(tmp_path: Path) -> None:
+    """[ACTOR-96]"""
+    for version in (User, User, WithAge):
+        await run_embedded(
+            tmp_path, version, "late/a", "user/a", after_start=lambda system: system.replicate("late", User)
+        )
+
+
+async def test_edited_index_method_is_checked_beyond_the_sample(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-96], [ACTOR-118]"""
+    monkeypatch.setattr(policy, "SAMPLE_RECORDS", 2)
+    await run_embedded(tmp_path, Indexed, "user/a", "user/bB", "user/c")
+    with pytest.raises(UnusableStorageError, match="user/bB"):
+        await run_embedded(tmp_path, IndexedInLowerCase)
+    await run_embedded(tmp_path, Indexed)
+
+
+@pytest.mark.parametrize(("bad_row", "is_found"), [(70, True), (200, False), (330, True)])
+async def test_sample_covers_both_ends_of_a_table(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, bad_row: int, is_found: bool
+) -> None:
+    """[ACTOR-96] The background scan reports what the sample misses."""
+    monkeypatch.setattr(policy, "SAMPLE_RECORDS", 6 * STEP_ROWS)
+    voucher = make_dataclass("Voucher", ["cents"])
+
+    class Ledger(ReplicatedActor[int]):
+        def __init__(self) -> None:
+            self.entries = casty.Table[int, Any]()
+
+        async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+            self.entries.update(dict.fromkeys(range(400), 0))
+            self.entries[msg] = voucher(0)
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.register_type(voucher, "Voucher")
+        system.replicate("ledger", Ledger)
+
+    client = await cluster.start(1, setup)
+    await client.ref("ledger/a").ask(bad_row)
+    voucher = make_dataclass("Voucher", ["amount"])
+    await cluster.restart("n1")
+    await asyncio.sleep(1)
+    assert cluster.systems["n1"].health().is_ready != is_found
+    assert engine_of(cluster.systems["n1"]).check.status()["unreadable"] == 1
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_refused_restart_of_the_whole_cluster_changes_nothing(cluster: Cluster, size: int) -> None:
+    """[ACTOR-96], CHECK-2: No timer fires and no type is retired, not even during the rollback."""
+    nodes = NODES[:size]
+    is_broken = False
+
+    class Alarm(ReplicatedActor[str]):
+        def __init__(self) -> None:
+            self.rung_by_broken_version: bool | None = None
+
+        async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+            if msg == "set":
+                ctx.send_after(10, "ring")
+            elif msg == "ring":
+                self.rung_by_broken_version = self.is_broken
+            ctx.reply(self.rung_by_broken_version)
+
+        is_broken = False
+
+    class BrokenAlarm(Alarm):
+        is_broken = True
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("user", Renamed if is_broken else User)
+        system.replicate("alarm", BrokenAlarm if is_broken else Alarm)
+        if is_broken:
+            system.retire("old")
+        else:
+            system.replicate("old", User)
+
+    client = await cluster.start(size, setup)
+    for address in ("user/a", "old/a", "alarm"):
+        await client.ref(address).ask("set")
+    await asyncio.sleep(1)
+    before = stored(cluster.systems["n1"], b"a")
+    for node in nodes:
+        await cluster.kill(node)
+    await asyncio.sleep(10)
+    is_broken = True
+    await asyncio.gather(*map(cluster.restart, nodes))
+    await asyncio.sleep(5)
+    assert not any(system.health().is_ready for system in cluster.systems.values())
+    with pytest.raises(casty.CastyError, match="accept_unreadable") as refused:
+        await client.ref("user/b").ask("b")
+    assert refused.value.effect == "no"
+    assert stored(cluster.systems["n1"], b"a") == before
+
+    is_broken = False
+    leader = await cluster.leader()
+    for node in sorted(nodes, key=lambda node: node == leader):
+        await cluster.restart(node)
+        await client.ref(f"user/{node}").ask("c", timeout=30)
+    await asyncio.sleep(5)
+    assert all(system.health().is_ready for system in cluster.systems.values())
+    assert await client.ref("user/n1").ask("") == "c"
+    assert await client.ref("old/a").ask("") == "set"
+    assert await client.ref("alarm").ask("get") is False
+
+
+@dataclass
+class Greet(casty.Job[None]):
+    pass
+
+
+async def test_refused_member_hosts_no_actors_and_takes_no_jobs(cluster: Cluster) -> None:
+    """[ACTOR-96] It starts to do all of that once the record is repaired."""
+    versions: dict[str, type[ReplicatedActor[str]]] = dict.fromkeys(NODES, User)
+    started: set[str] = set()
+
+    class Greeter(ReplicatedActor[None]):
+        async def receive(self, msg: None, ctx: ReplicatedContext[None]) -> None:
+            ctx.enqueue(Greet())
+
+    class Room(casty.Actor[None]):
+        def __init__(self, key: str, lease: Lease) -> None:
+            pass
+
+        async def receive(self, msg: None, ctx: casty.Context[None]) -> None:
+            ctx.reply(ctx.system.node_id)
+
+    def start_singleton(lease: Lease) -> Room:
+        started.add("singleton")
+        return Room("only", lease)
+
+    async def greet(job: Greet, ctx: casty.JobContext) -> None:
+        started.add("job")
+
+    async def setup(system: DistributedActorSystem) -> None:
+        version = versions.get(str(system.node_id), User)
+        system.register_type(Greet)
+        system.replicate("user", version)
+        system.replicate("greeter", Greeter)
+        system.distribute("room", Room)
+        if version is Renamed:
+            system.worker(Greet, greet)
+            await system.singleton("one", start_singleton)
+
+    async def room_hosts() -> set[str]:
+        return {await client.ref(f"room/{number}", Room).ask(None) for number in range(20)}
+
+    client = await cluster.start(3, setup)
+    await client.ref("user/a").ask("a")
+    await client.ref("greeter").ask(None)
+    versions["n1"] = Renamed
+    await cluster.restart("n1")
+    await asyncio.sleep(10)
+    assert (started, await room_hosts()) == (set(), {"n2", "n3"})
+    await run_command(client, "casty actors delete user --prefix '' --yes")
+    await asyncio.sleep(10)
+    assert (started, await room_hosts()) == ({"singleton", "job"}, set(NODES))
