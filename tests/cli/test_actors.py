@@ -136,7 +136,7 @@ async def start_events(cluster: Cluster) -> DistributedActorSystem:
         system.replicate("event", Event)
         system.replicate("wallet", wallet)
 
-    system = await cluster.start(3, setup)
+    system = await cluster.start(3, setup, accept_unreadable=True)
     await system.ref("wallet/ann", Wallet).ask(Charge("ann", 1))
     wallet = NewWallet
     for name in list(cluster.systems):
