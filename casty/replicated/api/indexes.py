@@ -74,16 +74,17 @@ class Index[*V]:
     @cached_property
     def entry_check(self) -> Check:
         """Checks entries against the method's return annotation, which is resolved on first use."""
-        return _row_check(self._annotated_entry)
+        return _row_check(self.annotated_entry)
 
     def column(self, position: int) -> Column:
         """Return the annotated type of the values at a position of the entries."""
         if position not in self._columns:
-            self._columns[position] = Column(self._annotated_entry, position)
+            self._columns[position] = Column(self.annotated_entry, position)
         return self._columns[position]
 
     @cached_property
-    def _annotated_entry(self) -> object:
+    def annotated_entry(self) -> object:
+        """The type of one entry according to the method's return annotation, or `Any` if it is unknown."""
         return _entry_hint(hints_of(self.method).get("return"))
 
 
