@@ -38,8 +38,9 @@ _BUILT_IN = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset,
 
 _ADVICE = (
     "import its module before such messages arrive, and register it with system.register_type(...) or list "
-    "its package in trusted_modules; if it was renamed, register the class under this name"
+    "its package in trusted_modules"
 )
+_RENAME_ADVICE = "if it was renamed, register the class under this name"
 _CLIENT_ADVICE = (
     "name it in the annotations of a message, reply or job, or register it on the receiving nodes with "
     "system.register_type(...)"
@@ -440,7 +441,9 @@ class TypeRegistry:
             in_script = f"{_MAIN}:{name.partition(':')[2]}"
             is_of_script = (_loaded(in_script) is None) == (name == in_script)
             advice = ADVICE_ON_SCRIPTS if is_of_script else _ADVICE
-            raise UnknownTypeError(f"type {shown(name)} is not registered on this node: {advice}")
+            raise UnknownTypeError(
+                f"type {shown(name)} is not registered on this node: {advice}; {_RENAME_ADVICE}"
+            )
         return cls
 
     def _is_trusted(self, name: str, packages: set[str]) -> bool:
