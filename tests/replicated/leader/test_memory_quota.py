@@ -12,10 +12,11 @@ import pytest
 
 from casty import DistributedActorSystem, Job, StoreFullError
 from casty.base.memory import memory_bytes
-from casty.base.sorted_map import KEY_BYTES, SortedMap
+from casty.base.sorted_map import KEY_BYTES, SortedMap, end_of
 from casty.monitoring.diagnosis import conclusions
 from casty.monitoring.report import State
 from casty.monitoring.survey import survey
+from casty.replicated.store.keys import REPLIES
 from casty.replicated.store.state_machine import CHUNK_BYTES, Store
 from casty.testing import Cluster
 from tests.cluster.inside import node_parts
@@ -51,7 +52,12 @@ async def test_full_store_admits_transactions_that_add_no_bytes(cluster: Cluster
     waiting, first = system.ref("it/waiting", Scripted), system.ref("it/0", Scripted)
     await waiting.ask(do(lambda self, ctx: self.rows.update(timer=ctx.send_after(5, note("x" * 1000)))))
     await fill(system)
-    assert LIMIT <= store_of(cluster.systems["n1"]).data.size < LIMIT + 2 * SIZE
+    data = store_of(cluster.systems["n1"]).data
+    # The refusals are stored as replies, beyond the limit. Where the last transaction ends depends on what else
+    # the store holds, such as the name collisions among all imported tests.
+    replies = sum(KEY_BYTES + len(key) + len(value) for key, value in data.items(REPLIES, end_of(REPLIES)))
+    assert data.size >= LIMIT
+    assert data.size - replies < LIMIT + 1.1 * SIZE
     many_keys = do(lambda self, ctx: self.rows.update(dict.fromkeys(map(str, range(200))), data=b""))
     async with cluster.connect() as new:
         for growth in (put(SIZE + 1), echo(bytes(SIZE)), many_keys):
