@@ -25,7 +25,7 @@ from casty import (
     ReplicatedContext,
 )
 from casty.cli.admin.status import fetch_report, format_report
-from casty.errors import ActorNotFoundError, ChangeRefusedError, SerializationError, StoreFullError
+from casty.errors import ActorNotFoundError, ChangeRefusedError, StoreFullError
 from casty.monitoring import metrics
 from casty.replicated.admin import repairs
 from casty.replicated.leader.timers import Timers
@@ -208,7 +208,7 @@ async def test_set_refuses_a_wrong_value(cluster: Cluster, system: DistributedAc
         ("it/a value \"'2'\"", ChangeRefusedError, "value is 1, and '2' has another type"),
         ("it/a value True", ChangeRefusedError, "another type"),
         ("it/a value ann", ValueError, "Quote strings twice"),
-        ("'$lease/a' token 1", SerializationError, "does not name one of the application"),
+        ("'$lease/a' token 1", ChangeRefusedError, "does not name one of the application"),
     ):
         with pytest.raises(error, match=text):
             await casty(system, f"casty actors set {line}")

@@ -7,7 +7,7 @@ import contextlib
 from random import Random
 from typing import TYPE_CHECKING
 
-from casty import ActorFailedError, CastyError, DuplicateError
+from casty import ActorFailedError, CastyError, DuplicateError, SerializationError
 from casty.cli.admin import repairs
 from casty.cli.admin.repairs import _encode_literal
 from tests.simulation.apps.articles import (
@@ -142,9 +142,12 @@ async def set_attribute(node: Node, key: str, attribute: str, value: object, *, 
     """Replace an attribute of an article, as `casty actors set` does. A refusal is a normal outcome."""
     encoded = _encode_literal(repr(value))
     request = {"op": "set", "actor": address_of(key), "attribute": attribute, "value": encoded, "force": force}
-    answer = await repairs.ask(node.started, request, TIMEOUT)
-    if MARKER in answer.get("reason", ""):
-        node.world.violate("errors contain no indexed values", answer["reason"])
+    try:
+        answer = await repairs.ask(node.started, request, TIMEOUT)
+    except SerializationError as error:
+        if MARKER in str(error):
+            node.world.violate("errors contain no indexed values", str(error))
+        answer = {"refusal": "index"}
     node.world.counts[f"articles set: {answer.get('refusal', 'done')}"] += 1
 
 
