@@ -7,7 +7,6 @@ import sys
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -16,10 +15,11 @@ from typing import Any
 import pytest
 
 import casty
-from casty import ApplicationError, Client, DistributedActorSystem, JobContext
+from casty import Client, DistributedActorSystem
 from casty.cli.admin import repairs
 from casty.cli.admin.status import fetch_report, format_report, wait_for_restart
 from casty.testing import Cluster, run
+from tests.project.deploys.embedded import try_row_embedded
 from tests.project.deploys.page import CLAIMS, CODE
 from tests.project.deploys.providers import Providers
 from tests.project.deploys.rows import ROWS
@@ -78,16 +78,10 @@ class Simulated:
 
     async def work(self, version: Version) -> None:
         module = version.enter("shop_worker")
-        module.post = self.post
+        module.post = self.providers.post
         async with self.connect() as client:
             module.setup(client)
             await asyncio.Event().wait()
-
-    async def post(self, path: str, job: Any, ctx: JobContext) -> str:
-        response = await self.providers.answer(path[1:], ctx.id, asdict(job))
-        if response.status != 200:
-            raise (ApplicationError if response.status == 402 else ConnectionError)(response.text)
-        return str(response.text)
 
     async def status(self, restarted: str | None = None) -> tuple[int, str]:
         if restarted is None:
@@ -133,6 +127,21 @@ def test_the_deploy_and_the_rollback_end_as_the_row_says(change: str, tmp_path: 
     """[ACTOR-61], [ACTOR-62], [ACTOR-94], [ACTOR-96]."""
     with side_by_side():
         assert run(lambda: try_row(ROWS[change], partial(simulated, tmp_path), print)) == CLAIMS[change]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(each, marks=[] if ROWS[each] in FAST else pytest.mark.slow)
+        for each in ROWS
+        if CLAIMS[each].deploy != "does harm"
+    ],
+)
+def test_an_embedded_node_deploys_and_rolls_back_as_the_row_says(change: str, tmp_path: Path) -> None:
+    """A refused start changes no record, and the previous version finishes its open orders [ACTOR-96]."""
+    with side_by_side():
+        assert run(lambda: try_row_embedded(ROWS[change], tmp_path, print)) == CLAIMS[change]
 
 
 class DictCatalog(casty.ReplicatedActor[str]):

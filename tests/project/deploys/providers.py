@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any
 
 from aiohttp import web
 
+from casty import ApplicationError, JobContext
 from tests.project.deploys.books import Books, Parcel, Payment
 
 
@@ -19,6 +21,13 @@ class Providers:
     def __init__(self, books: Books) -> None:
         self.is_holding = False
         self._books = books
+
+    async def post(self, path: str, job: Any, ctx: JobContext) -> str:
+        """Replace the function `post` of the shop's worker, without using the network."""
+        response = await self.answer(path[1:], ctx.id, asdict(job))
+        if response.status != 200:
+            raise (ApplicationError if response.status == 402 else ConnectionError)(response.text)
+        return str(response.text)
 
     async def answer(self, action: str, key: str, body: dict[str, Any]) -> web.Response:
         if self.is_holding and "held" in body.values():

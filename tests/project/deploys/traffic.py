@@ -9,7 +9,7 @@ from dataclasses import astuple, dataclass
 from itertools import count, cycle
 from typing import Any, Final, NamedTuple
 
-from casty import Changed, Client, UpToDate
+from casty import Changed, Client, DistributedActorSystem, UpToDate
 from shop import Checkout, Summary
 from stress.nodes import CheckError
 from tests.project.deploys.books import Books, Inventory
@@ -41,9 +41,9 @@ HELD: Final = Scenario(card="held", waits_at="paying"), Scenario(address="held",
 
 @dataclass(frozen=True)
 class Caller:
-    """A client together with the version of the module `shop` that it uses."""
+    """A client or an embedded node, together with the version of the module `shop` that it uses."""
 
-    client: Client
+    client: Client | DistributedActorSystem
     shop: Any
 
     async def ask(self, name: str, message: object, key: str | None = None) -> Any:
@@ -111,14 +111,23 @@ class Traffic:
         """Keep placing orders during the block, and hold some orders' jobs from before it starts
         until it ends.
         """
-        self.providers.is_holding = True
-        held = await asyncio.gather(*(self._begin(caller, scenario) for scenario in HELD))
-        await asyncio.gather(*(caller.wait_for(key, self._scenarios[key].waits_at) for key in held))
+        held = await self.hold_orders(caller)
         may_stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._buy_until(caller, may_stop))
             yield
             may_stop.set()
+        await self.release_orders(caller, held)
+
+    async def hold_orders(self, caller: Caller) -> list[str]:
+        """Place orders that stay open, with pending jobs and timers, and return their keys."""
+        self.providers.is_holding = True
+        held = await asyncio.gather(*(self._begin(caller, scenario) for scenario in HELD))
+        await asyncio.gather(*(caller.wait_for(key, self._scenarios[key].waits_at) for key in held))
+        return held
+
+    async def release_orders(self, caller: Caller, held: list[str]) -> None:
+        """Let the held orders finish, and audit the shop's state."""
         await self._expect_open(caller, held)
         self.providers.is_holding = False
         await asyncio.gather(*(self._end(caller, key) for key in held))

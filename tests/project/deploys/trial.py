@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import Final, Protocol
+from typing import Final, Protocol, override
 
 from casty import CastyError, Client
 from stress.nodes import CheckError
@@ -44,6 +45,39 @@ class Site(Protocol):
 type NewSite = Callable[[Providers], AbstractAsyncContextManager[Site]]
 
 
+class Deployment(ABC):
+    """A running shop, to which the steps of a row can be applied."""
+
+    @abstractmethod
+    async def deploy(self, version: Version, *, is_rollback: bool = False) -> bool:
+        """Deploy a version. If the first member refuses it, restore the previous version and return False."""
+
+    @abstractmethod
+    async def migrate(self, name: str) -> None:
+        """Run `casty actors migrate` for an actor type."""
+
+    async def follow(self, steps: tuple[Step, ...], *, is_rollback: bool = False) -> None:
+        """Take the steps of a remedy. Raise CheckError if there are none, or if one is refused."""
+        if not steps:
+            raise CheckError("the deploy was refused, and the row has no remedy")
+        for number, step in enumerate(steps, 1):
+            match step:
+                case Migrate(name):
+                    await self.migrate(name)
+                case Version():
+                    if not await self.deploy(step, is_rollback=is_rollback):
+                        raise CheckError(f"step {number} of the remedy was refused")
+
+    async def roll_back(self, row: Row, deploy: Deploy) -> Result:
+        """Go back to the row's old version, and return the result together with that of the `deploy`."""
+        if await self.deploy(row.old, is_rollback=True):
+            return Result(deploy, "works")
+        if not row.undo:
+            return Result(deploy, "is refused")
+        await self.follow(row.undo, is_rollback=True)
+        return Result(deploy, "needs more")
+
+
 async def try_row(row: Row, new_site: NewSite, note: Callable[[str], object]) -> Result:
     """Deploy a row's change, roll it back, and return the result of each.
 
@@ -58,21 +92,12 @@ async def try_row(row: Row, new_site: NewSite, note: Callable[[str], object]) ->
             if not works:
                 deploy = "is refused"
                 await shop.follow(row.remedy)
-            return await _roll_back(shop, row, deploy)
+            return await shop.roll_back(row, deploy)
     except _HarmError as harm:
         note(f"harm: {harm}")
     async with _running(row, new_site, note) as shop:
         await shop.follow(row.remedy)
-        return await _roll_back(shop, row, "does harm")
-
-
-async def _roll_back(shop: _Shop, row: Row, deploy: Deploy) -> Result:
-    if await shop.deploy(row.old, is_rollback=True):
-        return Result(deploy, "works")
-    if not row.undo:
-        return Result(deploy, "is refused")
-    await shop.follow(row.undo, is_rollback=True)
-    return Result(deploy, "needs more")
+        return await shop.roll_back(row, "does harm")
 
 
 class _HarmError(Exception):
@@ -102,7 +127,7 @@ async def _running(row: Row, new_site: NewSite, note: Callable[[str], object]) -
             raise
 
 
-class _Shop:
+class _Shop(Deployment):
     def __init__(
         self,
         site: Site,
@@ -119,19 +144,12 @@ class _Shop:
         self._version = version
         self._note = note
 
-    async def follow(self, steps: tuple[Step, ...], *, is_rollback: bool = False) -> None:
-        if not steps:
-            raise CheckError("the deploy was refused, and the row has no remedy")
-        for number, step in enumerate(steps, 1):
-            match step:
-                case Migrate(name):
-                    await self._site.migrate(name)
-                case Version():
-                    if not await self.deploy(step, is_rollback=is_rollback):
-                        raise CheckError(f"step {number} of the remedy was refused")
+    @override
+    async def migrate(self, name: str) -> None:
+        await self._site.migrate(name)
 
+    @override
     async def deploy(self, version: Version, *, is_rollback: bool = False) -> bool:
-        """Deploy a version. If the first member refuses it, restore the previous version and return False."""
         async with self._traffic.running(self._caller):
             if is_rollback:
                 await self._site.replace_worker(version)
