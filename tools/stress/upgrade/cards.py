@@ -1,10 +1,17 @@
-"""Actors that only the old version writes, so that the new version must index them through an index build."""
+"""Actors that get a unique index after the old version has written them."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from casty import ReplicatedActor, ReplicatedContext
+from casty import (
+    Client,
+    DistributedActorSystem,
+    DuplicateError,
+    ReplicatedActor,
+    ReplicatedContext,
+    unique_index,
+)
 
 CARDS: Final = 50
 """The number of cards, which is more than one step of an index build handles."""
@@ -18,3 +25,20 @@ class Card(ReplicatedActor[int]):
 
     async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
         self.number = msg
+
+
+class UniqueCard(Card):
+    """A card with a unique index, which Casty must build from the records that the old version wrote."""
+
+    @unique_index
+    def by_number(self) -> list[tuple[int]]:
+        return [(self.number,)]
+
+
+async def is_taken(connection: DistributedActorSystem | Client, number: int) -> bool:
+    """Return whether the unique index rejects a new card with this number."""
+    try:
+        await connection.ref("card/duplicate", UniqueCard).ask(number)
+    except DuplicateError:
+        return True
+    return False

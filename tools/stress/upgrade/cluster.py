@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import re
 from collections.abc import Mapping, Set
 from dataclasses import astuple
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Final
 
 from stress.nodes import CheckError, Nodes
 from stress.upgrade import process
+from stress.upgrade.cards import CARDS
 from stress.upgrade.ledger import Ledger, Reply
 from stress.upgrade.processes import NEW_FORMAT, OLD_FORMAT, Processes
 
@@ -30,6 +33,9 @@ class Cluster(Processes):
         super().__init__(nodes, trees)
         self.ledger = Ledger(nodes.folder)
         self._has_features = False
+        self._has_unique_cards = False
+        # The clients try to reuse the last card's number at any time, so that card must keep it.
+        self._cards_to_reissue = itertools.cycle(range(CARDS - 1))
 
     async def form(self) -> None:
         """Start all members on the old version, and a client on each version."""
@@ -82,8 +88,25 @@ class Cluster(Processes):
         options = ["--cluster", self._nodes.folder.name, "--seeds", ",".join(self._seeds())]
         await self._casty("old", "activate-format", str(NEW_FORMAT), "--yes", *options)
 
+    async def deploy_unique_index(self) -> None:
+        """Restart each member with a unique index, and let the old version build it.
+
+        From then on, the clients keep trying to store a duplicate, and every check covers the index.
+        """
+        self._has_unique_cards = True
+        await self._call("n2", "lead")
+        for name in ("n1", "n3"):
+            await self.switch(name, self.versions[name])
+        await self._call("n3", "lead")
+        async for _ in self._polls(lambda: "n3 did not build the unique index"):
+            if self._unique_index_events():
+                break
+        await self.switch("n2", self.versions["n2"])
+        for name in CLIENTS:
+            await self._call(name, "start_duplicates")
+
     async def deploy_features(self) -> None:
-        """Restart each member with indexes and a distributed actor, and use them."""
+        """Restart each member with another index and a distributed actor, and use them."""
         self._has_features = True
         for name in MEMBERS:
             await self.switch(name, "new")
@@ -99,6 +122,8 @@ class Cluster(Processes):
             if await self._call(leader, "is_leader"):
                 break
         await self._audit()
+        if self._has_unique_cards:
+            await self._check_unique_index(leader)
         if self._has_features:
             await self._check_features(MEMBERS)
 
@@ -120,6 +145,7 @@ class Cluster(Processes):
         return {
             "signature": f"{name} ({version})",
             "has_features": self._has_features,
+            "has_unique_cards": self._has_unique_cards,
             "node_id": name,
             "persistence_dir": str(self._nodes.folder / name),
             **self._contact(without=name),
@@ -153,6 +179,24 @@ class Cluster(Processes):
             stalled[:] = [file for file in stalled if self.ledger.completed[file] < before[file] + PROGRESS]
             if not stalled:
                 return
+
+    async def _check_unique_index(self, leader: str) -> None:
+        """Check that the index has every card's entry, whichever version wrote it, and was never rebuilt."""
+        await self._call(leader, "reissue_card", next(self._cards_to_reissue))
+        await self._check_uniqueness(leader)
+        # A rebuild of so few cards could finish between two attempts to store a duplicate.
+        events = self._unique_index_events()
+        if events != ["n3: built"]:
+            raise CheckError(f"only n3 should have built the unique index, once, but the logs have {events}")
+
+    def _unique_index_events(self) -> list[str]:
+        """Return what the members' logs say has happened to the unique index, such as "n1: dropping"."""
+        events: list[str] = []
+        for name in MEMBERS:
+            log = (self._nodes.folder / f"{name}.log").read_text(encoding="utf-8", errors="replace")
+            verbs = re.findall(r"(built|dropping|rebuilding) the index .*by_number", log)
+            events += [f"{name}: {verb}" for verb in verbs]
+        return events
 
     async def _replay(self) -> None:
         """Resend transfers from all phases through both clients, and expect the original replies."""

@@ -8,7 +8,7 @@ import casty
 from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.types import Lease
 from stress.transfers.accounts import Audit, account_class
-from stress.upgrade.cards import CARDS, Card
+from stress.upgrade.cards import CARDS, UniqueCard
 
 
 class IndexedAccount(account_class(0)):  # type: ignore[misc] # mypy cannot follow a computed base class
@@ -17,14 +17,6 @@ class IndexedAccount(account_class(0)):  # type: ignore[misc] # mypy cannot foll
     @casty.index
     def by_balance(self) -> list[tuple[int]]:
         return [(self.balance_0,)]
-
-
-class UniqueCard(Card):
-    """A card with a unique index, which Casty must build from the records that the old version wrote."""
-
-    @casty.unique_index
-    def by_number(self) -> list[tuple[int]]:
-        return [(self.number,)]
 
 
 class Inspector(ReplicatedActor[int]):
@@ -55,15 +47,6 @@ class Room(Actor[None]):
     async def receive(self, msg: None, ctx: Context[None]) -> None:
         self._visits += 1
         ctx.reply([self._host, self._visits])
-
-
-async def refuses_duplicate(system: DistributedActorSystem) -> bool:
-    """Return whether the unique index rejects a new card that reuses a number written by the old version."""
-    try:
-        await system.ref("card/duplicate", UniqueCard).ask(CARDS - 1)
-    except casty.DuplicateError:
-        return True
-    return False
 
 
 def declare(system: DistributedActorSystem) -> None:

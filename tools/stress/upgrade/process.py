@@ -28,10 +28,10 @@ from child import read_line
 from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext, connect, embedded
 from casty.cluster.system import parts_of
 from casty.wire import store_formats
-from stress.nodes import EXPECTED, POLL_SECONDS, retry, until_answered
+from stress.nodes import EXPECTED, POLL_SECONDS, CheckError, retry, until_answered
 from stress.transfers.accounts import Audit, Charge, Transfer, account_class, charge
 from stress.upgrade import features
-from stress.upgrade.cards import CARDS, Card
+from stress.upgrade.cards import CARDS, Card, UniqueCard, is_taken
 
 ACCOUNTS: Final = 20
 
@@ -119,9 +119,18 @@ class Node(Process):
         for number in range(CARDS):
             await until_answered(partial(self._system.ref(f"card/{number}", Card).ask, number))
 
-    async def refuses_duplicate(self) -> tuple[bool, object]:
-        """Call `features.refuses_duplicate` once, and return the outcome as `attempt` does."""
-        return await attempt(features.refuses_duplicate(self._system))
+    async def reissue_card(self, number: int) -> None:
+        """Change a card's number and change it back, so that the current leader writes its index entry."""
+        card = self._system.ref(f"card/{number}", UniqueCard)
+        for value in (CARDS, number):
+            await until_answered(partial(card.ask, value))
+
+    async def accepted_duplicate(self) -> int | None:
+        """Try to reuse each card's number. Return the first that is accepted, or None if all are refused."""
+        for number in range(CARDS):
+            if not await until_answered(partial(is_taken, self._system, number)):
+                return number
+        return None
 
     async def inspect_index(self) -> tuple[bool, object]:
         """Ask `features.Inspector` once, and return the outcome as `attempt` does."""
@@ -191,10 +200,21 @@ class Customer(Process):
         client.worker(Charge, partial(charge, Path(f"{files}.charges")), concurrency=2)
         self._lanes = [asyncio.create_task(self._run_lane()) for _ in range(LANES)]
 
+    async def start_duplicates(self) -> None:
+        """Keep trying to reuse a card's number, and exit with an error if that ever succeeds."""
+        self._lanes.append(asyncio.create_task(self._try_duplicates()))
+
     async def finish(self) -> None:
         """Stop making transfers, and wait for those in flight. The worker keeps running."""
         self._is_stopping = True
         await asyncio.gather(*self._lanes)
+
+    async def _try_duplicates(self) -> None:
+        with exit_on_error():
+            while not self._is_stopping:
+                if not await until_answered(partial(is_taken, self._connection, CARDS - 1)):
+                    raise CheckError(f"a second card got the number {CARDS - 1}")
+                await asyncio.sleep(POLL_SECONDS)
 
     async def _run_lane(self) -> None:
         with exit_on_error(), self._log.open("a", buffering=1, encoding="ascii") as log:
@@ -226,22 +246,22 @@ def exit_on_error() -> Iterator[None]:
         os._exit(1)
 
 
-def declare(system: DistributedActorSystem, *, has_features: bool) -> None:
+def declare(system: DistributedActorSystem, *, has_features: bool, has_unique_cards: bool = False) -> None:
     """Declare the application's actors, with or without those that need store format 5."""
     system.replicate("teller", Teller)
     if has_features:
         features.declare(system)
     else:
         system.replicate("account", account_class(0))
-        system.replicate("card", Card)
+        system.replicate("card", UniqueCard if has_unique_cards else Card)
 
 
 def create_member(
-    signature: str, *, has_features: bool, **options: Any
+    signature: str, *, has_features: bool, has_unique_cards: bool, **options: Any
 ) -> tuple[DistributedActorSystem, Member]:
     # The handler time limit is off, because a busy machine can exceed it.
     system = DistributedActorSystem("127.0.0.1", 0, kept_entries=KEPT_ENTRIES, transaction_timeout=0, **options)
-    declare(system, has_features=has_features)
+    declare(system, has_features=has_features, has_unique_cards=has_unique_cards)
     return system, Member(system, signature)
 
 

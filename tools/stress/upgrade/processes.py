@@ -151,14 +151,9 @@ class Processes:
                 return
 
     async def _check_uniqueness(self, name: str) -> None:
-        reply: list[Any] = []
-        async for _ in self._polls(lambda: f"{name} cannot write a card: {reply}"):
-            reply[:] = await self._call(name, "refuses_duplicate")
-            is_answered, is_refused = reply
-            if is_answered:
-                if not is_refused:
-                    raise CheckError(f"{name} accepted a card with the number of another card")
-                return
+        number = await self._call(name, "accepted_duplicate")
+        if number is not None:
+            raise CheckError(f"{name} accepted a second card with the number {number}")
 
     async def _check_room(self, room: int, names: Sequence[str]) -> None:
         # A room that moves to another host starts counting again, so one bad round is not a failure.

@@ -10,9 +10,10 @@ Each version leads a mixed cluster, opens the other's data directories and insta
 One leader is killed with SIGKILL.
 
 Casty 0.5 starts the cluster with store format 4. The first leader of the new version must activate format 5 by
-itself, and the rollback runs under that format. After the second upgrade, the test deploys indexes and a
-distributed actor. Finally, an embedded node is upgraded and rolled back, and the new version restores a backup
-of the old one.
+itself, and the rollback runs under that format. The old version then builds a unique index, which must stay
+complete through the rest of the upgrade, the rollback and the second upgrade. After that, the test deploys
+another index and a distributed actor. Finally, an embedded node is upgraded and rolled back, and the new
+version restores a backup of the old one.
 
 The test fails if, in any phase,
 
@@ -22,11 +23,11 @@ The test fails if, in any phase,
 - a transfer that either client resends with its idempotency key gets a different reply;
 - a member does not restore the expected snapshot, become ready, take over as leader or shut down cleanly;
 - the new version does not activate format 5, or `casty activate-format 5` of Casty 0.5 then fails;
-- an index differs from its actors, or a unique index accepts a value that the old version stored;
+- an index differs from its actors, or the unique index accepts a duplicate, is dropped or is rebuilt;
 - two members reach different instances of a distributed actor;
 - a process imports any module of Casty from the wrong tree.
 
-A run takes two to three minutes.
+A run takes about three minutes.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ START: Final = Phase("start the old version", "n2", Cluster.form)
 FIRST_UPGRADE: Final = Phase("upgrade n1", "n1", lambda cluster: cluster.switch("n1", "new"))
 
 LATER_PHASES: Final = (
+    Phase("deploy a unique index", "n1", Cluster.deploy_unique_index),
     Phase("send n1 a snapshot of the old version", "n2", lambda cluster: cluster.send_snapshot("n2", "n1")),
     Phase("upgrade the leader n2", "n3", lambda cluster: cluster.switch("n2", "new")),
     Phase("send n3 a snapshot of the new version", "n1", lambda cluster: cluster.send_snapshot("n1", "n3")),
@@ -70,7 +72,7 @@ LATER_PHASES: Final = (
     Phase("upgrade the leader n1 again", "n2", lambda cluster: cluster.switch("n1", "new")),
     Phase("upgrade the leader n2 again", "n3", lambda cluster: cluster.switch("n2", "new")),
     Phase("upgrade n3 again", "n1", lambda cluster: cluster.switch("n3", "new")),
-    Phase("deploy an index and a distributed actor", "n3", Cluster.deploy_features),
+    Phase("deploy another index and a distributed actor", "n3", Cluster.deploy_features),
 )
 
 
