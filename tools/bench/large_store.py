@@ -1,7 +1,8 @@
 """The `large` group, which measures a store 15 times the size of its memory limit.
 
-The group follows one data directory through a restore, the first compatibility check, a restart, a snapshot,
-two log replays and the addition of a second member. Every member runs with the compatibility check on.
+The group follows one data directory through a restore, the first compatibility check, a deploy, a restart,
+a snapshot, two log replays and the addition of a second member. Every member runs with the compatibility check
+on.
 
 Filling the store with messages would take too long, so its snapshot is generated and restored like a backup.
 `main` runs a cluster member.
@@ -89,6 +90,13 @@ class Document:
         Document.instances += 1
 
 
+@dataclass(frozen=True)
+class TitledDocument(Document):
+    """The next version of `Document`. Deploying it affects every row."""
+
+    title: str = ""
+
+
 class Archive(ReplicatedActor[list[int]]):
     """An actor that updates the given rows of a large table. Its first message creates row 0."""
 
@@ -112,6 +120,14 @@ def setup(system: DistributedActorSystem) -> None:
     system.replicate("account", Account)
 
 
+def setup_next_version(system: DistributedActorSystem) -> None:
+    system.register_type(TitledDocument, f"{__name__}:Document")
+    setup(system)
+
+
+SETUPS: Final = {"current": setup, "next": setup_next_version}
+
+
 async def measure(keys: int, rounds: int, show: Callable[[Figure], None]) -> None:
     """Measure a store of `keys` rows, and call `show` with each figure."""
     limit = max(LIMIT_BYTES_MIN, LIMIT_BYTES * keys // KEYS)
@@ -125,6 +141,7 @@ async def measure(keys: int, rounds: int, show: Callable[[Figure], None]) -> Non
 
         scenario = Scenario(directory, keys, limit, indexing, show)
         await scenario.restore()
+        await scenario.deploy()
         await scenario.restart(rounds)
         await scenario.replay()
         await scenario.add_member()
@@ -157,9 +174,11 @@ class Scenario:
         self._show = show
 
     @asynccontextmanager
-    async def _paged_member(self, directory: Path, seed: str = "") -> AsyncIterator[Child]:
+    async def _paged_member(
+        self, directory: Path, seed: str = "", version: str = "current"
+    ) -> AsyncIterator[Child]:
         """Run a member with the memory limit, and record its peak memory when the block ends."""
-        async with member(directory, self._limit, seed) as child:
+        async with member(directory, self._limit, seed, version) as child:
             yield child
             report = await child.command("report")
             self.peak_bytes = max(self.peak_bytes, report["peak"])
@@ -178,6 +197,21 @@ class Scenario:
         title = "complete compatibility check, in the background"
         show(Figure(f"{title}: CPU time", checked["cpu"] - started["cpu"], None, "s"))
         show(Figure(f"{title}: duration", checked["time"] - started["time"] - SETTLE_SECONDS, None, "s"))
+
+    async def deploy(self) -> None:
+        """Measure the first start of a version that has changed the class of every row."""
+        # The later steps need a directory in which the current version has finished its check.
+        copy = self._directory.with_name("deployed")
+        shutil.copytree(self._directory, copy)
+        async with self._paged_member(copy, version="next") as paged:
+            started = await paged.command("started")
+        shutil.rmtree(copy)
+        if not started["decoded"]:
+            raise RuntimeError("the changed version answered without decoding a sample")
+        show = self._show
+        title = "first answer of a changed version"
+        show(Figure(f"{title}: CPU time", started["cpu"], None, "s"))
+        show(Figure(f"{title}, against reading and indexing", started["cpu"] / self._indexing, 2, "×"))
 
     async def restart(self, rounds: int) -> None:
         """Measure a restart with an almost empty log, then traffic on hot keys, and then a snapshot."""
@@ -279,10 +313,10 @@ def indexing_seconds(directory: Path) -> float:
 
 
 @asynccontextmanager
-async def member(directory: Path, limit: int, seed: str = "") -> AsyncIterator[Child]:
+async def member(directory: Path, limit: int, seed: str = "", version: str = "current") -> AsyncIterator[Child]:
     """Run a member in another process, and kill it when the block ends. See `serve` for the arguments."""
     code = f"from {__name__} import main; main()"
-    child = await start("-c", code, str(directory), str(limit), seed, variables=variables_of(CASTY))
+    child = await start("-c", code, str(directory), str(limit), seed, version, variables=variables_of(CASTY))
     try:
         if not child.listen:
             raise RuntimeError(f"the member in {directory} did not start")
@@ -416,15 +450,16 @@ async def wait_until_checked(system: DistributedActorSystem) -> None:
         raise RuntimeError(f"the member cannot read the generated store: {findings}")
 
 
-async def serve(directory: str, limit: int, seed: str) -> None:
+async def serve(directory: str, limit: int, seed: str, version: str) -> None:
     """Run a member with a `max_store_size` of `limit` bytes, until its standard input ends.
 
     Without a `seed`, the member is an embedded node, and prints its address once it has answered a message.
     With one, it prints its address at once, and waits to be added to the seed's cluster as `n2`.
+    `version` is a key of `SETUPS`.
     """
     import_seconds = time.process_time()
     if not seed:
-        async with embedded(directory, setup, port=0, max_store_size=limit) as system:
+        async with embedded(directory, SETUPS[version], port=0, max_store_size=limit) as system:
             await system.ref("archive", Archive).ask([], timeout=TIMEOUT_SECONDS)
             print(system.listen, flush=True)
             await answer_commands(system, limit, import_seconds)
@@ -432,7 +467,7 @@ async def serve(directory: str, limit: int, seed: str) -> None:
     system = DistributedActorSystem(
         "127.0.0.1", 0, [seed], node_id="n2", join_only=True, persistence_dir=directory, max_store_size=limit
     )
-    setup(system)
+    SETUPS[version](system)
     async with system:
         print(system.listen, flush=True)
         await system.wait_ready()
@@ -469,6 +504,6 @@ async def answer_commands(system: DistributedActorSystem, limit: int, import_sec
 
 @program
 def main() -> int:
-    directory, limit, seed = sys.argv[1:]
-    asyncio.run(serve(directory, int(limit), seed))
+    directory, limit, seed, version = sys.argv[1:]
+    asyncio.run(serve(directory, int(limit), seed, version))
     return 0
