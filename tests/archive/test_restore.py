@@ -153,7 +153,8 @@ def restored(history: History, *options: str) -> tuple[Items, list[tuple[Index, 
             store.apply(entry.data)
         elif entry.kind is EntryKind.COMMAND:
             commands.append(value_of(Index(0), entry))
-    assert not store.revision or store.data.get(pause_key(ALL)) == b"restore"
+    is_paused = store.revision and "--resume" not in options
+    assert store.data.get(pause_key(ALL)) == (b"restore" if is_paused else None)
     assert store_formats.active_in(store.data) == store_formats.active_in(history.store_at(2).data)
     return dict(store.data.with_prefix(b"~")), commands
 
@@ -229,9 +230,12 @@ def test_any_time_gives_exactly_its_state_or_a_refusal(
         (until(7000), 7),
         (until(19_999), 19),
         (["--until-index", "13"], 13),
+        (["--resume"], 20),
     ],
 )
-def test_a_restore_stops_at_its_target_and_is_paused(options: list[str], index: int, history: History) -> None:
+def test_a_restore_stops_at_its_target_and_is_paused_unless_resumed(
+    options: list[str], index: int, history: History
+) -> None:
     """[REPAIR-3]"""
     history.write_chain(2500, 2, [5, 9, 12])
     history.write_chain(10_500, 10, [15, 20])

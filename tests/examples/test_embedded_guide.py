@@ -16,8 +16,8 @@ from tests.support import DOCS
 pytestmark = [pytest.mark.processes, pytest.mark.extended]
 
 PAGE = (DOCS / "guides" / "embedded.md").read_text()
-LIKES, WEB, WITH_PORT, AS_CLIENT = re.findall(r"```python\n(.*?)\n```", PAGE, re.DOTALL)
-START, CURL, EXPORT, RESTORE, RESUME, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", PAGE, re.DOTALL)
+LIKES, WEB, RESUME, WITH_PORT, AS_CLIENT = re.findall(r"```python\n(.*?)\n```", PAGE, re.DOTALL)
+START, CURL, EXPORT, RESTORE, JOIN, ADD, MOVE = re.findall(r"```sh\n(.*?)\n```", PAGE, re.DOTALL)
 MAKE_DIRECTORY, SERVE = START.splitlines()
 WITHOUT_PORT = 'casty.embedded("data", setup, archive="backups")'
 
@@ -114,6 +114,8 @@ async def test_application_without_a_port_is_exported_and_restored_from_its_arch
 
         for command in RESTORE.splitlines():
             await reader.run(command)
+        (tmp_path / "resume.py").write_text(RESUME)
+        await reader.run("python resume.py")
         await reader.start_server(WITH_PORT)
-        assert "Nothing is paused now" in await reader.run(RESUME)
+        assert "paused" not in await reader.run("casty status --seeds 127.0.0.1:8001")
         assert await reader.like() == 2

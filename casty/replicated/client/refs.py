@@ -312,6 +312,29 @@ class ActorClient:
                 yield key
             request["after"] = keys[-1]
 
+    async def resume(self, name: str, seconds: float) -> dict[str, str]:
+        """Lift the pause of an actor type, and return the pauses that remain (spec REPAIR-2)."""
+        unanswered = 0
+
+        async def attempt() -> dict[str, str]:
+            nonlocal unanswered
+            unanswered += 1
+            try:
+                answer = checked(await self.route.leader.ask(ACTOR, {"op": "resume", "name": name}))
+            except NotExecutedError:
+                unanswered -= 1
+                raise
+            paused: dict[str, str] = answer["paused"]
+            return paused
+
+        await self._endpoint.require_running("resume_actors()")
+        try:
+            return await self.route.leader.retry(attempt, seconds)
+        except NotExecutedError as error:
+            if unanswered:
+                raise CommitUncertainError(f"the actors may have been resumed; try again: {error}") from None
+            raise
+
 
 def _size_of(address: str, message: bytes, context: bytes | None) -> int:
     return 4 * len(address) + len(message) + len(context or b"")

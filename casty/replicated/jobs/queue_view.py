@@ -172,6 +172,11 @@ class StoredQueue:
         row = self._data.get(self._prefix("keys") + sort_key(key))
         return KeyState() if row is None else KeyState(*_decoded(row)[1])
 
+    def has_paused_jobs(self, pauses: Pauses) -> bool:
+        """Return whether a paused job is at the front of the ready queue, where such jobs collect."""
+        rows = islice(self._data.with_prefix(self._prefix("line")), OLDEST_MAX)
+        return any(self._is_paused(Position(_decoded(row)[0]).revision, pauses) for _, row in rows)
+
     def _unpaused_positions(self, pauses: Pauses) -> Iterator[Position]:
         """Iterate over the positions at the front of the ready queue, skipping the jobs of paused actors."""
         prefix = self._prefix("line")

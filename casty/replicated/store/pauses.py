@@ -12,8 +12,8 @@ from casty.base.addresses import actor_type_of
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.store import keys as store_keys
-from casty.replicated.store.keys import BUILT_IN, PAUSES
-from casty.replicated.store.state_machine import Batch, Writes
+from casty.replicated.store.keys import BUILT_IN, PAUSES, READY_QUEUE_STARTS
+from casty.replicated.store.state_machine import REVISION_BYTES, Batch, Writes
 
 ALL: Final = ""
 """Used in place of an actor type to pause all actors."""
@@ -65,14 +65,29 @@ def pause_key(name: str) -> bytes:
     return PAUSES + name.encode()
 
 
-def batch_of_restore(revision: bytes, time: Millis) -> Batch | None:
-    """Return the batch that pauses all actors after a backup is restored (spec REPAIR-3).
+def batch_of_restore(revision: bytes, time: Millis, *, resume: bool = False) -> Batch | None:
+    """Return the batch that pauses or resumes all actors after a backup is restored (spec REPAIR-3).
 
-    `revision` and `time` come from the restored store. Return None if that store is empty, or if its last
-    batch is already such a pause.
+    Args:
+        revision: The revision of the restored store, or empty if the store has never changed.
+        time: The time of the restored store.
+        resume: Lift every pause that the backup contains, instead of pausing all actors.
+
+    Returns:
+        The batch, or None if the store is empty or its last batch is already the requested pause.
     """
-    if not revision or revision.endswith(_LAST_NUMBER):
+    if not revision:
         return None
+    pause_revision = revision[: -len(_LAST_NUMBER)] + _LAST_NUMBER
     writes = Writes()
+    if resume:
+        writes.delete_prefix(PAUSES)
+        writes.delete_prefix(READY_QUEUE_STARTS)
+        # A later restore takes a store at `pause_revision` to be paused, so use the revision after it.
+        # Its counter is 0, which no leader uses.
+        resume_revision = (int.from_bytes(pause_revision) + 1).to_bytes(REVISION_BYTES)
+        return Batch(revision, resume_revision, time, writes)
+    if revision == pause_revision:
+        return None
     writes.keys[pause_key(ALL)] = BY_RESTORE.encode()
-    return Batch(revision, revision[: -len(_LAST_NUMBER)] + _LAST_NUMBER, time, writes)
+    return Batch(revision, pause_revision, time, writes)

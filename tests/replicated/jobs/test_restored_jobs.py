@@ -31,6 +31,8 @@ class Invoice(ReplicatedActor[str | Done[Pay]]):
         match msg:
             case "create":
                 ctx.send_after(10, "timer")
+            case "send":
+                await ctx.ref("invoice/2").send("sent message")
             case "timer":
                 ctx.enqueue(Pay("timer"))
                 await ctx.ref("invoice/2").send("sent message")
@@ -74,25 +76,25 @@ def back_up() -> tuple[Snapshot, bytes]:
         return snapshot, storage.read_chunk(snapshot, 0, snapshot.size)
 
 
-def restore(snapshot: Snapshot, data: bytes) -> None:
+def restore(snapshot: Snapshot, data: bytes, *, resume: bool = False) -> None:
     """Empty the data directory and restore a backup into it, as `casty restore` does."""
     disk = platform.current().disk
     assert disk is not None, "virtual time has a disk in memory"
     for name in disk.names(DATA):
         disk.unlink(DATA / name)
-    _, log = log_of_restore(snapshot, lambda offset, size: data[offset : offset + size])
+    _, log = log_of_restore(snapshot, lambda offset, size: data[offset : offset + size], resume=resume)
     begin_new_cluster(DATA, NodeId("n1"), snapshot.last_included_term, snapshot, [data], [log] if log else ())
 
 
-async def resume(system: DistributedActorSystem) -> None:
-    await system.ref("$replicas", node="n1").ask({"op": "resume", "name": ""})
+async def pause(system: DistributedActorSystem, name: str) -> None:
+    await system.ref("$replicas", node="n1").ask({"op": "pause", "name": name})
 
 
 async def ids_by_cause() -> dict[str, str]:
     ids: dict[str, str] = {}
     async with running() as system:
         system.worker(Pay, lambda job, ctx: ids.update({job.cause: ctx.id}))
-        await resume(system)
+        await system.resume_actors()
         await system.ref("invoice/1", Invoice).ask("key", idempotency_key="a")
         await system.ref("invoice/1", Invoice).ask("no key")
         await asyncio.sleep(20)
@@ -139,9 +141,63 @@ async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pyte
         for text in (format_report(await fetch_report(system), ""), caplog.text):
             assert "paused, because the cluster was restored from a backup" in text
             assert "casty actors resume" in text
-        await resume(system)
+        await system.resume_actors()
         await asyncio.sleep(1)
     assert sorted(causes) == ["job", "open", "sent message", "timer"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("resumes", [[True], [False, True], [True, True], [True, False]], ids=str)
+async def test_the_last_restore_decides_whether_anything_is_paused(
+    resumes: list[bool], virtual_time: None
+) -> None:
+    """[ACTOR-90], REPAIR-3: The first backup contains an operator's pause, and a job that a worker skipped."""
+    causes: list[str] = []
+    async with running() as system:
+        await pause(system, "invoice")
+        for message in ("create", "open"):
+            await system.ref("invoice/1", Invoice).ask(message)
+        system.worker(Pay, lambda job, ctx: causes.append(job.cause))
+        await asyncio.sleep(1)
+        assert await system.create_snapshot()
+    for resume in resumes:
+        await asyncio.to_thread(restore, *await asyncio.to_thread(back_up), resume=resume)
+        async with running() as system:
+            assert await system.create_snapshot()
+    async with running() as system:
+        system.worker(Pay, lambda job, ctx: causes.append(job.cause))
+        await asyncio.sleep(20)
+        paused = (await fetch_report(system)).paused
+    assert paused == ({} if resumes[-1] else {"": "restore"})
+    assert sorted(causes) == (["job", "open", "sent message", "timer"] if resumes[-1] else [])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", [None, "invoice"])
+@pytest.mark.parametrize(
+    ("message", "waiting"), [("create", "timers"), ("send", "sent messages"), ("open", "jobs")]
+)
+async def test_the_warning_is_repeated_only_while_paused_work_is_waiting(
+    name: str | None, message: str, waiting: str, virtual_time: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-90]"""
+
+    async def warnings_in_two_minutes() -> list[str]:
+        caplog.clear()
+        await asyncio.sleep(125)
+        return [text for text in caplog.messages if "resume_actors(" in text]
+
+    async with running() as system:
+        await pause(system, name or "")
+        assert not await warnings_in_two_minutes()
+        await system.ref("invoice/1", Invoice).ask(message)
+        warnings = await warnings_in_two_minutes()
+        assert len(warnings) == 2
+        assert all(f"(waiting now: {waiting})" in text for text in warnings)
+        await system.resume_actors("booking")
+        assert "are still paused" in caplog.text
+        await system.resume_actors(name)
+        assert not await warnings_in_two_minutes()
 
 
 @pytest.mark.extended
@@ -153,7 +209,7 @@ async def test_job_cancelled_after_a_restore_reports_may_have_acted(virtual_time
     backup = await asyncio.to_thread(back_up)
     for expected in (False, True):
         async with running() as system:
-            await resume(system)
+            await system.resume_actors()
             await system.ref("booking", Booking).ask("cancel")
             assert await system.ref("booking", Booking).ask("look") is expected
         await asyncio.to_thread(restore, *backup)
