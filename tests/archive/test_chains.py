@@ -23,15 +23,15 @@ BACKUP_FILE = Path(__file__).parents[1] / "compatibility" / "v0_4.backup"
 SNAPSHOT, _ = snapshots.parse_header(BACKUP_FILE.read_bytes())
 CLUSTER = SNAPSHOT.configuration.cluster_id.hex()
 CHAIN = f"1798588800000-{CLUSTER}-main-0000002a"
-PART = f"{CHAIN}/log-00000000000000000008"
-ANCHOR = f"{CHAIN}/anchor"
+SEGMENT = f"{CHAIN}/log-00000000000000000008"
+START_MARKER = f"{CHAIN}/anchor"
 BACKUP = f"{CHAIN}/backup.casty.gz"
 ENTRIES = [Entry(Term(3), EntryKind.NOOP, b""), Entry(Term(3), EntryKind.COMMAND, b"hi")]
 ENCODED = bytes.fromhex("0000000000000003 01 00000000 0000000000000003 02 00000002 6869")
 
 
 def framed(name: str, body: bytes, version: int = 1) -> bytes:
-    """Return an anchor or part as the manual describes it, without using the code under test."""
+    """Return a start marker or segment as the manual describes it, without using the code under test."""
     return gzip.compress(b"castyarc" + version.to_bytes(4) + hashlib.sha256(name.encode()).digest() + body)
 
 
@@ -40,12 +40,12 @@ def read_backup(bucket: FaultyBucket) -> tuple[Snapshot, bytes]:
     return snapshot, b"".join(data)
 
 
-def read_part(bucket: FaultyBucket) -> chains.Part:
-    return chains.read_part(bucket, CHAIN, 8)
+def read_segment(bucket: FaultyBucket) -> chains.Segment:
+    return chains.read_segment(bucket, CHAIN, 8)
 
 
-def read_anchor(bucket: FaultyBucket) -> chains.Anchor:
-    return chains.read_anchor(bucket, CHAIN)
+def read_start_marker(bucket: FaultyBucket) -> chains.StartMarker:
+    return chains.read_start_marker(bucket, CHAIN)
 
 
 @pytest.fixture
@@ -53,32 +53,34 @@ def bucket() -> FaultyBucket:
     """A chain in archive format 1, which every later release must read."""
     bucket = FaultyBucket()
     last = SNAPSHOT.last_included_index
-    anchor = (last - 1).to_bytes(8) + last.to_bytes(8) + SNAPSHOT.size.to_bytes(8)
-    anchor += hashlib.sha256(ENCODED).digest()
-    bucket.objects[ANCHOR] = framed(ANCHOR, anchor)
+    marker = (last - 1).to_bytes(8) + last.to_bytes(8) + SNAPSHOT.size.to_bytes(8)
+    marker += hashlib.sha256(ENCODED).digest()
+    bucket.objects[START_MARKER] = framed(START_MARKER, marker)
     bucket.objects[BACKUP] = gzip.compress(BACKUP_FILE.read_bytes())
-    bucket.objects[PART] = framed(PART, (5).to_bytes(8) + ENCODED)
+    bucket.objects[SEGMENT] = framed(SEGMENT, (5).to_bytes(8) + ENCODED)
     return bucket
 
 
 def test_format_1_is_as_documented(bucket: FaultyBucket) -> None:
     """What is written equals what was read, so old archives stay readable and `gunzip` yields a backup."""
     assert chains.chains_in(bucket) == [chains.Chain(CHAIN, 1798588800000, CLUSTER, "main")]
-    assert read_part(bucket) == (ENTRIES, 5)
+    assert read_segment(bucket) == (ENTRIES, 5)
     last = SNAPSHOT.last_included_index
-    assert read_anchor(bucket) == (last - 1, last, SNAPSHOT.size, chains.digest_of(ENTRIES))
+    assert read_start_marker(bucket) == (last - 1, last, SNAPSHOT.size, chains.digest_of(ENTRIES))
     snapshot, data = read_backup(bucket)
     assert snapshot == snapshots.read_file(BACKUP_FILE)[0]
 
     written = FaultyBucket()
-    chains.write_anchor(written, CHAIN, read_anchor(bucket))
+    chains.write_start_marker(written, CHAIN, read_start_marker(bucket))
     chains.write_backup(written, CHAIN, snapshot, [data])
-    chains.write_part(written, CHAIN, Index(8), ENTRIES, 5)
+    chains.write_segment(written, CHAIN, Index(8), ENTRIES, 5)
     for name, content in bucket.objects.items():
         assert gzip.decompress(written.objects[name]) == gzip.decompress(content)
 
 
-@pytest.mark.parametrize(("name", "read"), [(ANCHOR, read_anchor), (PART, read_part), (BACKUP, read_backup)])
+@pytest.mark.parametrize(
+    ("name", "read"), [(START_MARKER, read_start_marker), (SEGMENT, read_segment), (BACKUP, read_backup)]
+)
 def test_damage_is_refused_or_harmless(
     bucket: FaultyBucket, name: str, read: Callable[[FaultyBucket], object]
 ) -> None:
@@ -102,28 +104,28 @@ def test_damage_is_refused_or_harmless(
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
-        (framed(PART, bytes(8) + ENCODED, version=2), "upgrade Casty"),
+        (framed(SEGMENT, bytes(8) + ENCODED, version=2), "upgrade Casty"),
         (framed(f"{CHAIN}/log-00000000000000000009", bytes(8) + ENCODED), "another name"),
-        (framed(PART, b""), "0 entries"),
-        (framed(PART, bytes(8)), "0 entries"),
-        (framed(PART, bytes(8) + ENCODED[:-1]), "entries end at"),
-        (framed(PART, bytes(16) + b"\x03" + bytes(4)), "unknown kind"),
-        (framed(PART, bytes(16) + b"\x02\xff\xff\xff\xff"), "entries end at"),
+        (framed(SEGMENT, b""), "0 entries"),
+        (framed(SEGMENT, bytes(8)), "0 entries"),
+        (framed(SEGMENT, bytes(8) + ENCODED[:-1]), "entries end at"),
+        (framed(SEGMENT, bytes(16) + b"\x03" + bytes(4)), "unknown kind"),
+        (framed(SEGMENT, bytes(16) + b"\x02\xff\xff\xff\xff"), "entries end at"),
         (gzip.compress(b"something else"), "not a file of a Casty archive"),
     ],
     ids=["newer", "renamed", "no body", "no entries", "short", "kind", "huge length", "foreign"],
 )
-def test_part_with_a_valid_checksum_is_still_validated(
+def test_segment_with_a_valid_checksum_is_still_validated(
     bucket: FaultyBucket, content: bytes, problem: str
 ) -> None:
     """[ACTOR-128]"""
-    bucket.objects[PART] = content
+    bucket.objects[SEGMENT] = content
     with pytest.raises(UnusableStorageError, match=problem):
-        read_part(bucket)
+        read_segment(bucket)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("name", "read"), [(PART, read_part), (BACKUP, read_backup)])
+@pytest.mark.parametrize(("name", "read"), [(SEGMENT, read_segment), (BACKUP, read_backup)])
 def test_decompression_bomb_is_refused_in_bounded_memory(
     bucket: FaultyBucket, name: str, read: Callable[[FaultyBucket], object]
 ) -> None:
@@ -139,11 +141,11 @@ def test_decompression_bomb_is_refused_in_bounded_memory(
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 2 * chains.PART_BYTES_MAX
+    assert peak < 2 * chains.SEGMENT_BYTES_MAX
 
 
-@pytest.mark.parametrize(("after", "problem"), [(5, "missing, but later parts exist"), (8, "already has")])
-def test_parts_must_follow_each_other(bucket: FaultyBucket, after: int, problem: str) -> None:
+@pytest.mark.parametrize(("after", "problem"), [(5, "missing, but later segments exist"), (8, "already has")])
+def test_segments_must_follow_each_other(bucket: FaultyBucket, after: int, problem: str) -> None:
     """[ACTOR-128]"""
     with pytest.raises(UnusableStorageError, match=problem):
         list(chains.read_log(bucket, CHAIN, after))

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from casty.archive import decisions
-from casty.archive.chains import MAIN, Anchor, digest_of, new_chain
+from casty.archive.chains import MAIN, StartMarker, digest_of, new_chain
 from casty.archive.decisions import DAY_MS, LOG_BYTES_MIN, Position, Verdict
 from casty.raft.types import Entry, EntryKind, Index, Term
 
@@ -35,15 +35,15 @@ def test_chain_is_the_same_only_if_its_end_is_committed_and_equal(
     commit: Index, ours: list[Entry], expected: Verdict
 ) -> None:
     """[ACTOR-126]"""
-    end = Anchor(Index(5), Index(6), 0, digest_of(commands(b"a", b"b")))
+    end = StartMarker(Index(5), Index(6), 0, digest_of(commands(b"a", b"b")))
     assert decisions.verdict_on(end, commit, ours) is expected
 
 
-def test_no_ops_and_empty_anchors_do_not_identify_a_history() -> None:
+def test_no_ops_and_empty_start_markers_do_not_identify_a_history() -> None:
     """[ACTOR-126]"""
     noop = Entry(Term(2), EntryKind.NOOP, b"")
     assert decisions.up_to_last_command([noop, *commands(b"a"), noop]) == [noop, *commands(b"a")]
-    assert decisions.verdict_on(Anchor(Index(7), Index(6), 0, digest_of([])), Index(6), []) is UNKNOWN
+    assert decisions.verdict_on(StartMarker(Index(7), Index(6), 0, digest_of([])), Index(6), []) is UNKNOWN
 
 
 @pytest.mark.parametrize(

@@ -90,18 +90,18 @@ class History:
         return dict(self.store_at(index).data.with_prefix(b"~"))
 
     def write_chain(self, time: int, base: int, ends: Sequence[int], callback: bytes | None = None) -> Path:
-        """Write a backup of the entries up to `base`, and a part up to each of `ends`. Return the folder."""
+        """Write a backup of the entries up to `base`, and a segment up to each of `ends`. Return the folder."""
         bucket = Folder(self.archive)
         name = chains.new_chain(START + time, self._cluster.hex(), self._lineage, base).name
         data = SnapshotData(self.store_at(base).snapshot(), callback).whole()
         snapshot = Snapshot(
             Index(base), self.entries[base - 1].term, VOTERS, Configuration(self._cluster, VOTERS)
         )
-        anchor = chains.Anchor(Index(base + 1), Index(base), len(data), chains.digest_of([]))
-        chains.write_anchor(bucket, name, anchor)
+        marker = chains.StartMarker(Index(base + 1), Index(base), len(data), chains.digest_of([]))
+        chains.write_start_marker(bucket, name, marker)
         chains.write_backup(bucket, name, with_data(snapshot, data), [data])
         for after, end in zip([base, *ends], ends, strict=False):
-            chains.write_part(bucket, name, after + 1, self.entries[after:end])
+            chains.write_segment(bucket, name, after + 1, self.entries[after:end])
         return self.archive / name
 
 
@@ -169,8 +169,8 @@ def refusal(history: History, capsys: pytest.CaptureFixture[str], *options: str,
     return err
 
 
-def part(folder: Path, first: int) -> Path:
-    return folder.parent / chains.part_name(folder.name, first)
+def segment(folder: Path, first: int) -> Path:
+    return folder.parent / chains.segment_name(folder.name, first)
 
 
 def flip_a_bit(file: Path, offset: int = -12) -> None:
@@ -207,7 +207,7 @@ def test_any_time_gives_exactly_its_state_or_a_refusal(
     history.write_chain(times[9] + random.randrange(4), 10, [15, 20])
     history.write_chain(times[19] + random.randrange(4), 20, [25, 30])
     if seed % 3:
-        file = random.choice(sorted(history.archive.glob("*/[!a]*")))  # any but an anchor
+        file = random.choice(sorted(history.archive.glob("*/[!a]*")))  # any but a start marker
         (Path.unlink if seed % 3 == 1 else flip_a_bit)(file)
     reached = 0
     for time in range(times[-1]):
@@ -309,11 +309,11 @@ def test_a_target_outside_the_archive_is_refused_with_what_there_is(
 
 @pytest.mark.parametrize("first", [3, 6, 10])
 @pytest.mark.parametrize("harm", ["missing", "damaged"])
-def test_a_bad_part_stops_only_the_restores_that_need_it(
+def test_a_bad_segment_stops_only_the_restores_that_need_it(
     first: int, harm: str, history: History, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Nothing records that a last part existed, but a time that it covered is refused all the same."""
-    file = part(history.write_chain(2500, 2, [5, 9, 20]), first)
+    """Nothing records that a last segment existed, but a time that it covered is refused all the same."""
+    file = segment(history.write_chain(2500, 2, [5, 9, 20]), first)
     (Path.unlink if harm == "missing" else flip_a_bit)(file)
     error = refusal(history, capsys, *until(15_000))
     assert restored(history, "--until-index", str(first - 1))[0] == history.items_at(first - 1)
@@ -342,7 +342,9 @@ def test_an_older_chain_does_not_silently_replace_a_bad_backup(
 
 
 @pytest.mark.parametrize("replacement", ["a symbolic link", "a named pipe"])
-@pytest.mark.parametrize("name", ["", chains.BACKUP, f"{chains.PART}{11:020}"], ids=["chain", "backup", "part"])
+@pytest.mark.parametrize(
+    "name", ["", chains.BACKUP, f"{chains.SEGMENT_PREFIX}{11:020}"], ids=["chain", "backup", "segment"]
+)
 def test_links_and_pipes_are_reported_as_damage(
     name: str, replacement: str, history: History, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -401,20 +403,20 @@ def test_backup_of_another_chain_is_refused(
 
 
 @pytest.mark.parametrize("harm", ["missing", "damaged", "pipe"])
-def test_lost_anchor_does_not_prevent_a_restore(harm: str, history: History) -> None:
+def test_lost_start_marker_does_not_prevent_a_restore(harm: str, history: History) -> None:
     """[ACTOR-129]"""
-    anchor = history.write_chain(10_500, 10, [20]) / chains.ANCHOR
-    (flip_a_bit if harm == "damaged" else Path.unlink)(anchor)
+    marker = history.write_chain(10_500, 10, [20]) / chains.START_MARKER
+    (flip_a_bit if harm == "damaged" else Path.unlink)(marker)
     if harm == "pipe":
-        os.mkfifo(anchor)
+        os.mkfifo(marker)
     assert restored(history)[0] == history.items_at(20)
 
 
 def test_backup_that_is_replaced_during_a_restore_is_refused(history: History) -> None:
-    """[ACTOR-129] A restore opens the backup twice, and without an anchor, both versions pass on their own."""
+    """[ACTOR-129] A restore opens the backup twice, and without a start marker, each version passes."""
     older = history.write_chain(2500, 2, [])
     chain = history.write_chain(10_500, 10, [])
-    (chain / chains.ANCHOR).unlink()
+    (chain / chains.START_MARKER).unlink()
     replay = Replay.of(Folder(history.archive), Target())
     shutil.copy(older / chains.BACKUP, chain)
     with pytest.raises(UnusableStorageError, match="replaced while"):
@@ -425,7 +427,7 @@ def test_backup_that_is_replaced_during_a_restore_is_refused(history: History) -
 def test_damage_at_the_end_of_a_large_backup_is_found(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The survey reads only the beginning of a backup, so this shows after the restore has begun to write."""
+    """Listing reads only the beginning of a backup, so this shows after the restore has begun to write."""
     history = History(tmp_path / "archive")
     flip_a_bit(history.write_chain(0, 1, [], Random(0).randbytes(3 << 20)) / chains.BACKUP, -1000)
     assert main(["backup", "--list", str(history.archive)]) == 0

@@ -24,7 +24,7 @@ from unittest.mock import patch
 
 from casty import TLS, Client, connect
 from casty.archive.bucket import open_bucket
-from casty.archive.coverage import millis_of, survey
+from casty.archive.coverage import list_spans, millis_of
 from casty.cli.arguments import parse
 from casty.cli.node.settings import settings_from
 from tests.cli.commands import PAUSE_SECONDS, casty
@@ -133,7 +133,9 @@ class Machines:
         async with self._connect() as client:
             await client.ref("cart/bob").ask("delete", timeout=BOUND)
         async with asyncio.timeout(BOUND):
-            while not any(span.covers(millis_of(before)) for span in survey(open_bucket(self._names[ARCHIVE]))):
+            while not any(
+                span.covers(millis_of(before)) for span in list_spans(open_bucket(self._names[ARCHIVE]))
+            ):
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def signal(self, machine: str, number: signal.Signals) -> None:

@@ -56,8 +56,8 @@ def assert_no_secret(text: str) -> None:
 
 
 @pytest.fixture(autouse=True)
-def frequent_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archiver, "PART_SECONDS", 0.2)
+def frequent_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archiver, "SEGMENT_SECONDS", 0.2)
 
 
 @pytest.fixture(autouse=True)

@@ -31,7 +31,7 @@ def short_intervals(settings: Archive | None) -> Generator[None]:
     """Shorten the interval between parts, which users cannot set, so that a short run has many of them."""
     with contextlib.ExitStack() as patches:
         if settings is not None:
-            patches.enter_context(patch.object(archiver, "PART_SECONDS", settings.part_seconds))
+            patches.enter_context(patch.object(archiver, "SEGMENT_SECONDS", settings.part_seconds))
         yield
 
 

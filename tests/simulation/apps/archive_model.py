@@ -91,11 +91,11 @@ class ArchiveModel:
         self._world.counts["chains begun"] += 1
         self._world.note(f"{history.name} completes {name} at index {base}")
 
-    def record_part(self, name: str, first: int, history: CommittedHistory) -> None:
+    def record_segment(self, name: str, first: int, history: CommittedHistory) -> None:
         """Check that a new part continues its chain, without a gap or an overlap, in the same history."""
         if (stored := self.chains.get(name)) is None:
             return  # the write was delayed until after the chain had expired
-        last = first + len(chains.read_part(self.storage.contents, name, first).entries) - 1
+        last = first + len(chains.read_segment(self.storage.contents, name, first).entries) - 1
         evidence = f"{history.name} adds entries {first} to {last} to {name}"
         if first != stored.last + 1:
             self._world.violate("parts are contiguous", f"{evidence}, which ends at {stored.last}")
@@ -151,8 +151,8 @@ class MemberBucket(RemoteBucket):
 
     def create(self, name: str, data: bytes) -> None:
         chain, _, leaf = name.partition("/")
-        for first in chains.firsts_of([leaf]):
-            entries = chains.read_part(MemoryBucket({name: data}), chain, first).entries
+        for first in chains.segment_indexes([leaf]):
+            entries = chains.read_segment(MemoryBucket({name: data}), chain, first).entries
             committed = max(self._commit_index(), self._history.last_index)
             if first + len(entries) - 1 > committed:
                 self._world.violate(ONLY_COMMITTED, f"{name} has {len(entries)}, but the last is {committed}")
@@ -184,8 +184,8 @@ class MemberBucket(RemoteBucket):
         chain, _, leaf = name.partition("/")
         if leaf == chains.BACKUP:
             self._model.record_backup(chain, self._history)
-        for first in chains.firsts_of([leaf]):
-            self._model.record_part(chain, first, self._history)
+        for first in chains.segment_indexes([leaf]):
+            self._model.record_segment(chain, first, self._history)
 
     def delete(self, names: list[str]) -> None:
         for name in names:

@@ -152,7 +152,7 @@ def _check_damaged(world: World, stored: StoredChain) -> None:
     """Remove, truncate or corrupt one object of a chain, and restore the whole chain from what is left."""
     rng = world.rng
     objects = dict(world.archive.storage.contents.objects)
-    names = [name for name in objects if name.startswith(stored.chain.name) and chains.ANCHOR not in name]
+    names = [name for name in objects if name.startswith(stored.chain.name) and chains.START_MARKER not in name]
     name = rng.choice(names)
     data = objects.pop(name)
     offset = rng.randrange(len(data))
