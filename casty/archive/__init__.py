@@ -1,1 +1,42 @@
-"""Continuous backup to a directory or to object storage, and restore to a point in time."""
+"""Continuous backup to a directory or to object storage, and restore to a point in time.
+
+An *archive* is a directory, or a prefix in a bucket, whose objects never change once they are created.
+
+    chain         a backup of the cluster and the log after it; the leader usually begins one a day
+    log segment   one object with consecutive committed entries of a chain
+    start marker  the first object of a chain, which says where in the log its backup ends
+    owner         the one cluster that may write to the archive, and whose data a restore returns
+    timeline      the chains of one owner; an operator begins the next timeline with a *take-over*
+    directory id  the inode number of a member's lock file, which tells its data directory from a copy
+    conflict      two diverging histories with the owner's cluster id, between which an operator must choose
+
+Each module imports only from the rows above it:
+
+    object_storage, bucket, calls  access to a bucket or a directory, and running it in threads
+    chains                         the names and file formats of chains
+    timelines                      what a listing says about the owners, and who may write; pure
+    records                        lists the archive, and reads and creates the records of its owners
+    coverage, restore              the reading side: choosing a chain, and replaying it
+    decisions                      when to begin a chain, and what has expired; pure
+    ownership, writer              one member's checks before it writes, and the writes themselves
+    archiver                       schedules that work, and reports its status
+
+This is how a committed entry reaches the archive:
+
+1. The `archiver` of the leader notices that the commit index has advanced, and waits until a segment is due.
+   Neither writes nor compaction ever wait for it, and it stores nothing in the cluster.
+2. `ownership` lists the archive through `records`, and asks `timelines` whether this member may write. If it
+   may not, archiving stops until an operator takes the archive over, and the cluster keeps serving.
+3. If the leader is new or the listing has changed, `writer` compares the end of the newest chain with the log.
+   The leader continues the chain if they are equal, records a conflict if they differ, and begins a new chain
+   if it has already compacted those entries.
+4. `writer` reads the entries from the log, and `chains` encodes them as a segment named after its first index.
+5. `bucket` creates the segment only if that name is free, so a chain has one history however many processes
+   write to it. A writer that finds the name taken returns to step 3.
+
+A restore goes the other way: `coverage` chooses the chain that holds the requested time, and `restore` turns
+its backup and segments into the data directory of a new cluster.
+
+The package has no locks, leases or manifest, and leaves encryption to the bucket. The stored formats are
+described in `casty/docs/internals/storage.md`, and the guarantees are ACTOR-124 to ACTOR-129.
+"""

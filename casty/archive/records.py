@@ -1,0 +1,236 @@
+"""Lists an archive, and reads and creates the records of its owners.
+
+In their names, `N` is the number of a timeline:
+
+    owner-N/record          who owns the archive in timeline N, and when that began
+    conflict-N/mark         two histories with the owner's cluster id have met
+    outlived-N/mark         the owner was still running after it had been replaced
+    directories-N/STORAGE   the directory id of the member with that storage id
+
+Each record is created only if its name is free, and never changes. Casty 0.5 ignores them all.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from casty.archive import chains
+from casty.archive.bucket import Bucket, ForeignEntryError
+from casty.archive.chains import Chain
+from casty.archive.timelines import History, Listing, OwnerId, RestorePoint, Timeline
+from casty.errors import UnusableStorageError
+from casty.raft.types import Index
+
+_OWNER: Final = "owner"
+_CONFLICT: Final = "conflict"
+_OUTLIVED: Final = "outlived"
+_DIRECTORIES: Final = "directories"
+_FOLDER_NAME: Final = re.compile(rf"(?:{_OWNER}|{_CONFLICT}|{_OUTLIVED}|{_DIRECTORIES})-([0-9]{{10}})")
+
+_RECORD_BYTES_MAX: Final = 4096
+_CHAIN_TIME_MAX: Final = 10**13 - 1
+"""The latest time that fits in the name of a chain."""
+
+
+class OwnerRecords:
+    """The records of one archive. Every method blocks, and passes on the bucket's OSError.
+
+    An instance remembers what it has read, so that listing the archive again takes one request, or two after
+    a take-over.
+    """
+
+    def __init__(self, bucket: Bucket) -> None:
+        self._bucket = bucket
+        self._timelines: dict[int, Timeline] = {}
+        """The intact records that the last listing read, by timeline number."""
+        self._chains_with_data: set[Chain] = set()
+        self._directory_ids: dict[tuple[Timeline, str], str] = {}
+        """The recorded directory ids, by timeline and storage id."""
+
+    def list_archive(self) -> Listing:
+        """Return the archive's chains and timelines. A damaged record shows in `Timeline.damage`."""
+        names = self._bucket.names()
+        listed = chains.chains_among(names)
+        folders = {name: int(match[1]) for name in names if (match := _FOLDER_NAME.fullmatch(name))}
+
+        def numbers_of(kind: str) -> frozenset[int]:
+            return frozenset(number for name, number in folders.items() if name == _folder(kind, number))
+
+        listing = Listing(
+            chains=tuple(listed),
+            timelines=self._read_timelines(numbers_of(_OWNER), listed),
+            stored={},
+            conflicts=numbers_of(_CONFLICT),
+            outlived=numbers_of(_OUTLIVED),
+            record_folders=folders,
+        )
+        return replace(listing, stored=self._find_stored_histories(listing))
+
+    def take_over(self, after: Timeline, owner: OwnerId, restored_from: RestorePoint | None = None) -> Timeline:
+        """Make a cluster the owner of the archive.
+
+        Args:
+            after: The timeline that was current when the caller decided to take over.
+            owner: The new owner.
+            restored_from: The point from which the new owner was restored, if it comes from this archive.
+
+        Returns:
+            The new timeline.
+
+        Raises:
+            UnusableStorageError: Another take-over has followed `after`, or a chain's time leaves no later one.
+        """
+        listing = self.list_archive()
+        if listing.current.number > after.number:
+            raise _lost_race()
+        start_time = 1 + max([after.start_time, *(chain.time for chain in listing.chains)])
+        if start_time >= _CHAIN_TIME_MAX:
+            raise UnusableStorageError(
+                "the archive's newest chain is dated so late that none can follow it; move it elsewhere"
+            )
+        timeline = Timeline(after.number + 1, owner, start_time, restored_from)
+        record = _encode_timeline(timeline)
+        if self._create_or_read(_record_name(timeline.number), record) != record:
+            raise _lost_race()
+        return timeline
+
+    def mark_conflict(self, timeline: Timeline, reporter: OwnerId) -> None:
+        """Record that the member `reporter` has found another history with its cluster id in a timeline."""
+        self._mark(_folder(_CONFLICT, timeline.number), reporter)
+
+    def mark_outlived(self, timeline: Timeline, reporter: OwnerId) -> None:
+        """Record that a timeline's owner still runs. Replacing it may have been a mistake."""
+        self._mark(_folder(_OUTLIVED, timeline.number), reporter)
+
+    def register_directory(self, listing: Listing, member: OwnerId) -> str:
+        """Record a member's directory id in the current timeline, unless one is recorded already.
+
+        Returns:
+            The recorded id. If it is not `member.directory`, the member runs on a copy.
+
+        Raises:
+            UnusableStorageError: The record is damaged.
+        """
+        timeline = listing.current
+        if timeline.owner is not None and timeline.owner.storage == member.storage:
+            return timeline.owner.directory
+        folder = _folder(_DIRECTORIES, timeline.number)
+        key = (timeline, member.storage)
+        if key not in self._directory_ids or folder not in listing.record_folders:
+            recorded = self._create_or_read(f"{folder}/{member.storage}", member.directory.encode())
+            self._directory_ids[key] = recorded.decode(errors="replace")
+        return self._directory_ids[key]
+
+    def _read_timelines(self, numbers: frozenset[int], listed: Sequence[Chain]) -> tuple[Timeline, ...]:
+        """Read the records back to the timeline of the oldest chain, and return the timelines, oldest first."""
+        newest_first: list[Timeline] = []
+        for number in sorted(numbers - {0}, reverse=True):
+            # The newest record is always read, because the archive may have been emptied and used again.
+            timeline = self._timelines.get(number) if newest_first else None
+            timeline = timeline or self._read_timeline(number)
+            if timeline is None:
+                continue
+            newest_first.append(timeline)
+            if timeline.damage is None and (not listed or timeline.start_time <= listed[0].time):
+                break
+        self._timelines = {timeline.number: timeline for timeline in newest_first if timeline.damage is None}
+
+        timelines = [Timeline(0)]
+        for timeline in reversed(newest_first):
+            start_time = timeline.start_time if timeline.damage is None else timelines[-1].start_time
+            timelines.append(timeline._replace(start_time=start_time))
+        return tuple(timelines)
+
+    def _read_timeline(self, number: int) -> Timeline | None:
+        """Read the record of a timeline. Return None if there is only its folder, which is created first."""
+        name = _record_name(number)
+        try:
+            return _decode_timeline(number, self._read(name))
+        except FileNotFoundError:
+            return None
+        except UnusableStorageError as error:
+            return Timeline(number, damage=str(error))
+        except (ValueError, RecursionError):
+            return Timeline(number, damage=f"{name}: damaged: it does not describe an owner")
+
+    def _find_stored_histories(self, listing: Listing) -> dict[int, frozenset[History]]:
+        """Return the histories that have data in each timeline, looking into as few chains as possible."""
+        known = self._chains_with_data.intersection(listing.chains)
+        stored: dict[int, frozenset[History]] = {}
+        for chain in (*sorted(known), *listing.chains):
+            number = listing.timeline_of(chain).number
+            found = stored.get(number, frozenset())
+            history = History(chain.cluster, chain.lineage)
+            if history not in found and (chain in known or self._has_data(chain)):
+                known.add(chain)
+                stored[number] = found | {history}
+        self._chains_with_data = known
+        return stored
+
+    def _has_data(self, chain: Chain) -> bool:
+        try:
+            names = self._bucket.names(chain.name)
+        except ForeignEntryError:
+            return True  # a link may hide a complete chain
+        return chains.BACKUP in names or bool(chains.segment_indexes(names))
+
+    def _mark(self, folder: str, reporter: OwnerId) -> None:
+        try:
+            chains.write_object(self._bucket, f"{folder}/mark", [str(reporter).encode()])
+        except (FileExistsError, ForeignEntryError):
+            return  # a listing goes by the folder's name alone
+
+    def _create_or_read(self, name: str, record: bytes) -> bytes:
+        """Create a record unless it exists, and return the contents of whichever is stored."""
+        try:
+            chains.write_object(self._bucket, name, [record])
+        except FileExistsError:
+            return self._read(name)
+        return record
+
+    def _read(self, name: str) -> bytes:
+        return bytes(chains.read_object(self._bucket, name, _RECORD_BYTES_MAX))
+
+
+def _folder(kind: str, number: int) -> str:
+    return f"{kind}-{number:010}"
+
+
+def _record_name(number: int) -> str:
+    return f"{_folder(_OWNER, number)}/record"
+
+
+def _lost_race() -> UnusableStorageError:
+    return UnusableStorageError(
+        "another cluster has taken over the archive in the meantime; `casty backup --list` shows its owner"
+    )
+
+
+def _encode_timeline(timeline: Timeline) -> bytes:
+    fields = {
+        "owner": str(timeline.owner),
+        "start_time": timeline.start_time,
+        "restored_from": timeline.restored_from,
+    }
+    return json.dumps(fields).encode()
+
+
+def _decode_timeline(number: int, record: bytes) -> Timeline:
+    """Decode the record of an owner, ignoring unknown fields. Raise ValueError if it is malformed."""
+    fields: object = json.loads(record)
+    match fields:
+        case {"owner": str(owner), "start_time": int(start_time), "restored_from": None}:
+            restored_from = None
+        case {"owner": str(owner), "start_time": int(start_time), "restored_from": [str(chain), int(index)]}:
+            if not chains.chains_among([chain]):
+                raise ValueError(f"{chain!r} is not the name of a chain")
+            restored_from = RestorePoint(chain, Index(index))
+        case _:
+            raise ValueError("a field is missing or has the wrong type")
+    if not 0 < start_time < _CHAIN_TIME_MAX:
+        raise ValueError(f"{start_time} is not the time of a chain")
+    return Timeline(number, OwnerId.parse(owner), start_time, restored_from)

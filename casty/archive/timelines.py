@@ -1,0 +1,168 @@
+"""Who owns an archive, who may write to it, and when a leader has met another history (ACTOR-126). Pure.
+
+The first cluster to store data owns the archive, in timeline 0. Each take-over begins the next timeline. A
+chain belongs to a timeline by the time in its name, so Casty 0.5, which knows nothing of owners, can read and
+extend the same chains. Times are Unix milliseconds, and ids are in hexadecimal.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from casty.archive.chains import MAIN, Chain
+from casty.raft.types import Index
+
+_OWNER_ID: Final = re.compile(r"([0-9a-f]{32})(?:-([0-9a-f]{1,64})-([0-9a-f]{1,32}))?")
+
+
+class OwnerId(NamedTuple):
+    """Identifies a cluster, and optionally one member's data directory. It is the ID of `--take-over ID`."""
+
+    cluster: str
+    """The cluster id."""
+    storage: str = ""
+    """The member's storage id, which a copy of its data directory shares."""
+    directory: str = ""
+    """The member's directory id, which a copy of its data directory rarely shares."""
+
+    @classmethod
+    def parse(cls, text: str) -> OwnerId:
+        """Parse `CLUSTER` or `CLUSTER-STORAGE-DIRECTORY`. Raise ValueError if `text` is neither."""
+        match = _OWNER_ID.fullmatch(text)
+        if match is None:
+            raise ValueError(f"{text!r} is not an owner's id; copy it from the node's log or `casty status`")
+        return cls(*match.groups(""))
+
+    def __str__(self) -> str:
+        return "-".join(field for field in self if field)
+
+
+class RestorePoint(NamedTuple):
+    """The point in the archive from which an owner was restored."""
+
+    chain: str
+    """The name of the chain."""
+    last_index: Index
+    """The last entry that the restore included."""
+
+
+class Timeline(NamedTuple):
+    """The period from one take-over of an archive to the next."""
+
+    number: int
+    owner: OwnerId | None = None
+    """None in timeline 0, which has no record, and if the record is damaged."""
+    start_time: int = 0
+    """Later than every chain that existed at the take-over, and not later than any chain of this timeline."""
+    restored_from: RestorePoint | None = None
+    """Stands in for the owner's data until it has a chain. None unless `casty restore` began the timeline."""
+    damage: str | None = None
+    """Why the record cannot be read. Its start is then unknown, so it includes its predecessor's chains."""
+
+    @property
+    def checks_directories(self) -> bool:
+        """Whether copied data directories are refused. A take-over by cluster id alone turns this off."""
+        return self.owner is None or bool(self.owner.storage) or self.restored_from is not None
+
+
+class History(NamedTuple):
+    """What the names of all chains that continue one another have in common."""
+
+    cluster: str
+    lineage: str
+
+
+@dataclass(frozen=True)
+class Listing:
+    """What one listing of an archive says about its chains and their owners."""
+
+    chains: tuple[Chain, ...]
+    """All chains, complete or not, oldest first."""
+    timelines: tuple[Timeline, ...]
+    """Oldest first, beginning with timeline 0. Those that ended before the oldest chain may be left out."""
+    stored: Mapping[int, frozenset[History]]
+    """The histories that have a backup or a log segment, by timeline number. A start marker does not count."""
+    conflicts: frozenset[int]
+    """The numbers of the timelines in which a leader has recorded a conflict."""
+    outlived: frozenset[int]
+    """The numbers of the timelines whose owner was still running after it had been replaced."""
+    record_folders: Mapping[str, int]
+    """The timeline number of each folder of records, by name, including those left out of `timelines`."""
+
+    @property
+    def current(self) -> Timeline:
+        """The newest timeline, whose owner owns the archive."""
+        return self.timelines[-1]
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no cluster has stored data in the archive or taken it over."""
+        return self.current.number == 0 and not self.stored
+
+    def timeline_of(self, chain: Chain) -> Timeline:
+        """Return the timeline to which a chain belongs."""
+        return next(timeline for timeline in reversed(self.timelines) if timeline.start_time <= chain.time)
+
+    def chains_of(self, timeline: Timeline) -> list[Chain]:
+        """Return the chains of a timeline, complete or not, oldest first."""
+        return [chain for chain in self.chains if self.timeline_of(chain) == timeline]
+
+    def histories_of(self, timeline: Timeline) -> frozenset[History]:
+        """Return the histories in a timeline. That of a recorded owner counts even before it has a chain.
+
+        There are several only if Casty 0.5 wrote them, or a chain was begun while the owner was changing.
+        """
+        stored = self.stored.get(timeline.number, frozenset())
+        if timeline.owner is None:
+            return stored
+        return stored | {History(timeline.owner.cluster, MAIN)}
+
+    def lineages_of(self, cluster: str) -> set[str]:
+        """Return a cluster's lineages in the current timeline. There are several only if 0.5 has forked."""
+        return {history.lineage for history in self.histories_of(self.current) if history.cluster == cluster}
+
+    def has_conflict(self, timeline: Timeline) -> bool:
+        """Return whether a leader has recorded a conflict in a timeline."""
+        return timeline.number in self.conflicts
+
+    def is_outlived(self, timeline: Timeline) -> bool:
+        """Return whether a timeline's owner was seen running after it had been replaced."""
+        return timeline.number in self.outlived
+
+    def is_ambiguous(self, timeline: Timeline) -> bool:
+        """Return whether a timeline may hold several histories, so that no restore or expiry may trust it."""
+        has_several_histories = len(self.histories_of(timeline)) > 1
+        return has_several_histories or self.has_conflict(timeline) or timeline.damage is not None
+
+
+def may_write(listing: Listing, cluster: str) -> bool:
+    """Return whether a cluster may write to an archive.
+
+    Without a recorded owner, every cluster that has stored data may. Casty 0.5 allowed several, and an upgrade
+    must not stop the backups of the one that matters.
+    """
+    owner = listing.current.owner
+    if owner is not None:
+        return cluster == owner.cluster
+    return listing.is_empty or bool(listing.lineages_of(cluster))
+
+
+def is_forked(listing: Listing, cluster: str) -> bool:
+    """Return whether Casty 0.5 has written several histories with a cluster's id in the current timeline.
+
+    Until an operator chooses, each of them keeps archiving. Restores refuse anyway, and the copy may have been
+    upgraded before the original.
+    """
+    return len(listing.lineages_of(cluster)) > 1
+
+
+def outlived_timeline(listing: Listing, cluster: str) -> Timeline | None:
+    """Return the last timeline in which a replaced cluster has a chain, unless that is marked as outlived."""
+    for chain in reversed(listing.chains):
+        timeline = listing.timeline_of(chain)
+        if chain.cluster == cluster and timeline != listing.current:
+            return None if listing.is_outlived(timeline) else timeline
+    return None
