@@ -86,14 +86,17 @@ class PeerVersions(MeshObserver):
         schema = self._host.schemas.schema_of(server)
         return schema is not None and not schema.classes
 
+    def has_actor_types(self, server: ServerId) -> bool:
+        """Return whether a peer has advertised that it declares actor types."""
+        schema = self._host.schemas.schema_of(server)
+        return schema is not None and bool(schema.classes)
+
     def _with_actor_types(self) -> list[tuple[ServerId, _Report]]:
         """Return the connected peers that are known to declare actor types, with their reports."""
-        schemas = self._host.schemas
         return [
             (server, self._reports[server])
             for server in self.connected
-            if server in self._reports
-            if (schema := schemas.schema_of(server)) is not None and schema.classes
+            if server in self._reports and self.has_actor_types(server)
         ]
 
     def has_ready_voter(self) -> bool:
