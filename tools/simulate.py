@@ -4,7 +4,8 @@
 `core` simulates only the Raft core. `apps` runs an application on complete nodes, with connections, threads and
 disks, while an operator restores backups and deploys code. It checks the guarantees against what the clients
 observed, and is much slower. `refactorings` deploys random changes to a random program, and rolls them back.
-`deploys` restarts members with versions that cannot read each other's records, and checks which become ready.
+`deploys` restarts single nodes and clusters with versions that cannot read each other's records, and checks
+which become ready, and that the others run nothing.
 
     tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
     tools/simulate.py apps 230                    replay one seed and print all events

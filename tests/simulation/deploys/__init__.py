@@ -1,5 +1,5 @@
 """Deploy and roll back versions that cannot read each other's rare records: `tools/simulate.py deploys`.
 
-`application` defines the versions. `world` runs the members and compares their readiness and status with a
-model of what is stored, and `run` draws the operator's actions and the faults.
+`application` defines the versions, and `model` says what the user expects of each member. `world` runs the
+members and compares them with the model, and `run` draws the operator's actions and the faults.
 """

@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, ClassVar, Final
 
-from casty import DistributedActorSystem, Job, ReplicatedActor, ReplicatedContext, Table
+from casty import (
+    Actor,
+    Context,
+    DistributedActorSystem,
+    Job,
+    JobContext,
+    ReplicatedActor,
+    ReplicatedContext,
+    Table,
+)
+from casty.types import Lease
 
 PLACES: Final = {
     "state": "actors",
@@ -18,6 +30,9 @@ PLACES: Final = {
 """The places in which an actor can store a color, and the kind of record that `casty status` calls each."""
 
 YEAR_SECONDS: Final = 365 * 86_400
+ALARM_SECONDS: Final = 1.0
+SWEEP_JOBS: Final = 6
+SWEEP_SECONDS: Final = 0.2
 
 
 class Original(Enum):
@@ -47,6 +62,11 @@ class Paint(Job[None]):
     color: Any
 
 
+@dataclass
+class Sweep(Job[None]):
+    """A job that every version can read and run."""
+
+
 class Shelf(ReplicatedActor[Any]):
     """An actor that stores its version's last color in the place that the message names."""
 
@@ -70,6 +90,13 @@ class Shelf(ReplicatedActor[Any]):
                 ctx.send_after(YEAR_SECONDS, color)
             case "job":
                 ctx.enqueue(Paint(color))
+            case "sweep":
+                for _ in range(SWEEP_JOBS):
+                    ctx.enqueue(Sweep())
+            case "set alarm":
+                ctx.send_after(ALARM_SECONDS, "ring")
+            case "ring":
+                self.color = "rung"
             case "delete":
                 ctx.stop()
             case "read":
@@ -115,4 +142,36 @@ class Version:
             actor = type("DynamicShelf", (actor,), {"__module__": __name__})
         system.register_type(self.actor.colors, "Color")
         system.register_type(Paint)
+        system.register_type(Sweep)
         system.replicate("shelf", actor)
+
+
+class Room(Actor[None]):
+    """A distributed actor or singleton, which the simulation only needs to see running."""
+
+    def __init__(self, key: str, lease: Lease) -> None:
+        self.key = key
+
+    async def receive(self, msg: None, ctx: Context[None]) -> None:
+        ctx.reply(self.key)
+
+
+async def install_services(system: DistributedActorSystem, record: Callable[[str], None]) -> None:
+    """Give a member a worker, distributed actors and a singleton of its own, which report to `record`."""
+
+    class RecordedRoom(Room):
+        def __init__(self, key: str, lease: Lease) -> None:
+            super().__init__(key, lease)
+            record("distributed actor")
+
+    def start_singleton(lease: Lease) -> Room:
+        record("singleton")
+        return Room("lobby", lease)
+
+    async def sweep(job: Sweep, ctx: JobContext) -> None:
+        record("job")
+        await asyncio.sleep(SWEEP_SECONDS)
+
+    system.worker(Sweep, sweep, concurrency=1)
+    system.distribute("room", RecordedRoom)
+    await system.singleton(f"lobby-{system.node_id}", start_singleton)

@@ -1,0 +1,176 @@
+"""What the user expects of a starting member, given the stored records and the other members (ACTOR-96).
+
+The model knows nothing of fingerprints or scans. It says when a member must be refused, and when it must become
+ready. In between, both are correct: the outcome may depend on a race, or on a record that another version wrote
+after a check. There are so few records that a sample covers them all.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Container
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from tests.simulation.deploys.application import Version
+
+CONNECT_SECONDS: Final = 2.0
+"""The time after its start from which a member counts as connected to the others."""
+
+
+class Record(NamedTuple):
+    """A committed record that contains a color. Each belongs to an actor of its own."""
+
+    address: str
+    place: str
+    color: str
+
+
+@dataclass
+class Directory:
+    """What a data directory should remember about the versions that ran in it."""
+
+    last_passed: set[Version] = field(default_factory=set[Version])
+    """The last version that became ready, and any later ones that may have passed just before they stopped."""
+    reported: set[Record] = field(default_factory=set[Record])
+    """The records that the last version has reported as unreadable, which do not count against the next."""
+
+
+@dataclass(eq=False)
+class Member:
+    """One run of a member's process."""
+
+    name: str
+    version: Version
+    accepts_unreadable: bool
+    started_at: float
+    has_been_ready: bool = False
+    blockers: list[tuple[Record, Member]] = field(default_factory=list[tuple[Record, "Member"]])
+    """The records that this member cannot read, each with a peer that can. Both predate its start."""
+    can_hand_over: bool = False
+    """Whether a ready voter is known to be connected to this member, and so could lead in its place."""
+    decoded: set[str] = field(default_factory=set[str])
+    """The addresses of the actors whose records its compatibility check has decoded."""
+    work: Counter[str] = field(default_factory=Counter[str])
+    """The number of transactions, jobs, distributed actors and singletons that it has run."""
+
+
+class Model:
+    """The stored records, the running members and their data directories."""
+
+    def __init__(self) -> None:
+        self.records: list[Record] = []
+        self.running: dict[str, Member] = {}
+        self._stopped: dict[str, Member] = {}
+        self.directories: dict[str, Directory] = {}
+        self.refused_version: Version | None = None
+        """A version that replaced all members at once, and cannot read a record that each of them could."""
+
+    def unreadable(self, version: Version) -> list[Record]:
+        return [record for record in self.records if not version.reads(record.color)]
+
+    def loses_records(self, old: Version, new: Version) -> bool:
+        """Return whether `new` cannot read a record that `old` can."""
+        return any(old.reads(record.color) for record in self.unreadable(new))
+
+    # ------------------------------------------------------------------------------------------------- safety
+
+    def reason_to_refuse(self, member: Member) -> str:
+        """Return why a member must not be ready, or an empty string if it may be."""
+        if member.version == self.refused_version:
+            return f"{member.name} runs {member.version}, which cannot read what the previous version could"
+        if member.blockers:
+            record, peer = member.blockers[0]
+            return f"{member.name} runs {member.version}, and {peer.name} can read {record}"
+        return ""
+
+    def reason_to_idle(self, member: Member, work: str) -> str:
+        """Return why a member must not run this kind of work, or an empty string if it may."""
+        # If only a peer objects and no voter can take over, refusing all writes would be worse.
+        if work == "transaction" and member.version != self.refused_version and not member.can_hand_over:
+            return ""
+        return self.reason_to_refuse(member)
+
+    # ----------------------------------------------------------------------------------------------- progress
+
+    def must_become_ready(self, member: Member) -> bool:
+        """Return whether a member must become ready, once the running members are connected."""
+        if member.accepts_unreadable or member.has_been_ready:
+            return True
+        # A peer that has stopped may have objected before that.
+        if self._readers(member, [*self.running.values(), *self._stopped.values()]):
+            return False
+        return self._passes_sample(member) or self._has_peer(member)
+
+    def _readers(self, member: Member, peers: Collection[Member]) -> list[tuple[Record, Member]]:
+        """Return each record that `member` cannot read, paired with each of `peers` that can."""
+        return [
+            (record, peer)
+            for record in self.unreadable(member.version)
+            for peer in peers
+            if peer.version.reads(record.color)
+        ]
+
+    def _passes_sample(self, member: Member) -> bool:
+        directory = self.directories[member.name]
+        if directory.last_passed == {member.version}:
+            return True
+        return directory.reported.issuperset(self.unreadable(member.version))
+
+    def _has_peer(self, member: Member) -> bool:
+        """Return whether a member can compare itself with a peer that is ready, or runs another version."""
+        for peer in self.running.values():
+            # Two dynamic versions cannot tell that they differ.
+            are_both_dynamic = peer.version.is_dynamic and member.version.is_dynamic
+            if peer.has_been_ready or (peer.version != member.version and not are_both_dynamic):
+                return True
+        return False
+
+    # ------------------------------------------------------------------------------------------------ changes
+
+    def start(self, member: Member) -> None:
+        """Add a member that is about to start."""
+        for other in self.running.values():
+            # A peer whose objection has outlived its process may now withdraw it.
+            other.blockers = [
+                (record, peer)
+                for record, peer in other.blockers
+                if peer.name != member.name or member.version.reads(record.color)
+            ]
+        if not member.accepts_unreadable:
+            member.blockers = [
+                (record, peer)
+                for record, peer in self._readers(member, self.running.values())
+                if peer.started_at + CONNECT_SECONDS <= member.started_at
+            ]
+        self.running[member.name] = member
+        self._stopped.pop(member.name, None)
+        self.directories.setdefault(member.name, Directory())
+
+    def record_ready(self, member: Member) -> None:
+        member.has_been_ready = True
+        directory = self.directories[member.name]
+        if directory.last_passed != {member.version}:
+            self.directories[member.name] = Directory({member.version})
+
+    def remove(self, member: Member) -> None:
+        """Remove a member that has stopped."""
+        self._stopped[member.name] = self.running.pop(member.name)
+        directory = self.directories[member.name]
+        if not self.reason_to_refuse(member) and directory.last_passed != {member.version}:
+            # An empty directory has no version, and may still have none.
+            if directory.last_passed:
+                directory.last_passed.add(member.version)
+            directory.reported.clear()
+
+    def replace_disk(self, name: str) -> None:
+        """Forget a stopped member's directory, and its objections, because the cluster will remove it."""
+        self.directories[name] = Directory()
+        for member in self.running.values():
+            member.blockers = [(record, peer) for record, peer in member.blockers if peer.name != name]
+
+    def release(self, gone: Record | Member, *, except_for: Container[str] = ()) -> None:
+        """Stop expecting a record or a peer to block any member, except those named in `except_for`."""
+        for member in self.running.values():
+            if member.name not in except_for:
+                member.blockers = [pair for pair in member.blockers if gone not in pair]
