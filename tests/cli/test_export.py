@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import json
 import math
+import operator
 import os
 import signal
 import sqlite3
@@ -14,7 +15,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from itertools import chain
 from pathlib import Path
@@ -87,9 +88,9 @@ def export(folder: Path) -> int:
     return main(["export", str(folder / "backup"), str(folder / "db")])
 
 
-def query(folder: Path, statement: str) -> list[Any]:
+def query(folder: Path, statement: str, *parameters: object) -> list[Any]:
     with closing(sqlite3.connect(folder / "db")) as connection:
-        return connection.execute(statement).fetchall()
+        return connection.execute(statement, parameters).fetchall()
 
 
 def file_names(folder: Path) -> list[str]:
@@ -109,7 +110,7 @@ def during_export(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object])
 # ------------------------------------------------------------------------------------------------------ values
 
 type Case = tuple[Any, Any]
-"""A Python value, and what the manual says it becomes inside JSON."""
+"""A Python value, and its exact form inside JSON."""
 
 SPECIAL_CASES: list[Case] = [
     ((1 << 63) - 1, (1 << 63) - 1),
@@ -190,8 +191,9 @@ CASES = st.recursive(
 @settings(max_examples=20 * SEEDS_FACTOR, deadline=None)
 @given(st.lists(CASES, min_size=1, max_size=10))
 @example(SPECIAL_CASES)
-def test_every_value_is_exported_as_the_manual_says(cases: list[Case]) -> None:
+def test_every_value_is_exported_without_loss(cases: list[Case]) -> None:
     """[ACTOR-123] Each case is in another actor, so the type of a column varies from row to row."""
+    cases = [*cases, (math.nan, "NaN")]  # so that every column has an exact column
     actors: Actors = {
         f"box/{number:03}": {
             "alone": CODEC.encode(value),
@@ -206,8 +208,8 @@ def test_every_value_is_exported_as_the_manual_says(cases: list[Case]) -> None:
         assert export(folder) == 0
         found = query(
             folder,
-            'SELECT alone, key, value, nested, json_valid(nested) FROM box JOIN "box.rows" USING (_key) '
-            "ORDER BY _key",
+            "SELECT alone_exact, key_exact, value_exact, nested_exact, json_valid(nested) "
+            'FROM box JOIN "box.rows" USING (_key) ORDER BY _key',
         )
     for (value, expected), (*cells, nested, is_valid) in zip(cases, found, strict=True):
         assert is_valid
@@ -216,18 +218,154 @@ def test_every_value_is_exported_as_the_manual_says(cases: list[Case]) -> None:
         if isinstance(expected, list | dict):
             assert repr([json.loads(cell) for cell in cells]) == repr([expected] * 3)
         elif isinstance(value, bool):
-            assert repr(cells) == repr([int(value)] * 3)
-        elif isinstance(value, bytes) or value in (math.inf, -math.inf):
+            assert cells == [str(int(value))] * 3
+        elif value is None or isinstance(value, bytes):
             assert cells == [value] * 3
         else:
-            assert repr(cells) == repr([expected] * 3)
+            assert cells == [str(expected)] * 3
+
+
+# Each strategy yields the values of one column. They stay within the 15 digits that a float preserves.
+AMOUNTS = (
+    st.decimals(-(10**9), 10**9, places=4) | st.decimals(-20, 20, places=1) | st.integers(-20, 20).map(Decimal)
+)
+OFFSETS = st.integers(-23 * 60, 23 * 60).map(lambda minutes: timezone(timedelta(minutes=minutes)))
+END_OF_SUMMER_TIME = st.datetimes(
+    datetime(2026, 10, 25), datetime(2026, 10, 25, 4), timezones=st.just(ZoneInfo("Europe/Paris")) | OFFSETS
+)
+COLUMNS: list[st.SearchStrategy[Any]] = [
+    AMOUNTS,
+    AMOUNTS | st.integers(-(1 << 63), (1 << 63) - 1),
+    st.integers(-(1 << 63), (1 << 63) - 1).map(Decimal),
+    st.integers(-20, 20) | st.integers(-20, 20).map(lambda number: number * 10**30),
+    st.integers(-20, 20) | st.integers(-80, 80).map(lambda number: number / 4),
+    st.datetimes(),
+    st.datetimes(timezones=OFFSETS) | END_OF_SUMMER_TIME,
+    st.dates(),
+    st.times(),
+    st.timedeltas(timedelta(days=-9999), timedelta(days=9999)),
+    st.text("0123456789.e- é", max_size=4),
+]
+OPERATORS = {"<": operator.lt, "=": operator.eq, ">=": operator.ge}
+EXTREME_TIMES = [
+    moment.replace(tzinfo=timezone(timedelta(hours=hours)))
+    for moment in (datetime.min, datetime.max)
+    for hours in (-11, -2, 0, 2, 11)
+]
+
+
+def comparable(value: Any) -> Any:
+    """Replace an aware datetime with its instant, because Python ignores `fold` within one time zone."""
+    if isinstance(value, datetime) and value.tzinfo is not None:
+        return value - datetime(2000, 1, 1, tzinfo=UTC)
+    return value
+
+
+def literal(value: Any) -> object:
+    """Return a value as a reader of the manual would write it in a query, or None if that is impossible."""
+    match value:
+        case datetime() if value.tzinfo is not None:
+            is_in_range = date.min.year < value.year < date.max.year
+            return str(value.astimezone(UTC).replace(tzinfo=None)) if is_in_range else None
+        case date() | time():
+            return str(value)
+        case timedelta():
+            return value.total_seconds()
+        case int() | Decimal():
+            return int(value) if value == int(value) and -(1 << 63) <= value < 1 << 63 else float(value)
+        case _:
+            return value
+
+
+@pytest.mark.extended
+@settings(max_examples=40 * SEEDS_FACTOR, deadline=None)
+@given(st.sampled_from(COLUMNS).flatmap(lambda column: st.lists(column, min_size=2, max_size=8)))
+@example([Decimal("0.99"), Decimal("9.50"), Decimal("25.80"), Decimal("9.5"), 1])
+@example([2, 0, 10, 1])
+@example(["007", "7", "1"])
+@example([timedelta(seconds=100), timedelta(seconds=20)])
+@example(EXTREME_TIMES)
+def test_filters_orders_and_joins_agree_with_python(values: list[Any]) -> None:
+    """[ACTOR-123] Each value is an attribute, a row's key, and a field of a row's value."""
+    actors: Actors = {
+        f"box/{number}": {
+            "alone": CODEC.encode(value),
+            "rows": [(CODEC.encode(value), CODEC.encode(Box(value)))],
+        }
+        for number, value in enumerate(values)
+    }
+    numbers = range(len(values))
+    keys = [comparable(value) for value in values]
+    sources = [
+        "SELECT _key, alone AS x FROM box",
+        'SELECT _key, key AS x FROM "box.rows"',
+        """SELECT _key, json_extract(value, '$.content') AS x FROM "box.rows" """,
+    ]
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        write_backup(folder, actors)
+        assert export(folder) == 0
+        for source in sources:
+
+            def select(statement: str, *parameters: object, source: str = source) -> list[tuple[int, ...]]:
+                rows = query(folder, f"WITH t AS ({source}) {statement}", *parameters)
+                return [tuple(map(int, row)) for row in rows]
+
+            assert select("SELECT _key FROM t ORDER BY x, _key") == [
+                (n,) for n in sorted(numbers, key=keys.__getitem__)
+            ]
+            for sign, holds in OPERATORS.items():
+                pairs = select(f"SELECT a._key, b._key FROM t a JOIN t b ON a.x {sign} b.x ORDER BY 1, 2")
+                assert pairs == [(a, b) for a in numbers for b in numbers if holds(keys[a], keys[b])]
+                if (bound := literal(values[0])) is not None:
+                    found = select(f"SELECT _key FROM t WHERE x {sign} ? ORDER BY 1", bound)
+                    assert found == [(n,) for n in numbers if holds(keys[n], keys[0])]
+            if all(type(value) in (int, str) for value in values):
+                pairs = select("SELECT t._key, box._key FROM t JOIN box ON t.x = box._key ORDER BY 1, 2")
+                assert pairs == [(a, b) for a in numbers for b in numbers if str(values[a]) == str(b)]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected", "notice"),
+    [
+        ([Decimal("1.50"), Decimal(5), 0, None], [(1.5,), (5.0,), (0.0,), (None,)], ""),
+        ([datetime(2026, 3, 1, 8, tzinfo=UTC)], [("2026-03-01 08:00:00",)], ""),
+        ([1, "x", "007"], [(1,), ("x",), ("007",)], "box.total mixes numbers"),
+        ([Decimal("1.50"), "n/a"], [(1.5, "1.50"), (None, "n/a")], "is in total_exact_2"),
+        ([Decimal("0.10000000000000000001"), 2], [(0.1, "0.10000000000000000001"), (2.0, "2")], "box.total"),
+        ([Decimal("sNaN"), Decimal("1E+999")], [(None, "sNaN"), (math.inf, "1E+999")], "box.total"),
+        (
+            [time(9), time(9, tzinfo=UTC)],
+            [("09:00:00", "09:00:00.000000"), ("09:00:00", "09:00:00.000000+00:00")],
+            "box.total",
+        ),
+        ([time(1, tzinfo=timezone(timedelta(hours=2)))], [("23:00:00", "01:00:00.000000+02:00")], "box.total"),
+    ],
+)
+def test_the_command_names_each_column_that_is_inexact_or_mixed(
+    values: list[Any], expected: list[Any], notice: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-123] An attribute already has the name that the exact column would get."""
+    actors: Actors = {
+        f"box/{number}": {"total": CODEC.encode(value), "total_exact": pack(1)}
+        for number, value in enumerate(values)
+    }
+    write_backup(tmp_path, actors)
+    assert export(tmp_path) == 0
+    notices = capsys.readouterr().out.splitlines()[2:]
+    assert [notice in line for line in notices] == ([True] if notice else [])
+    assert repr([row[1:-1] for row in query(tmp_path, "SELECT * FROM box ORDER BY _key")]) == repr(expected)
+    exact_name = "total_exact_2" if len(expected[0]) == 2 else None
+    assert query(tmp_path, "SELECT exact_column_name FROM _attributes WHERE attribute = 'total'") == [
+        (exact_name,)
+    ]
 
 
 def test_an_integer_that_python_refuses_to_format_is_complete(tmp_path: Path) -> None:
     """[ACTOR-123]"""
     write_backup(tmp_path, {"number": {"value": CODEC.encode(10**50_000 - 1)}})
     assert export(tmp_path) == 0
-    assert query(tmp_path, "SELECT value FROM number") == [("9" * 50_000,)]
+    assert query(tmp_path, "SELECT value, value_exact FROM number") == [(math.inf, "9" * 50_000)]
 
 
 def test_large_and_deep_values_are_complete(tmp_path: Path) -> None:
@@ -254,7 +392,9 @@ def exported_actors(folder: Path) -> Actors:
 
     actors = defaultdict[str, dict[str, Any]](dict)
     with closing(sqlite3.connect(folder / "db")) as connection:
-        for actor_type, attribute, table, column in connection.execute("SELECT * FROM _attributes").fetchall():
+        for actor_type, attribute, table, column, _ in connection.execute(
+            "SELECT * FROM _attributes"
+        ).fetchall():
             columns = "key, value" if column is None else quoted(column)
             for key, *cells in connection.execute(f"SELECT _key, {columns} FROM {quoted(table)}"):
                 attributes = actors[f"{actor_type}/{key}"]
@@ -291,6 +431,10 @@ def test_a_type_with_too_many_attributes_continues_in_another_table(tmp_path: Pa
     assert export(tmp_path) == 0
     assert exported_actors(tmp_path) == actors
     assert query(tmp_path, "SELECT DISTINCT table_name FROM _attributes") == [("wide",), ("wide_2",)]
+    (tmp_path / "db").unlink()
+    write_backup(tmp_path, {"wide/1": dict.fromkeys(actors["wide/1"], pack(math.nan))})
+    assert export(tmp_path) == 0
+    assert query(tmp_path, "SELECT count(exact_column_name) FROM _attributes") == [(columns_max,)]
 
 
 def test_unknown_attributes_are_exported_and_internal_records_are_not(tmp_path: Path) -> None:
@@ -322,7 +466,7 @@ def test_the_backups_of_earlier_releases_are_exported(
     assert file_names(tmp_path) == ["db"]
     assert query(tmp_path, "PRAGMA integrity_check") == [("ok",)]
     price = "SELECT json_extract(favorite, '$.price') FROM cart WHERE _key = 'full'"
-    assert query(tmp_path, price) == [("4.50",)]
+    assert query(tmp_path, price) == [(4.5,)]
 
 
 def test_the_state_of_an_apply_callback_is_reported_as_missing(

@@ -62,13 +62,17 @@ def run_export(arguments: argparse.Namespace) -> int:
                     open_archive(source, target, database_path.parent, line.show)
                 )
                 details.append(describe_position(position, target))
-            totals = export_store(backup.data, database, line.show)
+            summary = export_store(backup.data, database, line.show)
     except _ExportError as error:
         complain(printable_lines(f"casty export: {error}"))
         return error.status
-    contents = f"{counted(totals.actors, 'actor')} and {counted(totals.rows, 'table row')}"
+    contents = f"{counted(summary.actors, 'actor')} and {counted(summary.rows, 'table row')}"
     print(f"{arguments.database}: exported {contents}, as of entry {backup.snapshot.last_included_index:,}")
     print(*details, "Values are as stored: `migrate` has not been run.", sep="\n")
+    for column, exact_column in summary.exact_columns.items():
+        print(f"{column} cannot hold every value exactly; the exact text is in {exact_column}.")
+    for column in summary.mixed_columns:
+        print(f"{column} mixes numbers with other values, which SQLite ranks above every number.")
     if backup.callback is not None:
         print("The state of the apply callback is not exported, because only your application can decode it.")
     return 0

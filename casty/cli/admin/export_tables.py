@@ -1,21 +1,22 @@
 """Copies the actors and table rows of a store into an SQLite database (ACTOR-123).
 
-The store can come from any source, because this module opens no files. A first pass over the actors finds
-their attributes, which determine the schema, and a second pass inserts one actor or row at a time.
+The store can come from any source, because this module opens no files. A first pass summarizes the values
+of each attribute, which determine the schema, and a second pass inserts one actor or row at a time.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import batched, count
+from itertools import chain, count
 from typing import Final, NamedTuple
 
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable, text_of
-from casty.cli.admin.export_values import Cell, to_cell
+from casty.cli.admin.export_columns import Column
 from casty.replicated.admin import inspection
 from casty.replicated.api.table_state import split_row
 from casty.replicated.store.keys import UNKNOWN_SUFFIX, Attributes, attributes_of, table_prefix
@@ -38,14 +39,19 @@ class UnreadableActorError(ValueError):
         )
 
 
-class Totals(NamedTuple):
-    """The numbers of actors, and of rows in their `Table` attributes, that an export contains."""
+class Summary(NamedTuple):
+    """What an export contains. Columns are named as in SQL, together with their table."""
 
     actors: int
     rows: int
+    """The number of rows in the actors' `Table` attributes."""
+    exact_columns: dict[str, str]
+    """The columns that lose information, each with the name of the column that holds its exact values."""
+    mixed_columns: list[str]
+    """The columns that hold both numbers and other values."""
 
 
-def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Callable[[str], None]) -> Totals:
+def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Callable[[str], None]) -> Summary:
     """Create and fill the tables of an export. The caller commits.
 
     Args:
@@ -58,59 +64,77 @@ def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Ca
         sqlite3.Error: The database cannot be written.
     """
     actor_types = [_find_attributes(data, name, on_progress) for name in inspection.actor_types(data)]
-    statements = _create_tables(database, actor_types)
-    total = Totals(sum(each.actors for each in actor_types), sum(each.rows for each in actor_types))
+    summary = Summary(sum(each.actors for each in actor_types), sum(each.rows for each in actor_types), {}, [])
+    statements = _create_tables(database, actor_types, summary)
     done = count(1)
 
     def advance() -> None:
-        on_progress(f"exporting: {next(done):,} of {total.actors + total.rows:,} actors and rows")
+        on_progress(f"exporting: {next(done):,} of {summary.actors + summary.rows:,} actors and rows")
 
-    for name, inserts in statements.items():
-        for address, attributes in _actors(data, name):
+    for actor_type in actor_types:
+        inserts = statements[actor_type.name]
+        for address, attributes in _actors(data, actor_type.name):
             key = address.partition("/")[2]
-            cells: dict[str, Cell] = {}
+            values: dict[str, bytes] = {}
             for attribute, stored in attributes.items():
                 if isinstance(stored, bytes):
-                    cells[attribute] = _cell(address, attribute, stored)
+                    values[attribute] = stored
                     continue
-                for row in _rows(data, address, attribute, stored):
-                    database.execute(inserts.row_inserts[attribute], (key, *row))
+                columns = actor_type.table_attributes[attribute]
+                for _, row in data.with_prefix(table_prefix(address, stored)):
+                    cells = map(Column.cells, columns.values(), split_row(row))
+                    database.execute(inserts.row_inserts[attribute], (key, *chain.from_iterable(cells)))
                     advance()
             for statement, columns in inserts.actor_inserts:
-                database.execute(statement, (key, *map(cells.get, columns)))
+                cells = map(Column.cells, columns.values(), map(values.get, columns))
+                database.execute(statement, (key, *chain.from_iterable(cells)))
             advance()
-    return total
+    return summary
 
 
 # ------------------------------------------------------------------------------------------- reading the store
+
+
+type _Columns = dict[str, Column]
+
+
+def _row_columns() -> _Columns:
+    return {"key": Column(), "value": Column()}
 
 
 @dataclass
 class _ActorType:
     """The attributes that occur in the actors of one type, and the numbers of actors and table rows.
 
-    An attribute is in both sets if it is a `Table` in some actors and a plain value in others.
+    An attribute is in both maps if it is a `Table` in some actors and a plain value in others.
     """
 
     name: str
-    value_attributes: set[str] = field(default_factory=set[str])
-    table_attributes: set[str] = field(default_factory=set[str])
+    value_attributes: _Columns = field(default_factory=lambda: defaultdict(Column))
+    table_attributes: dict[str, _Columns] = field(default_factory=lambda: defaultdict(_row_columns))
     actors: int = 0
     rows: int = 0
 
 
 def _find_attributes(data: OrderedMap, name: str, on_progress: Callable[[str], None]) -> _ActorType:
-    """Scan the actors of the type `name` to collect their attribute names, and count them and their rows."""
+    """Scan the actors of the type `name` and their rows, to count them and summarize their values."""
     found = _ActorType(name)
+
+    def report() -> None:
+        on_progress(f"finding the attributes of {name}: {found.actors + found.rows:,} actors and rows")
+
     for address, attributes in _actors(data, name):
         for attribute, stored in attributes.items():
             if isinstance(stored, bytes):
-                found.value_attributes.add(attribute)
-            else:
-                found.table_attributes.add(attribute)
-                found.rows += data.count(table_prefix(address, stored))
+                _add_value(found.value_attributes[attribute], address, attribute, stored)
+                continue
+            columns = found.table_attributes[attribute]
+            for _, row in data.with_prefix(table_prefix(address, stored)):
+                _add_row(columns, address, attribute, row)
+                found.rows += 1
+                report()
         found.actors += 1
-        on_progress(f"finding the attributes of {name}: {found.actors:,} actors")
+        report()
     return found
 
 
@@ -140,21 +164,19 @@ def _checked_attributes(record: bytes) -> Attributes:
     return attributes
 
 
-def _cell(address: str, attribute: str, stored: bytes) -> Cell:
+def _add_value(column: Column, address: str, attribute: str, stored: bytes) -> None:
     try:
-        return to_cell(stored)
+        column.add(stored)
     except Exception as error:
         raise UnreadableActorError(address, f"the attribute {attribute!r}", error) from error
 
 
-def _rows(data: OrderedMap, address: str, attribute: str, table: int) -> Iterator[tuple[Cell, Cell]]:
-    """Yield the key and value of each row in one of an actor's tables, in the table's order."""
-    for _, row in data.with_prefix(table_prefix(address, table)):
-        try:
-            key, value = map(to_cell, split_row(row))
-        except Exception as error:
-            raise UnreadableActorError(address, f"a row in the table {attribute!r}", error) from error
-        yield key, value
+def _add_row(columns: _Columns, address: str, attribute: str, row: bytes) -> None:
+    try:
+        for column, stored in zip(columns.values(), split_row(row), strict=True):
+            column.add(stored)
+    except Exception as error:
+        raise UnreadableActorError(address, f"a row in the table {attribute!r}", error) from error
 
 
 # -------------------------------------------------------------------------------------------------- the schema
@@ -163,7 +185,7 @@ def _rows(data: OrderedMap, address: str, attribute: str, table: int) -> Iterato
 class _InsertStatements(NamedTuple):
     """The INSERT statements for one actor type. The first parameter of each is the actor's key."""
 
-    actor_inserts: list[tuple[str, Sequence[str]]]
+    actor_inserts: list[tuple[str, _Columns]]
     """Each statement with the attributes that it takes. There are several if one table would be too wide."""
     row_inserts: dict[str, str]
     """The statement for the rows of each `Table` attribute."""
@@ -208,41 +230,98 @@ def _quoted(name: str) -> str:
 
 
 def _create_tables(
-    database: sqlite3.Connection, actor_types: Sequence[_ActorType]
+    database: sqlite3.Connection, actor_types: Sequence[_ActorType], summary: Summary
 ) -> dict[str, _InsertStatements]:
-    """Create the tables and fill the catalog. Return the INSERT statements of each actor type, by name."""
+    """Create the tables, fill the catalog, and add the columns that need an explanation to `summary`.
+
+    Returns the INSERT statements of each actor type, by name.
+    """
     limits = (sqlite3.SQLITE_LIMIT_COLUMN, sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
-    attributes_max = min(map(database.getlimit, limits)) - 1  # the key takes one column
+    width_max = min(map(database.getlimit, limits)) - 1  # the key takes one column
     actor_tables = [
-        (each.name, attributes)
-        for each in actor_types
-        for attributes in list(batched(sorted(each.value_attributes), attributes_max)) or [()]
+        (each.name, columns) for each in actor_types for columns in _split(each.value_attributes, width_max)
     ]
-    row_tables = [(each.name, attribute) for each in actor_types for attribute in sorted(each.table_attributes)]
+    row_tables = [(each, attribute) for each in actor_types for attribute in sorted(each.table_attributes)]
     namespace = _NameAllocator(reserved=CATALOG)
     actor_table_names = namespace.assign(name for name, _ in actor_tables)
-    row_table_names = namespace.assign(f"{name}.{attribute}" for name, attribute in row_tables)
+    row_table_names = namespace.assign(f"{each.name}.{attribute}" for each, attribute in row_tables)
 
     statements = {each.name: _InsertStatements([], {}) for each in actor_types}
     insert_into_catalog = _create_table(
-        database, CATALOG, ["actor_type", "attribute", "table_name", "column_name"]
+        database, CATALOG, ["actor_type", "attribute", "table_name", "column_name", "exact_column_name"]
     )
-    # The columns of values have no declared type, so SQLite converts nothing: the text "007" stays text.
-    for (name, attributes), table in zip(actor_tables, actor_table_names, strict=True):
-        columns = _NameAllocator(reserved=KEY_COLUMN).assign(attributes)
-        insert = _create_table(database, table, [f"{KEY_COLUMN} TEXT PRIMARY KEY", *map(_quoted, columns)])
-        statements[name].actor_inserts.append((insert, attributes))
-        database.execute(insert_into_catalog, (name, None, table, KEY_COLUMN))
-        for attribute, column in zip(attributes, columns, strict=True):
-            database.execute(insert_into_catalog, (name, attribute, table, column))
-    for (name, attribute), table in zip(row_tables, row_table_names, strict=True):
-        insert = _create_table(database, table, [f"{KEY_COLUMN} TEXT", "key", "value"])
-        statements[name].row_inserts[attribute] = insert
-        database.execute(insert_into_catalog, (name, attribute, table, None))
+    for (name, columns), table in zip(actor_tables, actor_table_names, strict=True):
+        named = _name_columns(columns)
+        insert = _create_table(database, table, [f"{KEY_COLUMN} TEXT PRIMARY KEY", *_definitions(named)])
+        statements[name].actor_inserts.append((insert, columns))
+        _add_to_summary(summary, table, named)
+        database.execute(insert_into_catalog, (name, None, table, KEY_COLUMN, None))
+        for attribute, column in zip(columns, named, strict=True):
+            database.execute(insert_into_catalog, (name, attribute, table, column.name, column.exact_name))
+    for (actor_type, attribute), table in zip(row_tables, row_table_names, strict=True):
+        named = _name_columns(actor_type.table_attributes[attribute])
+        insert = _create_table(database, table, [f"{KEY_COLUMN} TEXT", *_definitions(named)])
+        statements[actor_type.name].row_inserts[attribute] = insert
+        _add_to_summary(summary, table, named)
+        database.execute(insert_into_catalog, (actor_type.name, attribute, table, None, None))
         # Building the index after the rows would sort them in a temporary file, in another directory.
         (index,) = namespace.assign([f"{table} by actor"])
         database.execute(f"CREATE INDEX {_quoted(index)} ON {_quoted(table)} ({KEY_COLUMN})")
     return statements
+
+
+def _split(columns: _Columns, width_max: int) -> list[_Columns]:
+    """Sort columns by name, and divide them among one or more tables of at most `width_max` SQL columns."""
+    tables: list[_Columns] = [{}]
+    width = 0
+    for attribute in sorted(columns):
+        needed = 2 if columns[attribute].needs_exact_column else 1
+        if width + needed > width_max:
+            tables.append({})
+            width = 0
+        tables[-1][attribute] = columns[attribute]
+        width += needed
+    return tables
+
+
+class _NamedColumn(NamedTuple):
+    """A column with its identifier, and that of the column with its exact values if it needs one."""
+
+    column: Column
+    name: str
+    exact_name: str | None
+
+
+def _name_columns(columns: _Columns) -> list[_NamedColumn]:
+    """Allocate identifiers for one table. An attribute keeps its name even if an exact column wants it."""
+    namespace = _NameAllocator(reserved=KEY_COLUMN)
+    named: list[_NamedColumn] = []
+    for column, name in zip(columns.values(), namespace.assign(columns), strict=True):
+        exact_name = None
+        if column.needs_exact_column:
+            (exact_name,) = namespace.assign([f"{name}_exact"])
+        named.append(_NamedColumn(column, name, exact_name))
+    return named
+
+
+def _definitions(named: Sequence[_NamedColumn]) -> Iterator[str]:
+    """Yield the SQL definitions of columns, in the order of `Column.cells`."""
+    for column, name, exact_name in named:
+        yield f"{_quoted(name)} {column.declared_type}".rstrip()
+        if exact_name is not None:
+            yield f"{_quoted(exact_name)} TEXT"
+
+
+def _add_to_summary(summary: Summary, table: str, named: Sequence[_NamedColumn]) -> None:
+    def displayed(name: str) -> str:
+        return name if name.isidentifier() else _quoted(name)
+
+    for column, name, exact_name in named:
+        full_name = f"{displayed(table)}.{displayed(name)}"
+        if exact_name is not None:
+            summary.exact_columns[full_name] = displayed(exact_name)
+        if column.is_mixed:
+            summary.mixed_columns.append(full_name)
 
 
 def _create_table(database: sqlite3.Connection, name: str, definitions: Sequence[str]) -> str:

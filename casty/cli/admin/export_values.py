@@ -1,5 +1,7 @@
 """Converts stored values to SQLite values, without the application's classes. Pure.
 
+A value has two forms. Its *query form* compares and sorts in SQL as the value does in Python, but may be
+rounded or lack a time zone. Its *exact form* loses nothing, but is text wherever SQLite has no matching type.
 The table in `casty/docs/operations/backup.md` describes the result for each type.
 """
 
@@ -7,9 +9,11 @@ from __future__ import annotations
 
 import json
 import math
-from datetime import datetime, time, timedelta
+import sys
+from abc import ABC, abstractmethod
+from datetime import date, datetime, time, timedelta
 from decimal import MAX_EMAX, MAX_PREC, Context, Decimal
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from casty.base import _protocol as p
 from casty.base.text import shown
@@ -27,21 +31,43 @@ type _Pairs = tuple[tuple[Any, Any], ...]
 TYPE_FIELD: Final = "$type"
 """The JSON field that holds the name of a dataclass or model."""
 
+FLOAT_INTEGER_MAX: Final = 1 << 53
+"""A float represents every integer up to this magnitude."""
+
 _SQLITE_INTEGERS: Final = range(-(1 << 63), 1 << 63)
 _EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX)
 _SHORT_INTEGER_BITS: Final = 4096
 _JSON: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=bytes.hex)
 
 
-def to_cell(stored: bytes) -> Cell:
-    """Convert an encoded value (spec VALUE-1) to an SQLite value. Collections and records become JSON text.
+class QueryValue(NamedTuple):
+    """The query form of a value, and what its column needs to know about it."""
+
+    cell: Cell
+    round_trips: bool
+    """Whether the cell converts back to an equal value, in the same time zone."""
+    is_amount: bool
+    """Whether the value itself, rather than a part of it, is a `Decimal`."""
+    has_naive_times: bool
+    has_aware_times: bool
+
+
+def to_query_value(stored: bytes) -> QueryValue:
+    """Convert an encoded value (spec VALUE-1) to its query form. Collections and records become JSON text.
 
     Raises ValueError, or another exception of the decoder, if `stored` is not a valid value.
     """
-    value = _convert(_unpack(stored), is_nested=False)
-    if isinstance(value, list | dict):
-        return _JSON.encode(value)
-    return value
+    converter = _QueryConverter()
+    cell = converter.to_cell(stored)
+    return QueryValue(
+        cell, converter.round_trips, converter.is_amount, converter.has_naive_times, converter.has_aware_times
+    )
+
+
+def to_exact_cell(stored: bytes) -> Cell:
+    """Convert an encoded value to its exact form, with numbers as text. Raises like `to_query_value`."""
+    cell = _ExactConverter().to_cell(stored)
+    return json.dumps(cell) if type(cell) in (int, float) else cell
 
 
 def _unpack(data: bytes) -> object:
@@ -49,80 +75,176 @@ def _unpack(data: bytes) -> object:
     return unpack_pairs(data, extension)
 
 
-def _convert(value: object, *, is_nested: bool = True) -> _Converted:
-    """Convert an unpacked msgpack value to an SQLite value, or to a list or dict that can be written as JSON.
+class _Converter(ABC):
+    """Converts the structure of a value. Subclasses convert the numbers and times that SQLite lacks."""
 
-    `is_nested` says whether the result will be inside a JSON document, where infinities must become text.
-    """
-    if value is None or isinstance(value, str | bytes | bool):
+    def to_cell(self, stored: bytes) -> Cell:
+        value = self.convert(_unpack(stored), is_nested=False)
+        if isinstance(value, list | dict):
+            return _JSON.encode(value)
         return value
-    if isinstance(value, int):
-        return value if value in _SQLITE_INTEGERS else str(_decimal_of(value))
-    if isinstance(value, float):
-        # SQLite would store NaN as NULL, and JSON has neither NaN nor the infinities.
-        needs_text = math.isnan(value) or (is_nested and math.isinf(value))
-        return json.dumps(value) if needs_text else value
-    if is_array(value):
-        return [_convert(item) for item in value]
-    if value.__class__ is tuple:
-        return _convert_map(cast("_Pairs", value))
-    if isinstance(value, tuple):
-        code, body = cast("tuple[int, bytes]", value)
-        return _convert_extension(code, body if code in p.EXT_RAW else _unpack(body))
-    raise ValueError(f"{shown(value)} is not a type of the protocol")
+
+    def convert(self, value: object, *, is_nested: bool = True) -> _Converted:
+        """Convert an unpacked msgpack value to an SQLite value, or to a list or dict for JSON.
+
+        `is_nested` says whether the result will be inside a JSON document, which cannot hold infinities.
+        """
+        if value is None or isinstance(value, str | bytes | bool):
+            return value
+        if isinstance(value, int):
+            if value in _SQLITE_INTEGERS:
+                return value
+            return self._convert_number(_decimal_of(value), is_nested=is_nested)
+        if isinstance(value, float):
+            return value if math.isfinite(value) else self._convert_number(Decimal(value), is_nested=is_nested)
+        if is_array(value):
+            return [self.convert(item) for item in value]
+        if value.__class__ is tuple:
+            return self._convert_map(cast("_Pairs", value))
+        if isinstance(value, tuple):
+            code, body = cast("tuple[int, bytes]", value)
+            return self._convert_extension(
+                code, body if code in p.EXT_RAW else _unpack(body), is_nested=is_nested
+            )
+        raise ValueError(f"{shown(value)} is not a type of the protocol")
+
+    def _convert_map(self, pairs: _Pairs) -> _Converted:
+        """Convert a map to a JSON object, or to `[key, value]` pairs if its keys cannot be distinct names."""
+        items = [[self.convert(key), self.convert(value)] for key, value in pairs]
+        named = {str(key): value for key, value in items if type(key) in (str, int)}
+        if len(named) == len(items):
+            return named
+        return list(items)
+
+    def _convert_extension(self, code: int, body: Any, *, is_nested: bool) -> _Converted:
+        """Convert a msgpack extension value, such as a dataclass, a set or a date, given its code and body."""
+        match code:
+            case p.EXT_DATACLASS:
+                return self._convert_record(*array_of(body, str, tuple))
+            case p.EXT_REF:
+                node_id, name = array_of(body, str, str)
+                return {"node": node_id, "name": name}
+            case p.EXT_TUPLE | p.EXT_SET | p.EXT_FROZENSET | p.EXT_COUNTER | p.EXT_COMPLEX:
+                return self.convert(body)
+            case p.EXT_ENUM | p.EXT_MEMBER | p.EXT_DEFAULTDICT:
+                _, content = array_of(body, object, object)
+                return self.convert(content, is_nested=is_nested)
+            case p.EXT_DEQUE:
+                items, _ = array_of(body, list, object)
+                return self.convert(items)
+            case p.EXT_DATETIME | p.EXT_TIME:
+                moment = cast("datetime | time", DECODERS[code](body))
+                return self._convert_time(moment, zone=body[2])
+            case p.EXT_TIMEDELTA:
+                return self._convert_duration(cast("timedelta", DECODERS[code](body)))
+            case p.EXT_DECIMAL:
+                return self._convert_decimal(cast("Decimal", DECODERS[code](body)), is_nested=is_nested)
+            case p.EXT_DATE | p.EXT_UUID:
+                return str(DECODERS[code](body))
+            case p.EXT_BIGINT:
+                return self.convert(DECODERS[code](body), is_nested=is_nested)
+            case _:
+                raise ValueError(f"extension code {code} is not defined by the protocol")
+
+    def _convert_record(self, class_name: str, fields: _Pairs) -> _Converted:
+        """Convert a dataclass or model to a JSON object, including the fields that have their default."""
+        record: dict[str, _Converted] = {TYPE_FIELD: class_name}
+        for stored_name, value in fields:
+            if stored_name in (UNSET, LOOSE):
+                continue
+            name = stored_name.removesuffix(OPTIONAL)
+            if name in record:
+                raise ValueError(f"the class {shown(class_name)} has two fields named {shown(name)}")
+            record[name] = self.convert(value if name == stored_name else _unpack(value))
+        return record
+
+    def _convert_decimal(self, value: Decimal, *, is_nested: bool) -> Cell:
+        return self._convert_number(value, is_nested=is_nested)
+
+    @abstractmethod
+    def _convert_number(self, value: Decimal, *, is_nested: bool) -> Cell:
+        """Convert a number that may be too large or too precise for SQLite, or may not be finite."""
+
+    @abstractmethod
+    def _convert_time(self, moment: datetime | time, *, zone: str | None) -> Cell:
+        """Convert a `datetime` or a `time`. `zone` is the name of its time zone, if that has one."""
+
+    @abstractmethod
+    def _convert_duration(self, value: timedelta) -> Cell:
+        """Convert a `timedelta`."""
 
 
-def _convert_map(pairs: _Pairs) -> _Converted:
-    """Convert a map to a JSON object, or to `[key, value]` pairs if its keys cannot be distinct names."""
-    items = [[_convert(key), _convert(value)] for key, value in pairs]
-    named = {str(key): value for key, value in items if type(key) in (str, int)}
-    if len(named) == len(items):
-        return named
-    return list(items)
+class _ExactConverter(_Converter):
+    """Produces the exact form of a value."""
+
+    def _convert_number(self, value: Decimal, *, is_nested: bool) -> Cell:
+        return str(value)
+
+    def _convert_time(self, moment: datetime | time, *, zone: str | None) -> Cell:
+        text = moment.isoformat(timespec="microseconds")
+        return text if zone is None else f"{text}[{zone}]"
+
+    def _convert_duration(self, value: timedelta) -> Cell:
+        return _format_duration(value)
 
 
-def _convert_extension(code: int, body: Any) -> _Converted:
-    """Convert a msgpack extension value, such as a dataclass, a set or a date, given its code and body."""
-    match code:
-        case p.EXT_DATACLASS:
-            return _convert_record(*array_of(body, str, tuple))
-        case p.EXT_REF:
-            node_id, name = array_of(body, str, str)
-            return {"node": node_id, "name": name}
-        case p.EXT_TUPLE | p.EXT_SET | p.EXT_FROZENSET | p.EXT_COUNTER | p.EXT_COMPLEX:
-            return _convert(body)
-        case p.EXT_ENUM | p.EXT_MEMBER | p.EXT_DEFAULTDICT:
-            _, content = array_of(body, object, object)
-            return _convert(content)
-        case p.EXT_DEQUE:
-            items, _ = array_of(body, list, object)
-            return _convert(items)
-        case p.EXT_DATETIME | p.EXT_TIME:
-            moment = cast("datetime | time", DECODERS[code](body))
-            text = moment.isoformat(timespec="microseconds")
-            zone = body[2]
-            return text if zone is None else f"{text}[{zone}]"
-        case p.EXT_TIMEDELTA:
-            return _format_duration(cast("timedelta", DECODERS[code](body)))
-        case p.EXT_DATE | p.EXT_DECIMAL | p.EXT_UUID:
-            return str(DECODERS[code](body))
-        case p.EXT_BIGINT:
-            return _convert(DECODERS[code](body))
-        case _:
-            raise ValueError(f"extension code {code} is not defined by the protocol")
+class _QueryConverter(_Converter):
+    """Produces the query form of one value, and records the other fields of its `QueryValue`."""
+
+    def __init__(self) -> None:
+        self.round_trips = True
+        self.is_amount = False
+        self.has_naive_times = False
+        self.has_aware_times = False
+
+    def _convert_decimal(self, value: Decimal, *, is_nested: bool) -> Cell:
+        self.is_amount = not is_nested
+        return self._convert_number(value, is_nested=is_nested)
+
+    def _convert_number(self, value: Decimal, *, is_nested: bool) -> Cell:
+        if value.is_nan():
+            self.round_trips = False
+            return None
+        # Smaller whole amounts become floats, because SQL would round down when it divides integers.
+        is_wide = (
+            value.copy_abs() > FLOAT_INTEGER_MAX and _SQLITE_INTEGERS.start <= value < _SQLITE_INTEGERS.stop
+        )
+        if is_wide and value == int(value):
+            return int(value)
+        number = float(value)
+        if is_nested and math.isinf(number):
+            number = math.copysign(sys.float_info.max, number)
+        self.round_trips &= Decimal(repr(number)) == value
+        return number
+
+    def _convert_time(self, moment: datetime | time, *, zone: str | None) -> Cell:
+        offset = moment.utcoffset()
+        if offset is None:
+            self.has_naive_times = True
+            offset = timedelta()
+        else:
+            self.has_aware_times = True
+        self.round_trips &= not offset and zone in (None, "UTC")
+        if isinstance(moment, datetime):
+            return _format_in_utc(moment.replace(tzinfo=None), offset)
+        on_any_day = datetime.combine(date(2000, 1, 1), moment, tzinfo=None)
+        return (on_any_day - offset).time().isoformat()
+
+    def _convert_duration(self, value: timedelta) -> Cell:
+        seconds = _EXACT.scaleb(value // timedelta(microseconds=1), -6)
+        return self._convert_number(seconds, is_nested=False)
 
 
-def _convert_record(class_name: str, fields: _Pairs) -> _Converted:
-    """Convert a dataclass or model to a JSON object, including the fields that have their default."""
-    record: dict[str, _Converted] = {TYPE_FIELD: class_name}
-    for stored_name, value in fields:
-        if stored_name in (UNSET, LOOSE):
-            continue
-        name = stored_name.removesuffix(OPTIONAL)
-        if name in record:
-            raise ValueError(f"the class {shown(class_name)} has two fields named {shown(name)}")
-        record[name] = _convert(value if name == stored_name else _unpack(value))
-    return record
+def _format_in_utc(local: datetime, offset: timedelta) -> str:
+    """Format a local time in UTC, as SQLite's `datetime` function does, so that the texts sort by instant."""
+    try:
+        return (local - offset).isoformat(" ")
+    except OverflowError:
+        # In UTC, `datetime.min` and `datetime.max` can be up to a day outside the range of `datetime`.
+        utc = (local.replace(year=2000) - offset).time()
+        if local.year == date.min.year:
+            return f"0000-12-31 {utc.isoformat()}"
+        return f"9999-12-31 {24 + utc.hour}{utc.isoformat()[2:]}"
 
 
 def _format_duration(value: timedelta) -> str:
