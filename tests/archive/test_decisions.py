@@ -85,7 +85,7 @@ def test_when_a_new_chain_begins(
 ) -> None:
     """[ACTOR-124]"""
     current = Position(new_chain(0, "ab", MAIN, 0), Index(1), log_bytes, backup_bytes)
-    assert decisions.needs_new_chain(current, newest_time, now) is expected
+    assert decisions.needs_new_chain(current, newest_time, now, is_daily=log_bytes > 0) is expected
 
 
 def test_retention_keeps_every_restorable_time_and_nothing_older() -> None:

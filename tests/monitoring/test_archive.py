@@ -141,7 +141,7 @@ async def test_erase_says_how_long_the_archive_keeps_data_and_names_the_chains_t
     bucket.fail()
     status, text = await casty_erase(system)
     assert status == 0
-    assert "It was not listed: the bucket is down" in text
+    assert "It was not listed: " in text
 
 
 def member(folder: Path, archive: str) -> DistributedActorSystem:

@@ -1,0 +1,84 @@
+"""Checks in the background that the chain which a leader extends has all its log segments (ACTOR-125).
+
+Writing a segment succeeds even if an earlier one is gone, and no restore could then reach it. A segment's name
+has only its first index, so finding a gap takes the last index too. A process knows it for the segments that
+it wrote, and reads each of the others once. After that, a check costs one listing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from casty.archive import chains
+from casty.archive.bucket import Bucket
+from casty.archive.calls import BucketCalls
+from casty.archive.chains import Chain
+from casty.archive.decisions import Position
+from casty.archive.renewals import is_renewal
+from casty.errors import UnusableStorageError
+from casty.raft.types import Entry, EntryKind, Index
+
+
+class _KnownLog:
+    """The segments of one chain that this process has written or read."""
+
+    def __init__(self) -> None:
+        self.lengths: dict[Index, int] = {}
+        """The number of entries in each segment, by its first index."""
+        self.size = 0
+        """The total size of their entries, in the unit of `Position.log_bytes`."""
+        self.has_write = False
+
+
+class ChainChecker:
+    """Remembers what a member has seen of its chains' logs, and looks for missing or damaged segments."""
+
+    def __init__(self, bucket: Bucket, calls: BucketCalls) -> None:
+        self._bucket = bucket
+        self._calls = calls
+        self._logs: dict[Chain, _KnownLog] = {}
+
+    def record_segment(self, chain: Chain, first: Index, entries: Sequence[Entry]) -> None:
+        """Record the entries of a segment that has been written to a chain or read from it."""
+        log = self._logs.setdefault(chain, _KnownLog())
+        if first not in log.lengths:
+            log.lengths[first] = len(entries)
+            log.size += chains.size_of(entries)
+            log.has_write = log.has_write or any(map(_is_write, entries))
+
+    def has_write(self, position: Position) -> bool | None:
+        """Return whether a chain's log has a command other than a renewal, or None until it has been read."""
+        log = self._logs.get(position.chain, _KnownLog())
+        if log.has_write:
+            return True
+        if log.size >= position.log_bytes:
+            return False
+        return None
+
+    async def check(self, position: Position) -> None:
+        """Check that a chain's segments lead from its backup to `position` without a gap.
+
+        Raises:
+            UnusableStorageError: A segment is missing or damaged.
+            OSError: The bucket cannot be read, which proves no damage.
+        """
+        chain = position.chain
+        self._logs = {other: log for other, log in self._logs.items() if other >= chain}
+        lengths = self._logs.setdefault(chain, _KnownLog()).lengths
+        marker = await self._calls.run(partial(chains.read_start_marker, self._bucket, chain.name))
+        names = await self._calls.run(partial(self._bucket.names, chain.name))
+        listed = set(chains.segment_indexes(names))
+        first = Index(marker.last + 1)
+        while first <= position.last:
+            if first not in listed:
+                raise UnusableStorageError(f"{chains.segment_name(chain.name, first)}: missing")
+            if first not in lengths:
+                segment = await self._calls.run(partial(chains.read_segment, self._bucket, chain.name, first))
+                self.record_segment(chain, first, segment.entries)
+            first = Index(first + lengths[first])
+
+
+def _is_write(entry: Entry) -> bool:
+    """Return whether an entry changes any data. The no-op of an election does not."""
+    return entry.kind is EntryKind.COMMAND and not is_renewal(entry)

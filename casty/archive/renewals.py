@@ -1,0 +1,59 @@
+"""Tells writes from lease renewals, so that an idle application hardly uploads (ACTOR-124). Pure.
+
+A held lease is renewed every few seconds for as long as its holder runs. Each renewal is a log entry, but it
+changes only a counter that means nothing after a restore. So the archiver defers renewals until the next
+*write*, which is any other entry. It never omits them, because each batch applies only after its predecessor.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from casty.log.entries import is_batch
+from casty.raft.log import Log
+from casty.raft.types import Entry, Index
+from casty.replicated.protocol import lease_messages
+from casty.replicated.store.keys import actor_key
+from casty.replicated.store.state_machine import Batch
+
+_LEASE_RECORDS: Final = actor_key(lease_messages.PREFIX)
+
+
+def is_renewal(entry: Entry) -> bool:
+    """Return whether a log entry is a batch that changes nothing, apart from renewing leases.
+
+    Only a renewal updates a lease's record and nothing else. A grant also stores the last fencing token, and
+    a release or an expiry deletes the record.
+    """
+    if not is_batch(entry):
+        return False
+    try:
+        writes = Batch.decode(entry.data).writes
+    except ValueError:
+        return False
+    if writes.ranges:
+        return False
+    return all(key.startswith(_LEASE_RECORDS) and value is not None for key, value in writes.keys.items())
+
+
+class RenewalScanner:
+    """Follows a member's committed entries, and decodes each of them at most once."""
+
+    def __init__(self) -> None:
+        self._scanned = Index(0)
+        self._last_write = Index(0)
+        """All entries after this index and up to `_scanned` are renewals."""
+
+    def has_write(self, log: Log, after: Index, commit: Index) -> bool:
+        """Return whether the entries that follow `after`, up to the commit index, include a write.
+
+        An entry that is no longer in memory counts as a write.
+        """
+        if self._last_write > after:
+            return True
+        for index in map(Index, range(commit, self._scanned, -1)):
+            if index <= log.memory_base or not is_renewal(log.entry(index)):
+                self._last_write = index
+                break
+        self._scanned = max(self._scanned, commit)
+        return self._last_write > after
