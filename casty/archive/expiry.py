@@ -1,0 +1,148 @@
+"""Removes expired chains and records from an archive, by the rules in `casty.archive.retention` (ACTOR-127)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from functools import partial
+
+from casty.archive import chains, retention
+from casty.archive.bucket import Bucket, ForeignEntryError
+from casty.archive.calls import BucketCalls
+from casty.archive.chains import Chain
+from casty.archive.coverage import Span
+from casty.archive.records import OwnerRecords
+from casty.archive.timelines import Listing
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.text import printable
+from casty.errors import UnusableStorageError
+from casty.node.node import Node
+from casty.raft.types import Index
+
+logger = logger_of(__name__)
+
+
+class Expiry:
+    """Applies the retention rules to an archive, on behalf of its leader. Methods pass on the bucket's OSError."""
+
+    def __init__(self, node: Node, bucket: Bucket, calls: BucketCalls, days: int) -> None:
+        self.is_erasing = False
+        """Whether a chain from before the last erasure is among the newest, which only newer ones displace."""
+        self._bucket = bucket
+        self._calls = calls
+        self._days = days
+        self._records = OwnerRecords(bucket)
+        self._complete: set[Chain] = set()
+        """The chains that were seen to be complete, whose many segments need not be listed again."""
+        self._log = LimitedLogger(logger, node.log_limiter)
+
+    async def run(self, current: Chain, now: int, clean_index: Index | None) -> None:
+        """Remove what has expired, and update `is_erasing`.
+
+        Args:
+            current: The complete chain that the leader extends.
+            now: The cluster's time, in Unix milliseconds.
+            clean_index: The first log index without the data of the last erasure, if there has been one.
+        """
+        listing = await self._calls.run(self._records.list_archive)
+        if not retention.may_expire(listing, current):
+            self.is_erasing = False
+            return
+        listed = [chain for chain in listing.chains if chain <= current]
+        complete = await self._find_complete(listed)
+        self.is_erasing = await self._retains_erased_data(complete, clean_index)
+        for chain in await self._find_removable(listing, listed, complete, now):
+            await self._remove(chain.name)
+        for folder in retention.expired_records(listing, now, self._days):
+            await self._remove(folder)
+
+    async def kept_chains(self) -> list[Chain]:
+        """Return the chains of earlier owners that never expire, oldest first."""
+        listing = await self._calls.run(self._records.list_archive)
+        return await self._find_kept(listing, listing.chains, await self._find_complete(listing.chains))
+
+    async def _find_removable(
+        self, listing: Listing, listed: list[Chain], complete: set[Chain], now: int
+    ) -> list[Chain]:
+        usable = set(complete)
+        verified: set[Chain] = set()
+        while True:
+            needed = retention.needed_chains(usable, now, self._days)
+            expired = retention.expired_chains(listed, complete, needed, now)
+            kept = await self._find_kept(listing, expired, usable)
+            removable = [chain for chain in expired if chain not in kept]
+            if complete.isdisjoint(removable):
+                return removable
+            # The chains that make the others expire must still be intact, whatever was seen earlier.
+            damaged = [chain for chain in needed if chain not in verified and not await self._is_usable(chain)]
+            if not damaged:
+                return removable
+            verified.update(needed)
+            usable.difference_update(damaged)
+
+    async def _find_kept(
+        self, listing: Listing, candidates: Iterable[Chain], usable: Collection[Chain]
+    ) -> list[Chain]:
+        """Return the kept chains in the timelines of `candidates`, without reading the other timelines."""
+        earlier = {listing.timeline_of(chain) for chain in candidates} - {listing.current}
+        spans: list[Span] = []
+        for chain in listing.chains:
+            if listing.timeline_of(chain) in earlier:
+                names = await self._names(chain)
+                if chains.BACKUP in names or chains.segment_indexes(names):
+                    spans.append(await self._calls.run(partial(Span, self._bucket, chain, names, chain.time)))
+        return retention.kept_chains(listing, spans, usable)
+
+    async def _find_complete(self, listed: Collection[Chain]) -> set[Chain]:
+        known = set(self._complete)
+        complete = {chain for chain in listed if chain in known or chains.BACKUP in await self._names(chain)}
+        self._complete = set(complete)
+        return complete
+
+    async def _retains_erased_data(self, complete: Collection[Chain], clean_index: Index | None) -> bool:
+        if clean_index is None or not complete:
+            return False
+        oldest = retention.newest_chains(complete, self._days)[0]
+        try:
+            marker = await self._calls.run(partial(chains.read_start_marker, self._bucket, oldest.name))
+        except (UnusableStorageError, FileNotFoundError):
+            return True
+        return marker.last < clean_index
+
+    async def _is_usable(self, chain: Chain) -> bool:
+        """Return whether a chain has a backup, and nothing in its header shows damage (ACTOR-129)."""
+
+        def read_header() -> None:
+            chains.read_backup(self._bucket, chain.name)
+
+        if chains.BACKUP not in await self._names(chain):
+            self._complete.discard(chain)
+            return False
+        try:
+            await self._calls.run(read_header)
+        except (UnusableStorageError, FileNotFoundError) as error:
+            self._log.error(f"a chain in the archive cannot be restored: {error}", key=("archive backup",))
+            return False
+        except OSError:
+            # This proves no damage. The backup may be in cold storage, or unreadable for writers on purpose.
+            return True
+        return True
+
+    async def _names(self, chain: Chain) -> list[str]:
+        try:
+            return await self._calls.run(partial(self._bucket.names, chain.name))
+        except ForeignEntryError as error:
+            self._warn_of_foreign_entry(error)
+            return []
+
+    async def _remove(self, folder: str) -> None:
+        try:
+            await self._calls.run(partial(self._bucket.remove, folder))
+        except ForeignEntryError as error:
+            self._warn_of_foreign_entry(error)
+        else:
+            logger.info("removed %s from the archive, because it has expired", folder)
+
+    def _warn_of_foreign_entry(self, error: ForeignEntryError) -> None:
+        text = f"ignoring an entry of the archive: {printable(str(error))}; remove it. Archiving continues"
+        self._log.warning(text, key=("archive entry",))

@@ -1,0 +1,129 @@
+"""Decides which chains and which records of owners leave an archive (ACTOR-127). Pure.
+
+A chain expires once enough newer ones have replaced it, whoever owned the archive when it was written. The
+exception is what may be the last backup of an earlier owner, because a take-over can be a mistake: such a
+chain is *kept* until an operator deletes it. `casty.archive.expiry` gathers the facts and removes the objects.
+
+Times are Unix milliseconds, and `days` is the `archive_days` option.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from casty.archive import chains, decisions
+from casty.archive.chains import Chain
+from casty.archive.coverage import Span
+from casty.archive.timelines import Listing, Timeline
+from casty.raft.types import Index
+
+
+def may_expire(listing: Listing, current: Chain) -> bool:
+    """Return whether the leader that extends `current` may remove anything.
+
+    It may not after a take-over, or while it is unclear which history is the real one.
+    """
+    return current in listing.chains_of(listing.current) and not listing.is_ambiguous(listing.current)
+
+
+def newest_chains(usable: Collection[Chain], days: int) -> list[Chain]:
+    """Return the chains that stay however old they are, oldest first.
+
+    Age alone would let a clock that jumps ahead for a moment expire every chain but the last.
+    """
+    return sorted(usable)[-days:]
+
+
+def needed_chains(usable: Collection[Chain], now: int, days: int) -> list[Chain]:
+    """Return the chains that have not expired, oldest first, given those that have an intact backup.
+
+    They include the last chain from before the retention period, which a restore to its start needs.
+    """
+    ordered = sorted(usable)
+    old = [chain for chain in ordered if chain.time <= _start_of_period(now, days)]
+    if not old:
+        return ordered
+    oldest_needed = min(old[-1], newest_chains(usable, days)[0])
+    return [chain for chain in ordered if chain >= oldest_needed]
+
+
+def expired_chains(
+    listed: Sequence[Chain], complete: Collection[Chain], needed: Sequence[Chain], now: int
+) -> list[Chain]:
+    """Return the chains that are too old and the uploads that were abandoned. Some may still be kept.
+
+    Args:
+        listed: The chains up to the one that the leader extends, oldest first.
+        complete: Those of them that have a backup, intact or not.
+        needed: The result of `needed_chains`.
+        now: The cluster's time.
+    """
+    if not needed:
+        return []
+
+    def is_abandoned(chain: Chain) -> bool:
+        return chain not in complete and chain.time <= now - decisions.DAY_MS
+
+    def is_replaced(chain: Chain) -> bool:
+        return chain in complete and chain < needed[0]
+
+    return [chain for chain in listed if chain < needed[-1] and (is_replaced(chain) or is_abandoned(chain))]
+
+
+def kept_chains(listing: Listing, spans: Sequence[Span], usable: Collection[Chain]) -> list[Chain]:
+    """Return the chains of earlier owners that never expire, oldest first.
+
+    Args:
+        listing: The archive's timelines.
+        spans: The chains to consider, oldest first. It must have all or none of a timeline's chains with data.
+        usable: The archive's chains that have an intact backup, in any timeline.
+    """
+    kept: list[Chain] = []
+    for timeline in listing.timelines[:-1]:
+        own = [span for span in spans if listing.timeline_of(span.chain) == timeline]
+        complete = [span for span in own if span.is_complete]
+        if listing.is_ambiguous(timeline):
+            kept += [span.chain for span in own]
+        elif complete:
+            # A chain grows until its successor's backup is stored, so the newest is not always the longest.
+            last = max(reversed(complete), key=lambda span: span.last_index)
+            if last.problem is not None or complete[-1].problem is not None:
+                kept += [span.chain for span in complete]  # an older one may be the last that can be restored
+            elif listing.is_outlived(timeline) or not _is_continued(listing, timeline, last.last_index, usable):
+                kept.append(last.chain)
+    return sorted(kept)
+
+
+def _is_continued(listing: Listing, timeline: Timeline, end: Index, usable: Collection[Chain]) -> bool:
+    """Return whether a later owner was restored from a timeline's last entry, `end`, and has a backup."""
+    for successor in {listing.timeline_of(chain) for chain in usable}:
+        if successor.number <= timeline.number or successor.restored_from is None:
+            continue
+        (source,) = chains.chains_among([successor.restored_from.chain])
+        if listing.timeline_of(source) == timeline and successor.restored_from.last_index >= end:
+            return True
+    return False
+
+
+def expired_records(listing: Listing, now: int, days: int) -> list[str]:
+    """Return the folders of records whose timeline has no chain left, and ended before the retention period.
+
+    Removing a record sooner would free its name for a take-over that is still racing for it.
+    """
+    occupied = {listing.timeline_of(chain) for chain in listing.chains}
+    if any(timeline.damage is not None for timeline in occupied):
+        return []  # its chains may belong to the timeline before it
+    old = [chain for chain in listing.chains if chain.time <= _start_of_period(now, days)]
+    if not old:
+        return []
+    first_in_period = listing.timeline_of(old[-1]).number
+    numbers_in_use = {timeline.number for timeline in occupied}
+    return sorted(
+        folder
+        for folder, number in listing.record_folders.items()
+        if number < first_in_period and number not in numbers_in_use
+    )
+
+
+def _start_of_period(now: int, days: int) -> int:
+    return now - days * decisions.DAY_MS
