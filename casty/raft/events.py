@@ -90,6 +90,15 @@ class Discovered(NamedTuple):
     clusters: Mapping[ServerId, ClusterId] = MappingProxyType({})
 
 
+class FormationAllowed(NamedTuple):
+    """Allows or forbids this server to help form a new cluster (spec FORM-16). By default, it is allowed.
+
+    The event affects only a FRESH server, and never keeps it from joining a cluster that exists.
+    """
+
+    is_allowed: bool
+
+
 class ChangeRequested(NamedTuple):
     """A request to change the cluster's membership. The result appears in `Ready.outcomes` under `key`.
 
@@ -180,6 +189,7 @@ type Event = (
     | Disconnected
     | LeaderDown
     | Discovered
+    | FormationAllowed
     | ChangeRequested
     | TransferRequested
     | ReadRequested

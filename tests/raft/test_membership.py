@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from casty.raft.events import Role
+from casty.raft.events import FormationAllowed, Role
 from casty.raft.messages import Message, PreVoteRequest, PreVoteResponse, VoteRequest
 from casty.raft.types import HardState, Index, ServerId, Term
 from tests.raft.harness import Server
@@ -183,6 +183,42 @@ def test_fresh_server_persists_its_storage_id_before_granting_a_pre_vote() -> No
     n1.receives(N2, PreVoteResponse(Term(3), Term(0), 1, vote_granted=False))
     n1.fsync()
     assert (n1.kept.hard_state, n1.membership_state) == (HardState(Term(3), lock=()), "fresh")
+
+
+def test_fresh_server_neither_campaigns_nor_votes_until_formation_is_allowed() -> None:
+    """[FORM-16] Formation is held only while the list is complete, since nothing else is missing then."""
+    n1 = fresh(3, discovered=False)
+    n1.step(FormationAllowed(is_allowed=False))
+    assert not n1.raft.is_formation_held
+    n1.discovers(*THREE)
+    n1.receives(N2, pre_vote(0, formation=True))
+    n1.receives(N2, vote(1, formation=True))
+    assert (n1.raft.is_formation_held, n1.raft.deadline) == (True, None)
+    assert (n1.sent_to(N2), n1.kept.hard_state) == ([], HardState())
+    n1.step(FormationAllowed(is_allowed=True))
+    n1.tick()
+    assert (n1.raft.is_formation_held, n1.raft.role) == (False, Role.PRE_CANDIDATE)
+
+
+def test_forbidding_formation_abandons_a_pre_vote_round() -> None:
+    """[FORM-16] Grants that were already in flight do not make the server lock its list."""
+    n1 = fresh(2)
+    n1.connects(N2)
+    n1.tick()
+    (request,) = n1.sent_to(N2)
+    assert isinstance(request, PreVoteRequest)
+    n1.step(FormationAllowed(is_allowed=False))
+    n1.receives(N2, PreVoteResponse(Term(0), Term(0), request.seq, vote_granted=True))
+    assert (n1.raft.role, n1.membership_state) == (Role.FOLLOWER, "fresh")
+
+
+@pytest.mark.parametrize("create", [locked, lambda: member(1)], ids=["locked", "member"])
+def test_forbidding_formation_affects_only_fresh_servers(create: Callable[[], Server]) -> None:
+    """[FORM-16] The cluster of a locked server may exist already, and need its vote."""
+    n1 = create()
+    n1.step(FormationAllowed(is_allowed=False))
+    n1.tick()
+    assert (n1.raft.is_formation_held, n1.raft.role) == (False, Role.PRE_CANDIDATE)
 
 
 NOT_FOR_FRESH = [
