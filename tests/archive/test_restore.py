@@ -17,7 +17,7 @@ from casty.archive.bucket import Folder
 from casty.archive.coverage import Target, shown_time
 from casty.archive.restore import Replay
 from casty.base.directory_handle import DirectoryHandle
-from casty.base.disk import Disk, Sizes
+from casty.base.disk import Disk
 from casty.cli.main import main
 from casty.cluster import backup_file
 from casty.errors import UnusableStorageError
@@ -559,32 +559,6 @@ def test_an_interrupted_restore_leaves_nothing(
     finally:
         signal.signal(signal.SIGINT, previous)
     assert list(directory.iterdir()) == [] if exists else not directory.parent.exists()
-
-
-def test_a_node_refuses_a_directory_that_is_half_moved(
-    history: History, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A restore that is killed while it moves its files into place must not leave a part of the state."""
-    for time in range(21_000, 27_000, 1000):
-        writes = Writes()
-        writes.keys[b"~large"] = bytes(3000)
-        history.change(time, writes)
-    history.write_chain(2500, 2, range(20, 27))
-    monkeypatch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(segment_bytes_max=4096, room_bytes=512))
-    directory = history.archive.parent / "new" / "n1"
-    copies: list[Path] = []
-
-    def rename(self: Disk, old: Path, new: Path) -> None:
-        os.rename(old, new)
-        if new.parent == directory and new.name != "lock":
-            copies.append(shutil.copytree(directory, directory.with_name(f"copy{len(copies)}")))
-
-    monkeypatch.setattr(Disk, "rename", rename)
-    assert restore_command(history) == 0
-    assert len(copies) > 3
-    for copy in copies[:-1]:
-        with pytest.raises(UnusableStorageError), closing(FileStorage.open(copy, NodeId("n1"))) as storage:
-            storage.load()
 
 
 def test_the_files_belong_to_the_owner_of_the_directory(history: History) -> None:

@@ -1,0 +1,139 @@
+"""What a restore does with the files that it finds in its destination, including those of a killed restore."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from casty.base.disk import Disk, Sizes
+from casty.cli.main import main
+from casty.errors import UnusableStorageError
+from casty.raft.types import Entry, HardState, Index, NodeId, Term, Write
+from casty.replicated.store.state_machine import Writes
+from casty.storage.files import FileStorage
+from tests.archive.test_restore import VOTERS, History
+
+
+@pytest.fixture
+def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return an archive that restores to a snapshot and several log segments."""
+    for name in ("sync", "sync_data", "sync_directory"):  # none of these tests cuts the power
+        monkeypatch.setattr(Disk, name, lambda self, file: None)
+    monkeypatch.setattr("casty.storage.files.DEFAULT_SIZES", Sizes(segment_bytes_max=4096, room_bytes=512))
+    history = History(tmp_path / "archive")
+    for index in range(2, 8):
+        writes = Writes()
+        writes.keys[b"~large"] = bytes([index]) * 3000
+        history.change(1000 * index, writes)
+    history.write_chain(2500, 2, range(3, 8))
+    return history.archive
+
+
+def restore(archive: Path, directory: Path, *options: str) -> int:
+    return main(["restore", str(archive), str(directory), "--node-id", "n1", *options])
+
+
+def log_in(directory: Path) -> tuple[Entry, ...]:
+    """Open a data directory as a node does, and return the entries that follow its snapshot."""
+    with closing(FileStorage.open(directory, NodeId("n1"))) as storage:
+        snapshot = storage.load().snapshot
+        if snapshot is None:
+            return ()
+        return storage.read_entries(Index(snapshot.last_included_index + 1), 1 << 30)
+
+
+def start_node(directory: Path, hard_state: HardState | None = None) -> None:
+    """Leave the files of a node that has started, but has received no log."""
+    with closing(FileStorage.open(directory, NodeId("n2"))) as storage:
+        storage.load()
+        if hard_state is not None:
+            storage.write([Write(1, hard_state)])
+    (directory / "running").touch()
+
+
+def data_files(directory: Path) -> dict[str, bytes]:
+    return {file.name: file.read_bytes() for file in directory.iterdir() if file.name != "lock"}
+
+
+def test_restore_discards_the_files_of_a_node_that_never_joined_a_cluster(
+    archive: Path, tmp_path: Path
+) -> None:
+    """[STORE-32]"""
+    start_node(tmp_path / "data")
+    assert restore(archive, tmp_path / "data") == 0
+    assert log_in(tmp_path / "data")
+
+
+@pytest.mark.parametrize("content", ["vote", "damage", "other file", "running node"])
+def test_restore_discards_nothing_else(content: str, archive: Path, tmp_path: Path) -> None:
+    """[STORE-32]"""
+    directory = tmp_path / "data"
+    start_node(directory, HardState(Term(1), VOTERS[0], VOTERS) if content == "vote" else None)
+    if content == "damage":
+        next(directory.glob("*.open")).write_bytes(b"damaged")
+    elif content == "other file":
+        (directory / "notes.txt").touch()
+    before = data_files(directory)
+    if content == "running node":
+        with closing(FileStorage.open(directory, None)):
+            assert restore(archive, directory) == 78
+    else:
+        assert restore(archive, directory) == 78
+    assert data_files(directory) == before
+
+
+def test_restore_that_fails_at_any_rename_leaves_nothing(
+    archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-128] [STORE-32]"""
+    directory = tmp_path / "data"
+
+    def rename(self: Disk, old: Path, new: Path) -> None:
+        if next(countdown) == 0:
+            raise OSError("the disk failed")
+        os.rename(old, new)
+
+    monkeypatch.setattr(Disk, "rename", rename)
+    for failing in itertools.count():
+        countdown = itertools.count(failing, -1)
+        if restore(archive, directory) == 0:
+            break
+        assert not directory.exists()
+    assert failing > 5
+
+
+def test_node_that_ran_beside_an_unfinished_restore_still_starts(archive: Path, tmp_path: Path) -> None:
+    """[STORE-32] Casty 0.5 started on such a directory, so an upgrade must not stop that node."""
+    assert restore(archive, tmp_path / "data") == 0
+    (tmp_path / "data" / "restore.unfinished").mkdir()
+    assert log_in(tmp_path / "data")
+    assert restore(archive, tmp_path / "data") == 78
+
+
+@pytest.mark.extended
+def test_restore_that_is_killed_at_any_rename_is_repeated_or_completed(
+    archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[STORE-32] No node starts in between. Each copy of the directory is what a kill would have left."""
+    directory = tmp_path / "data"
+    start_node(directory)
+    copies: list[Path] = []
+
+    def rename(self: Disk, old: Path, new: Path) -> None:
+        os.rename(old, new)
+        copies.append(shutil.copytree(directory, tmp_path / f"copy{len(copies)}"))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Disk, "rename", rename)
+        assert restore(archive, directory) == 0
+    assert len(copies) > 5
+    for copy in copies:
+        with pytest.raises(UnusableStorageError, match="did not finish"):
+            log_in(copy)
+        assert restore(archive, copy, "--if-missing") == 0
+        assert log_in(copy) == log_in(directory)
