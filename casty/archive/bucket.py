@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol, cast
@@ -134,6 +135,23 @@ class Folder:
             with root.open_subdirectory(folder) as directory:
                 _remove_files(directory)
             root.remove_subdirectory(folder)
+
+    def copy_file_owner(self, folder: str, model: str | None) -> None:
+        """Give a folder that root has created to the user of the folder `model`, or else of the archive.
+
+        Files are private to their creator, so a node could not otherwise read what an operator's command has
+        stored. Does nothing unless this process runs as root.
+        """
+        if os.geteuid() != 0:
+            return
+        with self._open_root() as root, root.open_subdirectory(folder) as directory:
+            wanted = root.status()
+            if model is not None:
+                with contextlib.suppress(OSError), root.open_subdirectory(model) as other:
+                    wanted = other.status()
+            # Another user's folder could hold hard links to files that are not theirs.
+            if directory.status().st_uid == 0 and wanted.st_uid != 0:
+                directory.change_owner(wanted.st_uid, wanted.st_gid)
 
     @contextlib.contextmanager
     def _open_root(self) -> Generator[DirectoryHandle]:

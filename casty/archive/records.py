@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import Final
 
 from casty.archive import chains
-from casty.archive.bucket import Bucket, ForeignEntryError
+from casty.archive.bucket import Bucket, Folder, ForeignEntryError
 from casty.archive.chains import Chain
 from casty.archive.timelines import History, Listing, OwnerId, RestorePoint, Timeline
 from casty.errors import UnusableStorageError
@@ -96,6 +96,9 @@ class OwnerRecords:
         record = _encode_timeline(timeline)
         if self._create_or_read(_record_name(timeline.number), record) != record:
             raise _lost_race()
+        if isinstance(self._bucket, Folder):
+            newest_chain = listing.chains[-1].name if listing.chains else None
+            self._bucket.copy_file_owner(_folder(_OWNER, timeline.number), newest_chain)
         return timeline
 
     def mark_conflict(self, timeline: Timeline, reporter: OwnerId) -> None:

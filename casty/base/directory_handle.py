@@ -110,6 +110,18 @@ class DirectoryHandle:
         with self._naming_errors(name):
             os.rmdir(name, dir_fd=self._fd)
 
+    def status(self) -> os.stat_result:
+        """Return the directory's own owner, mode and other attributes."""
+        return os.fstat(self._fd)
+
+    def change_owner(self, user: int, group: int) -> None:
+        """Give the directory and its direct entries to another user and group, without following links."""
+        for name in self.names():
+            with self._naming_errors(name):
+                os.chown(name, user, group, dir_fd=self._fd, follow_symlinks=False)
+        with self._naming_errors(""):
+            os.fchown(self._fd, user, group)
+
     def sync(self) -> None:
         """Flush the directory's entries to disk."""
         try:

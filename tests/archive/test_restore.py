@@ -564,12 +564,15 @@ def test_an_interrupted_restore_leaves_nothing(
 def test_the_files_belong_to_the_owner_of_the_directory(history: History) -> None:
     """Root may restore for a node that runs as another user. Without root, the owner cannot differ."""
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
-    history.write_chain(2500, 2, [20])
+    chain = history.write_chain(2500, 2, [20])
     directory = history.archive.parent / "new" / "n1"
     directory.mkdir(parents=True)
     os.chown(directory, *owner)
-    assert restore_command(history) == 0
-    assert {(path.stat().st_uid, path.stat().st_gid) for path in directory.iterdir()} == {owner}
+    os.chown(chain, *owner)
+    assert restore_command(history, "--take-over") == 0
+    (record,) = history.archive.glob("owner-*/record")
+    created = [*directory.iterdir(), record.parent, record]
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in created} == {owner}
 
 
 @pytest.mark.parametrize(

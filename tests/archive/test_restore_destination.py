@@ -10,10 +10,27 @@ from pathlib import Path
 
 import pytest
 
+from casty.archive.bucket import Folder
+from casty.archive.records import OwnerRecords
+from casty.archive.restore import Replay
+from casty.archive.timelines import OwnerId
 from casty.base.disk import Disk, Sizes
 from casty.cli.main import main
 from casty.errors import UnusableStorageError
-from casty.raft.types import Entry, HardState, Index, NodeId, Term, Write
+from casty.raft.configuration import encode_configuration
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    Index,
+    NodeId,
+    ServerId,
+    StoreId,
+    Term,
+    Write,
+)
 from casty.replicated.store.state_machine import Writes
 from casty.storage.files import FileStorage
 from tests.archive.test_restore import VOTERS, History
@@ -113,6 +130,61 @@ def test_node_that_ran_beside_an_unfinished_restore_still_starts(archive: Path, 
     (tmp_path / "data" / "restore.unfinished").mkdir()
     assert log_in(tmp_path / "data")
     assert restore(archive, tmp_path / "data") == 78
+
+
+def test_if_missing_keeps_existing_data_without_reading_the_archive(archive: Path, tmp_path: Path) -> None:
+    """[ACTOR-131] An outage of the archive must not keep a container from restarting."""
+    directory = tmp_path / "data"
+    assert restore(archive, directory, "--if-missing") == 0
+    before = data_files(directory)
+    assert restore(tmp_path / "unmounted", directory, "--if-missing", "--take-over") == 0
+    assert data_files(directory) == before
+
+
+def test_if_missing_lets_a_node_start_empty_only_if_the_archive_is_empty(tmp_path: Path) -> None:
+    """[ACTOR-131]"""
+    directory = tmp_path / "data"
+    assert restore(tmp_path / "archive", directory, "--if-missing", "--take-over") == 78
+    (tmp_path / "archive").mkdir()
+    (directory / "restore.unfinished").mkdir(parents=True)
+    assert restore(tmp_path / "archive", directory, "--if-missing", "--take-over") == 0
+    assert list((tmp_path / "archive").iterdir()) == []
+    assert log_in(directory) == ()
+
+
+def test_if_missing_refuses_a_cluster_with_several_members(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-131] One lost disk must not depose a cluster that is still running."""
+    history = History(tmp_path / "archive")
+    history.change(1000)
+    voters = (*VOTERS, ServerId(NodeId("n2"), StoreId(bytes(16))))
+    grown = Configuration(ClusterId(bytes([1]) * 16), voters)
+    history.entries.append(Entry(Term(1), EntryKind.MEMBERS, encode_configuration(grown)))
+    history.change(2000)
+    chain = history.write_chain(1500, 2, [4])
+    assert restore(history.archive, tmp_path / "data", "--if-missing", "--take-over") == 78
+    assert "has the members n1, n2" in capsys.readouterr().err
+    assert list(history.archive.iterdir()) == [chain]
+    assert not (tmp_path / "data").exists()
+
+
+def test_restore_fails_if_another_takes_over_first(
+    archive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-131] The loser leaves no directory on which a second production could start."""
+    records = OwnerRecords(Folder(archive))
+    winner = OwnerId("ab" * 16)
+    require_timed_commands = Replay.require_timed_commands
+
+    def take_over_meanwhile(replay: Replay) -> None:
+        records.take_over(records.list_archive().current, winner)
+        require_timed_commands(replay)
+
+    monkeypatch.setattr(Replay, "require_timed_commands", take_over_meanwhile)
+    assert restore(archive, tmp_path / "data", "--take-over") == 78
+    assert records.list_archive().current.owner == winner
+    assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.extended
