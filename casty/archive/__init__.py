@@ -20,6 +20,7 @@ Each module imports only from the rows above it:
     decisions                      when to begin a chain, and what has expired; pure
     ownership, writer              one member's checks before it writes, and the writes themselves
     archiver                       schedules that work, and reports its status
+    startup                        keeps a new or restored cluster from starting beside another's archive
 
 This is how a committed entry reaches the archive:
 

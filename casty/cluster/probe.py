@@ -67,6 +67,8 @@ class Probe:
         raft = self._host.raft
         if raft is None:
             return None  # A non-member node has no log to catch up with.
+        if raft.is_formation_held:
+            return "it may not form a new cluster until it has seen that its archive is empty"
         if raft.configuration is None or raft.me not in raft.configuration.servers:
             return "it is not a member of a cluster"
         if host.health.blocked_reason:

@@ -144,14 +144,17 @@ async def test_erase_says_how_long_the_archive_keeps_data_and_names_the_chains_t
     assert "It was not listed: " in text
 
 
-def member(folder: Path, archive: str) -> DistributedActorSystem:
+async def member(folder: Path, archive: str) -> DistributedActorSystem:
+    """Return a node with an archive. Its cluster exists already, so it starts even if the archive is missing."""
+    async with node(size=1, node_id="n1", persistence_dir=folder / "data") as first:
+        await first.wait_ready(BOUND)
     return node(size=1, node_id="n1", persistence_dir=folder / "data", archive=folder / archive)
 
 
 @pytest.mark.real_time
 async def test_the_http_port_shows_the_error_only_with_browsing_on(tmp_path: Path) -> None:
     """The error quotes the name of the missing directory, which stands in for application data."""
-    async with member(tmp_path, KEY) as system:
+    async with await member(tmp_path, KEY) as system:
         await system.wait_ready(BOUND)
         await until(lambda: status_of(system).error)
         await assert_key_needs_browsing(system, {"/status", "/cluster"})
@@ -164,7 +167,7 @@ async def test_the_http_port_shows_the_error_only_with_browsing_on(tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 async def test_the_page_shows_the_archive_failing_and_recovering(tmp_path: Path) -> None:
-    async with member(tmp_path, "archive") as system, page_at(f"http://{await system.serve_http(0)}/") as page:
+    async with await member(tmp_path, "archive") as system, page_at(f"http://{await system.serve_http(0)}/") as page:
         await expect(page.locator("#archive tr.bad")).to_contain_text("needs attention")
         await expect(page.locator("#conclusions")).to_contain_text("The archive is failing")
         await page.screenshot(path=tmp_path / "failing.png")

@@ -170,6 +170,12 @@ async def test_wrong_credentials_or_bucket_are_explained_and_stop_no_write(
     else:
         monkeypatch.setenv(variable, WRONG_KEY)
 
+    with pytest.raises(casty.UnusableStorageError, match=advice):
+        async with casty.embedded(tmp_path / "data", setup_bank, archive=url):
+            pass
+    async with casty.embedded(tmp_path / "data", setup_bank):
+        pass  # only a cluster that exists may start without its archive (ACTOR-130)
+
     async with casty.embedded(tmp_path / "data", setup_bank, archive=url, port=0) as system:
         await wait_until(lambda: "cannot archive" in caplog.text)
         assert re.search(advice, caplog.text)

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 from casty import DistributedActorSystem, UnusableStorageError
 from casty.archive import chains
+from casty.archive.records import OwnerRecords
+from casty.archive.timelines import Listing, OwnerId
 from casty.raft.events import Committed
 from casty.raft.types import Entry
 from casty.testing.recorder import wrap
@@ -61,6 +63,15 @@ class ArchiveModel:
         """Record that a new cluster, which starts from a snapshot, has replaced the current one."""
         self.current = CommittedHistory(f"cluster {len(self.histories) + 1}", snapshot_data)
         self.histories.append(self.current)
+
+    def list_archive(self) -> Listing:
+        """Return what the archive holds now."""
+        return OwnerRecords(self.storage.contents).list_archive()
+
+    def take_over(self, cluster_id: bytes) -> None:
+        """Give the archive to a cluster, as `casty backup --take-over` does."""
+        OwnerRecords(self.storage.contents).take_over(self.list_archive().current, OwnerId(cluster_id.hex()))
+        self._world.note(f"{self.current.name} takes over the archive")
 
     def chains_of(self, history: CommittedHistory) -> list[StoredChain]:
         """Return the complete chains that hold a prefix of `history`, oldest first."""

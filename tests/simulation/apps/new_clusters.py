@@ -158,6 +158,10 @@ def _start_new_cluster(world: World, first: Host, initial: InitialState) -> None
 
 def grow_new_cluster(world: World, first: Host) -> None:
     """Start the members, of which only `first` has a data directory, and add the others to its cluster."""
+    if world.plan.archive is not None:
+        _, snapshot, _, _ = world.run_offline(first, lambda: asyncio.to_thread(read_directory))
+        assert snapshot is not None, "a restored directory has a snapshot"
+        world.archive.take_over(snapshot.configuration.cluster_id)
     world.joiners = [host for host in world.members if host is not first]
     world.bring_up()
     names = [world.name_of(host) for host in world.joiners]
