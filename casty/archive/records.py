@@ -128,6 +128,13 @@ class OwnerRecords:
             self._directory_ids[key] = recorded.decode(errors="replace")
         return self._directory_ids[key]
 
+    def count_members(self, timeline: Timeline) -> int:
+        """Return how many members have recorded a directory id in a timeline, including any that have left."""
+        storage_ids = set(self._bucket.names(_folder(_DIRECTORIES, timeline.number)))
+        if timeline.owner is not None and timeline.owner.storage:
+            storage_ids.add(timeline.owner.storage)
+        return len(storage_ids)
+
     def _read_timelines(self, numbers: frozenset[int], listed: Sequence[Chain]) -> tuple[Timeline, ...]:
         """Read the records back to the timeline of the oldest chain, and return the timelines, oldest first."""
         newest_first: list[Timeline] = []

@@ -137,7 +137,7 @@ class StartupCheck:
     def _describe_occupied_archive(self, node_id: str) -> str:
         directory = str(self._node.options.directory or "DIRECTORY")
         command = ["casty", "restore", self._url, directory, "--node-id", node_id, "--take-over"]
-        steps = "run" if self._is_single_node else "stop this member and, on this member only, run"
+        steps = "run" if self._is_single_node else "stop the members and, on just one of them, run"
         # A staging copy sees the same error as production, so the warning must come before the command.
         return (
             f"refusing to create a new, empty cluster, because its archive {self._url} already holds a "

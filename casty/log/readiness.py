@@ -193,6 +193,8 @@ class Readiness(MeshObserver):
             bound_to=raft.origin,
             configuration=raft.configuration,
         )
+        if raft.is_formation_held:
+            why += "; this node may not form a cluster until it has seen that its archive is empty; see its log"
         return what, "; ".join([why, *mesh.refusals.reasons(), *mesh.refusals.problems()])
 
 

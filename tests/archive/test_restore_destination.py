@@ -164,9 +164,19 @@ def test_if_missing_refuses_a_cluster_with_several_members(
     history.change(2000)
     chain = history.write_chain(1500, 2, [4])
     assert restore(history.archive, tmp_path / "data", "--if-missing", "--take-over") == 78
-    assert "has the members n1, n2" in capsys.readouterr().err
+    assert "has had 2 members" in capsys.readouterr().err
     assert list(history.archive.iterdir()) == [chain]
     assert not (tmp_path / "data").exists()
+
+
+def test_if_missing_refuses_a_cluster_that_has_grown_since_its_last_write(
+    archive: Path, tmp_path: Path
+) -> None:
+    """[ACTOR-131] The new member is not in the archived log, but has recorded its directory."""
+    records = OwnerRecords(Folder(archive))
+    for storage_id, status in (("a1", 0), ("b2", 78)):
+        records.register_directory(records.list_archive(), OwnerId("01" * 16, storage_id, "1"))
+        assert restore(archive, tmp_path / storage_id, "--if-missing") == status
 
 
 def test_restore_fails_if_another_takes_over_first(

@@ -167,7 +167,10 @@ async def test_the_http_port_shows_the_error_only_with_browsing_on(tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 async def test_the_page_shows_the_archive_failing_and_recovering(tmp_path: Path) -> None:
-    async with await member(tmp_path, "archive") as system, page_at(f"http://{await system.serve_http(0)}/") as page:
+    async with (
+        await member(tmp_path, "archive") as system,
+        page_at(f"http://{await system.serve_http(0)}/") as page,
+    ):
         await expect(page.locator("#archive tr.bad")).to_contain_text("needs attention")
         await expect(page.locator("#conclusions")).to_contain_text("The archive is failing")
         await page.screenshot(path=tmp_path / "failing.png")
