@@ -87,6 +87,7 @@ class CopiedCluster:
             kept_entries=plan.kept_entries,
             archive=URL,
             archive_days=plan.archive.days,
+            accept_unreadable=True,  # it runs only part of the application
         )
         bucket.watch(system)
         ledger = _Ledger()
