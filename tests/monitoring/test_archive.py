@@ -145,7 +145,7 @@ async def test_erase_says_how_long_the_archive_keeps_data_and_names_the_chains_t
 
 
 async def member(folder: Path, archive: str) -> DistributedActorSystem:
-    """Return a node with an archive. Its cluster exists already, so it starts even if the archive is missing."""
+    """Return a node whose cluster exists already, so that it starts even if its archive is missing."""
     async with node(size=1, node_id="n1", persistence_dir=folder / "data") as first:
         await first.wait_ready(BOUND)
     return node(size=1, node_id="n1", persistence_dir=folder / "data", archive=folder / archive)
