@@ -13,10 +13,12 @@ An *archive* is a directory, or a prefix in a bucket, whose objects never change
 Each module imports only from the rows above it:
 
     object_storage, bucket, calls  access to a bucket or a directory, and running it in threads
+    read_ahead                     downloads several objects at a time
+    clock_jumps                    records when the cluster's clock is ahead, which misdates changes
     chains                         the names and file formats of chains
     timelines                      what a listing says about the owners, and who may write; pure
     records                        lists the archive, and reads and creates the records of its owners
-    coverage, restore              the reading side: choosing a chain, and replaying it
+    coverage, selection, restore   the reading side: choosing a timeline and a chain, and replaying it
     decisions                      when to begin a chain, and what has expired; pure
     ownership, writer              one member's checks before it writes, and the writes themselves
     archiver                       schedules that work, and reports its status
@@ -35,8 +37,8 @@ This is how a committed entry reaches the archive:
 5. `bucket` creates the segment only if that name is free, so a chain has one history however many processes
    write to it. A writer that finds the name taken returns to step 3.
 
-A restore goes the other way: `coverage` chooses the chain that holds the requested time, and `restore` turns
-its backup and segments into the data directory of a new cluster.
+A restore goes the other way: `selection` finds the owner at the requested time, `coverage` chooses among its
+chains, and `restore` turns the backup and segments into the data directory of a new cluster.
 
 The package has no locks, leases or manifest, and leaves encryption to the bucket. The stored formats are
 described in `casty/docs/internals/storage.md`, and the guarantees are ACTOR-124 to ACTOR-129.

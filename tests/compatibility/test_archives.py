@@ -87,10 +87,11 @@ def test_every_chain_is_listed_under_its_history(archive: Path, capsys: pytest.C
 
 
 def test_verification_passes_until_a_part_is_lost(archive: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["backup", "--verify", str(archive)]) == 0
-    assert "read 3 chains in full" in capsys.readouterr().out
+    for lineage, count in (("main", "2 chains"), ("fork", "1 chain")):
+        assert main(["backup", "--verify", str(archive), "--chain", lineage]) == 0
+        assert f"read {count} in full" in capsys.readouterr().out
     min(archive.glob("*-main-*/log-*")).unlink()
-    assert main(["backup", "--verify", str(archive)]) == 78
+    assert main(["backup", "--verify", str(archive), "--chain", "main"]) == 78
 
 
 def test_a_restore_does_not_guess_between_the_lineages(
@@ -98,6 +99,8 @@ def test_a_restore_does_not_guess_between_the_lineages(
 ) -> None:
     assert main(["restore", str(archive), str(tmp_path / "data"), "--node-id", "n1"]) != 0
     assert "--chain" in capsys.readouterr().err
+    assert main(["backup", "--verify", str(archive)]) == 78
+    assert "a restore would refuse" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("state", STATES, ids=str)
