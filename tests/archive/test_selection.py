@@ -137,3 +137,16 @@ def test_mistyped_take_over_changes_nothing(first: History, capsys: pytest.Captu
     assert backup(first, "--take-over", FIRST) == 78
     assert "the archive is empty" in capsys.readouterr().err
     assert not list(first.archive.iterdir())
+
+
+@pytest.mark.parametrize(("index", "is_kept"), [(9, True), (20, False)])
+def test_list_names_the_chain_that_holds_what_the_new_owner_lacks(
+    index: int, is_kept: bool, first: History, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-127]"""
+    (chain,) = first.archive.iterdir()
+    take_over_by_restore(first, index)
+    history_of(first.archive, 2, range(30, 40)).write_chain(33_500, 5, [11])
+    assert backup(first, "--list") == 0
+    _, _, kept = capsys.readouterr().out.partition("no longer need:")
+    assert kept.split() == ([chain.name] if is_kept else [])
