@@ -155,7 +155,7 @@ class StartupCheck:
                 await ownership.verify()
         except NotOwnerError as error:
             raise UnusableStorageError(
-                f"refusing to start a restored cluster that would have no backups: {error}"
+                f"refusing to start a restored or recovered cluster without backups: {error}"
             ) from None
         except OSError:
             return  # the node has its data, and the archiver repeats the check before every upload

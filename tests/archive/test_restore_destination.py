@@ -212,10 +212,10 @@ def test_restore_that_is_killed_at_any_rename_is_repeated_or_completed(
 
     with monkeypatch.context() as patch:
         patch.setattr(Disk, "rename", rename)
-        assert restore(archive, directory) == 0
+        assert restore(archive, directory, "--take-over") == 0
     assert len(copies) > 5
     for copy in copies:
         with pytest.raises(UnusableStorageError, match="did not finish"):
             log_in(copy)
-        assert restore(archive, copy, "--if-missing") == 0
+        assert restore(archive, copy, "--if-missing", "--take-over") == 0
         assert log_in(copy) == log_in(directory)

@@ -22,7 +22,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import patch
 
-from casty import TLS, Client, connect
+import pytest
+
+from casty import TLS, Client, UnusableStorageError, connect, embedded
 from casty.archive.bucket import open_bucket
 from casty.archive.coverage import list_spans, millis_of
 from casty.cli.arguments import parse
@@ -63,6 +65,8 @@ ARCHIVE = "s3://backups/shop"
 """The archive on the pages. A directory stands in for it."""
 BEFORE_DELETION = "2026-12-29T14:04:59Z"
 """The time to which the pages restore. The moment before the event `delete` stands in for it."""
+OWNER_ID = "ID"
+"""The placeholder for the id with which a restored node takes over the archive."""
 SECONDS = 240.0
 """A generous timeout for running all the pages."""
 NEW_SECONDS = 6.0
@@ -146,6 +150,8 @@ class Machines:
     async def run(self, machine: str, line: str, expected: str) -> str:
         """Run a command line on a machine, and return its output with the page's addresses and paths."""
         names = self._names | {name: str(self._folder / machine / name) for name in ("data.old", "data")}
+        if line.endswith(f"--take-over {OWNER_ID}"):
+            names[OWNER_ID] = await self._id_from_refusal(names["data"])
         words = [_replaced(word, names) for word in shlex.split(line)]
         match words:
             case ["export", *assignments]:
@@ -170,6 +176,13 @@ class Machines:
             case _:
                 raise AssertionError(f"the tests cannot run {line}")
         return ""
+
+    async def _id_from_refusal(self, directory: str) -> str:
+        """Start a restored node on the old cluster's archive, and return the id that its refusal names."""
+        with pytest.raises(UnusableStorageError, match="--take-over") as refusal:
+            async with embedded(directory, lambda system: None, archive=self._names[ARCHIVE]):
+                pass
+        return str(refusal.value).split()[-1]
 
     async def _start(self, machine: str, options: list[str]) -> None:
         # The node will listen on loopback, so check first that the page's own address would be accepted.
@@ -229,6 +242,7 @@ def normalize_output(text: str) -> str:
     text = re.sub(r"Archive: (\d+ s behind|no complete chain after \d+ s)", "Archive: N s behind", text)
     text = re.sub(r"(\d{13}-)?[0-9a-f]{32}-main(-[0-9a-f]{8})?", "CHAIN", text)
     text = re.sub(r"(?m)(^  [0-9a-f]{8}  TIME .*\n)+", "CHAINS\n", text)
+    text = re.sub(r"cluster [0-9a-f]{32}", "cluster CLUSTER", text)
     text = re.sub(r", version \d+\.\d+", ", version N", text)
     text = re.sub(r"read \d+ chains? in full", "read N chains in full", text)
     text = re.sub(r" leader | voter  ", " voter ", text)
