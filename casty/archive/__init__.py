@@ -20,6 +20,7 @@ Each module imports only from the rows above it:
     records                        lists the archive, and reads and creates the records of its owners
     coverage, selection, restore   the reading side: choosing a timeline and a chain, and replaying it
     decisions                      when to begin a chain, and what has expired; pure
+    continuity                     whether a leader has met another history; pure
     ownership, writer              one member's checks before it writes, and the writes themselves
     archiver                       schedules that work, and reports its status
     startup                        keeps a new or restored cluster from starting beside another's archive

@@ -1,6 +1,6 @@
 """Checks that a member may write to its archive, and tells the operator what to do if it may not (ACTOR-126).
 
-The rules are in `casty.archive.timelines`. A refusal stops only archiving, never the cluster.
+The rules are in `timelines` and `continuity`. A refusal stops only archiving, never the cluster.
 """
 
 from __future__ import annotations
@@ -10,20 +10,26 @@ import shlex
 from functools import cached_property, partial
 from typing import Final, NoReturn
 
-from casty.archive import timelines
+from casty.archive import chains, continuity, timelines
 from casty.archive.bucket import Bucket
 from casty.archive.calls import BucketCalls
+from casty.archive.chains import Chain
+from casty.archive.continuity import Verdicts
+from casty.archive.decisions import Verdict
 from casty.archive.records import OwnerRecords
 from casty.archive.timelines import Listing, OwnerId, Timeline
 from casty.base import platform
 from casty.base.disk import Disk
-from casty.errors import UnusableStorageError
+from casty.errors import NotExecutedError, UnusableStorageError
 from casty.log.host import RaftHost
 from casty.raft.node import Raft
+from casty.raft.types import Term
 from casty.storage.directory import directory_id
 
 _NO_DIRECTORY: Final = "0"
 """The directory id of a member with in-memory storage, which cannot be copied."""
+
+_CONFLICT: Final = "the archive has another history with this cluster's id"
 
 
 class NotOwnerError(UnusableStorageError):
@@ -34,6 +40,7 @@ class Ownership:
     """One member's right to write to its archive."""
 
     def __init__(self, host: RaftHost, raft: Raft, bucket: Bucket, calls: BucketCalls, url: str) -> None:
+        self._host = host
         self._node = host.node
         self._raft = raft  # `host.raft` is None after Raft has stopped, when the last segment is written
         self._records = OwnerRecords(bucket)
@@ -42,6 +49,12 @@ class Ownership:
         self._disk = platform.current().disk or Disk()
         self._unrecorded_conflict: Timeline | None = None
         """The timeline of a conflict whose mark is not stored yet. Compaction may destroy the evidence."""
+        self._term: Term | None = None
+        """The last term in which this member has compared the archive with its log."""
+        self._expected: set[Chain] = set()
+        """The chains in that term's first listing, and those that this member has begun or continued since."""
+        self._lineage: str | None = None
+        """The lineage that this member last chose."""
 
     @property
     def member(self) -> OwnerId:
@@ -79,6 +92,12 @@ class Ownership:
             await self._require_original_directory(listing, member)
         return listing
 
+    async def require_timeline(self, timeline: Timeline) -> None:
+        """Raise like `verify`, and also if a take-over has ended `timeline`, even in favor of this cluster."""
+        listing = await self.verify()
+        if listing.current != timeline:
+            raise NotOwnerError("the archive has been taken over")
+
     async def _require_original_directory(self, listing: Listing, member: OwnerId) -> None:
         try:
             recorded = await self._calls.run(partial(self._records.register_directory, listing, member))
@@ -91,16 +110,63 @@ class Ownership:
                 "first dash to turn the check off)"
             )
 
-    async def report_conflict(self, timeline: Timeline) -> NoReturn:
-        """Record that a timeline has another history with this cluster's id, and raise NotOwnerError.
+    async def require_continuity(self, listing: Listing, verdicts: Verdicts, term: Term) -> None:
+        """Check that the archive holds this leader's history, as far as a comparison can tell.
 
-        A member cannot tell which of the two is the real one. If the mark cannot be stored, every later call
-        of `verify` tries again first.
+        Args:
+            listing: A result of `verify`.
+            verdicts: The verdicts on the cluster's heads in that listing.
+            term: The term in which this member was already leading when it requested the listing.
+
+        Raises:
+            NotOwnerError: The leader has found a conflict, or one is recorded and its log does not continue
+                the newest chain.
+            NotExecutedError: This member no longer leads in `term`.
         """
-        self._unrecorded_conflict = timeline
+        if term != self._term:
+            self._term = term
+            self._expected = set(listing.chains)
+        self._expected.update(head for head, verdict in verdicts.items() if verdict is Verdict.SAME)
+        cluster = self.member.cluster
+        if continuity.has_diverged(listing, cluster, verdicts, self._expected):
+            await self._host.read_index()
+            if self._raft.term != term:  # an unexpected chain may be that of another leader of this cluster
+                raise NotExecutedError("the leader has changed")
+            await self._report_conflict(listing)
+        if continuity.is_stopped_by_conflict(listing, cluster, verdicts):
+            raise self._refusal(_CONFLICT)
+
+    async def on_different_entries(self, listing: Listing, chain: Chain) -> None:
+        """Handle a segment of another history in a chain that this leader was extending.
+
+        Raises:
+            NotOwnerError: This is a conflict. It always is, unless Casty 0.5 has forked the archive.
+        """
+        if continuity.has_diverged(listing, self.member.cluster, {chain: Verdict.DIFFERENT}, self._expected):
+            await self._report_conflict(listing)
+
+    def on_chain_begun(self, chain: Chain) -> None:
+        """Remember a chain whose start marker this member has stored, so as not to take it for a copy's."""
+        self._expected.add(chain)
+
+    def choose_lineage(self, listing: Listing, verdicts: Verdicts) -> str:
+        """Return the lineage in which this leader writes, given the verdicts on its cluster's heads."""
+        lineage = continuity.choose_lineage(listing, self.member.cluster, verdicts, self._lineage)
+        if lineage is None:
+            lineage = f"{chains.FORK}{platform.current().random.getrandbits(32):08x}"
+        self._lineage = lineage
+        return lineage
+
+    async def _report_conflict(self, listing: Listing) -> NoReturn:
+        """Record a conflict and raise NotOwnerError, because a member cannot tell which side is production.
+
+        If the mark cannot be stored, every later call of `verify` tries again first.
+        """
+        if not listing.has_conflict(listing.current):
+            self._unrecorded_conflict = listing.current
         with contextlib.suppress(OSError):
             await self._record_conflict()
-        raise self.conflict_error()
+        raise self._refusal(_CONFLICT)
 
     async def _record_conflict(self) -> None:
         timeline = self._unrecorded_conflict
@@ -108,12 +174,8 @@ class Ownership:
             await self._calls.run(partial(self._records.mark_conflict, timeline, self.member))
             self._unrecorded_conflict = None
 
-    def conflict_error(self) -> NotOwnerError:
-        """Return the error of a leader that stops archiving because of a conflict."""
-        return self._refusal("the archive has another history with this cluster's id")
-
     def describe_ambiguity(self, listing: Listing) -> str | None:
-        """Return why restores refuse although this member may write, and the repair, or None if they do not."""
+        """Return why restores refuse although this member may write, and the repair. None if they do not."""
         if not listing.is_ambiguous(listing.current):
             return None
         cause = listing.current.damage or "the archive has another history, of a copy or of another cluster"

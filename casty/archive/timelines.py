@@ -1,4 +1,4 @@
-"""Who owns an archive, who may write to it, and when a leader has met another history (ACTOR-126). Pure.
+"""Who owns an archive, and who may write to it (ACTOR-126). Pure.
 
 The first cluster to store data owns the archive, in timeline 0. Each take-over begins the next timeline. A
 chain belongs to a timeline by the time in its name, so Casty 0.5, which knows nothing of owners, can read and

@@ -87,6 +87,8 @@ def archive_summary(archive: ArchiveReport) -> str:
     """Describe in one line how far the archive is behind. `conclusions` describes its problems."""
     if archive.age is None:
         return "Archive: no leader is writing it."
+    if archive.chain is None and archive.needs_take_over:
+        return "Archive: this cluster is not writing it."
     if archive.chain is None:
         return f"Archive: no complete chain after {duration(archive.age)}."
     return f"Archive: {duration(archive.age)} behind."
@@ -94,7 +96,12 @@ def archive_summary(archive: ArchiveReport) -> str:
 
 def _archive_warnings(archive: ArchiveReport, leader: str | None) -> Iterator[str]:
     """Describe each problem with the archive, and what to do about it."""
-    if leader in archive.errors:
+    if leader in archive.errors and archive.needs_take_over:
+        yield (
+            "The archive needs your decision. Writes continue, but this does not resolve itself.\n"
+            f"  {leader} reports: {printable(archive.errors[leader])}"
+        )
+    elif leader in archive.errors:
         yield (
             f"The archive is failing. {leader} reports: {printable(archive.errors[leader])}\n"
             "  Writes continue, and archiving resumes by itself once you have fixed the cause."

@@ -51,7 +51,7 @@ METRICS: Final = {
     "snapshot_size_bytes": Metric("gauge", "Size of the latest snapshot."),
     "snapshot_failures_total": Metric("counter", "Snapshots that could not be taken or saved."),
     "archive_age_seconds": Metric("gauge", "Age of the oldest write not yet archived; 0 except on the leader."),
-    "archive_failing": Metric("gauge", "1 if this member's last attempt to use the archive failed."),
+    "archive_failing": Metric("gauge", "1 if this member cannot use the archive, or it needs a take-over."),
     "disk_free_bytes": Metric("gauge", "Free space on the disk that holds the data directory."),
     "disk_size_bytes": Metric("gauge", "Capacity of the disk that holds the data directory."),
     "disk_reserve_bytes": Metric("gauge", "Free space that a majority of voters needs to accept new data."),

@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 
-from casty.archive import decisions
+from casty.archive import continuity, decisions
 from casty.archive.chains import MAIN, StartMarker, digest_of, new_chain
 from casty.archive.decisions import DAY_MS, LOG_BYTES_MIN, Position, Verdict
+from casty.archive.timelines import History, Listing, Timeline
 from casty.raft.types import Entry, EntryKind, Index, Term
 
 FORK = "fork0000000a"
@@ -50,12 +51,13 @@ def test_no_ops_and_empty_start_markers_do_not_identify_a_history() -> None:
     ("verdicts", "previous", "expected"),
     [
         ({}, None, MAIN),
-        ({}, FORK, FORK),
+        ({}, FORK, MAIN),
+        ({FORK: UNKNOWN}, None, FORK),
         ({MAIN: UNKNOWN}, None, MAIN),
-        ({MAIN: DIFFERENT}, MAIN, None),
-        ({MAIN: DIFFERENT}, FORK, FORK),
+        ({MAIN: DIFFERENT, FORK: UNKNOWN}, MAIN, None),
+        ({MAIN: DIFFERENT, FORK: UNKNOWN}, FORK, FORK),
         ({MAIN: UNKNOWN, FORK: SAME}, MAIN, FORK),
-        ({MAIN: DIFFERENT, FORK: UNKNOWN}, None, FORK),
+        ({MAIN: DIFFERENT, FORK: UNKNOWN}, None, None),
         ({MAIN: UNKNOWN, FORK: UNKNOWN}, MAIN, MAIN),
         ({MAIN: UNKNOWN, FORK: UNKNOWN}, None, None),
     ],
@@ -65,7 +67,9 @@ def test_leader_never_guesses_between_lineages(
 ) -> None:
     """[ACTOR-126]"""
     by_chain = {new_chain(1, "ab", lineage, 0): verdict for lineage, verdict in verdicts.items()}
-    assert decisions.lineage_of(by_chain, previous) == expected
+    stored = {0: frozenset(History("ab", lineage) for lineage in verdicts)}
+    listing = Listing(tuple(by_chain), (Timeline(0),), stored, frozenset(), frozenset(), {})
+    assert continuity.choose_lineage(listing, "ab", by_chain, previous) == expected
 
 
 @pytest.mark.parametrize(

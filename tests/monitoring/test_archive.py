@@ -27,8 +27,9 @@ from tests.monitoring.test_redaction import KEY, assert_key_needs_browsing
 from tests.replicated.admin.test_erasure import casty_erase
 from tests.support.browser import page_at
 
-FOLLOWER = {"age": None, "chain": None, "error": None, "is_fork": False, "days": 7}
+FOLLOWER = {"age": None, "chain": None, "error": None, "needs_take_over": False, "days": 7}
 LEADER = FOLLOWER | {"age": 3.0, "chain": "chain"}
+REPLACED = LEADER | {"chain": None, "error": "replaced", "needs_take_over": True}
 
 
 @pytest.fixture
@@ -89,11 +90,25 @@ def report_with(**archives: dict[str, Any] | None) -> Report:
         ({"n1": LEADER | {"age": 60.0}, "n2": FOLLOWER, "n3": FOLLOWER}, 1, "The archive is falling behind."),
         ({"n1": LEADER | {"chain": None}, "n2": FOLLOWER, "n3": FOLLOWER}, 0, "no complete chain after 3 s"),
         ({"n1": LEADER | {"is_fork": True}, "n2": FOLLOWER, "n3": FOLLOWER}, 0, "a restore needs --chain"),
+        (
+            {"n1": REPLACED, "n2": FOLLOWER, "n3": FOLLOWER},
+            1,
+            "does not resolve itself.\n  n1 reports: replaced",
+        ),
         ({"n1": LEADER, "n2": FOLLOWER | {"error": "no"}, "n3": FOLLOWER}, 1, "n2 could not archive if it"),
         ({"n1": LEADER, "n2": None}, 1, "Only the leader writes to it. Set the same --archive on n2, n3."),
         ({"n2": FOLLOWER, "n3": FOLLOWER}, 1, "Nothing is being archived, because n1 is the leader."),
     ],
-    ids=["healthy", "slow", "first backup", "fork", "failed probe", "followers lack it", "leader lacks it"],
+    ids=[
+        "healthy",
+        "slow",
+        "first backup",
+        "fork of 0.5",
+        "replaced",
+        "failed probe",
+        "followers lack it",
+        "leader lacks it",
+    ],
 )
 def test_status_diagnoses_the_archive_and_lets_a_deploy_continue(
     archives: dict[str, dict[str, Any] | None], exit_status: int, expected: str

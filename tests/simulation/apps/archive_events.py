@@ -22,6 +22,8 @@ from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 ERASURE_DAYS = 2
 """Deleted data leaves the archive at most this many days after `archive_days`."""
+LATE_WRITE_SECONDS = 10.0
+"""The time after which the requests of a killed process no longer take effect."""
 WRITES_DURING_OUTAGE = 25
 """More entries than most seeds keep after a snapshot, so that the outage leaves a hole."""
 
@@ -222,7 +224,7 @@ def _run_with_wrong_clock(world: World) -> None:
 
 
 def copied_directory(world: World) -> None:
-    """Run a copy of the cluster beside the original. Both must stay backed up, each in its own chains."""
+    """Run a clone of the cluster beside the original. One must record a conflict, which a take-over ends."""
     require_archived(world)
     health.require_service(world)  # so that the chain ends with entries that no erasure has compacted
     require_archived(world)
@@ -232,15 +234,38 @@ def copied_directory(world: World) -> None:
         world.wait(world.rng.choice((0.0, 0.0, 3.0)))
         copy.start()
         world.wait_until("a copied cluster serves", lambda: copy.writes > 3, copy.history.name)
-        histories = [world.archive.current, copy.history]
-        for history in histories:
-            require_archived(world, history)
-        if world.rng.random() < 0.5:
-            archive_restores.audit(world)
-            for _ in range(_settings(world).days + 1):
-                _pass_day(world, histories)
+        _require_conflict(world)
     finally:
         copy.kill()
+    world.wait(LATE_WRITE_SECONDS)
+    _repair_conflict(world)
+
+
+def _require_conflict(world: World) -> None:
+    _set_conditions(world, bucket.HEALTHY)
+    deadline = world.clock.now + LIVENESS_SECONDS
+    while not (listing := world.archive.list_archive()).has_conflict(listing.current):
+        if world.clock.now > deadline:
+            world.fail("divergence is a conflict", f"none is recorded in {listing}")
+        world.try_on(world.clients[0], Node.probe)
+        world.wait(0.5)
+
+
+def _repair_conflict(world: World) -> None:
+    """Give the archive to the original, and delete its chains from before then once it has a new one."""
+    model = world.archive
+    listing = model.list_archive()
+    ambiguous = listing.chains_of(listing.current)
+    model.take_over(bytes.fromhex(ambiguous[0].cluster))
+    deadline = world.clock.now + LIVENESS_SECONDS
+    while all(stored.chain in listing.chains for stored in model.chains_of(model.current)):
+        if world.clock.now > deadline:
+            world.fail("a take-over resumes archiving", f"{model.current.name} has no new chain")
+        world.try_on(world.clients[0], Node.probe)
+        world.wait(0.5)
+    for chain in ambiguous:
+        model.chains.pop(chain.name, None)
+        model.storage.contents.remove(chain.name)
 
 
 def archive_restore(world: World) -> None:

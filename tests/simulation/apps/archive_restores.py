@@ -75,7 +75,12 @@ def _lineage_of(stored: StoredChain) -> str:
 
 
 def _selected_chains(world: World, target: Target) -> list[StoredChain]:
-    return [stored for name, stored in world.archive.chains.items() if target.chain in name]
+    """Return the chains that `--chain` names, or without it, those of the archive's current owner."""
+    if target.chain:
+        return [stored for name, stored in world.archive.chains.items() if target.chain in name]
+    listing = world.archive.list_archive()
+    owned = listing.chains_of(listing.current)
+    return [stored for stored in world.archive.chains.values() if stored.chain in owned]
 
 
 def _have_one_history(world: World, stored_chains: list[StoredChain]) -> bool:

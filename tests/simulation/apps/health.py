@@ -88,7 +88,7 @@ class LogChecker(TraceHandler):
             world.counts["on_stop timed out in a frozen process"] += 1
         elif "the archive has another history" in text:
             if not world.copied_hosts:
-                world.violate("only a copied directory causes a fork", text)
+                world.violate("only a copied directory causes a conflict", text)
         elif record.levelno >= logging.ERROR:
             has_bad_disk = host.disk.has_failed or host is world.damaged
             if not has_bad_disk and not any(part in text for part in EXPECTED_ERRORS):

@@ -1,0 +1,293 @@
+"""Who may write to an archive: take-overs, copied data directories, conflicts, and the forks of Casty 0.5."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+import casty
+from casty.archive import chains
+from casty.archive.bucket import Bucket, Folder
+from casty.archive.chains import Chain
+from casty.archive.records import OwnerRecords
+from casty.archive.timelines import Listing, OwnerId, RestorePoint
+from casty.archive.writer import ChainWriter
+from casty.base import platform
+from casty.base.disk import Disk
+from casty.raft.types import Entry, EntryKind, Index, Term
+from casty.testing import Cluster
+from tests.archive.faulty_bucket import FaultyBucket
+from tests.archive.test_archiver import (
+    URL,
+    compact,
+    complete_chains,
+    contents,
+    leader_status,
+    setup_notes,
+    status_of,
+    write,
+)
+
+OTHER = OwnerId("ab" * 16)
+
+
+@pytest.fixture
+def bucket(monkeypatch: pytest.MonkeyPatch) -> FaultyBucket:
+    bucket = FaultyBucket()
+    monkeypatch.setattr(platform.Platform, "open_bucket", staticmethod(lambda url: bucket))
+    return bucket
+
+
+def listing_of(bucket: Bucket) -> Listing:
+    return OwnerRecords(bucket).list_archive()
+
+
+def take_over(bucket: Bucket, owner: OwnerId) -> None:
+    OwnerRecords(bucket).take_over(listing_of(bucket).current, owner)
+
+
+def follow_advice(bucket: Bucket, error: str | None) -> None:
+    """Do what the command at the end of an error does, after checking that a warning precedes it."""
+    assert error is not None
+    warning, _, owner = error.partition(" --take-over ")
+    assert "do not take the archive over" in warning
+    take_over(bucket, OwnerId.parse(owner))
+
+
+def add_foreign_segment(bucket: Bucket, chain: Chain) -> None:
+    """Extend a chain as a clone of its cluster would."""
+    base = chains.read_start_marker(bucket, chain.name).last
+    last = base + sum(map(len, chains.read_log(bucket, chain.name, base)))
+    chains.write_segment(bucket, chain.name, last + 1, [Entry(Term(1), EntryKind.COMMAND, b"a clone's")])
+
+
+def add_foreign_chain(bucket: FaultyBucket, time: int, cluster: str, lineage: str = chains.MAIN) -> Chain:
+    """Store a complete chain that cannot be compared with any log."""
+    chain = chains.new_chain(time, cluster, lineage, 0)
+    chains.write_start_marker(bucket, chain.name, chains.StartMarker(Index(2), Index(1), 0, bytes(32)))
+    bucket.objects[f"{chain.name}/{chains.BACKUP}"] = b""
+    return chain
+
+
+@pytest.mark.extended
+async def test_replaced_owner_serves_without_archiving_until_it_takes_the_archive_back(
+    cluster: Cluster, bucket: FaultyBucket
+) -> None:
+    """[ACTOR-125] [ACTOR-126]"""
+    system = await cluster.start(3, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    assert len(bucket.names("directories-0000000000")) == 3
+    take_over(bucket, OTHER)
+    await write(system, "after the take-over")
+    await asyncio.sleep(12)
+    await cluster.stop(leader := await cluster.leader())
+    await cluster.restart(leader)
+    await asyncio.sleep(12)
+    status = await leader_status(cluster)
+    assert (status.chain, status.needs_take_over) == (None, True)
+    assert (status.age or 0) > 5
+    assert b"after the take-over" not in contents(bucket)
+    assert listing_of(bucket).outlived == {0}
+
+    follow_advice(bucket, status.error)
+    await asyncio.sleep(12)
+    assert [status_of(member).error for member in cluster.systems.values()] == [None] * 3
+    listing = listing_of(bucket)
+    (chain,) = listing.chains_of(listing.current)
+    assert b"after the take-over" in contents(bucket, chain)
+
+
+async def test_take_over_before_the_start_marker_leaves_no_data_in_the_new_timeline(
+    cluster: Cluster, bucket: FaultyBucket
+) -> None:
+    """[ACTOR-126]"""
+
+    def take_over_before_marker(operation: str, name: str) -> None:
+        if operation == "create" and name.endswith(chains.START_MARKER):
+            bucket.heal()
+            take_over(bucket, OTHER)
+
+    bucket.before = take_over_before_marker
+    await cluster.start(1, setup_notes, archive=URL)
+    await asyncio.sleep(3)
+    assert "belongs to another cluster" in ((await leader_status(cluster)).error or "")
+    assert not listing_of(bucket).stored
+
+
+@pytest.mark.parametrize("evidence", ["segment", "chain"])
+async def test_divergence_stops_the_leader_until_a_take_over(
+    cluster: Cluster, bucket: FaultyBucket, evidence: str
+) -> None:
+    """[ACTOR-126] The conflict is recorded even if that fails at first, and the log is compacted meanwhile."""
+
+    def refuse_marks(operation: str, name: str) -> None:
+        if name.startswith("conflict"):
+            raise OSError("the bucket is down")
+
+    system = await cluster.start(1, setup_notes, archive=URL, kept_entries=0)
+    await asyncio.sleep(2)
+    (chain,) = complete_chains(bucket)
+    if evidence == "segment":
+        add_foreign_segment(bucket, chain)
+    else:
+        add_foreign_chain(bucket, chain.time + 1, chain.cluster)
+    before = complete_chains(bucket)
+    bucket.before = refuse_marks
+    await write(system, "production's")
+    await asyncio.sleep(12)
+    await compact(cluster)
+    bucket.heal()
+    await asyncio.sleep(12)
+    assert listing_of(bucket).conflicts == {0}
+
+    await cluster.kill(leader := await cluster.leader())
+    await cluster.restart(leader)
+    await asyncio.sleep(12)
+    assert complete_chains(bucket) == before
+    follow_advice(bucket, (await leader_status(cluster)).error)
+    await asyncio.sleep(12)
+    assert (await leader_status(cluster)).error is None
+    assert b"production's" in contents(bucket)
+
+
+@pytest.mark.parametrize("cause", ["conflict", "fork", "second cluster", "damaged record"])
+async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_everything(
+    cluster: Cluster, bucket: FaultyBucket, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-126] [ACTOR-127] An idle leader notices the take-over that resolves it within seconds."""
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    (chain,) = complete_chains(bucket)
+    if cause == "conflict":
+        OwnerRecords(bucket).mark_conflict(listing_of(bucket).current, OwnerId(chain.cluster))
+    elif cause == "fork":
+        add_foreign_chain(bucket, chain.time + 1, chain.cluster, "fork0123abcd")
+    elif cause == "second cluster":
+        add_foreign_chain(bucket, chain.time + 1, OTHER.cluster)
+    else:
+        bucket.objects["owner-0000000001/record"] = b"damaged"
+    with monkeypatch.context() as patch:
+        expiries: list[object] = []
+        patch.setattr(ChainWriter, "expire", lambda *arguments: expiries.append(arguments))
+        await write(system, "a note")
+        await asyncio.sleep(12)
+        assert not expiries
+    status = await leader_status(cluster)
+    assert (status.chain, status.age, status.needs_take_over) == (chain.name, 0, True)
+    assert b"a note" in contents(bucket, chain)
+
+    follow_advice(bucket, status.error)
+    await asyncio.sleep(12)
+    assert (await leader_status(cluster)).error is None
+    listing = listing_of(bucket)
+    assert not listing.is_ambiguous(listing.current)
+    assert listing.chains_of(listing.current) == complete_chains(bucket)[-1:]
+
+
+async def test_leader_begins_another_fork_in_an_archive_that_is_already_forked(
+    cluster: Cluster, bucket: FaultyBucket
+) -> None:
+    """[ACTOR-126] An upgrade never stops archiving."""
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await asyncio.sleep(2)
+    (chain,) = complete_chains(bucket)
+    fork = add_foreign_chain(bucket, chain.time + 1, chain.cluster, "fork0123abcd")
+    add_foreign_segment(bucket, chain)
+    await write(system, "a note")
+    await asyncio.sleep(14)
+    assert complete_chains(bucket)[-1].lineage not in (chain.lineage, fork.lineage)
+    assert b"a note" in contents(bucket)
+    assert not listing_of(bucket).conflicts
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+@pytest.mark.parametrize("keeps_inodes", [False, True], ids=["copy", "clone"])
+async def test_copy_of_a_directory_writes_only_after_a_take_over(
+    keeps_inodes: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-124] [ACTOR-126] Even the shortest run is archived, and a renamed directory is no copy."""
+    if keeps_inodes:
+        monkeypatch.setattr(Disk, "inode", lambda disk, path: 1)
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    bucket = Folder(archive)
+
+    async def run(directory: str, note: str) -> str | None:
+        async with casty.embedded(tmp_path / directory, setup_notes, archive=archive) as system:
+            await write(system, note)
+        return status_of(system).error
+
+    await run("data", "shared")
+    shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    (tmp_path / "data").rename(tmp_path / "renamed")
+    await run("renamed", "original 1")
+    error = await run("copy", "copied 1")
+    await run("renamed", "original 2")
+    assert "nothing is being archived" in caplog.text
+    assert b"original 2" in contents(bucket)
+    assert b"copied" not in contents(bucket)
+    assert listing_of(bucket).conflicts == ({0} if keeps_inodes else set())
+
+    follow_advice(bucket, error)
+    await run("copy", "copied 2")
+    await run("renamed", "original 3")
+    assert b"copied 2" in contents(bucket)
+    assert b"original" not in contents(bucket)
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+async def test_take_over_by_cluster_id_allows_inode_numbers_to_change(tmp_path: Path) -> None:
+    """[ACTOR-126]"""
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    bucket = Folder(archive)
+    for number in range(3):
+        async with casty.embedded(tmp_path / str(number), setup_notes, archive=archive) as system:
+            await write(system, f"note {number}")
+        assert f"note {number}".encode() in contents(bucket)
+        shutil.copytree(tmp_path / str(number), tmp_path / str(number + 1))
+        if number == 0:
+            take_over(bucket, OwnerId(complete_chains(bucket)[0].cluster))
+
+
+@pytest.mark.parametrize("is_simultaneous", [False, True])
+def test_only_one_of_two_racing_take_overs_succeeds(is_simultaneous: bool) -> None:
+    """[ACTOR-126]"""
+    bucket = FaultyBucket()
+    chain = add_foreign_chain(bucket, 5, "cd" * 16)
+    after = listing_of(bucket).current
+    source = RestorePoint(chain.name, Index(7))
+
+    def win(operation: str = "create", name: str = "") -> None:
+        if operation == "create":
+            bucket.heal()
+            OwnerRecords(bucket).take_over(after, OTHER, source)
+
+    if is_simultaneous:
+        bucket.before = win
+    else:
+        win()
+    with pytest.raises(casty.UnusableStorageError, match="another cluster has taken over"):
+        OwnerRecords(bucket).take_over(after, OwnerId("ef" * 16))
+    listing = listing_of(bucket)
+    assert listing.current == (1, OTHER, 6, source, None)
+    assert listing.timeline_of(chain) == after
+
+
+@pytest.mark.parametrize(
+    "record",
+    [b"", b"\xff", b"[" * 3000, b" " * 5000, b'{"owner": "x", "start_time": 1, "restored_from": null}'],
+    ids=["empty", "not text", "nested", "large", "bad id"],
+)
+def test_malformed_record_makes_its_timeline_ambiguous(record: bytes) -> None:
+    """[ACTOR-126]"""
+    bucket = FaultyBucket()
+    chains.write_object(bucket, "owner-0000000001/record", [record])
+    listing = listing_of(bucket)
+    assert listing.is_ambiguous(listing.current)
+    assert not listing.is_empty
