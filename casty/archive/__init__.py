@@ -19,7 +19,9 @@ Each module imports only from the rows above it:
     timelines                      what a listing says about the owners, and who may write; pure
     records                        lists the archive, and reads and creates the records of its owners
     coverage, selection, restore   the reading side: choosing a timeline and a chain, and replaying it
-    decisions                      when to begin a chain, and what has expired; pure
+    decisions, renewals            when to begin a chain, and which entries need no upload yet; pure
+    retention, expiry              which chains and records have expired, and their removal
+    integrity                      the background check for missing segments
     continuity                     whether a leader has met another history; pure
     ownership, writer              one member's checks before it writes, and the writes themselves
     archiver                       schedules that work, and reports its status
@@ -28,7 +30,7 @@ Each module imports only from the rows above it:
 This is how a committed entry reaches the archive:
 
 1. The `archiver` of the leader notices that the commit index has advanced, and waits until a segment is due.
-   Neither writes nor compaction ever wait for it, and it stores nothing in the cluster.
+   Lease renewals alone make none due. Writes never wait for it, and it stores nothing in the cluster.
 2. `ownership` lists the archive through `records`, and asks `timelines` whether this member may write. If it
    may not, archiving stops until an operator takes the archive over, and the cluster keeps serving.
 3. If the leader is new or the listing has changed, `writer` compares the end of the newest chain with the log.

@@ -11,7 +11,7 @@ from casty.archive.calls import BucketCalls
 from casty.archive.chains import Chain
 from casty.archive.coverage import Span
 from casty.archive.records import OwnerRecords
-from casty.archive.timelines import Listing
+from casty.archive.timelines import History, Listing
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import printable
@@ -23,7 +23,7 @@ logger = logger_of(__name__)
 
 
 class Expiry:
-    """Applies the retention rules to an archive, on behalf of its leader. Methods pass on the bucket's OSError."""
+    """Applies the retention rules to an archive, on behalf of the leader. Methods may raise OSError."""
 
     def __init__(self, node: Node, bucket: Bucket, calls: BucketCalls, days: int) -> None:
         self.is_erasing = False
@@ -56,10 +56,14 @@ class Expiry:
         for folder in retention.expired_records(listing, now, self._days):
             await self._remove(folder)
 
-    async def kept_chains(self) -> list[Chain]:
-        """Return the chains of earlier owners that never expire, oldest first."""
+    async def kept_chains(self, own: History) -> list[Chain]:
+        """Return the chains that never expire, oldest first, apart from those that `own` is writing now."""
         listing = await self._calls.run(self._records.list_archive)
-        return await self._find_kept(listing, listing.chains, await self._find_complete(listing.chains))
+        kept = await self._find_kept(listing, listing.chains, await self._find_complete(listing.chains))
+        if listing.is_ambiguous(listing.current):
+            contested = listing.chains_of(listing.current)
+            kept += [chain for chain in contested if History(chain.cluster, chain.lineage) != own]
+        return kept
 
     async def _find_removable(
         self, listing: Listing, listed: list[Chain], complete: set[Chain], now: int

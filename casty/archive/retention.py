@@ -15,7 +15,6 @@ from casty.archive import chains, decisions
 from casty.archive.chains import Chain
 from casty.archive.coverage import Span
 from casty.archive.timelines import Listing, Timeline
-from casty.raft.types import Index
 
 
 def may_expire(listing: Listing, current: Chain) -> bool:
@@ -94,7 +93,7 @@ def kept_chains(listing: Listing, spans: Sequence[Span], usable: Collection[Chai
     return sorted(kept)
 
 
-def _is_continued(listing: Listing, timeline: Timeline, end: Index, usable: Collection[Chain]) -> bool:
+def _is_continued(listing: Listing, timeline: Timeline, end: int, usable: Collection[Chain]) -> bool:
     """Return whether a later owner was restored from a timeline's last entry, `end`, and has a backup."""
     for successor in {listing.timeline_of(chain) for chain in usable}:
         if successor.number <= timeline.number or successor.restored_from is None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import pytest
 
 from casty.archive import continuity, decisions
@@ -90,27 +88,3 @@ def test_when_a_new_chain_begins(
     """[ACTOR-124]"""
     current = Position(new_chain(0, "ab", MAIN, 0), Index(1), log_bytes, backup_bytes)
     assert decisions.needs_new_chain(current, newest_time, now, is_daily=log_bytes > 0) is expected
-
-
-def test_retention_keeps_every_restorable_time_and_nothing_older() -> None:
-    """[ACTOR-127] The archives are random, and mix clusters, lineages and unfinished chains."""
-    random = Random(0)
-    now = 10 * DAY_MS
-    for _ in range(300):
-        listed = [
-            new_chain(random.randrange(now), random.choice(["ab", "cd"]), random.choice([MAIN, FORK]), number)
-            for number in range(16)
-        ]
-        complete = {listed[0], *random.sample(listed, 10)}
-        own = sorted(each for each in listed if each[2:] == listed[0][2:])
-        usable = [each for each in own if each in complete]
-        days = random.randint(1, 7)
-
-        removed = decisions.removable(listed, complete, usable[-1], now, days)
-
-        assert set(removed) <= set(own)
-        older = [each for each in usable if each.time <= now - days * DAY_MS]
-        assert [each for each in removed if each in complete] == older[:-1]
-        assert all(each.time <= now - DAY_MS for each in removed)
-        abandoned = {each for each in own if each < usable[-1] and each.time <= now - DAY_MS} - complete
-        assert abandoned <= set(removed)

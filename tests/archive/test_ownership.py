@@ -9,12 +9,11 @@ from pathlib import Path
 import pytest
 
 import casty
-from casty.archive import chains
+from casty.archive import chains, retention
 from casty.archive.bucket import Bucket, Folder
 from casty.archive.chains import Chain
 from casty.archive.records import OwnerRecords
 from casty.archive.timelines import Listing, OwnerId, RestorePoint
-from casty.archive.writer import ChainWriter
 from casty.base import platform
 from casty.base.disk import Disk
 from casty.raft.types import Entry, EntryKind, Index, Term
@@ -171,7 +170,7 @@ async def test_ambiguous_archive_is_extended_but_fails_the_status_and_keeps_ever
         bucket.objects["owner-0000000001/record"] = b"damaged"
     with monkeypatch.context() as patch:
         expiries: list[object] = []
-        patch.setattr(ChainWriter, "expire", lambda *arguments: expiries.append(arguments))
+        patch.setattr(retention, "expired_chains", lambda *arguments: expiries.append(arguments))
         await write(system, "a note")
         await asyncio.sleep(12)
         assert not expiries

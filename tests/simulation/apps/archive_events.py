@@ -203,7 +203,8 @@ def passing_days(world: World) -> None:
     def overdue() -> list[str]:
         own = [stored.chain for stored in world.archive.chains_of(world.archive.current)]
         oldest = 1000 * (world.true_time - (days + ERASURE_DAYS) * DAY_SECONDS)
-        return [chain.name for chain in own if chain.time < oldest and chain.lineage == own[-1].lineage]
+        owner_since = world.archive.list_archive().current.start_time
+        return [chain.name for chain in own if owner_since <= chain.time < oldest]
 
     deadline = world.clock.now + LIVENESS_SECONDS
     while names := overdue():

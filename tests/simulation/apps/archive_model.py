@@ -125,17 +125,32 @@ class ArchiveModel:
         assert world.plan.archive is not None
         evidence = f"{history.name} removes {name}"
         oldest_promised = world.true_time - world.plan.archive.days * DAY_SECONDS + CLOCK_ERROR_SECONDS
-        successors = [
-            stored.chain
-            for stored in self.chains_of(history)
-            if stored.chain > removed.chain and stored.chain.lineage == removed.chain.lineage
-        ]
-        if not removed.is_prefix_of(history) or not successors:
-            world.violate("retention spares other lineages and the last chain", evidence)
+        successors = sorted(stored.chain for stored in self.chains.values() if stored.chain > removed.chain)
+        if self._must_stay(removed, history):
+            world.violate("retention spares other histories and an owner's last chain", evidence)
+        elif len(successors) < world.plan.archive.days:
+            world.violate("retention keeps the newest chains", f"{evidence}, and {len(successors)} follow it")
         elif successors[0].time > 1000 * oldest_promised:
             world.violate("retention keeps archive_days", f"{evidence}, and the next is {successors[0].name}")
         world.counts["chains expired"] += 1
         world.note(evidence)
+
+    def _must_stay(self, removed: StoredChain, history: CommittedHistory) -> bool:
+        """Return whether a chain may be the last backup of a history other than that of its remover."""
+        listing = self.list_archive()
+        timeline = listing.timeline_of(removed.chain)
+        if timeline == listing.current:
+            return not removed.is_prefix_of(history)
+        if listing.is_ambiguous(timeline):
+            return True
+        for stored in self.chains.values():
+            other = listing.timeline_of(stored.chain)
+            if other == timeline and stored.last >= removed.last:
+                return False
+            is_continued = other.restored_from == (removed.chain.name, removed.last)
+            if is_continued and not listing.is_outlived(timeline):
+                return False
+        return True
 
 
 class MemberBucket(RemoteBucket):

@@ -1,0 +1,180 @@
+"""Which chains and records leave an archive, across its owners."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from casty.archive import archiver, chains, decisions, retention
+from casty.archive.calls import BucketCalls
+from casty.archive.chains import MAIN, Chain, StartMarker
+from casty.archive.decisions import DAY_MS
+from casty.archive.expiry import Expiry
+from casty.archive.records import OwnerRecords
+from casty.archive.timelines import History, OwnerId, RestorePoint
+from casty.cluster.system import parts_of
+from casty.raft.types import Index
+from casty.testing import Cluster
+from tests.archive.faulty_bucket import FaultyBucket
+from tests.archive.test_archiver import URL, bucket, complete_chains, setup_notes, write
+from tests.archive.test_idle import erase
+
+__all__ = ["bucket"]
+
+
+def test_retention_keeps_every_restorable_time_and_the_newest_chains() -> None:
+    """[ACTOR-127] The archives are random, and have unfinished chains. The clock may be far ahead."""
+    random = Random(0)
+    for _ in range(300):
+        now = random.choice([10, 100]) * DAY_MS
+        days = random.randint(1, 7)
+        listed = sorted(chains.new_chain(random.randrange(10 * DAY_MS), "ab", MAIN, each) for each in range(16))
+        complete = {listed[-1], *random.sample(listed, random.randint(1, 12))}
+        ordered = sorted(complete)
+
+        needed = retention.needed_chains(complete, now, days)
+        expired = retention.expired_chains(listed, complete, needed, now)
+
+        older = [chain for chain in ordered if chain.time <= now - days * DAY_MS]
+        assert complete.intersection(expired) == set(older[:-1]) - set(ordered[-days:])
+        abandoned = {chain for chain in listed if chain.time <= now - DAY_MS} - complete
+        assert set(expired) - complete == abandoned
+
+
+class Owners:
+    """Builds the archive of several owners out of one real backup. Their chains are a day apart."""
+
+    def __init__(self, real: FaultyBucket) -> None:
+        (chain,) = chains.chains_in(real)
+        self.bucket = FaultyBucket()
+        self.records = OwnerRecords(self.bucket)
+        self.owner = OwnerId(chain.cluster)
+        self.end = chains.read_start_marker(real, chain.name).last
+        self._backup = real.objects[f"{chain.name}/{chains.BACKUP}"]
+        self._marker: StartMarker = chains.read_start_marker(real, chain.name)
+        self._days = 0
+
+    def add_chains(self, count: int) -> list[Chain]:
+        added: list[Chain] = []
+        for _ in range(count):
+            self._days += 1
+            chain = chains.new_chain(self._days * DAY_MS, self.owner.cluster, MAIN, 0)
+            chains.write_start_marker(self.bucket, chain.name, self._marker)
+            self.bucket.objects[f"{chain.name}/{chains.BACKUP}"] = self._backup
+            added.append(chain)
+        return added
+
+    def take_over(self, restored_from: RestorePoint | None) -> None:
+        self.records.take_over(self.records.list_archive().current, self.owner, restored_from)
+
+
+@pytest.fixture
+async def owners(cluster: Cluster, bucket: FaultyBucket) -> Owners:
+    system = await cluster.start(1, setup_notes, archive=URL)
+    await write(system, "a note")
+    await asyncio.sleep(2)
+    return Owners(bucket)
+
+
+async def expire(cluster: Cluster, owners: Owners, current: Chain) -> list[Chain]:
+    """Apply a retention of two days, long after the last chain. Return the chains that are said to be kept."""
+
+    async def run(system: object) -> list[Chain]:
+        expiry = Expiry(parts_of(cluster.systems[leader]).node, owners.bucket, BucketCalls(), days=2)
+        for _ in range(2):  # records follow their chains in the next round
+            await expiry.run(current, 100 * DAY_MS, None)
+        return await expiry.kept_chains(History(current.cluster, MAIN))
+
+    leader = await cluster.leader()
+    return await cluster.run_on(leader, run)
+
+
+@pytest.mark.parametrize(
+    ("case", "kept_count"),
+    [
+        ("restored from the end", 0),
+        ("restored from an earlier entry", 1),
+        ("not restored", 1),
+        ("old owner still running", 1),
+        ("successor without a chain", 1),
+        ("last chain damaged", 3),
+        ("conflict", 3),
+    ],
+)
+async def test_last_chain_of_an_earlier_owner_stays_unless_it_was_continued(
+    cluster: Cluster, owners: Owners, case: str, kept_count: int
+) -> None:
+    """[ACTOR-127] The records of a timeline stay for as long as one of its chains does."""
+    owners.take_over(None)
+    timeline = owners.records.list_archive().current
+    earlier = owners.add_chains(3)
+    end = owners.end - 1 if case == "restored from an earlier entry" else owners.end
+    owners.take_over(None if case == "not restored" else RestorePoint(earlier[-1].name, Index(end)))
+    if case == "old owner still running":
+        owners.records.mark_outlived(timeline, owners.owner)
+    elif case == "successor without a chain":
+        owners.take_over(None)
+    elif case == "last chain damaged":
+        owners.bucket.objects[f"{earlier[-1].name}/{chains.BACKUP}"] = b"damaged"
+    elif case == "conflict":
+        owners.records.mark_conflict(timeline, owners.owner)
+    own = owners.add_chains(3)
+
+    kept = await expire(cluster, owners, own[-1])
+
+    assert kept == earlier[3 - kept_count :]
+    listing = owners.records.list_archive()
+    assert list(listing.chains) == [*kept, *own[1:]]
+    assert set(listing.record_folders.values()) == {listing.current.number, *([1] if kept else [])}
+    assert all(listing.timeline_of(chain) == timeline for chain in kept)
+
+
+@pytest.mark.parametrize("case", ["conflict", "second cluster", "taken over"])
+async def test_nothing_expires_unless_the_leader_is_the_undisputed_owner(
+    cluster: Cluster, owners: Owners, case: str
+) -> None:
+    """[ACTOR-127]"""
+    own = owners.add_chains(4)
+    if case == "conflict":
+        owners.records.mark_conflict(owners.records.list_archive().current, owners.owner)
+    elif case == "second cluster":
+        owners.bucket.objects[f"{chains.new_chain(1, 'ab', MAIN, 0).name}/{chains.BACKUP}"] = b""
+    else:
+        owners.take_over(None)
+    before = dict(owners.bucket.objects)
+    await expire(cluster, owners, own[-1])
+    assert owners.bucket.objects == before
+
+
+async def test_damaged_chain_is_not_one_of_the_newest(cluster: Cluster, owners: Owners) -> None:
+    """[ACTOR-127] [ACTOR-129]"""
+    own = owners.add_chains(4)
+    owners.bucket.objects[f"{own[2].name}/{chains.BACKUP}"] = b"damaged"
+    await expire(cluster, owners, own[-1])
+    assert chains.chains_in(owners.bucket) == own[1:]
+
+
+@pytest.mark.extended
+async def test_erased_data_leaves_the_archive_of_an_idle_cluster(
+    cluster: Cluster, bucket: FaultyBucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-127] Here a day has 20 seconds. The daily chains stop once they have displaced the older ones."""
+    monkeypatch.setattr(decisions, "DAY_MS", 20_000)
+    monkeypatch.setattr(decisions, "CHAIN_MS", 20_000)
+    monkeypatch.setattr(archiver, "LISTING_SECONDS", 2.0)
+    system = await cluster.start(1, setup_notes, archive=URL, archive_days=3)
+    await asyncio.sleep(2)
+    await write(system, "a note")
+    await asyncio.sleep(5 * 20)
+    before = complete_chains(bucket)
+    assert len(before) == 2
+
+    await erase(cluster)
+    await asyncio.sleep((3 + 2) * 20)
+    after = complete_chains(bucket)
+    assert len(after) == 3
+    assert set(after).isdisjoint(before)
+    await asyncio.sleep(2 * 20)
+    assert complete_chains(bucket) == after
