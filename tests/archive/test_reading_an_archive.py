@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
+import shlex
+import shutil
 import sqlite3
 import time
 import tracemalloc
@@ -113,6 +116,37 @@ def test_export_and_check_backup_refuse_what_a_restore_refuses(
         check_backup(accident.archive, setup, until=datetime(2001, 1, 1, tzinfo=UTC))
     with pytest.raises(AssertionError, match="'order' has stored actors"):
         check_backup(accident.archive, lambda system: None)
+
+
+@pytest.mark.parametrize("origin", ["recover", "backup file"])
+def test_command_in_the_error_gives_the_archive_to_a_rebuilt_cluster(origin: str, tmp_path: Path) -> None:
+    """[ACTOR-128] Neither command knows of the archive, so the new cluster must report how to take it over."""
+    archive = tmp_path / "the archive"
+    archive.mkdir()
+    data = tmp_path / "data"
+
+    async def order(key: str) -> None:
+        async with casty.embedded(data, setup, archive=str(archive)) as system:
+            await system.ref(f"order/{key}").ask(1, timeout=60)
+
+    asyncio.run(order("before"))
+    if origin == "recover":
+        assert main(["recover", str(data), "--new-cluster", "--yes"]) == 0
+    else:
+        shutil.rmtree(data)
+        file = tmp_path / "backup.casty"
+        file.write_bytes(gzip.decompress(min(archive.glob("*/backup.casty.gz")).read_bytes()))
+        assert main(["restore", str(file), str(data), "--node-id", "n1"]) == 0
+    with pytest.raises(casty.UnusableStorageError, match=r"casty backup .* --take-over") as refusal:
+        asyncio.run(order("refused"))
+    _, _, arguments = str(refusal.value).rpartition("casty backup ")
+    assert main(["backup", *shlex.split(arguments)]) == 0
+    asyncio.run(order("after"))
+
+    assert main(["backup", "--verify", str(archive)]) == 0
+    assert main(["export", str(archive), str(tmp_path / "db")]) == 0
+    with closing(sqlite3.connect(tmp_path / "db")) as database:
+        assert ("after",) in database.execute('SELECT _key FROM "order"').fetchall()
 
 
 EMPTY_ARRAYS = b"\xdd" + (2 << 20).to_bytes(4) + b"\x90" * (2 << 20)
