@@ -17,7 +17,10 @@ MARK: Final = "<!-- The rest is generated from alerts.yml. -->\n"
 
 
 class Launch(NamedTuple):
-    """The arguments and environment variables with which a deployment file starts `casty`."""
+    """The arguments and environment variables with which a deployment file starts `casty`.
+
+    If the file replaces the image's entry point, the arguments begin with that program.
+    """
 
     arguments: list[str]
     environment: dict[str, str]
@@ -55,21 +58,19 @@ def image() -> Launch:
     return Launch(json.loads(_after("CMD ", text)), _variables(_after("ENV ", text)))
 
 
-def pod(number: int) -> Launch:
-    """Return the command of the StatefulSet's pod `number` in the namespace "shop".
+def pod(number: int, manifest: str = "statefulset.yaml") -> Launch:
+    """Return the command of a StatefulSet's pod `number` in the namespace "shop".
 
     `$(NAME)` is expanded to the value of an earlier variable, as Kubernetes does.
     """
-    (found,) = (
-        each for each in yaml.safe_load_all(text_of("statefulset.yaml")) if each["kind"] == "StatefulSet"
-    )
+    (found,) = (each for each in yaml.safe_load_all(text_of(manifest)) if each["kind"] == "StatefulSet")
     (container,) = found["spec"]["template"]["spec"]["containers"]
     fields = {"metadata.name": f"{found['metadata']['name']}-{number}", "metadata.namespace": "shop"}
     variables: dict[str, str] = {}
     for each in container["env"]:
         value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
         variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
-    return Launch(container["args"], image().environment | variables)
+    return Launch(container.get("command", []) + container["args"], image().environment | variables)
 
 
 def _after(start: str, text: str) -> str:

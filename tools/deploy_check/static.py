@@ -70,5 +70,5 @@ def check_kubernetes(folder: Path) -> None:
         run(*kubectl, "create", "namespace", "shop")
         run(*kubectl, "label", "namespace", "shop", "pod-security.kubernetes.io/warn=restricted")
         apply = ["apply", "--namespace=shop", "--dry-run=server", "--validate=strict"]
-        for manifest in ("statefulset.yaml", "networkpolicy.yaml"):
+        for manifest in ("statefulset.yaml", "statefulset-single.yaml", "networkpolicy.yaml"):
             run(*kubectl, *apply, "--filename", DEPLOY / manifest)

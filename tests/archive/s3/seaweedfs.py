@@ -16,6 +16,7 @@ from typing import Final
 BUCKET: Final = "backups"
 ACCESS_KEY: Final = "AKIATESTACCESSKEY123"
 SECRET_KEY: Final = "test-secret-key-that-no-log-may-show"
+READ_ONLY_ACCESS_KEY: Final = "AKIATESTREADONLYKEY1"
 START_SECONDS: Final = 120
 SERVICES: Final = ("master", "volume", "filer", "s3")
 
@@ -36,7 +37,7 @@ def find_free_ports(count: int) -> list[int]:
 
 
 class SeaweedFS:
-    """An S3 server with one bucket and one user. It keeps its data and its ports when it is restarted."""
+    """An S3 server with one bucket, a writer and a reader. It keeps its data and ports when it is restarted."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -51,12 +52,17 @@ class SeaweedFS:
     def start(self) -> None:
         """Start the server. Call this in the main thread, because the server dies with the calling thread."""
         # An administrator's first write would create a missing bucket, which S3 itself never does.
-        user = {
+        writer = {
             "name": "casty",
             "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],
             "actions": ["Read", "Write", "List"],
         }
-        (self._directory / "s3.json").write_text(json.dumps({"identities": [user]}))
+        reader = {
+            "name": "staging",
+            "credentials": [{"accessKey": READ_ONLY_ACCESS_KEY, "secretKey": SECRET_KEY}],
+            "actions": ["Read", "List"],
+        }
+        (self._directory / "s3.json").write_text(json.dumps({"identities": [writer, reader]}))
         command = [
             *("setpriv", "--pdeathsig", "KILL"),  # so that the server stops even if pytest is killed
             *(find_program(), "-logtostderr", "server", "-dir=.", "-filer", "-s3", "-s3.config=s3.json"),
