@@ -109,7 +109,8 @@ def _archive_warnings(archive: ArchiveReport, leader: str | None) -> Iterator[st
     elif archive.is_behind:
         yield f"The archive is falling behind. Check the connection from {leader} to it, and the node's log."
     for node_id, error in archive.errors.items():
-        if node_id != leader:
+        # One take-over repairs all members, but each of them would print a command with its own id.
+        if node_id != leader and not archive.needs_take_over:
             yield f"{node_id} could not archive if it became the leader. It reports: {printable(error)}"
     if archive.unconfigured:
         if leader in archive.unconfigured:

@@ -120,6 +120,13 @@ def test_status_diagnoses_the_archive_and_lets_a_deploy_continue(
     assert report.can_continue_deploy("n2")
 
 
+def test_status_offers_only_the_leaders_take_over_command() -> None:
+    follower = FOLLOWER | {"error": "replaced too", "needs_take_over": True}
+    report = report_with(n1=REPLACED, n2=follower, n3=follower)
+    assert "replaced too" not in format_report(report, "")
+    assert list(report.summary()["archive"]["errors"]) == ["n1", "n2", "n3"]
+
+
 def test_status_does_not_mention_an_archive_if_no_member_has_one() -> None:
     report = report_with(n1=None)
     assert "archive" not in format_report(report, "").lower()
