@@ -106,8 +106,8 @@ class Ownership:
         if recorded != member.directory:
             raise self._refusal(
                 "this data directory is a copy of the one that writes to the archive, or was moved to another "
-                "disk (if every restart causes this, inode numbers are unstable here: cut the id below at its "
-                "first dash to turn the check off)"
+                "disk (if a take-over has helped only until the next restart, inode numbers are unstable here: "
+                "cut the id below at its first dash to turn the check off)"
             )
 
     async def require_continuity(self, listing: Listing, verdicts: Verdicts, term: Term) -> None:

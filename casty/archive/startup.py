@@ -145,6 +145,7 @@ class StartupCheck:
             "over, because that stops production's backups: remove the `archive` option here, or name another "
             "archive. Do not take it over either if that cluster or its data still exists: correct the data "
             "directory's path or mount, or join the cluster with `join_only`. "
+            "A restored cluster starts with its timers and jobs paused, unless you add --resume. "
             f"Only if this is production and all its disks are lost, {steps}: {shlex.join(command)}"
         )
 
