@@ -146,6 +146,8 @@ def test_list_names_the_chain_that_holds_what_the_new_owner_lacks(
     """[ACTOR-127]"""
     (chain,) = first.archive.iterdir()
     take_over_by_restore(first, index)
+    assert backup(first, "--list") == 0
+    assert "no longer need" not in capsys.readouterr().out  # it is still the only backup
     history_of(first.archive, 2, range(30, 40)).write_chain(33_500, 5, [11])
     assert backup(first, "--list") == 0
     _, _, kept = capsys.readouterr().out.partition("no longer need:")
