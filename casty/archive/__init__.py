@@ -9,6 +9,7 @@ An *archive* is a directory, or a prefix in a bucket, whose objects never change
     timeline      the chains of one owner; an operator begins the next timeline with a *take-over*
     directory id  the inode number of a member's lock file, which tells its data directory from a copy
     conflict      two diverging histories with the owner's cluster id, between which an operator must choose
+    lineage       a field of a chain's name; always `main`, unless Casty 0.5 began a *fork* at a conflict
 
 Each module imports only from the rows above it:
 
@@ -16,6 +17,7 @@ Each module imports only from the rows above it:
     read_ahead                     downloads several objects at a time
     clock_jumps                    records when the cluster's clock is ahead, which misdates changes
     chains                         the names and file formats of chains
+    folders                        looks into a chain's folder, and logs any damage
     timelines                      what a listing says about the owners, and who may write; pure
     records                        lists the archive, and reads and creates the records of its owners
     coverage, selection, restore   the reading side: choosing a timeline and a chain, and replaying it

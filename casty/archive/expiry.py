@@ -10,11 +10,11 @@ from casty.archive.bucket import Bucket, ForeignEntryError
 from casty.archive.calls import BucketCalls
 from casty.archive.chains import Chain
 from casty.archive.coverage import Span
+from casty.archive.folders import ChainFolders
 from casty.archive.records import OwnerRecords
 from casty.archive.timelines import History, Listing
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.text import printable
 from casty.errors import UnusableStorageError
 from casty.node.node import Node
 from casty.raft.types import Index
@@ -34,7 +34,7 @@ class Expiry:
         self._records = OwnerRecords(bucket)
         self._complete: set[Chain] = set()
         """The chains that were seen to be complete, whose many segments need not be listed again."""
-        self._log = LimitedLogger(logger, node.log_limiter)
+        self._folders = ChainFolders(bucket, calls, LimitedLogger(logger, node.log_limiter))
 
     async def run(self, current: Chain, now: int, clean_index: Index | None) -> None:
         """Remove what has expired, and update `is_erasing`.
@@ -115,38 +115,18 @@ class Expiry:
 
     async def _is_usable(self, chain: Chain) -> bool:
         """Return whether a chain has a backup, and nothing in its header shows damage (ACTOR-129)."""
-
-        def read_header() -> None:
-            chains.read_backup(self._bucket, chain.name)
-
         if chains.BACKUP not in await self._names(chain):
             self._complete.discard(chain)
             return False
-        try:
-            await self._calls.run(read_header)
-        except (UnusableStorageError, FileNotFoundError) as error:
-            self._log.error(f"a chain in the archive cannot be restored: {error}", key=("archive backup",))
-            return False
-        except OSError:
-            # This proves no damage. The backup may be in cold storage, or unreadable for writers on purpose.
-            return True
-        return True
+        return not await self._folders.has_damaged_backup(chain)
 
     async def _names(self, chain: Chain) -> list[str]:
-        try:
-            return await self._calls.run(partial(self._bucket.names, chain.name))
-        except ForeignEntryError as error:
-            self._warn_of_foreign_entry(error)
-            return []
+        return await self._folders.names(chain) or []
 
     async def _remove(self, folder: str) -> None:
         try:
             await self._calls.run(partial(self._bucket.remove, folder))
         except ForeignEntryError as error:
-            self._warn_of_foreign_entry(error)
+            self._folders.warn_of_foreign_entry(error)
         else:
             logger.info("removed %s from the archive, because it has expired", folder)
-
-    def _warn_of_foreign_entry(self, error: ForeignEntryError) -> None:
-        text = f"ignoring an entry of the archive: {printable(str(error))}; remove it. Archiving continues"
-        self._log.warning(text, key=("archive entry",))
