@@ -7,7 +7,8 @@ is killed. Finally, every member is killed with SIGKILL under traffic, and its d
 `casty restore` recreates the cluster as it was a second before the deletion, as it was just after each of the
 first three failovers, and at the end of the archive. Each restored cluster is started. It must have exactly the
 writes that the clients made until that time, and accept new ones. The last must have a prefix of the clients'
-history that includes the deletion, and the drill reports how many seconds of writes it has lost.
+history that includes the deletion, and the drill reports how many seconds of writes it has lost. That cluster
+also takes over the archive, so a final restore must return the order that it has accepted.
 """
 
 from __future__ import annotations
@@ -153,7 +154,7 @@ class Members:
 
     async def wait_until_archived(self, index: int) -> None:
         """Wait until the leader has uploaded a log file whose first entry comes after `index`."""
-        async for _ in polls(lambda: f"the archive has no part after entry {index}; see the members' logs"):
+        async for _ in polls(lambda: f"the archive has no segment after entry {index}; see the members' logs"):
             if any(first > index for first in first_indexes(self._archive)):
                 return
 
@@ -169,11 +170,15 @@ def first_indexes(archive: Path) -> list[int]:
     return [int(part.name.removeprefix("log-")) for part in archive.glob("*/log-*")]
 
 
-async def restore(nodes: Nodes, archive: Path, name: str, until: int | None) -> None:
+async def restore(
+    nodes: Nodes, archive: Path, name: str, until: int | None, *, take_over: bool = False
+) -> None:
     """Run `casty restore` to create the data directory of the node `name`. `until` is a Unix time."""
     command = ["restore", str(archive), str(nodes.folder / name), "--node-id", name]
     if until is not None:
         command += ["--until", datetime.fromtimestamp(until, UTC).isoformat()]
+    if take_over:
+        command.append("--take-over")
     log_path = nodes.folder / f"{name}.log"
     with log_path.open("ab") as log:
         process = Child(await spawn(sys.executable, "-m", "casty", *command, stdout=log, stderr=log))
@@ -186,10 +191,33 @@ async def restore(nodes: Nodes, archive: Path, name: str, until: int | None) -> 
         raise CheckError(f"`casty {' '.join(command)}` exited with status {status}:\n{output}")
 
 
-async def check_restore(nodes: Nodes, archive: Path, traffic: Traffic, name: str, until: int | None) -> Cut:
+async def start_restored(nodes: Nodes, name: str, archive: Path | None) -> None:
+    """Start the only member of a restored cluster. Only the owner of an archive may be configured with it."""
+    options = {} if archive is None else {"archive": str(archive)}
+    await nodes.start(name, {}, expected_cluster_size=1, transaction_timeout=TRANSACTION_SECONDS, **options)
+
+
+async def check_new_owner(nodes: Nodes, archive: Path, traffic: Traffic, cut: Cut) -> None:
+    """Check that a restore follows the cluster that took over at `cut`, which has stored one more order."""
+    name = "new-owner"
+    await restore(nodes, archive, name, None)
+    await start_restored(nodes, name, None)
+    async with nodes.client() as client:
+        victim = client.ref(f"customer/{VICTIM}", Customer)
+        query = Inspect(len(traffic.history[VICTIM]) + 1)
+        restored = Restored(*await until_answered(partial(victim.ask, query, timeout=CALL_SECONDS)))
+    await nodes.end([name], gracefully=True)
+    expected = 1 + sum(write.customer == VICTIM for write in cut.kept)
+    if restored.writes != expected:
+        raise CheckError(f"the restore after the take-over has {restored.writes} writes; expected {expected}")
+
+
+async def check_restore(
+    nodes: Nodes, archive: Path, traffic: Traffic, name: str, until: int | None, *, take_over: bool = False
+) -> Cut:
     """Restore and start a cluster, compare it with the clients' history, and return what it kept and lost."""
-    await restore(nodes, archive, name, until)
-    await nodes.start(name, {}, expected_cluster_size=1, transaction_timeout=TRANSACTION_SECONDS)
+    await restore(nodes, archive, name, until, take_over=take_over)
+    await start_restored(nodes, name, archive if take_over else None)
     async with nodes.client() as client:
 
         async def inspect(customer: int) -> Restored:
@@ -248,7 +276,7 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
             destroyed = time.time()
             await members.destroy()
         chains = len(list(archive.glob("*/backup.casty*")))
-        print(f"every disk is lost; chains: {chains}, parts: {len(first_indexes(archive))}", flush=True)
+        print(f"every disk is lost; chains: {chains}, segments: {len(first_indexes(archive))}", flush=True)
 
         cut = await check_restore(nodes, archive, traffic, "before-deletion", math.floor(deletion.began) - 1)
         orders = prices_after([write for write in cut.kept if write.customer == VICTIM])
@@ -260,9 +288,12 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
             cut = await check_restore(nodes, archive, traffic, f"after-{fault}", until)
             print(f"after the leader's {fault}: exactly {len(cut.kept):,} writes", flush=True)
 
-        cut = await check_restore(nodes, archive, traffic, "end", None)
+        cut = await check_restore(nodes, archive, traffic, "end", None, take_over=True)
         if deletion not in cut.kept:
             raise CheckError(f"the restore to the end lacks {deletion}, although later entries were archived")
         lost = [write.acknowledged for write in cut.lost if write.acknowledged < math.inf]
         seconds = destroyed - min([destroyed, *lost])
         print(f"at the end: {len(cut.kept):,} writes; the last {seconds:.1f} s are lost ({len(lost)} writes)")
+
+        await check_new_owner(nodes, archive, traffic, cut)
+        print("after the take-over: the new owner's order is restored")
