@@ -21,9 +21,10 @@ and incidents, and `health` checks the cluster after each one. `run` ties these 
   them, and `article_events` drops and rebuilds their indexes, and lets stale members lead. About one seed in
   ten is devoted to them (`--only-with articles`).
 - Continuous backup: `bucket` is unreliable object storage, and `archive_model` checks every write and deletion
-  against the committed logs in `histories`. `archive_events` has outages, failovers, erasures and passing days,
-  and runs a `copied_cluster` beside the original. After each event, `archive_restores` restores to random times
-  and indexes. About one seed in ten is devoted to the archive (`--only-with archive`).
+  against the committed logs in `histories`. `archive_events` has outages, failovers, erasures, passing days and
+  clock jumps. `archive_owners` loses all disks, takes the archive over, rightly or not, and runs a
+  `copied_cluster` beside production. After each event, `archive_restores` restores to random times and indexes.
+  About one seed in ten is devoted to the archive (`--only-with archive`).
 - `application` has the apply callback, a singleton and ordinary actors.
 
 Every seed has members and non-member nodes. Even seeds without rooms, articles or an archive also have

@@ -1,20 +1,18 @@
-"""Events that involve the archive, and the checks that archiving keeps up."""
+"""Events that disturb an archive with a single owner, and the checks that archiving keeps up."""
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from functools import partial
 from unittest.mock import patch
 
 from casty.archive import archiver
 from casty.cli.admin.progress import run_scan
 from tests.cluster.inside import node_parts
-from tests.simulation.apps import archive_restores, bucket, health, load, new_clusters
-from tests.simulation.apps.archive_model import DAY_SECONDS
-from tests.simulation.apps.copied_cluster import CopiedCluster
-from tests.simulation.apps.histories import CommittedHistory
+from tests.simulation.apps import archive_restores, bucket, health, load
+from tests.simulation.apps.archive_model import CLOCK_ERROR_SECONDS, DAY_SECONDS
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.plan import Archive
 from tests.simulation.apps.workloads import burst
@@ -22,22 +20,21 @@ from tests.simulation.apps.world import LIVENESS_SECONDS, World
 
 ERASURE_DAYS = 2
 """Deleted data leaves the archive at most this many days after `archive_days`."""
-LATE_WRITE_SECONDS = 10.0
-"""The time after which the requests of a killed process no longer take effect."""
 WRITES_DURING_OUTAGE = 25
 """More entries than most seeds keep after a snapshot, so that the outage leaves a hole."""
 
 
 @contextlib.contextmanager
 def short_intervals(settings: Archive | None) -> Generator[None]:
-    """Shorten the interval between parts, which users cannot set, so that a short run has many of them."""
+    """Shorten the interval between segments, which users cannot set, so that a short run has many of them."""
     with contextlib.ExitStack() as patches:
         if settings is not None:
-            patches.enter_context(patch.object(archiver, "SEGMENT_SECONDS", settings.part_seconds))
+            patches.enter_context(patch.object(archiver, "SEGMENT_SECONDS", settings.segment_seconds))
         yield
 
 
-def _settings(world: World) -> Archive:
+def settings_of(world: World) -> Archive:
+    """Return the settings of the seed's archive."""
     assert world.plan.archive is not None, "only seeds with an archive have these events"
     return world.plan.archive
 
@@ -53,17 +50,27 @@ def disturb_bucket(world: World) -> None:
     _set_conditions(world, world.rng.choice((bucket.HEALTHY, bucket.SLOW, bucket.FLAKY, bucket.FLAKY)))
 
 
-def require_archived(world: World, history: CommittedHistory | None = None) -> None:
-    """Repair the bucket, and require that it soon holds all commands that a cluster has committed so far."""
+def require_archived(world: World) -> None:
+    """Repair the bucket, and require that it soon holds all commands that its owner has committed so far."""
     model = world.archive
-    history = history or model.current
+    owner = model.timeline.owner
     model.storage.conditions = bucket.HEALTHY
-    needed = history.last_command
+    needed = owner.last_command
     deadline = world.clock.now + LIVENESS_SECONDS
-    while (archived := model.archived_index(history)) < needed:
+    while (archived := model.archived_index()) < needed:
         if world.clock.now > deadline:
-            world.fail("archiving resumes", f"{history.name} is archived up to {archived}; expected {needed}")
+            world.fail("archiving resumes", f"{owner.name} is archived up to {archived}; expected {needed}")
         world.wait(0.25)
+
+
+def write_until(world: World, guarantee: str, condition: Callable[[], object], evidence: str) -> None:
+    """Write to production until `condition` holds. Exceeding `LIVENESS_SECONDS` violates `guarantee`."""
+    deadline = world.clock.now + LIVENESS_SECONDS
+    while not condition():
+        if world.clock.now > deadline:
+            world.fail(guarantee, f"not within {LIVENESS_SECONDS:g} s: {evidence}")
+        world.try_on(world.clients[0], Node.probe)
+        world.wait(0.5)
 
 
 def require_service(world: World) -> None:
@@ -75,7 +82,7 @@ def require_service(world: World) -> None:
 def require_nothing_lost(world: World) -> None:
     """Require that the archive of a cluster that has shut down gracefully holds all of its commands."""
     history = world.archive.current
-    if (archived := world.archive.archived_index(history)) < history.last_command:
+    if (archived := world.archive.archived_index()) < history.last_command:
         world.fail("a clean stop loses nothing", f"the archive ends at {archived} of {history.last_command}")
 
 
@@ -92,9 +99,9 @@ def bucket_outage(world: World) -> None:
     """Make the bucket fail or hang. Writes and log compaction must go on as if there were no archive."""
     _set_conditions(world, world.rng.choice((bucket.DOWN, bucket.HANGING)))
     for _ in range(2):
-        world.wait(_settings(world).part_seconds)
+        world.wait(settings_of(world).segment_seconds)
         load.require_progress(world, "an outage of the bucket")
-    archived = world.archive.archived_index(world.archive.current)
+    archived = world.archive.archived_index()
     for _ in range(WRITES_DURING_OUTAGE):
         world.retry_on("writes never wait for the archive", world.clients[0], Node.probe)
     for node in world.running(world.members):
@@ -114,7 +121,7 @@ def archiver_failovers(world: World) -> None:
     for _ in range(4):
         _start_burst(world)
         world.wait(0.3)
-        world.wait(_settings(world).part_seconds + 1.0, lambda: storage.waiting)
+        world.wait(settings_of(world).segment_seconds + 1.0, lambda: storage.waiting)
         if (leader := world.leader) is None or leader.process is None:
             continue
         fate = world.rng.choice(("kill", "freeze", "isolate", "restart"))
@@ -134,13 +141,28 @@ def archiver_failovers(world: World) -> None:
 
 
 def erasure(world: World) -> None:
-    """Erase deleted data, which compacts the log whether or not it has been archived."""
+    """Erase deleted data, which compacts the log even if the bucket is too slow to archive it first."""
     for _ in range(2):
         _start_burst(world)
         world.wait(world.rng.uniform(0, 1))
         if world.run_admin_command(partial(run_scan, op="erase", seconds=5.0)) is not None:
             world.counts["erasures"] += 1
         world.wait(2.0)
+    if world.faults is None:
+        _require_flush_before_erasure(world)
+
+
+def _require_flush_before_erasure(world: World) -> None:
+    """Require that an erasure in a healthy cluster archives the entries that it is about to compact."""
+    require_archived(world)
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    require_archived(world)
+    world.retry_on("a healthy cluster serves", world.clients[0], Node.probe)
+    needed = world.archive.current.last_command
+    is_erased = world.run_admin_command(partial(run_scan, op="erase", seconds=5.0)) is not None
+    if is_erased and (archived := world.archive.archived_index()) < needed:
+        world.fail("an erasure flushes the archive first", f"it ends at {archived}; expected {needed}")
 
 
 def clean_stop(world: World) -> None:
@@ -162,7 +184,7 @@ def clean_stop(world: World) -> None:
         "a shutdown finishes", lambda: all(node.process.is_over for node in members), "all members"
     )
     # Compaction never waits for the archive, and without a majority the leader cannot begin another chain.
-    archived = world.archive.archived_index(world.archive.current)
+    archived = world.archive.archived_index()
     is_compacted = any(raft is not None and raft.log.base_index > archived for raft in rafts)
     if is_compacted and any(health.UNARCHIVED in line for line in world.trace[first_line:]):
         world.counts["clean stops that reported a loss"] += 1
@@ -171,40 +193,39 @@ def clean_stop(world: World) -> None:
     world.bring_up()
 
 
-def _pass_day(world: World, histories: list[CommittedHistory]) -> None:
-    """Move all clocks forward by a little more than a day, and require a new chain for each history."""
+def _require_chain_after(world: World, time: float) -> None:
+    """Require that the owner soon completes a chain that is dated after `time`, in Unix seconds."""
+
+    def has_new_chain() -> bool:
+        return any(stored.chain.time > 1000 * time for stored in world.archive.owner_chains())
+
+    write_until(world, "a new chain begins every day", has_new_chain, world.archive.timeline.owner.name)
+    world.wait(1.0)
+
+
+def pass_day(world: World) -> None:
+    """Move all clocks forward by a little more than a day, and require a new chain of the owner."""
     world.loses_sessions_until = math.inf
     world.skip_time(DAY_SECONDS + world.rng.uniform(60, 600))
-    today = 1000 * (world.true_time - 60)
-
-    def is_backed_up(history: CommittedHistory) -> bool:
-        return any(stored.chain.time > today for stored in world.archive.chains_of(history))
-
-    deadline = world.clock.now + LIVENESS_SECONDS
-    while late := [history.name for history in histories if not is_backed_up(history)]:
-        if world.clock.now > deadline:
-            world.fail("a new chain begins every day", f"there is none for {late}")
-        world.try_on(world.clients[0], Node.probe)
-        world.wait(0.5)
-    world.wait(1.0)
+    _require_chain_after(world, world.true_time - 60)
 
 
 def passing_days(world: World) -> None:
     """Let more days pass than the archive keeps. On some of them, the bucket forbids deletion."""
-    days = _settings(world).days
+    days = settings_of(world).days
     health.require_service(world)
     _run_with_wrong_clock(world)
     for _ in range(days + ERASURE_DAYS):
         _set_conditions(world, bucket.Conditions(forbids_deletion=world.rng.random() < 0.3))
-        _pass_day(world, [world.archive.current])
+        pass_day(world)
     _set_conditions(world, bucket.HEALTHY)
-    _pass_day(world, [world.archive.current])
+    pass_day(world)
 
     def overdue() -> list[str]:
-        own = [stored.chain for stored in world.archive.chains_of(world.archive.current)]
+        model = world.archive
         oldest = 1000 * (world.true_time - (days + ERASURE_DAYS) * DAY_SECONDS)
-        owner_since = world.archive.list_archive().current.start_time
-        return [chain.name for chain in own if owner_since <= chain.time < oldest]
+        old = [stored for stored in model.chains.values() if stored.chain.time < oldest]
+        return [stored.chain.name for stored in old if not model.must_keep(stored)]
 
     deadline = world.clock.now + LIVENESS_SECONDS
     while names := overdue():
@@ -224,70 +245,39 @@ def _run_with_wrong_clock(world: World) -> None:
         leader.wall_clock_offset = world.epoch
 
 
-def copied_directory(world: World) -> None:
-    """Run a clone of the cluster beside the original. One must record a conflict, which a take-over ends."""
-    require_archived(world)
-    health.require_service(world)  # so that the chain ends with entries that no erasure has compacted
-    require_archived(world)
-    disturb_bucket(world)
-    copy = CopiedCluster(world)
-    try:
-        world.wait(world.rng.choice((0.0, 0.0, 3.0)))
-        copy.start()
-        world.wait_until("a copied cluster serves", lambda: copy.writes > 3, copy.history.name)
-        _require_conflict(world)
-    finally:
-        copy.kill()
-    world.wait(LATE_WRITE_SECONDS)
-    _repair_conflict(world)
+def clock_jump(world: World) -> None:
+    """Set all members' clocks ahead twice, each time by more than the retention period, and correct them.
 
-
-def _require_conflict(world: World) -> None:
-    _set_conditions(world, bucket.HEALTHY)
-    deadline = world.clock.now + LIVENESS_SECONDS
-    while not (listing := world.archive.list_archive()).has_conflict(listing.current):
-        if world.clock.now > deadline:
-            world.fail("divergence is a conflict", f"none is recorded in {listing}")
-        world.try_on(world.clients[0], Node.probe)
-        world.wait(0.5)
-
-
-def _repair_conflict(world: World) -> None:
-    """Give the archive to the original, and delete its chains from before then once it has a new one."""
+    The cluster's time stays ahead. The newest chains must survive, and a restore to a true time must not
+    silently leave out the changes that are dated too late.
+    """
     model = world.archive
-    listing = model.list_archive()
-    ambiguous = listing.chains_of(listing.current)
-    model.take_over(bytes.fromhex(ambiguous[0].cluster))
-    deadline = world.clock.now + LIVENESS_SECONDS
-    while all(stored.chain in listing.chains for stored in model.chains_of(model.current)):
-        if world.clock.now > deadline:
-            world.fail("a take-over resumes archiving", f"{model.current.name} has no new chain")
-        world.try_on(world.clients[0], Node.probe)
-        world.wait(0.5)
-    for chain in ambiguous:
-        model.chains.pop(chain.name, None)
-        model.storage.contents.remove(chain.name)
-
-
-def archive_restore(world: World) -> None:
-    """Lose all members, and start a new cluster from the archive as of a recent time or its end."""
+    health.require_service(world)
     require_archived(world)
-    world.wait(world.rng.uniform(1, 2 * _settings(world).part_seconds))
-    new_clusters.lose_all_members(world)
-    first = world.rng.choice(world.members)
-    restored = archive_restores.restore_current_history(world, world.name_of(first))
-    world.go_back(restored.state.last_command, restored.position.revision)
-    world.bank.proposed.setdefault(restored.state.revision, [])
-    world.archive.begin_history(restored.snapshot_data)
+    jump = (settings_of(world).days + ERASURE_DAYS) * DAY_SECONDS
+    world.loses_sessions_until = math.inf
+    model.first_jump_time = min(model.first_jump_time, 1000 * (world.true_time - CLOCK_ERROR_SECONDS))
+    for _ in range(2):
+        world.note(f"the clocks of all members jump by {jump:g} s")
+        model.clock_lead += jump
+        for host in world.members:
+            host.wall_clock_offset += jump
+        _require_chain_after(world, world.true_time + model.clock_lead - 60)
     for host in world.members:
-        host.disk.replace()
-    first.disk.files = restored.disk
-    new_clusters.grow_new_cluster(world, first)
-    world.wait(world.rng.uniform(0, 2))
-    world.retry_on_leader("a restored cluster can be resumed", new_clusters.resume)
+        host.wall_clock_offset = world.epoch
+    world.wait(2.0)
+    health.require_service(world)
+    time = round(1000 * world.true_time)
+    committed = model.current.last_command
+    health.require_service(world)
+    require_archived(world)
+    archive_restores.require_no_stale_state(world, time, committed)
+
+    # Once the true time has caught up, only the archive's own record reveals the jump.
+    world.wait(settings_of(world).segment_seconds + 1.0)
+    world.skip_time(model.clock_lead)
+    model.clock_lead = 0.0
+    archive_restores.require_no_stale_state(world, time, committed)
 
 
-EVENTS = (
-    *(bucket_outage, archiver_failovers, erasure, clean_stop),
-    *(passing_days, copied_directory, archive_restore),
-)
+EVENTS = (bucket_outage, archiver_failovers, erasure, clean_stop, passing_days, clock_jump)

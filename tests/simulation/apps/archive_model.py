@@ -1,10 +1,14 @@
-"""A model of the archive, which checks every write and deletion as it reaches the simulated bucket."""
+"""What an operator expects of the archive, checked as each write and deletion reaches the simulated bucket.
+
+The model knows who owns the archive from the operator's actions, and not from the records in the bucket.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from casty import DistributedActorSystem, UnusableStorageError
 from casty.archive import chains
@@ -16,7 +20,7 @@ from casty.testing.recorder import wrap
 from casty.testing.sim.process import Process
 from tests.cluster.inside import node_parts
 from tests.simulation.apps.bucket import MemoryBucket, ObjectStorage, RemoteBucket
-from tests.simulation.apps.histories import CommittedHistory
+from tests.simulation.apps.histories import CommittedHistory, State
 
 if TYPE_CHECKING:
     from tests.simulation.apps.world import World
@@ -29,17 +33,42 @@ CLOCK_ERROR_SECONDS = 5.0
 ONLY_COMMITTED = "only committed entries are archived"
 
 
+class Origin(NamedTuple):
+    """The point in the archive from which an owner was restored."""
+
+    timeline: ExpectedTimeline
+    last: int
+    """The last index that the restore included."""
+    state: State
+
+
+@dataclass(eq=False)
+class ExpectedTimeline:
+    """The period from one take-over of the archive to the next."""
+
+    owner: CommittedHistory
+    origin: Origin | None = None
+    """None unless `casty restore --take-over` began the timeline."""
+    clone: CommittedHistory | None = None
+    """The history of a clone of the owner's volumes, which the archive cannot tell from the owner."""
+    has_conflict: bool = False
+    """Whether the owner or its clone is known to have recorded a conflict."""
+    is_outlived: bool = False
+    """Whether the owner was still running after it had been replaced."""
+
+
 @dataclass
 class StoredChain:
     """A complete chain, and the part of a history that it holds."""
 
     chain: chains.Chain
+    timeline: ExpectedTimeline
     history: CommittedHistory
     """The history of the cluster that wrote to the chain last."""
     base: int
     """The last index in the backup."""
     last: int
-    """The last index in the backup and the parts."""
+    """The last index in the backup and the log segments."""
 
     def is_prefix_of(self, history: CommittedHistory) -> bool:
         return history.agrees_with(self.history, self.last)
@@ -50,36 +79,77 @@ class ArchiveModel:
 
     def __init__(self, world: World) -> None:
         self.storage = ObjectStorage(world.clock, world.plan.seed, world.counts)
-        self.histories = [CommittedHistory("the first cluster")]
-        self.current = self.histories[0]
-        """The history of the cluster that the clients use."""
+        self.current = CommittedHistory("the first cluster")
+        """The history of the cluster that the clients use, which is production."""
+        self.timelines = [ExpectedTimeline(self.current)]
         self.chains: dict[str, StoredChain] = {}
         """The complete chains, by name."""
         self.damages_next_backup = False
         """Whether the next upload reads a flipped bit from its member's disk."""
+        self.expects_refusal = False
+        """Whether production has a reason to report that the archive is not, or not only, its own."""
+        self.clock_lead = 0.0
+        """How many seconds a jump of all members' clocks has put the cluster's time ahead."""
+        self.first_jump_time = math.inf
+        """The true Unix time in milliseconds at which the members' clocks first jumped."""
+        self._timeline_of_chain: dict[str, ExpectedTimeline] = {}
+        """The timeline in which each chain's start marker was stored, by the name of the chain."""
         self._world = world
 
-    def begin_history(self, snapshot_data: bytes) -> None:
-        """Record that a new cluster, which starts from a snapshot, has replaced the current one."""
-        self.current = CommittedHistory(f"cluster {len(self.histories) + 1}", snapshot_data)
-        self.histories.append(self.current)
+    @property
+    def timeline(self) -> ExpectedTimeline:
+        """The current timeline."""
+        return self.timelines[-1]
+
+    def new_history(self, snapshot_data: bytes) -> CommittedHistory:
+        """Return the history of a new cluster that starts from a snapshot."""
+        return CommittedHistory(f"cluster {len(self.timelines) + 1}", snapshot_data)
 
     def list_archive(self) -> Listing:
         """Return what the archive holds now."""
         return OwnerRecords(self.storage.contents).list_archive()
 
-    def take_over(self, cluster_id: bytes) -> None:
-        """Give the archive to a cluster, as `casty backup --take-over` does."""
-        OwnerRecords(self.storage.contents).take_over(self.list_archive().current, OwnerId(cluster_id.hex()))
-        self._world.note(f"{self.current.name} takes over the archive")
+    def take_over(self, owner_id: OwnerId) -> None:
+        """Give the archive to production, as `casty backup --take-over` does."""
+        OwnerRecords(self.storage.contents).take_over(self.list_archive().current, owner_id)
+        self.record_take_over(self.current)
 
-    def chains_of(self, history: CommittedHistory) -> list[StoredChain]:
-        """Return the complete chains that hold a prefix of `history`, oldest first."""
-        return [stored for _, stored in sorted(self.chains.items()) if stored.is_prefix_of(history)]
+    def record_take_over(self, owner: CommittedHistory, origin: Origin | None = None) -> None:
+        """Record that the operator has given the archive to the cluster with the history `owner`."""
+        self.timelines.append(ExpectedTimeline(owner, origin))
+        self._world.counts["take-overs"] += 1
+        self._world.note(f"{owner.name} takes over the archive")
 
-    def archived_index(self, history: CommittedHistory) -> int:
-        """Return the last index of `history` that a restore can reach."""
-        return max((stored.last for stored in self.chains_of(history)), default=0)
+    def chains_in(self, timeline: ExpectedTimeline) -> list[StoredChain]:
+        """Return the complete chains of a timeline, oldest first."""
+        return [stored for _, stored in sorted(self.chains.items()) if stored.timeline is timeline]
+
+    def owner_chains(self) -> list[StoredChain]:
+        """Return the complete chains of the current timeline that hold its owner's history, oldest first."""
+        return [stored for stored in self.chains_in(self.timeline) if stored.is_prefix_of(self.timeline.owner)]
+
+    def archived_index(self) -> int:
+        """Return the last index in the owner's chains, or -1 if it has none."""
+        return max((stored.last for stored in self.owner_chains()), default=-1)
+
+    def must_keep(self, stored: StoredChain) -> bool:
+        """Return whether a chain may be the last backup of its owner, so that it never expires (ACTOR-127)."""
+        timeline = stored.timeline
+        if timeline.has_conflict:
+            return True
+        if timeline is self.timeline:
+            return stored is self.chains_in(timeline)[-1]
+        if stored is not max(reversed(self.chains_in(timeline)), key=lambda each: each.last):
+            return False
+        origins = [each.origin for each in self.timelines if each.origin is not None]
+        is_continued = any(origin.timeline is timeline and origin.last >= stored.last for origin in origins)
+        return timeline.is_outlived or not is_continued
+
+    def _cluster_time(self) -> float:
+        return self._world.true_time + self.clock_lead
+
+    def record_start_marker(self, name: str) -> None:
+        self._timeline_of_chain.setdefault(name, self.timeline)
 
     def record_committed(self, history: CommittedHistory, first: int, entries: Iterable[Entry]) -> None:
         for index, entry in enumerate(entries, first):
@@ -95,62 +165,55 @@ class ArchiveModel:
             self._world.violate("a damaged snapshot is never archived", str(error))
             return
         [chain] = [each for each in chains.chains_in(contents) if each.name == name]
-        if chain.time > 1000 * (self._world.true_time + CLOCK_ERROR_SECONDS):
+        if chain.time > 1000 * (self._cluster_time() + CLOCK_ERROR_SECONDS):
             self._world.violate("no chain is dated in the future", name)
         base = snapshot.last_included_index
-        self.chains[name] = StoredChain(chain, history, base, base)
+        timeline = self._timeline_of_chain[name]
+        self._require_owner(history, timeline, name)
+        self.chains[name] = StoredChain(chain, timeline, history, base, base)
         self._world.counts["chains begun"] += 1
         self._world.note(f"{history.name} completes {name} at index {base}")
 
     def record_segment(self, name: str, first: int, history: CommittedHistory) -> None:
-        """Check that a new part continues its chain, without a gap or an overlap, in the same history."""
+        """Check that a new segment continues its chain, without a gap or an overlap, in the same history."""
+        self._require_owner(history, self._timeline_of_chain[name], name)
         if (stored := self.chains.get(name)) is None:
-            return  # the write was delayed until after the chain had expired
+            return  # the backup is still being uploaded, or the write was delayed until the chain had expired
         last = first + len(chains.read_segment(self.storage.contents, name, first).entries) - 1
         evidence = f"{history.name} adds entries {first} to {last} to {name}"
         if first != stored.last + 1:
-            self._world.violate("parts are contiguous", f"{evidence}, which ends at {stored.last}")
+            self._world.violate("segments are contiguous", f"{evidence}, which ends at {stored.last}")
         elif not stored.is_prefix_of(history):
             self._world.violate("a chain has one history", f"{evidence}, which holds {stored.history.name}")
         stored.history = history
         stored.last = last
-        self._world.counts["parts archived"] += 1
+        self._world.counts["segments archived"] += 1
         self._world.note(evidence)
 
+    def _require_owner(self, writer: CommittedHistory, timeline: ExpectedTimeline, name: str) -> None:
+        if writer not in (timeline.owner, timeline.clone):
+            evidence = f"{writer.name} writes to {name}, begun while {timeline.owner.name} owned the archive"
+            self._world.violate("only the owner archives", evidence)
+
     def record_removal(self, name: str, history: CommittedHistory) -> None:
-        """Check that the cluster with `history` may remove a chain, because a later one makes it redundant."""
-        if (removed := self.chains.pop(name, None)) is None:
+        """Check that the cluster with `history` may remove a chain, because later ones make it redundant."""
+        if (removed := self.chains.get(name)) is None:
             return
         world = self._world
         assert world.plan.archive is not None
+        days = world.plan.archive.days
         evidence = f"{history.name} removes {name}"
-        oldest_promised = world.true_time - world.plan.archive.days * DAY_SECONDS + CLOCK_ERROR_SECONDS
-        successors = sorted(stored.chain for stored in self.chains.values() if stored.chain > removed.chain)
-        if self._must_stay(removed, history):
-            world.violate("retention spares other histories and an owner's last chain", evidence)
-        elif len(successors) < world.plan.archive.days:
-            world.violate("retention keeps the newest chains", f"{evidence}, and {len(successors)} follow it")
-        elif successors[0].time > 1000 * oldest_promised:
-            world.violate("retention keeps archive_days", f"{evidence}, and the next is {successors[0].name}")
+        oldest_promised = self._cluster_time() - days * DAY_SECONDS + CLOCK_ERROR_SECONDS
+        later = sorted(stored.chain for stored in self.chains.values() if stored.chain > removed.chain)
+        if self.must_keep(removed):
+            world.violate("retention keeps the last backup of every owner", evidence)
+        elif len(later) < days:
+            world.violate("retention keeps the newest chains", f"{evidence}, and {len(later)} are newer")
+        elif later[0].time > 1000 * oldest_promised:
+            world.violate("retention keeps archive_days", f"{evidence}, and the next is {later[0].name}")
+        del self.chains[name]
         world.counts["chains expired"] += 1
         world.note(evidence)
-
-    def _must_stay(self, removed: StoredChain, history: CommittedHistory) -> bool:
-        """Return whether a chain may be the last backup of a history other than that of its remover."""
-        listing = self.list_archive()
-        timeline = listing.timeline_of(removed.chain)
-        if timeline == listing.current:
-            return not removed.is_prefix_of(history)
-        if listing.is_ambiguous(timeline):
-            return True
-        for stored in self.chains.values():
-            other = listing.timeline_of(stored.chain)
-            if other == timeline and stored.last >= removed.last:
-                return False
-            is_continued = other.restored_from == (removed.chain.name, removed.last)
-            if is_continued and not listing.is_outlived(timeline):
-                return False
-        return True
 
 
 class MemberBucket(RemoteBucket):
@@ -208,7 +271,9 @@ class MemberBucket(RemoteBucket):
             return
         super().store(name, data, is_exclusive=is_exclusive)
         chain, _, leaf = name.partition("/")
-        if leaf == chains.BACKUP:
+        if leaf == chains.START_MARKER:
+            self._model.record_start_marker(chain)
+        elif leaf == chains.BACKUP:
             self._model.record_backup(chain, self._history)
         for first in chains.segment_indexes([leaf]):
             self._model.record_segment(chain, first, self._history)

@@ -1,7 +1,8 @@
-"""Restores from the archive, each of which must refuse or produce exactly the right prefix of its history."""
+"""Restores from the archive, each of which must refuse or produce the right prefix of its owner's history."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from casty import UnusableStorageError
@@ -10,10 +11,10 @@ from casty.archive.coverage import Target
 from casty.archive.restore import Position, restore
 from casty.raft.types import NodeId, base_after
 from casty.testing.sim.files import SimulatedDisk, disk_with
-from casty.testing.sim.process import Process
-from tests.simulation.apps.archive_model import StoredChain
+from casty.testing.sim.process import Host, Process
+from tests.simulation.apps.archive_model import ExpectedTimeline, Origin, StoredChain
 from tests.simulation.apps.bucket import MemoryBucket
-from tests.simulation.apps.histories import State, replay
+from tests.simulation.apps.histories import CommittedHistory, State, replay
 from tests.simulation.apps.new_clusters import DIRECTORY, read_directory
 from tests.simulation.apps.world import World
 
@@ -38,69 +39,146 @@ def audit(world: World) -> None:
     stored_chains = list(world.archive.chains.values())
     if not stored_chains:
         return
-    _require_separate_lineages(world)
-    _check(world, Target())
+    require_latest_state(world)
     for stored in rng.sample(stored_chains, min(SAMPLED_CHAINS, len(stored_chains))):
-        lineage = _lineage_of(stored)
+        # Without --chain, a restore follows whoever owned the archive at the time.
+        chain = rng.choice(("", "", stored.chain.name))
         times = stored.history.change_times()
         inside = [time for index, time in times.items() if stored.base < index <= stored.last]
         anywhere = [stored.chain.time, *times.values()]
         for target in (
-            Target(chain=lineage),
-            Target(until=rng.choice(inside or anywhere) + rng.choice((-1, 0, 0, 1)), chain=lineage),
-            Target(until=rng.choice(anywhere) + rng.randint(-50, 50), chain=lineage),
-            Target(until=max(inside, default=stored.chain.time) + rng.choice((0, 500, 3000)), chain=lineage),
-            Target(until_index=rng.randint(stored.base - 2, stored.last + 2), chain=lineage),
+            Target(chain=stored.chain.name),
+            Target(until=rng.choice(inside or anywhere) + rng.choice((-1, 0, 0, 1)), chain=chain),
+            Target(until=rng.choice(anywhere) + rng.randint(-50, 50), chain=chain),
+            Target(until=max(inside, default=stored.chain.time) + rng.choice((0, 500, 3000)), chain=chain),
+            Target(until_index=rng.randint(stored.base - 2, stored.last + 2), chain=chain),
         ):
             _check(world, target)
     _check_damaged(world, rng.choice(stored_chains))
 
 
-def restore_current_history(world: World, node_id: str) -> Restored:
-    """Restore the cluster that was just lost, as of a recent time if the archive covers it, or else its end."""
-    newest = world.archive.chains_of(world.archive.current)[-1]
-    until = round(1000 * (world.true_time - world.rng.uniform(1, 6)))
-    last = world.rng.randint(newest.base, newest.last)
-    restored = None
-    if world.rng.random() < 0.7:
-        restored = _check(world, Target(until=until, chain=_lineage_of(newest)), node_id)
-    restored = restored or _check(world, Target(until_index=last, chain=newest.chain.name), node_id)
-    assert restored is not None, "an unjustified refusal is a violation"
-    return restored
+def require_latest_state(world: World) -> None:
+    """Require that a restore without options yields all that the owner has archived, or refuses in a conflict.
+
+    Do not call this while a clone runs unnoticed: until the conflict is recorded, its data may be restored.
+    """
+    model = world.archive
+    origin = model.timeline.origin
+    if origin is None or model.chains_in(model.timeline):
+        _check(world, Target())
+        return
+    try:
+        restored = _restore(world.spare, model.storage.contents, Target())
+    except UnusableStorageError as error:
+        listing = model.list_archive()
+        if listing.current.number not in listing.stored:
+            world.fail("an owner's origin stands in for its first chain", str(error))
+        return  # the owner has segments, but their backup is still being uploaded
+    if restored.state != origin.state:
+        world.fail(EXACT, f"the owner was restored to {origin.state}, but a restore gave {restored.state}")
+    world.counts["restores of an owner without a chain"] += 1
 
 
-def _lineage_of(stored: StoredChain) -> str:
-    """Return the value of `--chain` that selects all chains of the same cluster and lineage."""
-    return f"{stored.chain.cluster}-{stored.chain.lineage}"
+def require_no_stale_state(world: World, time: int, last: int) -> None:
+    """Require that a restore to a true time refuses, or includes index `last`, which was committed by then."""
+    try:
+        restored = _restore(world.spare, world.archive.storage.contents, Target(until=time))
+    except UnusableStorageError:
+        world.counts["restores refused after a clock jump"] += 1
+        return
+    if restored.position.index < last:
+        world.fail(EXACT, f"index {last} was committed by {time}, but a restore reached {restored.position}")
+
+
+def choose_recent_target(world: World) -> Target:
+    """Return a target that the owner's chains cover: a recent time, an index, or their end."""
+    newest = world.archive.owner_chains()[-1]
+    candidates = [
+        Target(until=round(1000 * (world.true_time - world.rng.uniform(1, 6)))),
+        Target(until_index=world.rng.randint(newest.base, newest.last), chain=newest.chain.name),
+        Target(),
+    ]
+    world.rng.shuffle(candidates)
+    for target in candidates:
+        restored = _check(world, target)
+        if restored is not None and world.archive.chains[restored.position.chain].timeline is newest.timeline:
+            return target
+    raise AssertionError("an unjustified refusal is a violation")
+
+
+def restore_new_cluster(
+    world: World, target: Target, node_id: str, *, take_over: bool, host: Host | None = None
+) -> tuple[Restored, CommittedHistory]:
+    """Run `casty restore`, by default on the spare machine. Return its result and the new cluster's history."""
+    model = world.archive
+    restored = _restore(host or world.spare, model.storage.contents, target, node_id, take_over=take_over)
+    _require_exact(world, target, restored)
+    history = model.new_history(restored.snapshot_data)
+    if take_over:
+        source = model.chains[restored.position.chain]
+        model.record_take_over(history, Origin(source.timeline, restored.position.index, restored.state))
+    return restored, history
+
+
+class _InterruptedBucket(MemoryBucket):
+    """A view of a bucket that lets a rival act once, just before the first download or the first write."""
+
+    def __init__(self, objects: dict[str, bytes], rival: Callable[[], None], *, at_download: bool) -> None:
+        super().__init__(objects)
+        self._rival: Callable[[], None] | None = rival
+        self._at_download = at_download
+
+    def _interrupt(self) -> None:
+        if (rival := self._rival) is not None:
+            self._rival = None
+            rival()
+
+    def read(self, name: str) -> Iterator[bytes]:
+        if self._at_download and name.endswith(chains.BACKUP):
+            self._interrupt()
+        return super().read(name)
+
+    def create(self, name: str, data: bytes) -> None:
+        self._interrupt()
+        super().create(name, data)
+
+
+def require_lost_race(world: World, target: Target, rival: Callable[[], None]) -> None:
+    """Require that `casty restore --take-over` fails if `rival` takes the archive over while it runs."""
+    objects = world.archive.storage.contents.objects
+    bucket = _InterruptedBucket(objects, rival, at_download=world.rng.random() < 0.5)
+    try:
+        _restore(world.spare, bucket, target, take_over=True)
+    except UnusableStorageError:
+        world.counts["take-overs that lost a race"] += 1
+    else:
+        world.fail("one of two racing take-overs fails", f"both succeeded: {world.archive.list_archive()}")
+
+
+def _selected_timeline(world: World, target: Target) -> ExpectedTimeline:
+    """Return the timeline whose owner had the archive at the target. Before all chains, that is the first."""
+    stored_chains = [stored for _, stored in sorted(world.archive.chains.items())]
+    if target.until is not None:
+        begun = [stored for stored in stored_chains if stored.chain.time <= target.until]
+    elif target.until_index is not None:
+        begun = [stored for stored in stored_chains if stored.base <= target.until_index]
+    else:
+        return world.archive.timeline
+    return (begun[-1] if begun else stored_chains[0]).timeline
 
 
 def _selected_chains(world: World, target: Target) -> list[StoredChain]:
-    """Return the chains that `--chain` names, or without it, those of the archive's current owner."""
+    """Return the chains that a restore may use. Without `--chain`, a timeline with a conflict has none."""
     if target.chain:
-        return [stored for name, stored in world.archive.chains.items() if target.chain in name]
-    listing = world.archive.list_archive()
-    owned = listing.chains_of(listing.current)
-    return [stored for stored in world.archive.chains.values() if stored.chain in owned]
+        return [world.archive.chains[target.chain]]
+    timeline = _selected_timeline(world, target)
+    return world.archive.chains_in(timeline) if timeline.clone is None else []
 
 
-def _have_one_history(world: World, stored_chains: list[StoredChain]) -> bool:
-    histories = world.archive.histories
-    return any(all(stored.is_prefix_of(history) for stored in stored_chains) for history in histories)
-
-
-def _require_separate_lineages(world: World) -> None:
-    """Require that the chains' names tell the histories apart, because restore and retention rely on them."""
-    for lineage in sorted(set(map(_lineage_of, world.archive.chains.values()))):
-        stored_chains = _selected_chains(world, Target(chain=lineage))
-        if not _have_one_history(world, stored_chains):
-            owners = {stored.chain.name: stored.history.name for stored in stored_chains}
-            world.fail("a lineage has one history", str(owners))
-
-
-def _check(world: World, target: Target, node_id: str = "n1") -> Restored | None:
+def _check(world: World, target: Target) -> Restored | None:
     """Restore from the archive as it is. Return None if the restore refuses, which needs a good reason."""
     try:
-        restored = _restore(world, world.archive.storage.contents, target, node_id)
+        restored = _restore(world.spare, world.archive.storage.contents, target)
     except UnusableStorageError as error:
         if _must_succeed(world, target):
             world.fail("a restore reaches what is archived", f"{target}: {error}")
@@ -113,14 +191,15 @@ def _check(world: World, target: Target, node_id: str = "n1") -> Restored | None
 
 def _must_succeed(world: World, target: Target) -> bool:
     selected = _selected_chains(world, target)
-    folders = chains.chains_in(world.archive.storage.contents)
-    if len({(chain.cluster, chain.lineage) for chain in folders if target.chain in chain.name}) > 1:
-        return False
     if target.until_index is not None:
         return any(stored.base <= target.until_index <= stored.last for stored in selected)
     if target.until is None:
         return bool(selected)
-    return any(_covers(stored, target.until) for stored in selected)
+    covering = [stored for stored in selected if _covers(stored, target.until)]
+    if not covering:
+        return False
+    next_change = min(time for time in covering[0].history.change_times().values() if time > target.until)
+    return next_change < world.archive.first_jump_time
 
 
 def _covers(stored: StoredChain, time: int) -> bool:
@@ -133,8 +212,8 @@ def _covers(stored: StoredChain, time: int) -> bool:
 def _require_exact(world: World, target: Target, restored: Restored) -> None:
     selected = _selected_chains(world, target)
     stored = world.archive.chains.get(restored.position.chain)
-    if stored is None or not _have_one_history(world, selected):
-        world.fail("a restore never guesses the history", f"{target} reached {restored.position}")
+    if stored is None or stored not in selected:
+        world.fail("a restore follows the owner", f"{target} reached {restored.position}")
     history = stored.history
     if target.until is not None:
         last = history.index_at(target.until)
@@ -146,7 +225,6 @@ def _require_exact(world: World, target: Target, restored: Restored) -> None:
         last = target.until_index
     else:
         last = max(each.last for each in selected)
-        history = next(each.history for each in selected if each.last == last)
     expected = history.restored_state(last)
     if restored.state != expected:
         found = f"{restored.state} from {restored.position.chain}"
@@ -157,7 +235,9 @@ def _check_damaged(world: World, stored: StoredChain) -> None:
     """Remove, truncate or corrupt one object of a chain, and restore the whole chain from what is left."""
     rng = world.rng
     objects = dict(world.archive.storage.contents.objects)
-    names = [name for name in objects if name.startswith(stored.chain.name) and chains.START_MARKER not in name]
+    folder = stored.chain.name
+    firsts = chains.segment_indexes(world.archive.storage.contents.names(folder))
+    names = [f"{folder}/{chains.BACKUP}", *(chains.segment_name(folder, first) for first in firsts)]
     name = rng.choice(names)
     data = objects.pop(name)
     offset = rng.randrange(len(data))
@@ -166,11 +246,11 @@ def _check_damaged(world: World, stored: StoredChain) -> None:
         objects[name] = data[:offset]
     elif damage == "flipped":
         objects[name] = data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
-    # Nothing reveals that the last part is missing, unless the target lies in it.
-    is_undetectable = damage == "removed" and name == max(names)
+    # Nothing reveals that the last segment is missing, unless the target lies in it.
+    is_undetectable = damage == "removed" and name == names[-1]
     target = Target(until_index=stored.last if is_undetectable else None, chain=stored.chain.name)
     try:
-        restored = _restore(world, MemoryBucket(objects), target, "n1")
+        restored = _restore(world.spare, MemoryBucket(objects), target)
     except UnusableStorageError:
         world.counts["restores from a damaged archive refused"] += 1
         return
@@ -178,13 +258,14 @@ def _check_damaged(world: World, stored: StoredChain) -> None:
         world.fail(EXACT, f"{name} was {damage}, and {target} gave {restored.state}")
 
 
-def _restore(world: World, bucket: MemoryBucket, target: Target, node_id: str) -> Restored:
-    """Restore onto an empty disk of the spare machine. No time passes, so the archive does not change."""
-    host = world.spare
+def _restore(
+    host: Host, bucket: MemoryBucket, target: Target, node_id: str = "n1", *, take_over: bool = False
+) -> Restored:
+    """Restore onto an empty disk of an idle machine. No time passes, so no member changes the archive."""
     host.disk.replace()
     process = Process(host)
     try:
-        position = process.context.run(restore, bucket, DIRECTORY, NodeId(node_id), target)
+        position = process.context.run(restore, bucket, DIRECTORY, NodeId(node_id), target, take_over=take_over)
         disk = disk_with({name: file.durable for name, file in process.files.durable_names.items()})
         _, snapshot, data, log = process.context.run(read_directory)
     finally:

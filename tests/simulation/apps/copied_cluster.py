@@ -1,7 +1,7 @@
-"""A second cluster that runs on copies of the members' data directories, with the same archive.
+"""A second cluster that runs on a copy of production's data, and is configured with the same archive.
 
-This is what happens when an operator clones the production machines for a staging environment. The copy has the
-same cluster id and node ids, cannot reach the original, and commits its own history from then on.
+This is what happens when an operator sets up a staging environment, from the members' disks or from a restore.
+The copy cannot reach production, and commits its own history from then on.
 """
 
 from __future__ import annotations
@@ -9,15 +9,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections.abc import Generator
 from typing import Any
 
 from casty import CastyError, DistributedActorSystem
-from casty.testing.sim.files import disk_with
+from casty.testing.sim.files import SimulatedDisk, disk_with
 from casty.testing.sim.process import Host, Process
 from casty.types import LogPosition
 from tests.simulation.apps.application import Put
 from tests.simulation.apps.archive_model import URL, MemberBucket
 from tests.simulation.apps.crowd import add_crowd
+from tests.simulation.apps.histories import CommittedHistory
 from tests.simulation.apps.node import PORT
 from tests.simulation.apps.world import World
 
@@ -43,31 +45,53 @@ class _Ledger:
 
 
 class CopiedCluster:
-    """Copies of all members' disks, taken at the same instant, and the machines that run them."""
+    """The machines of a second cluster, given its history and each member's disk by node id."""
 
-    def __init__(self, world: World) -> None:
-        self.history = world.archive.current.copy(f"copy {len(world.archive.histories) + 1}")
+    @classmethod
+    def of_members(cls, world: World, *, keeps_inodes: bool) -> CopiedCluster:
+        """Copy all members' disks at the same instant, as clones of the volumes or file by file."""
+        disks: dict[str, SimulatedDisk] = {}
+        for member in world.members:
+            original = member.disk.files
+            disk = disk_with({name: file.cached for name, file in original.cached_names.items()})
+            disk.inode_number = original.inode_number if keeps_inodes else original.inode_number + 1
+            disks[world.name_of(member)] = disk
+        production = world.archive.current
+        return cls(world, production.copy(f"a copy of {production.name}"), disks)
+
+    def __init__(self, world: World, history: CommittedHistory, disks: dict[str, SimulatedDisk]) -> None:
+        self.history = history
         self.writes = 0
         """The number of messages that the copy has committed."""
+        self.start_error: CastyError | None = None
+        """Why a member has refused to start."""
+        self.systems: list[DistributedActorSystem] = []
+        """The members that have started."""
         self._world = world
         self._names: dict[Host, str] = {}
-        world.archive.histories.append(self.history)
-        for member in world.members:
+        for node_id, disk in disks.items():
             host = world.add_copied_host()
-            files = member.disk.files.cached_names
-            host.disk.files = disk_with({name: file.cached for name, file in files.items()})
-            self._names[host] = world.name_of(member)
+            host.disk.files = disk
+            self._names[host] = node_id
             for other in (*world.hosts, world.spare):
                 world.network.wall(host.address, other.address, refuses=True)
 
-    def start(self) -> None:
+    @contextlib.contextmanager
+    def running(self) -> Generator[None]:
+        """Start the members, and kill them at the end of the block."""
         for host in self._names:
             host.start(self._run_member)
+        try:
+            yield
+        finally:
+            for host in self._names:
+                if host.process is not None:
+                    host.kill(power=False)
 
-    def kill(self) -> None:
-        for host in self._names:
-            if host.process is not None:
-                host.kill(power=False)
+    def require_writes(self) -> None:
+        """Require that the copy commits a few more messages."""
+        needed = self.writes + 3
+        self._world.wait_until("a copied cluster serves", lambda: self.writes > needed, self.history.name)
 
     async def _run_member(self, process: Process) -> None:
         world = self._world
@@ -78,7 +102,7 @@ class CopiedCluster:
             process.host.address,
             PORT,
             [f"{host.address}:{PORT}" for host in self._names],
-            plan.size,
+            len(self._names),
             node_id=self._names[process.host],
             persistence_dir="/data",
             election_timeout=0.5,
@@ -95,10 +119,17 @@ class CopiedCluster:
         system.set_apply_callback(ledger.apply)
         system.set_snapshot_callbacks(ledger.create, ledger.restore)
         add_crowd(system, world, process)
-        async with system:
-            while True:
-                await asyncio.sleep(WRITE_SECONDS)
-                if system.is_leader:
-                    with contextlib.suppress(CastyError):
-                        await system.ref("crowd/staging").ask(["add"], timeout=2.0)
-                        self.writes += 1
+        try:
+            async with system:
+                self.systems.append(system)
+                await self._write_forever(system)
+        except CastyError as error:
+            self.start_error = error
+
+    async def _write_forever(self, system: DistributedActorSystem) -> None:
+        while True:
+            await asyncio.sleep(WRITE_SECONDS)
+            if system.is_leader:
+                with contextlib.suppress(CastyError):
+                    await system.ref("crowd/staging").ask(["add"], timeout=2.0)
+                    self.writes += 1

@@ -19,6 +19,7 @@ from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
 from tests.simulation.apps import (
     archive_events,
+    archive_owners,
     article_events,
     bank_events,
     delivery_events,
@@ -506,6 +507,7 @@ EVENTS: dict[str, Callable[[World], None]] = {
         *room_events.EVENTS,
         *article_events.EVENTS,
         *archive_events.EVENTS,
+        *archive_owners.EVENTS,
         *(paging.outgrow, paging.torn_snapshots, paging.bad_index, paging.bad_block),
         *(delivery_events.backlog, delivery_events.interruptions),
         *(delivery_events.new_limits, delivery_events.held_slots),

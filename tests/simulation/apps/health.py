@@ -86,9 +86,9 @@ class LogChecker(TraceHandler):
                 world.violate("no harmless message is quarantined", text)
         elif "exceeded the stop_timeout" in text and _was_frozen(world, host):
             world.counts["on_stop timed out in a frozen process"] += 1
-        elif "the archive has another history" in text:
-            if not world.copied_hosts:
-                world.violate("only a copied directory causes a conflict", text)
+        elif "--take-over" in text:
+            if not world.archive.expects_refusal:
+                world.violate("the archive never refuses its only owner", text)
         elif record.levelno >= logging.ERROR:
             has_bad_disk = host.disk.has_failed or host is world.damaged
             if not has_bad_disk and not any(part in text for part in EXPECTED_ERRORS):

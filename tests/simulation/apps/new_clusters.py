@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 from casty import ChangeRefusedError, DistributedActorSystem
+from casty.archive.timelines import OwnerId
 from casty.cli.admin.backup import _log_after, _snapshot_of, _sources, log_of_restore
 from casty.cli.admin.repairs import ask
 from casty.cli.admin.status import fetch_cluster_report
@@ -152,16 +153,23 @@ def _start_new_cluster(world: World, first: Host, initial: InitialState) -> None
     world.run_offline(
         first, lambda: asyncio.to_thread(begin_new_cluster, DIRECTORY, name, term, snapshot, [data], parts)
     )
-    world.archive.begin_history(data)
+    if world.plan.archive is not None:
+        world.archive.current = world.archive.new_history(data)
+        world.archive.take_over(_owner_id_of(world, first))
     grow_new_cluster(world, first)
+
+
+def _owner_id_of(world: World, host: Host) -> OwnerId:
+    """Return the id for `casty backup --take-over` of a new cluster whose only member is on `host`."""
+    _, snapshot, _, _ = world.run_offline(host, lambda: asyncio.to_thread(read_directory))
+    assert snapshot is not None, "a restored directory has a snapshot"
+    configuration = snapshot.configuration
+    [server] = configuration.servers
+    return OwnerId(configuration.cluster_id.hex(), server.store_id.hex(), f"{host.disk.files.inode_number:x}")
 
 
 def grow_new_cluster(world: World, first: Host) -> None:
     """Start the members, of which only `first` has a data directory, and add the others to its cluster."""
-    if world.plan.archive is not None:
-        _, snapshot, _, _ = world.run_offline(first, lambda: asyncio.to_thread(read_directory))
-        assert snapshot is not None, "a restored directory has a snapshot"
-        world.archive.take_over(snapshot.configuration.cluster_id)
     world.joiners = [host for host in world.members if host is not first]
     world.bring_up()
     names = [world.name_of(host) for host in world.joiners]

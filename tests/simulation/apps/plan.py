@@ -54,12 +54,14 @@ ARCHIVE_SEEDS = (32, 33, 37, 39)
 """The seeds with these remainders modulo `ARCHIVE_PERIOD` simulate continuous backup, and little else."""
 ARCHIVE_PERIOD = 42
 ARCHIVE_EVENTS_WITH_FAULTS = ("archiver failovers", "erasure", "archive restore")
-ARCHIVE_EVENTS_WITHOUT_FAULTS = ("bucket outage", "clean stop", "passing days")
-ARCHIVE_EVENTS = (*ARCHIVE_EVENTS_WITH_FAULTS, *ARCHIVE_EVENTS_WITHOUT_FAULTS, "copied directory")
+ARCHIVE_EVENTS_WITHOUT_FAULTS = ("bucket outage", "clean stop", "passing days", "clock jump")
+OWNERSHIP_EVENTS = ("copied directory", "cloned volumes", "mistaken takeover", "racing takeovers")
+"""The events in which a second cluster uses the archive. They run without faults."""
+ARCHIVE_EVENTS = (*ARCHIVE_EVENTS_WITH_FAULTS, *ARCHIVE_EVENTS_WITHOUT_FAULTS, *OWNERSHIP_EVENTS)
 AROUND_ARCHIVE = ("restore", "recover", "power cuts", "fall behind", "deaf leader", "reshuffle")
 """The other events that a seed with an archive can draw."""
-KEPT_FOR_COPIES = 1000
-"""A cluster and its copy can tell their chains apart only if they keep the entries to compare (ACTOR-126)."""
+KEPT_FOR_CLONES = 1000
+"""A cluster and its clone can tell their chains apart only if they keep the entries to compare (ACTOR-126)."""
 
 HARMLESS = (
     *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "frozen holder"),
@@ -175,7 +177,7 @@ class Archive(NamedTuple):
     """The settings of continuous backup."""
 
     days: int
-    part_seconds: float
+    segment_seconds: float
     """The longest time that a committed entry waits for its upload."""
 
 
@@ -343,10 +345,11 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         plan = replace(plan, work=some(("accounts",), 1.0) + some(("commands", "transactions"), 0.6))
         rounds = [draw_round([event]) for event in rng.sample(ARCHIVE_EVENTS_WITHOUT_FAULTS, 2)]
         rounds += [draw_round([event]) for event in rng.sample(ARCHIVE_EVENTS_WITH_FAULTS, 2)]
-        if rng.random() < 0.35:
-            rounds.append(Round("copied directory", ()))
-            plan = replace(plan, kept_entries=KEPT_FOR_COPIES)
-        elif rng.random() < 0.6:
+        if rng.random() < 0.7:
+            rounds.append(Round(rng.choice(OWNERSHIP_EVENTS), ()))
+        if rounds[-1].event == "cloned volumes":
+            plan = replace(plan, kept_entries=KEPT_FOR_CLONES)
+        elif rng.random() < 0.3:
             rounds.append(draw_round(AROUND_ARCHIVE))
         rng.shuffle(rounds)
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))
@@ -385,7 +388,7 @@ def _with_archive(rng: Random, plan: Plan) -> Plan:
         kept_entries=rng.choice((0, 0, 20)),
         light_clients=(),
         paging=None,
-        archive=Archive(days=rng.choice((1, 2)), part_seconds=rng.choice((0.5, 2.0))),
+        archive=Archive(days=rng.choice((1, 2)), segment_seconds=rng.choice((0.5, 2.0))),
     )
 
 

@@ -66,12 +66,12 @@ def test_readable_indexes_match_their_actors() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_restores_from_the_archive_are_exact() -> None:
-    """[ACTOR-124, ACTOR-125, ACTOR-126, ACTOR-127, ACTOR-128]"""
-    outcome = run_seed(32)
+    """[ACTOR-124, ACTOR-125, ACTOR-126, ACTOR-127, ACTOR-128, ACTOR-130]"""
+    outcome = run_seed(79)
     assert outcome.failure is None
     assert outcome.counts["restores to a time"] > 0
     assert outcome.counts["chains expired"] > 0
-    assert outcome.counts["event: copied directory"] > 0
+    assert outcome.counts["event: mistaken takeover"] > 0
 
 
 @pytest.fixture
