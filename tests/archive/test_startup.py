@@ -123,3 +123,24 @@ async def test_empty_member_joins_while_the_archive_is_down(
     await asyncio.sleep(10)
     assert cluster.systems["n3"].health().is_ready
     assert "refusing" not in caplog.text
+
+
+async def test_fencing_tokens_rise_after_a_restore_that_lacks_the_latest_renewals_and_grants(
+    bucket: FaultyBucket, tmp_path: Path
+) -> None:
+    """[ACTOR-124] The disk is lost after a minute of deferred renewals, and a grant that was never archived."""
+    async with casty.embedded(tmp_path / "lost", setup_notes, archive=URL) as system:
+        async with system.lease("printer"):
+            await asyncio.sleep(60)
+        async with system.lease("printer") as lease:
+            lost_token = lease.token
+            archived = dict(bucket.objects)
+    bucket.objects.clear()
+    bucket.objects.update(archived)
+
+    restore(tmp_path / "restored", "--take-over", "--resume")
+    async with (
+        casty.embedded(tmp_path / "restored", setup_notes, archive=URL) as system,
+        system.lease("printer") as lease,
+    ):
+        assert lease.token > lost_token
