@@ -1,6 +1,6 @@
-"""Opens, closes and gives up a host's shards during one lease.
+"""Opens, closes and releases a host's shards during one lease.
 
-A shard is given up only after its last actor has stopped, and the lease is released only after every actor has
+A shard is released only after its last actor has stopped, and the lease is released only after every actor has
 stopped or the lease has run out. Together with the table, this keeps two instances apart (ACTOR-109).
 """
 
@@ -28,14 +28,14 @@ CANCEL_ROUNDS: Final = 16
 CANCEL_SECONDS_MIN: Final = 0.001
 
 
-class Tenure:
+class LeasedShards:
     """The shards that one host runs for as long as it holds one lease."""
 
     def __init__(
         self, node: Node, client: TableClient, copy: TableCopy, hosted: HostedType, lease: Lease
     ) -> None:
         self.shards: dict[int, Shard] = {}
-        """The latest shard of each number that this tenure has opened, including closed ones."""
+        """The latest shard of each number that was opened under this lease, including closed ones."""
         self._node = node
         self._node_id = str(node.known_as)
         self._client = client
@@ -57,7 +57,7 @@ class Tenure:
         return None
 
     def _check_lease(self) -> bool:
-        """Return whether the lease is held, and end the tenure if it is not.
+        """Return whether the lease is held, and call `abort` if it is not.
 
         After a pause, a late renewal can revive a lease. A shard that has refused a call must stay closed.
         """
@@ -85,7 +85,7 @@ class Tenure:
             shard.refuse_calls()
 
     async def serve(self) -> None:
-        """Follow the table until the host has left or the tenure is aborted. `stop_actors` must follow."""
+        """Follow the table until the host has left or `abort` is called. `stop_actors` must follow."""
         while not self._is_aborted:
             self._changed.clear()
             self._open_assigned()
@@ -114,12 +114,12 @@ class Tenure:
         for number in shards_to_close(open_shards, quota, stopping):
             shard = self.shards[number]
             shard.close()
-            self._start_task(self._give_up(number, shard))
+            self._start_task(self._release_when_stopped(number, shard))
 
-    async def _give_up(self, number: int, shard: Shard) -> None:
+    async def _release_when_stopped(self, number: int, shard: Shard) -> None:
         """Wait until the actors of a closed shard have stopped, then report the shard as free."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._hosted.drain_seconds):
+            async with asyncio.timeout(self._hosted.stop_timeout):
                 await shard.emptied.wait()
         shard.cancel()
         await shard.emptied.wait()

@@ -2,7 +2,7 @@
 
 Under one token, a shard is first open and then closed for good. The calls that its host refuses are therefore
 the last ones that were sent, and sending them again in their original order keeps the order for every key.
-This works only if the caller knows all of them, so a closed lane stays closed while any call is in flight.
+This works only if the caller knows all of them, so a paused queue stays paused while any call is in flight.
 """
 
 from __future__ import annotations
@@ -19,14 +19,18 @@ class Route(NamedTuple):
     """The connection to the owner, or None for this node. Calls on two connections could be reordered."""
 
 
-class Lane[W]:
-    """The state of one node's calls to one shard. `W` is the object through which a waiting call is woken."""
+class ShardCallQueue[W]:
+    """One node's waiting and in-flight calls to one shard.
+
+    The queue is paused until the shard's owner has been found. `W` is the type of the object, such as a future,
+    through which a waiting call is woken.
+    """
 
     __slots__ = ("_waiting", "in_flight", "route")
 
     def __init__(self) -> None:
         self.route: Route | None = None
-        """Where calls go, or None while the lane is closed."""
+        """Where calls go, or None while the queue is paused."""
         self.in_flight = 0
         """The number of calls that were sent and have no outcome yet."""
         self._waiting: dict[int, W] = {}
@@ -36,8 +40,8 @@ class Lane[W]:
         return bool(self._waiting)
 
     @property
-    def may_reopen(self) -> bool:
-        """Whether the lane is closed, and every call that was sent before has an outcome."""
+    def may_resume(self) -> bool:
+        """Whether the queue is paused, and every call that was sent before has an outcome."""
         return self.route is None and self.in_flight == 0
 
     def route_for_new_call(self) -> Route | None:
@@ -46,12 +50,12 @@ class Lane[W]:
             return None
         return self.route
 
-    def open(self, route: Route) -> None:
-        """Record that the owner has confirmed that the shard is open."""
+    def resume(self, route: Route) -> None:
+        """Send calls on `route`, whose owner has confirmed that the shard is open."""
         self.route = route
 
-    def close(self) -> None:
-        """Record that a call was refused, or that the shard has moved."""
+    def pause(self) -> None:
+        """Hold back further calls, because one was refused or the shard has moved."""
         self.route = None
 
     def begin_call(self) -> None:
