@@ -18,6 +18,7 @@ from casty import (
     CastyError,
     Changed,
     Client,
+    ClusterHandle,
     Context,
     Deleted,
     DistributedActorSystem,
@@ -39,6 +40,7 @@ from casty import (
     UpToDate,
     connect,
     connect_blocking,
+    embedded,
     index,
     unique_index,
 )
@@ -314,6 +316,7 @@ async def following(system: DistributedActorSystem, client: Client, blocking: Bl
 class Payments(Actor[Increment]):
     async def receive(self, msg: Increment, ctx: Context[Increment]) -> None:
         assert_type(await ctx.system.lookup("tally/1", Tally), ActorRef[Increment | ReadCount])
+        assert_type(ctx.system.ref("tally/1"), ReplicatedRef[Any])
         assert_type(ctx.system.ref("tally/1", Tally), ReplicatedRef[Increment | ReadCount])
         assert_type(ctx.system.ref("counter", Counter, node="n1"), ActorRef[Increment | GetCount])
 
@@ -422,6 +425,26 @@ async def distributed_actors(system: DistributedActorSystem, ctx: Context[str]) 
     assert_type(counter, ActorRef[Increment | GetCount])
     assert_type(await counter.ask(GetCount()), int)
     assert_type(ctx.system.ref("counter/b", KeyedCounter), ActorRef[Increment | GetCount])
+
+
+async def application(cluster: ClusterHandle) -> None:
+    assert_type(cluster.ref("tally/a"), ReplicatedRef[Any])
+    assert_type(cluster.ref("tally/a", Tally), ReplicatedRef[Increment | ReadCount])
+    assert_type(cluster.ref("tally/a", ReplicatedActor[Increment]), ReplicatedRef[Increment])
+    cluster.worker(Charge, charge, concurrency=100, stop_timeout=1.0)
+    cluster.worker(Book, lambda job, _: job.parcel)
+    cluster.register_type(Increment, "increment", encode=repr, decode=Increment)
+    assert_type(await anext(cluster.keys("tally", prefix="a")), str)
+    assert_type(await anext(cluster.changes("tally", ReadCount())), Change[int])
+    async with cluster.lease("reports", timeout=1.0) as lease:
+        assert_type(lease, Lease)
+
+
+async def growing_into_a_cluster() -> None:
+    async with embedded("data", lambda _: None) as system:
+        await application(system)
+    async with connect(["a:1"]) as client:
+        await application(client)
 
 
 class Article(ReplicatedActor[str]):

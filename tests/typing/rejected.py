@@ -15,6 +15,7 @@ from casty import (
     ActorSystem,
     Changed,
     Client,
+    ClusterHandle,
     Context,
     Deleted,
     DistributedActorSystem,
@@ -34,7 +35,7 @@ from casty import (
 )
 from casty.testing import Probe
 from casty.types import BlockingClient
-from tests.typing.accepted import Article
+from tests.typing.accepted import Article, application
 from tests.typing.messages import (
     Book,
     Cache,
@@ -277,6 +278,16 @@ async def distributed_actors(system: DistributedActorSystem, client: Client) -> 
     counter = system.ref("counter/a", Counter)
     await counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     return await counter.ask(GetCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+
+
+async def cluster_handle(cluster: ClusterHandle, local: ActorSystem, blocking: BlockingClient) -> None:
+    await application(local)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    await application(blocking)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    await cluster.ref("tally/a", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    cluster.worker(Charge, book)  # type: ignore[misc]  # pyright: ignore[reportArgumentType]
+    # These work on a node, but would fail once the application has become a client.
+    cluster.ref("counter", Counter, node="n2")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue]
+    cluster.replicate("tally", Tally)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
 
 
 unfinished = Unfinished()  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]

@@ -21,6 +21,11 @@ from assistant_handlers import Handlers
 fakes = FakeServices()
 
 
+def start_workers(cluster: casty.ClusterHandle, handlers: Handlers) -> None:
+    cluster.worker(CallModel, handlers.call_model, concurrency=50)
+    cluster.worker(SendWebhook, handlers.send_webhook, concurrency=50)
+
+
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[dict[str, object]]:
     async with (
@@ -28,9 +33,7 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[dict[str, object]]:
         aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(sock_read=60)) as session,
         casty.embedded("data", setup) as system,
     ):
-        handlers = Handlers(session)
-        system.worker(CallModel, handlers.call_model, concurrency=50)
-        system.worker(SendWebhook, handlers.send_webhook, concurrency=50)
+        start_workers(system, Handlers(session))
         yield {"casty": system}
 
 
@@ -40,8 +43,8 @@ Slug = Annotated[str, fastapi.Path(pattern="^[a-z0-9-]{1,40}$")]
 
 
 async def find_conversation(tenant: Slug, name: Slug, request: Request) -> casty.ReplicatedRef[Message]:
-    system: casty.DistributedActorSystem = request.state.casty
-    return system.ref(f"conversation/{tenant}/{name}", Conversation)
+    cluster: casty.ClusterHandle = request.state.casty
+    return cluster.ref(f"conversation/{tenant}/{name}", Conversation)
 
 
 ConversationRef = Annotated[casty.ReplicatedRef[Message], Depends(find_conversation)]
