@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from casty.archive import chains, decisions
 from casty.archive.chains import Chain
 from casty.archive.coverage import Span
-from casty.archive.timelines import Listing, Timeline
+from casty.archive.timelines import Listing
 
 
 def may_expire(listing: Listing, current: Chain) -> bool:
@@ -88,18 +88,29 @@ def kept_chains(listing: Listing, spans: Sequence[Span], usable: Collection[Chai
             last = max(reversed(complete), key=lambda span: span.last_index)
             if last.problem is not None or complete[-1].problem is not None:
                 kept += [span.chain for span in complete]  # an older one may be the last that can be restored
-            elif listing.is_outlived(timeline) or not _is_continued(listing, timeline, last.last_index, usable):
+            elif listing.is_outlived(timeline) or not _is_continued(listing, complete, usable):
                 kept.append(last.chain)
     return sorted(kept)
 
 
-def _is_continued(listing: Listing, timeline: Timeline, end: int, usable: Collection[Chain]) -> bool:
-    """Return whether a later owner was restored from a timeline's last entry, `end`, and has a backup."""
+def _is_continued(listing: Listing, complete: Sequence[Span], usable: Collection[Chain]) -> bool:
+    """Return whether a later owner was restored from the last entry of a timeline, and has a backup.
+
+    Args:
+        listing: The archive's timelines.
+        complete: The timeline's complete chains, oldest first.
+        usable: The archive's chains that have an intact backup, in any timeline.
+    """
+    newest = complete[-1].chain
+    timeline = listing.timeline_of(newest)
+    end = max(span.last_index for span in complete)
     for successor in {listing.timeline_of(chain) for chain in usable}:
         if successor.number <= timeline.number or successor.restored_from is None:
             continue
         (source,) = chains.chains_among([successor.restored_from.chain])
-        if listing.timeline_of(source) == timeline and successor.restored_from.last_index >= end:
+        # Once the next timeline has expired with its record, its chains' times seem to belong to this one.
+        is_own_chain = listing.timeline_of(source) == timeline and source <= newest
+        if is_own_chain and successor.restored_from.last_index >= end:
             return True
     return False
 

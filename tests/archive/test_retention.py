@@ -148,6 +148,19 @@ async def test_nothing_expires_unless_the_leader_is_the_undisputed_owner(
     assert owners.bucket.objects == before
 
 
+async def test_last_chain_stays_after_the_next_timeline_has_expired(cluster: Cluster, owners: Owners) -> None:
+    """[ACTOR-127] The third owner continues the second, which says nothing about the first."""
+    (first,) = owners.add_chains(1)
+    owners.take_over(None)
+    (second,) = owners.add_chains(1)
+    owners.take_over(RestorePoint(second.name, owners.end))
+    third = owners.add_chains(3)
+
+    for _ in range(2):  # the first time removes the second owner's chain and record
+        assert await expire(cluster, owners, third[-1]) == [first]
+    assert chains.chains_in(owners.bucket) == [first, *third[-2:]]
+
+
 async def test_damaged_chain_is_not_one_of_the_newest(cluster: Cluster, owners: Owners) -> None:
     """[ACTOR-127] [ACTOR-129]"""
     own = owners.add_chains(4)
