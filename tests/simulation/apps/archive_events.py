@@ -79,11 +79,23 @@ def require_service(world: World) -> None:
     archive_restores.audit(world)
 
 
-def require_nothing_lost(world: World) -> None:
-    """Require that the archive of a cluster that has shut down gracefully holds all of its commands."""
-    history = world.archive.current
-    if (archived := world.archive.archived_index()) < history.last_command:
-        world.fail("a clean stop loses nothing", f"the archive ends at {archived} of {history.last_command}")
+@contextlib.contextmanager
+def losing_nothing(world: World) -> Generator[None]:
+    """Require that the archive holds all commands after the block, which shuts down all members gracefully.
+
+    The exception is a loss that a member reports. Compaction never waits for the archive, and without a
+    majority the leader cannot begin another chain.
+    """
+    rafts = [node_parts(node.started).raft_host.raft for node in world.running(world.members)]
+    first_line = len(world.trace)
+    yield
+    archived = world.archive.archived_index()
+    needed = world.archive.current.last_command
+    is_compacted = any(raft is not None and raft.log.base_index > archived for raft in rafts)
+    if is_compacted and any(health.UNARCHIVED in line for line in world.trace[first_line:]):
+        world.counts["clean stops that reported a loss"] += 1
+    elif archived < needed:
+        world.fail("a clean stop loses nothing", f"the archive ends at {archived} of {needed}")
 
 
 def _start_burst(world: World) -> None:
@@ -174,22 +186,14 @@ def clean_stop(world: World) -> None:
     world.wait(world.rng.uniform(0, 0.5))
     world.kept_down += world.members
     members = world.running(world.rng.sample(world.members, len(world.members)))
-    rafts = [node_parts(node.started).raft_host.raft for node in members]
-    first_line = len(world.trace)
     interval = world.rng.choice((0.0, 0.0, world.commit_seconds, 0.3))
-    for node in members:
-        node.leave()
-        world.wait(interval)
-    world.wait_until(
-        "a shutdown finishes", lambda: all(node.process.is_over for node in members), "all members"
-    )
-    # Compaction never waits for the archive, and without a majority the leader cannot begin another chain.
-    archived = world.archive.archived_index()
-    is_compacted = any(raft is not None and raft.log.base_index > archived for raft in rafts)
-    if is_compacted and any(health.UNARCHIVED in line for line in world.trace[first_line:]):
-        world.counts["clean stops that reported a loss"] += 1
-    else:
-        require_nothing_lost(world)
+    with losing_nothing(world):
+        for node in members:
+            node.leave()
+            world.wait(interval)
+        world.wait_until(
+            "a shutdown finishes", lambda: all(node.process.is_over for node in members), "all members"
+        )
     world.bring_up()
 
 
@@ -246,7 +250,7 @@ def _run_with_wrong_clock(world: World) -> None:
 
 
 def clock_jump(world: World) -> None:
-    """Set all members' clocks ahead twice, each time by more than the retention period, and correct them.
+    """Set all members' clocks ahead by more than the retention period, once or twice, and correct them.
 
     The cluster's time stays ahead. The newest chains must survive, and a restore to a true time must not
     silently leave out the changes that are dated too late.
@@ -257,7 +261,7 @@ def clock_jump(world: World) -> None:
     jump = (settings_of(world).days + ERASURE_DAYS) * DAY_SECONDS
     world.loses_sessions_until = math.inf
     model.first_jump_time = min(model.first_jump_time, 1000 * (world.true_time - CLOCK_ERROR_SECONDS))
-    for _ in range(2):
+    for _ in range(world.rng.choice((1, 2))):
         world.note(f"the clocks of all members jump by {jump:g} s")
         model.clock_lead += jump
         for host in world.members:

@@ -135,6 +135,8 @@ def cloned_volumes(world: World) -> None:
         listing = model.list_archive()
         return listing.has_conflict(listing.current)
 
+    if world.rng.random() < 0.5:
+        model.storage.conditions = bucket.DOWN  # so that the clone may be the first to write
     world.wait(world.rng.choice((0.0, 0.0, 3.0)))
     with clone.running():
         clone.require_writes()

@@ -74,9 +74,8 @@ def _simulate(world: World) -> None:
     health.require_status(world, down=[])
     health.require_one_connection(world)
     health.require_no_leaks(world, sizes)
-    health.require_clean_shutdown(world)
-    if world.plan.archive is not None:
-        archive_events.require_nothing_lost(world)
+    with contextlib.nullcontext() if world.plan.archive is None else archive_events.losing_nothing(world):
+        health.require_clean_shutdown(world)
 
 
 def _run_round(world: World, round_: Round, number: int) -> None:
