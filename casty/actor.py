@@ -709,7 +709,9 @@ type Interceptor = Callable[[Operation, ActorRef[Any], Any], AbstractContextMana
 
 For `enqueue` and `work`, the receiver is the actor that enqueued the job, and the message is the job."""
 
-type Progress = Literal["still queued", "still being handled", "handled without a reply"]
+type Progress = Literal[
+    "waiting for on_start to return", "still queued", "still being handled", "handled without a reply"
+]
 """How far an ask has progressed, for the message of `AskTimeoutError`."""
 
 

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from casty.base.containers import OrderedSet
 from casty.base.logs import logger_of
-from casty.distributed.plan import newly_assigned, shards_to_close
-from casty.distributed.shard import HostedType, Shard
+from casty.distributed.plan import newly_assigned, seconds_to_stay_open, shards_to_close
+from casty.distributed.shard import HostedType, Losses, Shard
 from casty.distributed.tables import TableClient, TableCopy
 from casty.node.node import Node
 from casty.replicated.leases.client import Lease
@@ -26,6 +26,9 @@ CANCEL_ROUNDS: Final = 16
 """How often the hooks of cancelled actors are cancelled in turn, each time after half of the time left."""
 
 CANCEL_SECONDS_MIN: Final = 0.001
+
+POLL_SECONDS: Final = 0.02
+"""How often a host with too many open shards checks whether a busy one has become idle."""
 
 
 class LeasedShards:
@@ -44,6 +47,10 @@ class LeasedShards:
         self._lease = lease
         self._is_leaving = False
         self._is_aborted = False
+        self._close_busy_at: float | None = None
+        """When busy shards stop waiting to become idle, or None while the host is within its quota."""
+        self._losses = Losses()
+        """The work that was cut off, and has not been logged yet."""
         self._changed = asyncio.Event()
         self._emptied: list[tuple[int, int]] = []
         """The number and token of each shard that has been emptied, but not yet reported."""
@@ -69,9 +76,13 @@ class LeasedShards:
     def on_table_changed(self) -> None:
         self._changed.set()
 
-    def leave(self) -> None:
-        """Begin to hand over every shard. `serve` returns when that is done."""
+    def leave(self, timeout: float | None) -> None:
+        """Begin to hand over every shard. `serve` returns when that is done.
+
+        `timeout` is the number of seconds after which the caller will call `abort`, or None for no limit.
+        """
         self._is_leaving = True
+        self._close_busy_at = self._node.loop.time() + seconds_to_stay_open(self._hosted.stop_timeout, timeout)
         self._changed.set()
         announcement = shard_table.encode_leave(self._node_id, self._lease.token)
         # Unlike the other reports, this one is never cancelled: it marks the shutdown as graceful (SHARD-3).
@@ -92,7 +103,9 @@ class LeasedShards:
             self._close_excess()
             if self._is_leaving and all(shard.emptied.is_set() for shard in self.shards.values()):
                 return
-            await self._changed.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None if self._close_busy_at is None else POLL_SECONDS):
+                    await self._changed.wait()
 
     def _open_assigned(self) -> None:
         table = self._copy.table
@@ -101,28 +114,45 @@ class LeasedShards:
         known = {number: shard.token for number, shard in self.shards.items()}
         for number in newly_assigned(table, self._node_id, self._lease.token, known):
             token = table.tokens[number]
-            self.shards[number] = Shard(self._node, self._hosted, token, self._lease, self._check_lease)
+            self.shards[number] = Shard(
+                self._node, self._hosted, token, self._lease, check_lease=self._check_lease, losses=self._losses
+            )
 
     def _close_excess(self) -> None:
+        """Close shards until the host is within its quota. A leaving host has a quota of 0."""
         quota = shard_table.SHARDS
         if self._is_leaving:
             quota = 0
         elif self._copy.table is not None:
             quota = self._copy.table.quotas().get(self._node_id, quota)
-        open_shards = {number: shard.actor_count for number, shard in self.shards.items() if shard.is_open}
-        stopping = sum(shard.actor_count for shard in self.shards.values() if not shard.is_open)
-        for number in shards_to_close(open_shards, quota, stopping):
+        open_shards = {number: shard for number, shard in self.shards.items() if shard.is_open}
+        if len(open_shards) <= quota:
+            self._close_busy_at = None
+            return
+        now = self._node.loop.time()
+        if self._close_busy_at is None:
+            # A leaving host gets here only for a shard that was assigned after it had closed all others.
+            seconds = 0.0 if self._is_leaving else seconds_to_stay_open(self._hosted.stop_timeout, None)
+            self._close_busy_at = now + seconds
+        may_wait = now < self._close_busy_at and self._has_successor()
+        stopping = sum(shard.actor_count - shard.busy_count for shard in self._closing())
+        for number in shards_to_close(open_shards, quota, stopping, may_wait=may_wait):
             shard = self.shards[number]
             shard.close()
             self._start_task(self._release_when_stopped(number, shard))
 
+    def _has_successor(self) -> bool:
+        """Return whether the table lists another host that can take over shards."""
+        table = self._copy.table
+        return table is not None and any(node_id != self._node_id for node_id in table.quotas())
+
     async def _release_when_stopped(self, number: int, shard: Shard) -> None:
         """Wait until the actors of a closed shard have stopped, then report the shard as free."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._hosted.stop_timeout):
-                await shard.emptied.wait()
+        await self._wait_while_draining(shard)
         shard.cancel()
         await shard.emptied.wait()
+        if self._losses and not self._is_leaving and not self._closing():
+            self._log_losses("a move stalled; raise the stop_timeout of the class above its longest handler")
         self._changed.set()
         self._emptied.append((number, shard.token))
         await asyncio.sleep(0)  # so that shards that were emptied together share one log entry
@@ -130,6 +160,16 @@ class LeasedShards:
         self._emptied = []
         if emptied:
             await self._client.update(self._hosted.name, shard_table.encode_release(emptied))
+
+    async def _wait_while_draining(self, shard: Shard) -> None:
+        """Wait until a closed shard is empty, or its actors have begun no message for `stop_timeout`."""
+        while not shard.emptied.is_set():
+            queued_before = shard.queued
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._hosted.stop_timeout):
+                    await shard.emptied.wait()
+            if shard.queued >= queued_before:
+                return
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._node.create_task(work, eager=True)
@@ -153,10 +193,14 @@ class LeasedShards:
                 async with asyncio.timeout(max((deadline - loop.time()) / 2, CANCEL_SECONDS_MIN)):
                     for shard in self._occupied():
                         await shard.emptied.wait()
-                return
+                break
             for shard in self._occupied():
                 shard.cancel_hooks()
                 await asyncio.sleep(0)
+        if self._losses and self._is_leaving:
+            self._log_losses("it is shutting down; raise shutdown_timeout, or the stop_timeout of the class")
+        elif self._losses:
+            self._log_losses("it has lost its lease")
         remaining = sum(shard.actor_count for shard in self._occupied())
         if remaining:
             logger.error(
@@ -166,5 +210,16 @@ class LeasedShards:
                 self._node_id,
             )
 
+    def _log_losses(self, cause: str) -> None:
+        """Log one error that counts all the work that was cut off since the previous one."""
+        text = "node %s could not stop its %r actors in time (%s): %s"
+        logger.error(text, self._node_id, self._hosted.name, str(self._losses), cause)
+        self._losses.clear()
+
+    def _closing(self) -> list[Shard]:
+        """Return the closed shards that still have actors."""
+        return [shard for shard in self._occupied() if not shard.is_open]
+
     def _occupied(self) -> list[Shard]:
+        """Return the shards that are open, or still have actors."""
         return [shard for shard in self.shards.values() if not shard.emptied.is_set()]

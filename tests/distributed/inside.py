@@ -9,6 +9,7 @@ from casty.cluster.system import parts_of
 from casty.distributed.host import HostStatus
 from casty.replicated.leases.shards import tables_in
 from casty.replicated.protocol.shard_table import ShardTable
+from casty.replicated.protocol.shard_table import shard_of as shard_of
 from casty.values.packing import pack
 
 

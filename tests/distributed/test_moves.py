@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 from collections import Counter
 from functools import partial
 
@@ -12,6 +13,7 @@ import pytest
 from casty import CastyError, DistributedActorSystem
 from casty.testing import Cluster
 from casty.types import DeadLetter
+from tests.distributed.inside import shard_of, tables_of
 from tests.distributed.rooms import DURATION, Journal, Note, Room, Where, host_of, room
 
 pytestmark = pytest.mark.extended
@@ -78,15 +80,89 @@ async def test_a_scale_out_and_a_rolling_restart_lose_and_reorder_nothing(cluste
     assert sum(map(len, tokens)) > len(keys)
 
 
+def errors_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+async def test_a_new_host_takes_idle_shards_rather_than_busy_ones(cluster: Cluster) -> None:
+    """[ACTOR-112] Handlers that outlast the `stop_timeout` finish, and the new host gets its share at once."""
+    journal = Journal()
+    system, old = await start_with_one_host(cluster, journal)
+    busy = asyncio.gather(*(room(system, key).ask(Note(1, 20), timeout=30) for key in range(40)))
+    await asyncio.sleep(1)
+    new = await cluster.add_node(journal.host)
+    await asyncio.sleep(1)
+    assert Counter(tables_of(cluster.systems["n1"])["room"].owners) == {old: 128, new: 128}
+    assert await busy == [1] * 40
+
+
+@pytest.mark.parametrize("is_leaving", [False, True])
+async def test_a_moving_actor_finishes_a_backlog_longer_than_the_stop_timeout(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, *, is_leaving: bool
+) -> None:
+    """[ACTOR-112] More than half of the shards are busy, so some of those have to move."""
+    monkeypatch.setattr(Room, "stop_timeout", 1.0)
+    journal = Journal()
+    system = await cluster.start(1)
+    old = await cluster.add_node(journal.host, shutdown_timeout=20)
+    keys = {shard_of(str(key)): str(key) for key in range(300)}.values()
+    assert len(keys) > 128
+    for key, number in itertools.product(keys, range(5)):
+        await room(system, key).send(Note(number, 0.9))
+    await asyncio.sleep(0.5)
+    new = await cluster.add_node(journal.host)
+    if is_leaving:
+        await cluster.stop(old)
+    await asyncio.sleep(6)
+    assert journal.notes == {key: list(range(5)) for key in keys}
+    assert tables_of(cluster.systems["n1"])["room"].owners.count(new) == (256 if is_leaving else 128)
+
+
+async def test_a_busy_actor_on_a_leaving_host_does_not_block_the_rest_of_its_shard(cluster: Cluster) -> None:
+    """[ACTOR-112] This includes an actor that has yet to start."""
+    journal = Journal(start_seconds=0.1)
+    system = await cluster.start(1)
+    old = await cluster.add_node(journal.host, shutdown_timeout=20)
+    neighbor = next(key for key in itertools.count() if shard_of(str(key)) == shard_of("busy"))
+    await host_of(room(system, "busy"))
+    await room(system, "busy").send(Note(1, 4))
+    new = await cluster.add_node(journal.host)
+    await asyncio.sleep(0.5)
+    stopping = asyncio.create_task(cluster.stop(old))
+    await asyncio.sleep(0.5)
+    for number in range(2):
+        await room(system, neighbor).ask(Note(number), timeout=0.5)
+    await stopping
+    assert journal.notes["busy"] == [1]
+    assert await host_of(room(system, "busy")) == new
+
+
+async def test_one_error_counts_the_work_that_a_shutdown_cuts_off(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-112]"""
+    monkeypatch.setattr(Room, "stop_timeout", None)
+    journal = Journal(stop_seconds=3600)
+    system = await cluster.start(1)
+    host = await cluster.add_node(journal.host, shutdown_timeout=1)
+    await host_of(room(system, "idle"))
+    for key, number in itertools.product(range(2), range(4)):
+        await room(system, key).send(Note(number, 3600))
+    await asyncio.sleep(1)
+    await cluster.stop(host)
+    (error,) = errors_in(caplog)
+    assert "saves cancelled in on_stop: 3, handlers cancelled: 2, sends discarded: 6" in error
+
+
 async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-112] The asks behind it go to the new instance, and the sends become dead letters."""
     monkeypatch.setattr(Room, "stop_timeout", 8.0)
     journal = Journal()
     letters: list[DeadLetter] = []
     system = await cluster.start(1)
-    old = await cluster.add_node(journal.host, on_dead_letter=letters.append, shutdown_timeout=20)
+    old = await cluster.add_node(journal.host, on_dead_letter=letters.append, shutdown_timeout=40)
     ref = room(system, "a")
     await host_of(ref)
     calls = [ref.ask(Note(1, 7), timeout=30), ref.ask(Note(2, 60), timeout=30), ref.send(Note(3))]
@@ -99,6 +175,8 @@ async def test_a_handler_that_outlasts_the_stop_timeout_is_cancelled(
     assert cancelled.effect == "maybe"
     assert [letter.message for letter in letters] == [Note(3)]
     assert journal.notes["a"] == [1, 4]
+    (error,) = errors_in(caplog)
+    assert "handlers cancelled: 1, sends discarded: 1" in error
 
 
 async def test_the_shutdown_timeout_limits_a_handover(

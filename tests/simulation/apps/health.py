@@ -86,6 +86,9 @@ class LogChecker(TraceHandler):
                 world.violate("no harmless message is quarantined", text)
         elif "exceeded the stop_timeout" in text and _was_frozen(world, host):
             world.counts["on_stop timed out in a frozen process"] += 1
+        elif "could not stop its 'room' actors in time" in text:
+            if world.rooms.is_graceful:
+                world.violate("graceful operations cut off no work", text)
         elif "--take-over" in text:
             if not world.archive.expects_refusal:
                 world.violate("the archive never refuses its only owner", text)

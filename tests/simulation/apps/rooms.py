@@ -171,6 +171,11 @@ class Rooms:
         """For each key, the first instance whose token is comparable, after tokens have restarted."""
         self._tokens_have_restarted = False
 
+    @property
+    def is_graceful(self) -> bool:
+        """Whether only graceful operations are under way, which must lose no send and no save."""
+        return self.calm_since < math.inf
+
     def running(self, key: str) -> Instance | None:
         """Return the latest instance of `key`, unless it has ended."""
         return next((each for each in self.instances[key][-1:] if each.is_running), None)
