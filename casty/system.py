@@ -258,29 +258,9 @@ class ActorSystem(Spawner, RefFactory):
     # `DistributedActorSystem` overrides some of these.
 
     async def _shut_down(self) -> None:
-        """Run every shutdown phase, even if an earlier one fails."""
-        try:
-            self._refuse_work()
-            await self._announce_leave()
-        finally:
-            try:
-                await self._stop_actors()
-            finally:
-                await self._disconnect()
-
-    def _refuse_work(self) -> None:
-        """Refuse new top-level actors (shutdown phase 1)."""
+        """Refuse new top-level actors, then drain and stop every actor."""
         self._registry.is_closed = True
-
-    async def _announce_leave(self) -> None:
-        """In a cluster, notify the peers that this node is leaving (shutdown phase 2)."""
-
-    async def _stop_actors(self) -> None:
-        """Drain and stop every actor (shutdown phase 3)."""
         await self._registry.stop_all(self._shutdown_timeout)
-
-    async def _disconnect(self) -> None:
-        """In a cluster, disconnect from the peers and release resources (shutdown phases 4 to 7)."""
 
     def _lookup_here(self, name: str, actor: type[Receiver[Any]] | None) -> ActorRef[Any] | None:
         """Return a ref to the local actor with the given name, or None if there is no such actor.

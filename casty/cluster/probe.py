@@ -31,6 +31,7 @@ class Probe:
     """Determines a member's health by comparing its last applied index with the leader's commit index."""
 
     def __init__(self, host: RaftHost, check: CompatibilityCheck) -> None:
+        self.is_shutting_down = False
         self._check = check
         self._host = host
         self._commits: deque[Index] = deque(maxlen=BEHIND_TICKS)
@@ -53,7 +54,7 @@ class Probe:
         node = self._host.node
         if node.failure.error is not None:
             return NodeHealth(False, False, f"Raft has stopped on this node: {node.failure.error}")
-        if node.registry.is_closed:
+        if self.is_shutting_down:
             return NodeHealth(not node.is_ending, False, "it is shutting down")
         if not node.start_finished.is_set():
             return NodeHealth(True, False, "it has not started yet")

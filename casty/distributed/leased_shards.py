@@ -46,6 +46,7 @@ class LeasedShards:
         self._hosted = hosted
         self._lease = lease
         self._is_leaving = False
+        self._has_announced_leave = False
         self._is_aborted = False
         self._close_busy_at: float | None = None
         """When busy shards stop waiting to become idle, or None while the host is within its quota."""
@@ -76,17 +77,40 @@ class LeasedShards:
     def on_table_changed(self) -> None:
         self._changed.set()
 
-    def leave(self, timeout: float | None) -> None:
-        """Begin to hand over every shard. `serve` returns when that is done.
-
-        `timeout` is the number of seconds after which the caller will call `abort`, or None for no limit.
-        """
-        self._is_leaving = True
-        self._close_busy_at = self._node.loop.time() + seconds_to_stay_open(self._hosted.stop_timeout, timeout)
-        self._changed.set()
+    def announce_leave(self) -> None:
+        """Tell the table to assign no more shards to this host. The current ones stay open until `leave`."""
+        if self._has_announced_leave:
+            return
+        self._has_announced_leave = True
         announcement = shard_table.encode_leave(self._node_id, self._lease.token)
         # Unlike the other reports, this one is never cancelled: it marks the shutdown as graceful (SHARD-3).
         self._node.create_task(self._client.update(self._hosted.name, announcement), eager=True)
+
+    def leave(self, timeout: float | None) -> None:
+        """Begin to hand over every shard. `serve` returns when that is done.
+
+        `timeout` is the number of seconds after which the caller will call `cancel_handlers`, if any.
+        """
+        self.announce_leave()
+        self._is_leaving = True
+        self._close_busy_at = self._node.loop.time() + seconds_to_stay_open(self._hosted.stop_timeout, timeout)
+        self._changed.set()
+
+    async def cancel_handlers(self) -> None:
+        """Stop all actors of a leaving host now. The lease is still renewed, so their `on_stop` can save."""
+        for number, shard in list(self.shards.items()):
+            was_open = shard.is_open
+            has_actors = shard.actor_count > 0
+            shard.cancel()
+            if was_open:
+                self._start_task(self._release_when_stopped(number, shard))
+            if has_actors:
+                await asyncio.sleep(0)  # so that Raft keeps running on a host with many actors
+
+    def cancel_hooks(self) -> None:
+        """Cancel the `on_stop` hooks that are still running."""
+        for shard in self._occupied():
+            shard.cancel_hooks()
 
     def abort(self) -> None:
         """Refuse all further calls, and make `serve` return without waiting for the actors."""

@@ -45,6 +45,9 @@ logger = logger_of(__name__)
 NAME_BYTES_MAX = 255
 """Maximum length of an actor name in UTF-8. It also bounds how much text a peer can make this node log."""
 
+ABORT_ROUNDS = 16
+"""How often `abort_all` cancels the actors. An actor whose handler is cancelled goes on to run `on_stop`."""
+
 NAMED_MAX = 10
 """Maximum number of actors listed in one log line."""
 
@@ -186,6 +189,21 @@ class Registry(Host["Cell"]):
                 cell.kill()
             for cell in roots:
                 await cell.wait_stopped()
+
+    async def abort_all(self) -> None:
+        """Cancel whatever the actors are still running after `stop_all` was interrupted, even `on_stop`."""
+        logger.error(
+            "%d actors%s had not finished on_stop at the shutdown's deadline and will be cancelled, so they "
+            "may not have saved their state; raise shutdown_timeout",
+            len(self._cells),
+            self.on_node(),
+        )
+        for _ in range(ABORT_ROUNDS):
+            for cell in list(self._cells.values()):
+                cell.close(drain=False)
+                if cell.task is not None:
+                    cell.task.cancel()
+            await asyncio.sleep(0)
 
     def is_called_by_actor(self) -> bool:
         """Return whether the current task belongs to an actor."""

@@ -21,6 +21,7 @@ from casty import (
     SystemStoppedError,
 )
 from casty.log.disk.writer import open_storage
+from casty.log.host import RaftHost
 from casty.network import connection as connection_module
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
@@ -58,6 +59,28 @@ async def test_actors_can_use_the_network_until_they_have_stopped() -> None:
         assert heard == [0, 0]
         with pytest.raises(SystemStoppedError):
             await b.spawn(Echo)
+
+
+async def test_a_failed_step_does_not_skip_the_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-26] The actors still stop before the connections close, and `shutdown` raises the error."""
+
+    async def fail(host: RaftHost) -> None:
+        raise OSError("nobody listens")
+
+    heard: list[Any] = []
+    async with client(node_id="a") as a:
+        await a.spawn(Counter, name="counter")
+
+        async def run_and_stop() -> None:
+            async with client(a, node_id="b") as b:
+                await b.spawn(Asker, ref=await b.lookup("counter", timeout=BOUND), heard=heard)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(RaftHost, "transfer_leadership", fail)
+            with pytest.raises(OSError, match="nobody listens"):
+                await run_and_stop()
+        assert heard == [0]
+        await until(lambda: not a.peers)
 
 
 @pytest.mark.extended

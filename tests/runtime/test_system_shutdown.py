@@ -205,37 +205,6 @@ async def test_an_actor_may_stop_itself_or_its_parent_through_the_system(notes: 
     assert notes == ["child goes on", "child stops", "parent stops", "goes on", "other stops"]
 
 
-def test_the_phases_of_a_shutdown_come_in_order_whatever_fails() -> None:
-    """[ACTOR-26] A distributed system extends these phases, so each must run even if an earlier one raises."""
-    phases: list[str] = []
-
-    class Phased(ActorSystem):
-        def _refuse_work(self) -> None:
-            phases.append("refuse")
-            super()._refuse_work()
-
-        async def _announce_leave(self) -> None:
-            phases.append("announce")
-            raise OSError("nobody listens")
-
-        async def _stop_actors(self) -> None:
-            phases.append("stop")
-            await super()._stop_actors()
-            raise OSError("nobody stops")
-
-        async def _disconnect(self) -> None:
-            phases.append("disconnect")
-            await super()._disconnect()
-
-    async def main() -> None:
-        async with Phased() as system:
-            await system.spawn(Worker, notes=phases)
-
-    with pytest.raises(OSError, match="nobody stops"):
-        run(main())
-    assert phases == ["refuse", "announce", "stop", "worker stops", "disconnect"]
-
-
 async def test_shutdown_stops_idle_actors_without_a_task_for_each(system: ActorSystem) -> None:
     """[ACTOR-26] [ACTOR-15]"""
 

@@ -364,7 +364,7 @@ class LeaseClient:
         for task in filter(None, in_use.values()):
             task.cancel()
         self._unused.set()
-        self._disown()
+        self.disown()
         for renewer in self._renewers:
             renewer.lose("another cluster has replaced the one that granted it")
 
@@ -384,9 +384,9 @@ class LeaseClient:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_SECONDS):
                 await self._unused.wait()
-        self._disown()  # this node may start again, and take the lease at once
+        self.disown()  # this node may start again, and take the lease at once
 
-    def _disown(self) -> None:
+    def disown(self) -> None:
         """Make `Lease.is_held` false for all of this client's leases."""
         for renewer in self._renewers:
             renewer.deadlines.end()

@@ -1,0 +1,101 @@
+"""Keeps the quorum while a whole deployment stops, so that its distributed actors can still save."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from casty.base.logs import logger_of
+from casty.cluster.events import Events, View
+from casty.log.host import RaftHost
+from casty.replicated.leases.shards import tables_in
+from casty.replicated.protocol.shard_table import ShardTable
+from casty.replicated.store.state_machine import Store
+
+logger = logger_of(__name__)
+
+SIGNAL_SECONDS: Final = 2
+"""How much later than the members a host may be told to stop."""
+
+POLL_SECONDS: Final = 0.02
+"""How often a waiting member checks whether the hosts have finished."""
+
+
+def is_needed_for_quorum(view: View) -> bool:
+    """Return whether there is a quorum with this voter, but none among the other voters that are staying."""
+    voters = set(view.members.voters)
+    quorum = len(voters) // 2 + 1
+    connected = voters & view.nodes
+    staying = connected - view.leaving
+    return len(staying) < quorum <= len(connected) + 1
+
+
+class QuorumGuard:
+    """Delays the exit of a voter that the quorum needs, while hosts are shutting down too (ACTOR-112)."""
+
+    def __init__(self, host: RaftHost, events: Events, store: Store) -> None:
+        """Create the guard at the moment when the shutdown begins."""
+        self._raft_host = host
+        self._events = events
+        self._store = store
+        self._clock = asyncio.get_running_loop().time
+        self._signals_end = self._clock() + SIGNAL_SECONDS
+        self._known_hosts: set[str] = set()
+        """The nodes that have been hosts at any time during this shutdown."""
+
+    def record_hosts(self) -> None:
+        """Remember the current hosts. A table forgets a host before that node has finished shutting down."""
+        for table in self._tables():
+            self._known_hosts.update(table.hosts)
+
+    async def wait_for_hosts(self) -> None:
+        """Wait until no host needs this member any longer. The caller must limit the time."""
+        if not self._awaited_hosts():
+            return
+        await self._exchange_announcements()
+        has_logged = False
+        while is_needed_for_quorum(self._view()) and (hosts := self._awaited_hosts()):
+            if not has_logged:
+                has_logged = True
+                text = "node %s is needed for the quorum, and waits for these hosts of distributed actors: %s"
+                logger.info(text, self._raft_host.node.known_as, ", ".join(sorted(hosts)))
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _exchange_announcements(self) -> None:
+        """Make sure that of two voters that stop together, at least one knows about the other.
+
+        A pong follows the peer's own announcement, so the two cannot each count on the other to stay.
+        """
+        mesh = self._raft_host.mesh
+        voters = self._view().members.voters
+        self._events.leave()  # again, for the peers that have connected since the shutdown began
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SIGNAL_SECONDS):
+                await mesh.pings.reach(each for each in mesh.routes.all() if each.node_id in voters)
+
+    def _awaited_hosts(self) -> set[str]:
+        """Return the connected hosts that are shutting down, or whose signal may still be on its way."""
+        view = self._view()
+        if not view.nodes or self._raft_host.node.known_as not in view.members.voters:
+            return set()
+        self.record_hosts()
+        # A host still stops its ordinary actors after it has left the tables. Voters cannot wait for each
+        # other to do that, because none of them would go first.
+        awaited = (self._known_hosts & view.leaving) - set(view.members.voters)
+        for table in self._tables():
+            if self._clock() < self._signals_end:
+                awaited.update(table.hosts)
+            else:
+                awaited.update(table.leaving, view.leaving.intersection(table.hosts))
+        return awaited & view.nodes
+
+    def _view(self) -> View:
+        return self._events.view(include_cli=False)
+
+    def _tables(self) -> list[ShardTable]:
+        """Return the shard tables in this member's store, or none if Raft is not running."""
+        node = self._raft_host.node
+        if not node.start_finished.is_set() or node.failure.error is not None:
+            return []
+        return list(tables_in(self._store.data).values())

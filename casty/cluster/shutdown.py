@@ -1,0 +1,187 @@
+"""The graceful shutdown of a node: the order of its steps, and the deadline that they share (ACTOR-26).
+
+The deadline is `shutdown_timeout` plus `RESERVED_SECONDS` after the shutdown began. Each step has a cutoff,
+which keeps it from using the time that is reserved for later steps. A step that finishes early leaves its time
+to the next one, so an idle node stops within milliseconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncGenerator, Generator
+from enum import IntEnum
+from typing import Final
+
+from casty.archive.archiver import STOP_BACKUP_SECONDS, STOP_SEGMENTS_SECONDS
+from casty.base.logs import logger_of
+from casty.cluster.parts import Parts
+from casty.cluster.quorum_guard import SIGNAL_SECONDS, QuorumGuard
+from casty.network.connection import LINGER_SECONDS
+
+logger = logger_of(__name__)
+
+
+class Cutoff(IntEnum):
+    """When a step ends at the latest, in seconds after `shutdown_timeout`. Waits for the archive are extra."""
+
+    DISTRIBUTED_HANDLERS = 0
+    DISTRIBUTED_SAVES = 5
+    OTHER_HOSTS = DISTRIBUTED_SAVES + SIGNAL_SECONDS
+    LEADERSHIP_TRANSFER = 10
+    ORDINARY_HANDLERS = 15
+    ORDINARY_SAVES = 20
+    MESSAGES_IN_FLIGHT = 23
+
+
+RESERVED_SECONDS: Final = max(Cutoff) + LINGER_SECONDS + STOP_BACKUP_SECONDS + STOP_SEGMENTS_SECONDS
+"""How much longer than `shutdown_timeout` a shutdown can take. A process manager must allow for both."""
+
+POLL_SECONDS: Final = 0.02
+"""How often the last host checks whether its jobs and actors have finished their work."""
+
+
+class Deadline:
+    """Converts the cutoffs of one shutdown to seconds from now."""
+
+    def __init__(self, shutdown_timeout: float | None, job_seconds: float) -> None:
+        """Start the clock. `job_seconds` is the longest `stop_timeout` of the node's workers."""
+        self._clock = asyncio.get_running_loop().time
+        self._timeout = math.inf if shutdown_timeout is None else shutdown_timeout
+        # Without a timeout, a host that is never idle must still close its shards at some point.
+        half = Cutoff.DISTRIBUTED_SAVES if shutdown_timeout is None else shutdown_timeout / 2
+        self.close_shards_at = self._clock() + max(half, job_seconds)
+        """The time of the event loop at which the last host stops waiting for its jobs and actors."""
+        self._timeout_at = self.close_shards_at + self._timeout / 2
+
+    def seconds_until(self, cutoff: Cutoff) -> float | None:
+        """Return the time that is left before a cutoff, or None if the shutdown has no timeout."""
+        if math.isinf(self._timeout):
+            return None
+        return max(0.0, self._timeout_at + cutoff - self._clock())
+
+    def seconds_to_drain(self, cutoff: Cutoff) -> float | None:
+        """Return how long actors may work on their mailboxes, which is never more than `shutdown_timeout`."""
+        seconds = self.seconds_until(cutoff)
+        return None if seconds is None else min(seconds, self._timeout)
+
+    @contextlib.asynccontextmanager
+    async def limit(self, cutoff: Cutoff) -> AsyncGenerator[asyncio.Timeout]:
+        """Cancel the block at a cutoff, and continue after it."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self.seconds_until(cutoff)) as timeout:
+                yield timeout
+
+    @contextlib.contextmanager
+    def paused(self) -> Generator[None]:
+        """Postpone the cutoffs by the duration of the block, which spends time that was reserved for it."""
+        began = self._clock()
+        try:
+            yield
+        finally:
+            self._timeout_at += self._clock() - began
+
+
+class Shutdown:
+    """One graceful shutdown of a node, which need not have started."""
+
+    def __init__(self, parts: Parts, shutdown_timeout: float | None) -> None:
+        self._parts = parts
+        self._registry = parts.node.registry
+        self._deadline = Deadline(shutdown_timeout, parts.workers.longest_stop_timeout)
+        self._quorum = QuorumGuard(parts.raft_host, parts.cluster_events, parts.engine.store)
+        self._stopping_workers: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        """Run the steps in order. A step runs even if an earlier one has failed."""
+        steps = (
+            self._announce,
+            self._wait_for_local_callers,
+            self._hand_over_shards,
+            self._finish_jobs,
+            self._wait_for_other_hosts,
+            self._transfer_leadership,
+            self._stop_ordinary_actors,
+            self._wait_for_messages_in_flight,
+            self._disconnect,
+        )
+        async with contextlib.AsyncExitStack() as stack:
+            for step in reversed(steps):
+                stack.push_async_callback(step)
+
+    async def _announce(self) -> None:
+        """Report "not ready", notify the peers, and take no more jobs or shards."""
+        parts = self._parts
+        parts.probe.is_shutting_down = True
+        parts.cluster_events.leave()
+        parts.router.announce_leave()
+        self._quorum.record_hosts()
+        if parts.workers.by_class:
+            self._stopping_workers = asyncio.create_task(parts.workers.stop())
+
+    async def _wait_for_local_callers(self) -> None:
+        """On the last host, keep the shards open while this node's jobs and actors may still call them."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(self._deadline.close_shards_at):
+                while self._parts.router.is_last_host and self._is_busy():
+                    await asyncio.sleep(POLL_SECONDS)
+
+    def _is_busy(self) -> bool:
+        if self._stopping_workers is not None and not self._stopping_workers.done():
+            return True
+        if self._parts.router.has_unconfirmed_sends:
+            return True
+        return any(cell.is_busy and not cell.ref.address.startswith("$") for cell in self._registry.cells())
+
+    async def _hand_over_shards(self) -> None:
+        """Stop the distributed actors. Their `on_stop` may need `spawn`, ordinary actors, peers and the log."""
+        deadline = self._deadline
+        try:
+            async with deadline.limit(Cutoff.OTHER_HOSTS):
+                await self._parts.router.leave(
+                    deadline.seconds_to_drain(Cutoff.DISTRIBUTED_HANDLERS),
+                    deadline.seconds_until(Cutoff.DISTRIBUTED_SAVES),
+                )
+        finally:
+            self._registry.is_closed = True
+
+    async def _finish_jobs(self) -> None:
+        """Wait for the workers, whose `stop_timeout` the deadline allows for."""
+        if self._stopping_workers is not None:
+            await self._stopping_workers
+
+    async def _wait_for_other_hosts(self) -> None:
+        async with self._deadline.limit(Cutoff.OTHER_HOSTS):
+            await self._quorum.wait_for_hosts()
+
+    async def _transfer_leadership(self) -> None:
+        """Transfer leadership while the ordinary actors can still answer the messages that are on their way."""
+        await self._complete_archive()  # only a leader can, and the successor may be stopping too
+        async with self._deadline.limit(Cutoff.LEADERSHIP_TRANSFER):
+            await self._parts.raft_host.transfer_leadership()
+
+    async def _stop_ordinary_actors(self) -> None:
+        async with self._deadline.limit(Cutoff.ORDINARY_SAVES) as limit:
+            await self._registry.stop_all(self._deadline.seconds_to_drain(Cutoff.ORDINARY_HANDLERS))
+        if limit.expired():
+            await self._registry.abort_all()
+
+    async def _wait_for_messages_in_flight(self) -> None:
+        """Wait until the messages that this node has sent are confirmed, and its leases are released."""
+        if self._parts.node.is_started:
+            async with self._deadline.limit(Cutoff.MESSAGES_IN_FLIGHT):
+                await self._parts.drain()
+
+    async def _disconnect(self) -> None:
+        """Archive what the actors have saved, and close the connections and the storage."""
+        if self._parts.node.is_started:
+            try:
+                await self._complete_archive()
+            finally:
+                await self._parts.end()
+
+    async def _complete_archive(self) -> None:
+        if self._parts.archiver is not None:
+            with self._deadline.paused():
+                await self._parts.archiver.complete_chain()
