@@ -27,7 +27,7 @@ from tests.simulation.apps.engine import EngineHooks, watch_requests
 from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.jobs import add_workers
 from tests.simulation.apps.plan import KEEPS_FORMAT_4
-from tests.simulation.apps.rooms import Reminder, Visit
+from tests.simulation.apps.rooms import CHECKPOINT, Checkpoint, Reminder, Visit
 
 if TYPE_CHECKING:
     from tests.simulation.apps.world import World
@@ -152,6 +152,8 @@ class Node(Program):
             add_articles(system, self)
         if KEEPS_FORMAT_4 in self.features:
             keep_format_4(system)
+        if "rooms" in plan.work and self.is_member:
+            system.replicate(CHECKPOINT, Checkpoint)
         if self.host in world.rooms.hosts:
             room_clients.distribute(self, system)
         self.engine = EngineHooks(self, parts)

@@ -29,7 +29,9 @@ ROOM_EVENTS_WITHOUT_FAULTS = (
     *("graceful moves", "late refusals", "stuck room"),
     *("host crash", "stranded host", "watched room"),
 )
-ROOM_EVENTS = (*ROOM_EVENTS_WITH_FAULTS, *ROOM_EVENTS_WITHOUT_FAULTS, "format activation")
+ROOM_SHUTDOWNS = ("long backlog", "full stop")
+"""The events with which a seed with rooms can end. They run without faults."""
+ROOM_EVENTS = (*ROOM_EVENTS_WITH_FAULTS, *ROOM_EVENTS_WITHOUT_FAULTS, *ROOM_SHUTDOWNS, "format activation")
 AROUND_ROOMS = ("restore", "restore", "recover", "deploy", "failover", "deaf leader", "remove", "power cuts")
 """The other events that a seed with rooms and disks can draw."""
 
@@ -328,6 +330,10 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         rng.shuffle(rounds)
         if rng.random() < 0.3 and has_disks:  # the upgrade restarts every member
             rounds.insert(0, Round("format activation", ()))
+        if rng.random() < 0.3:
+            rounds.append(Round("long backlog", ()))
+        if has_disks:
+            rounds.append(Round("full stop", ()))
     if seed % ARTICLE_PERIOD in ARTICLE_SEEDS and "articles" not in without:
         has_disks = True
         plan = _with_articles(rng, plan, without)

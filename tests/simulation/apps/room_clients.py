@@ -13,8 +13,10 @@ from tests.simulation.apps.rooms import FLAKY, KEYS, NAME, Reminder, Room, Visit
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
-PATIENT_SECONDS = 15.0
+LONG_TIMEOUT = 15.0
 """A timeout that outlasts any graceful move, and the failover after a crash."""
+
+BACKLOG_MESSAGE_SECONDS = 0.5
 
 
 def distribute(node: Node, system: DistributedActorSystem) -> None:
@@ -49,18 +51,26 @@ async def stream(node: Node, rng: Random, seconds: float) -> None:
         await asyncio.sleep(rng.uniform(0.001, 0.04))
 
 
+async def queue_backlog(node: Node, key: str, seconds: float) -> None:
+    """Send a room short messages that together keep it busy for `seconds`."""
+    for _ in range(round(seconds / BACKLOG_MESSAGE_SECONDS)):
+        await send(node, key, seconds=BACKLOG_MESSAGE_SECONDS)
+
+
 def start_call(node: Node, rng: Random, key: str) -> None:
+    """Start a random send or ask, which may stop the room, make it fail, time out or be cancelled."""
     act = rng.choices(("stay", "stop", "fail"), (20, 2, 1))[0]
     seconds = rng.choice((0.0, 0.0, 0.0, 0.05))
     if rng.random() < 0.5:
         node.start_task(send(node, key, act, seconds))
         return
-    timeout = rng.choice((0.05, 1.0, PATIENT_SECONDS, PATIENT_SECONDS, PATIENT_SECONDS))
+    timeout = rng.choice((0.05, 1.0, LONG_TIMEOUT, LONG_TIMEOUT, LONG_TIMEOUT))
     other = rng.choice(KEYS) if rng.random() < 0.1 else None
     node.maybe_cancel(node.start_task(ask(node, key, act, seconds, timeout, other)), rng)
 
 
 async def send(node: Node, key: str, act: str = "stay", seconds: float = 0.0) -> None:
+    """Send a `Visit` to a room, and record the call in the model."""
     model = node.world.rooms
     call = model.begin(node, "send", key)
     try:
@@ -78,7 +88,7 @@ async def ask(
     key: str,
     act: str = "stay",
     seconds: float = 0.0,
-    timeout: float = PATIENT_SECONDS,
+    timeout: float = LONG_TIMEOUT,
     other: str | None = None,
 ) -> None:
     """Ask a room and check the outcome. The message carries a ref to the room `other`, which comes back."""
@@ -89,8 +99,8 @@ async def ask(
         receipt = await node.check_timeout(str(call), ref_to(node, key).ask(visit, timeout=timeout), timeout)
     except CastyError as error:
         has_failed = act == "fail" and call.handler is not None and isinstance(error, ActorFailedError)
-        was_impatient = timeout < PATIENT_SECONDS and world.clock.now >= call.began + 0.99 * timeout
-        world.rooms.record_error(call, error, is_expected=has_failed or was_impatient)
+        had_short_timeout = timeout < LONG_TIMEOUT and world.clock.now >= call.began + 0.99 * timeout
+        world.rooms.record_error(call, error, is_expected=has_failed or had_short_timeout)
         raise
     except asyncio.CancelledError:
         call.is_abandoned = True
@@ -101,7 +111,7 @@ async def ask(
         node.room_refs[other] = receipt.ref
 
 
-async def ask_all(node: Node, timeout: float = PATIENT_SECONDS) -> None:
+async def ask_all(node: Node, timeout: float = LONG_TIMEOUT) -> None:
     """Ask every room at once."""
     await asyncio.gather(*(node.start_task(ask(node, key, timeout=timeout)) for key in KEYS))
 
@@ -121,7 +131,7 @@ async def watch(node: Node, key: str) -> None:
     began = world.clock.now
     ended = await ref_to(node, key).terminated()
     world.counts[f"room watch: {ended.reason}"] += 1
-    if ended.reason == "unreachable" and began < world.rooms.calm_since:
+    if ended.reason == "unreachable" and began < world.rooms.graceful_since:
         return
     if not any(began <= each.ended_at <= world.clock.now for each in world.rooms.instances[key]):
         world.violate("a watch reports only real terminations", f"{node.name} since {began:.4f}: {ended}")

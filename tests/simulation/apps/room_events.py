@@ -17,6 +17,8 @@ from tests.simulation.apps.world import LIVENESS_SECONDS, World
 SERVES = "a healed cluster runs its rooms"
 START_SECONDS = max(HOOK_SECONDS) + 0.7
 """The time allowed to publish a new owner, to route a call to it, and to run `on_start`."""
+SIGNAL_SPREAD_SECONDS = 1.5
+"""How much later than the first node the last one is told to stop, when a whole deployment stops."""
 
 
 def require_service(world: World) -> None:
@@ -28,13 +30,13 @@ def require_service(world: World) -> None:
         "a room whose start failed starts again", world.nodes[-1], partial(room_clients.ask, key=FLAKY)
     )
     deadline = world.clock.now + LIVENESS_SECONDS
-    while vanished := world.rooms.unaccounted(count):
+    while vanished := world.rooms.without_outcome(count):
         if world.clock.now > deadline:
             world.fail("a message is handled or reported", f"{vanished[0]} and {len(vanished) - 1} more")
         world.wait(0.25)
 
 
-def _settle(world: World) -> None:
+def _wait_until_healthy(world: World) -> None:
     """Wait until the cluster is healthy and all rooms answer, before the caller disturbs it."""
     health.require_service(world)
     health.become_healthy(world)
@@ -43,16 +45,17 @@ def _settle(world: World) -> None:
 
 
 @contextlib.contextmanager
-def _calm(world: World) -> Generator[None]:
-    """Require that no call fails which begins during the block."""
-    _settle(world)
-    world.rooms.calm_since = world.clock.now
+def _only_graceful(world: World) -> Generator[None]:
+    """Require that no call which begins during the block fails, and that every room which stops saves."""
+    _wait_until_healthy(world)
+    world.rooms.graceful_since = world.clock.now
     yield
     require_service(world)
-    world.rooms.calm_since = math.inf
+    world.rooms.graceful_since = math.inf
 
 
 def _start_stream(world: World, host: Host, seconds: float) -> None:
+    """Make a node call the rooms continuously for `seconds`, in the background."""
     for node in world.running([host]):
         node.start_user(partial(room_clients.stream, seconds=seconds), f"stream {world.clock.now}")
 
@@ -97,6 +100,7 @@ def _running_room(world: World, hosts: list[Host]) -> tuple[str, Host]:
 
 
 def _other_client(world: World, host: Host) -> Host:
+    """Return a random non-member machine other than `host`."""
     return world.rng.choice([each for each in world.clients if each is not host])
 
 
@@ -106,7 +110,7 @@ def _other_client(world: World, host: Host) -> Host:
 def graceful_moves(world: World) -> None:
     """Add, retire and restart hosts in a healthy cluster, which must fail no call (ACTOR-112, ACTOR-113)."""
     hosts = world.rooms.hosts
-    with _calm(world):
+    with _only_graceful(world):
         for host in world.rng.choices(_restartable(world), k=3):
             _start_stream(world, world.rng.choice(world.nodes), 1.5)
             world.wait(0.2)
@@ -118,6 +122,61 @@ def graceful_moves(world: World) -> None:
                     hosts.remove(host)
                 _restart(world, host)
             world.wait(1.0)
+
+
+def long_backlog(world: World) -> None:
+    """Add a host, and stop one whose room has a backlog beyond `stop_timeout`. No send is lost (ACTOR-112)."""
+    with _only_graceful(world):
+        key, host = _running_room(world, world.clients)
+        caller = _other_client(world, host)
+        world.retry_on(SERVES, caller, partial(room_clients.queue_backlog, key=key, seconds=STOP_TIMEOUT + 1.5))
+        _add_host(world, caller)
+        world.wait(0.3)
+        _restart(world, host)
+
+
+def full_stop(world: World) -> None:
+    """Stop all nodes gracefully, almost at once. Every room finishes its mailbox and saves (ACTOR-112)."""
+    _wait_until_healthy(world)
+    rooms = world.rooms
+    key, _ = _running_room(world, world.nodes)
+    first_queued = len(rooms.calls)
+    backlog = partial(room_clients.queue_backlog, key=key, seconds=world.rng.choice((0.5, 3.0)))
+    world.retry_on(SERVES, world.rng.choice(world.nodes), backlog)
+    queued = [call for call in rooms.calls[first_queued:] if call.key == key]
+    _start_stream(world, world.rng.choice(world.nodes), SIGNAL_SPREAD_SECONDS)
+    world.wait(0.2)
+    rooms.is_stopping_all = True
+    world.kept_down += world.nodes
+    groups = _draw_stop_order(world)
+    for group in groups:
+        world.note(f"stopping {[world.name_of(each) for each in group]}")
+        for node in world.running(group):
+            node.leave()
+        world.wait(world.rng.uniform(0, SIGNAL_SPREAD_SECONDS / len(groups)))
+    world.wait_until("a shutdown finishes", lambda: not world.running(world.nodes), "in a full stop")
+    for host in world.nodes:
+        if running := rooms.running_on(host):
+            world.fail("graceful operations lose no save", f"{running[0]} never stopped")
+    if lost := [call for call in queued if call.handler is None]:
+        world.fail("graceful operations lose no send", f"{lost[0]}: {lost[0].failure}")
+    rooms.is_stopping_all = False
+    world.loses_sessions_until = math.inf
+    world.bring_up()
+
+
+def _draw_stop_order(world: World) -> list[list[Host]]:
+    """Return all nodes in groups. The nodes of a group are told to stop at the same instant."""
+    shuffled = world.rng.sample(world.nodes, len(world.nodes))
+    leader_first = sorted(shuffled, key=lambda host: host is not world.leader)
+    orders = (
+        [shuffled],
+        [world.members, world.clients],
+        [world.clients, world.members],
+        [[host] for host in shuffled],
+        [[host] for host in leader_first],
+    )
+    return world.rng.choice(orders)
 
 
 def changing_hosts(world: World) -> None:
@@ -138,7 +197,7 @@ def late_refusals(world: World) -> None:
 
     The caller learns of the new owner first, and must still keep its later calls back (ACTOR-111).
     """
-    _settle(world)
+    _wait_until_healthy(world)
     _, host = _running_room(world, world.clients)
     caller = _other_client(world, host)
     link = world.rng.choice(((host.address, caller.address), (caller.address, host.address)))
@@ -153,7 +212,7 @@ def late_refusals(world: World) -> None:
 
 def stuck_room(world: World) -> None:
     """Move a room whose handler never ends. The ask behind it must reach the next instance (ACTOR-112)."""
-    _settle(world)
+    _wait_until_healthy(world)
     key, host = _running_room(world, world.clients)
     caller = world.programs[_other_client(world, host)]
     caller.start_task(room_clients.send(caller, key, seconds=3600.0))
@@ -161,7 +220,8 @@ def stuck_room(world: World) -> None:
     behind = caller.start_task(room_clients.ask(caller, key))
     world.wait(0.5)
     world.programs[host].leave()
-    if not world.wait(STOP_TIMEOUT + max(HOOK_SECONDS) + START_SECONDS, behind.done) or behind.exception():
+    seconds = STOP_TIMEOUT + max(HOOK_SECONDS) + START_SECONDS
+    if not world.wait(seconds, behind.done) or behind.exception():
         world.fail("the asks behind a stuck handler move", f"the ask to {key} is {behind}")
 
 
@@ -170,7 +230,7 @@ def stuck_room(world: World) -> None:
 
 def host_crash(world: World) -> None:
     """Kill a host. Later calls must succeed after the failover, and idle rooms stay down (ACTOR-114)."""
-    _settle(world)
+    _wait_until_healthy(world)
     followers = [host for host in _restartable(world) if host is not world.leader]
     idle, host = _running_room(world, followers)
     caller = _other_client(world, host)
@@ -193,7 +253,7 @@ def host_crash(world: World) -> None:
 
 def stranded_host(world: World) -> None:
     """Cut a host off from the other members. It must stop its rooms, although callers reach it (ACTOR-115)."""
-    _settle(world)
+    _wait_until_healthy(world)
     _, host = _running_room(world, world.nodes if world.plan.size > 1 else world.clients)
     duration = world.plan.room_lease_seconds
     others = [each.address for each in world.members if each is not host]
@@ -224,7 +284,7 @@ def frozen_host(world: World) -> None:
 
 def watched_room(world: World) -> None:
     """Require that a watch starts a room, and fires when that instance stops or moves (ACTOR-116)."""
-    with _calm(world):
+    with _only_graceful(world):
         key = f"watched-{len(world.rooms.calls)}"
         for is_moved in (False, True):
             watchers = world.running(world.nodes)
@@ -266,6 +326,8 @@ def format_activation(world: World) -> None:
 EVENTS = (
     format_activation,
     graceful_moves,
+    long_backlog,
+    full_stop,
     changing_hosts,
     late_refusals,
     stuck_room,

@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from casty import Actor, ActorRef, CastyError, Context, Request
+from casty import Actor, ActorRef, CastyError, Context, ReplicatedActor, ReplicatedContext, Request
 from casty.testing.sim.process import Host
 from casty.types import DeadLetter, Lease
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.apps.world import World
 
 NAME = "room"
+CHECKPOINT = "room-checkpoint"
 KEYS = ("attic", "cellar", "hall", "kitchen", "library", "porch")
 """The keys that the workload calls all the time."""
 FLAKY = "flaky"
@@ -26,6 +27,7 @@ HOOK_SECONDS = (0.0, 0.0, 0.05, 0.3)
 """The possible durations of `on_start` and `on_stop`."""
 STOP_TIMEOUT = 5.0
 REMINDER_SECONDS = 0.03
+"""The delay of the timer that a room sets during a long visit."""
 RESUME_SECONDS = 0.01
 """How long a process that was frozen may keep running handlers before it notices that its lease has ended."""
 
@@ -73,6 +75,8 @@ class Instance:
     self_ref: ActorRef[Visit | Reminder] | None = None
     ended_at: float = math.inf
     """When `on_stop` ended, `on_start` failed, or the process was killed."""
+    is_saved: bool = False
+    """Whether the cluster has committed the save from `on_stop`."""
 
     @property
     def is_running(self) -> bool:
@@ -101,6 +105,17 @@ class Call:
 
     def __str__(self) -> str:
         return f"{self.kind} {self.number} from {self.node.name} to {self.key} at {self.began:.4f}"
+
+
+class Checkpoint(ReplicatedActor[int]):
+    """The replicated actor to which rooms save their fencing token, which takes a leader and a quorum."""
+
+    def __init__(self) -> None:
+        self.token = 0
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.token = max(self.token, msg)
+        ctx.reply(None)
 
 
 class Room(Actor[Visit | Reminder]):
@@ -139,12 +154,19 @@ class Room(Actor[Visit | Reminder]):
             ctx.stop()
 
     async def on_stop(self) -> None:
+        must_save = self._rooms.is_graceful
         try:
             await self._run_hook()
+            if must_save and self._instance.lease.is_held:
+                await self.context.system.ref(CHECKPOINT, Checkpoint).ask(self._instance.lease.token)
+                self._instance.is_saved = True
         finally:
             self._rooms.record_end(self._instance)
+            if must_save:
+                self._rooms.check_saved(self._instance)
 
     async def _run_hook(self) -> None:
+        """Spend a random time in `on_start` or `on_stop`."""
         if seconds := self._random.choice(HOOK_SECONDS):
             await asyncio.sleep(seconds)
 
@@ -158,10 +180,13 @@ class Rooms:
         self.calls: list[Call] = []
         self.instances: dict[str, list[Instance]] = defaultdict(list)
         """The instances of each key, in the order in which they started."""
-        self.calm_since = math.inf
+        self.graceful_since = math.inf
         """Since when the cluster has seen nothing but graceful moves, during which no call may fail."""
+        self.is_stopping_all = False
+        """Whether all nodes are shutting down gracefully. New calls may fail, but accepted work must finish."""
         self._world = world
-        self._unsettled: list[Call] = []
+        self._pending: list[Call] = []
+        """The calls that had no outcome when `without_outcome` last looked, and all later ones."""
         self._last_handled: dict[tuple[Node, str], Call] = {}
         self._undone_above = math.inf
         """The highest token that survived the latest restore."""
@@ -174,15 +199,16 @@ class Rooms:
     @property
     def is_graceful(self) -> bool:
         """Whether only graceful operations are under way, which must lose no send and no save."""
-        return self.calm_since < math.inf
+        return self.graceful_since < math.inf or self.is_stopping_all
 
     def running(self, key: str) -> Instance | None:
         """Return the latest instance of `key`, unless it has ended."""
         return next((each for each in self.instances[key][-1:] if each.is_running), None)
 
     def running_on(self, host: Host) -> list[Instance]:
-        everyone = (each for instances in self.instances.values() for each in instances)
-        return [each for each in everyone if each.is_running and each.node.host is host]
+        """Return the instances that are running on a machine."""
+        instances = (each for of_key in self.instances.values() for each in of_key)
+        return [each for each in instances if each.is_running and each.node.host is host]
 
     # ------------------------------------------------------------------------------------------------ instances
 
@@ -201,8 +227,9 @@ class Rooms:
         if self._tokens_have_restarted and world.clock.now < self._undone_until:
             self._first_comparable[key] = new.number + 1
         for old in earlier[self._first_comparable.get(key, 0) :]:
-            least = old.lease.token + (old.node is not node)
-            if lease.token < least and not self._spans_restore(old, new):
+            has_moved = old.node is not node
+            min_token = old.lease.token + 1 if has_moved else old.lease.token
+            if lease.token < min_token and not self._spans_restore(old, new):
                 world.violate("a room's token rises when it moves", f"{new} follows {old}")
         if earlier and earlier[-1].node is not node:
             world.counts["rooms moved"] += 1
@@ -214,11 +241,18 @@ class Rooms:
             instance.ended_at = self._world.clock.now
             self._world.note(f"{instance} has ended", instance.node.host)
 
+    def check_saved(self, instance: Instance) -> None:
+        """Check that an instance which stopped during graceful operations has saved (ACTOR-112)."""
+        if instance.is_saved:
+            self._world.counts["rooms saved"] += 1
+        elif self.is_graceful and not instance.node.process.is_over:
+            self._world.violate("graceful operations lose no save", str(instance))
+
     def record_crash(self, node: Node) -> None:
         """Excuse the messages that a killed process may have had in a mailbox or in its buffer (ACTOR-114)."""
         for instance in self.running_on(node.host):
             instance.ended_at = self._world.clock.now
-        for call in self._unsettled:
+        for call in self._pending:
             hosted = (each for each in self.instances[call.key] if each.node is node)
             if call.node is node or any(each.ended_at >= call.began for each in hosted):
                 call.is_abandoned = True
@@ -240,9 +274,10 @@ class Rooms:
     # ------------------------------------------------------------------------------------------------- messages
 
     def begin(self, node: Node, kind: str, key: str) -> Call:
+        """Record that a node is about to make a call, whose `kind` is "ask" or "send"."""
         call = Call(len(self.calls), kind, key, node, self._world.clock.now)
         self.calls.append(call)
-        self._unsettled.append(call)
+        self._pending.append(call)
         return call
 
     def record_handling(self, instance: Instance, call: Call) -> None:
@@ -286,6 +321,9 @@ class Rooms:
             call = self.calls[letter.message.number]
             if call.kind != "send":
                 self._world.violate("only a send becomes a dead letter", f"{call}: {letter}")
+            # Only a host's dead letter names a node. A host has confirmed the send, so it must handle it.
+            if self.is_stopping_all and letter.node_id is not None and call.key != FLAKY:
+                self._world.violate("graceful operations lose no send", f"{call}: {letter}")
             self._record_failure(call, repr(letter), is_refused=not letter.may_be_handled, is_expected=False)
 
     def _record_failure(self, call: Call, failure: str, *, is_refused: bool, is_expected: bool) -> None:
@@ -294,12 +332,12 @@ class Rooms:
         call.is_refused |= is_refused
         if is_refused and call.handler is not None:
             self._world.violate("a refused message is not handled", f"{call.handler} handled {call}: {failure}")
-        if call.began >= self.calm_since and call.key != FLAKY and not is_expected:
+        if call.began >= self.graceful_since and call.key != FLAKY and not is_expected:
             self._world.violate("graceful moves and stops fail no call", f"{call}: {failure}")
 
-    def unaccounted(self, count: int) -> list[Call]:
+    def without_outcome(self, count: int) -> list[Call]:
         """Return those of the first `count` calls that were neither handled, nor reported, nor excused."""
-        self._unsettled = [
-            call for call in self._unsettled if not (call.handler or call.failure or call.is_abandoned)
+        self._pending = [
+            call for call in self._pending if not (call.handler or call.failure or call.is_abandoned)
         ]
-        return [call for call in self._unsettled if call.number < count]
+        return [call for call in self._pending if call.number < count]
