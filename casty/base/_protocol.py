@@ -187,6 +187,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("code", "u63", optional=True),
             Field("replaying", "bool", optional=True),
             Field("verified", "u63", optional=True),
+            Field("collisions", "bin", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

@@ -304,7 +304,13 @@ class AdmissionControl:
             return self._admit_call(connection, frame, cast("ActorMessage | AskRequest", message))
         if kind == p.PEER_LIST and isinstance(message, Peers) and connection.role < MEMBER:
             # Only members are trusted to announce the addresses of other nodes.
-            return Peers(message.node_id, (), leaving=message.leaving, client_of=message.client_of)
+            return Peers(
+                message.node_id,
+                (),
+                leaving=message.leaving,
+                client_of=message.client_of,
+                collisions=message.collisions,
+            )
         return message
 
     def codec_for(self, connection: Connection) -> MessageCodec:

@@ -107,6 +107,10 @@ class Mesh:
         self.clients = LightClients(node, self._view_for_clients)
         self._log = LimitedLogger(logger, node.log_limiter)
         self.listener: Listener | None = None
+        self.sender: Connection | None = None
+        """The connection whose frame is being decoded or handled, if any."""
+        self.collision_report: Callable[[], bytes | None] = lambda: None
+        """Returns the name collisions to advertise after a handshake (spec VALUE-11)."""
         self._observers: list[MeshObserver] = []
         self._handlers: dict[int, Handler] = {
             p.PEER_LIST: self._on_peers,
@@ -414,11 +418,25 @@ class Mesh:
         me = self.node.identity.node_id
         cluster = self._cluster
         state = cluster.cluster_id, cluster.leader_id, cluster.readable_commands  # perhaps newer than the hello
+        collisions = self.collision_report()
         while True:
             try:
-                return self.node.wire.encode(Peers(me, known, None, *state))
+                return self.node.wire.encode(Peers(me, known, None, *state, collisions=collisions))
             except MessageTooLargeError:  # an empty list fits every frame, so this ends
+                if not known:
+                    collisions = None
                 known = known[: len(known) * 3 // 4]
+
+    def advertise_collisions(self, report: bytes, connections: Iterable[Connection]) -> None:
+        """Send this node's name collisions on those of the connections that are open (spec VALUE-11)."""
+        for connection in connections:
+            if connection.is_open:
+                # Without the leader's id, a leader would seem to have stepped down (spec PEER-15).
+                me = self.node.identity.node_id
+                message = Peers(
+                    me, (), None, self._cluster.cluster_id, self._cluster.leader_id, collisions=report
+                )
+                connection.send(self.node.wire.encode(message))
 
     def _view_for_clients(self) -> Peers:
         """Build the PEER_LIST that tells clients about the other members and the leader (spec CLIENT-4)."""
@@ -486,6 +504,7 @@ class Mesh:
         if handler is None or (connection.server is None and frame.type not in FRAME_TYPES):
             self._skip(connection, frame.type)
             return
+        self.sender = connection
         try:
             if frame.type in NODE_NAMED and frame.name != connection.node_id:
                 text = (
@@ -505,6 +524,8 @@ class Mesh:
             self._complain(connection, fault, about=fault.rule, silently=frame.type == p.ERROR)
             if fault.rule == "PAYLOAD-6":
                 self._answer_ask(connection, frame, fault)
+        finally:
+            self.sender = None
 
     def _handle_waiting(self, connection: Connection, frame: Frame) -> None:
         """Handle a frame that admission control had deferred."""

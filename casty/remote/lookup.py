@@ -20,6 +20,7 @@ from casty.network.observer import MeshObserver
 from casty.network.roles import MEMBER
 from casty.node.node import Node
 from casty.raft.types import NodeId
+from casty.remote.name_collisions import CollisionGossip
 from casty.runtime.message_types import class_name
 from casty.wire.messages import LookupRequest, LookupResponse
 
@@ -99,7 +100,8 @@ class Search:
 class Lookups(MeshObserver):
     """Runs this node's actor lookups, and serves lookup requests from peers."""
 
-    def __init__(self, node: Node, mesh: Mesh) -> None:
+    def __init__(self, node: Node, mesh: Mesh, collisions: CollisionGossip) -> None:
+        self._collisions = collisions
         self.open: OrderedSet[Search] = OrderedSet()
         self.requests: PendingRequests[Search] = PendingRequests()
         self._replicated_class: Callable[[str], str | None] = lambda name: None
@@ -200,6 +202,8 @@ class Lookups(MeshObserver):
             answer = LookupResponse(name, number, True, kind, replicated=True)
         else:
             answer = LookupResponse(name, number, False)
+        if answer.actor_class is not None:
+            self._collisions.add_actor_class(answer.actor_class)
         connection.send(self.node.wire.encode(answer))
 
     def _on_response(self, connection: Connection, message: LookupResponse) -> None:

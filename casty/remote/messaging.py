@@ -41,6 +41,7 @@ from casty.node.node import Node
 from casty.raft.types import NodeId
 from casty.remote.ask_errors import add_context, application_error, decode_error, encode_effect, encode_error
 from casty.remote.lookup import Lookups
+from casty.remote.name_collisions import CollisionGossip
 from casty.remote.tracing import RemoteContext
 from casty.remote.watches import ACTOR, RemoteWatches
 from casty.values.application_errors import text_only, text_only_warning
@@ -245,14 +246,15 @@ class RemoteAsker:
 class RemoteMessaging(MeshObserver):
     """Exchanges actor messages with other nodes, and tracks the outgoing asks in flight."""
 
-    def __init__(self, node: Node, mesh: Mesh) -> None:
+    def __init__(self, node: Node, mesh: Mesh, collisions: CollisionGossip) -> None:
         self.node = node
+        self.collisions = collisions
         self.mesh = mesh
         self._log = LimitedLogger(logger, node.log_limiter)
         self.asks: PendingRequests[asyncio.Future[Any]] = PendingRequests()
         self._chosen: dict[NodeId, Connection] = {}
         """The cached route to each node, which is reused until the connection closes."""
-        self.lookups = Lookups(node, mesh)
+        self.lookups = Lookups(node, mesh, collisions)
         self.watches = RemoteWatches(node, self.ask_remote)
         self.reach_waiters: list[asyncio.Future[None]] = []
         """Senders waiting for a first connection to a peer. All are woken after each connection attempt."""

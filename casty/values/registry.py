@@ -504,6 +504,11 @@ def is_local(cls: type) -> bool:
     return "<locals>" in cls.__qualname__
 
 
+def is_loaded(name: str) -> bool:
+    """Return whether this process has imported a dataclass or enum with this wire name, trusted or not."""
+    return _loaded(name) is not None
+
+
 def _is_error(cls: object) -> bool:
     return isinstance(cls, type) and issubclass(cls, ApplicationError)
 

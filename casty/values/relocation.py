@@ -1,4 +1,4 @@
-"""Find classes that have moved to another module, for replicated actors and their clients (VALUE-11).
+"""Find classes that have moved to another module (VALUE-11).
 
 A name collision occurs when one application version has several classes with the same qualified name in
 different modules. Such classes are never taken for one another, even if a later version keeps only one.
@@ -7,6 +7,7 @@ different modules. Such classes are never taken for one another, even if a later
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from typing import Any
 
 from casty.base.text import shown
@@ -14,7 +15,7 @@ from casty.errors import DuplicateError, UnknownTypeError
 from casty.values.application_errors import error_classes
 from casty.values.dataclass_codec import listed
 from casty.values.packing import is_array
-from casty.values.registry import TypeRegistry, qualname_in
+from casty.values.registry import TypeRegistry, is_loaded, qualname_in
 
 type Groups = Iterable[Collection[str]]
 """Groups of wire names that shared a qualified name within one application version."""
@@ -107,3 +108,17 @@ class Relocations:
             found = self.find_candidates(value[0], self._movable_errors())
             if len(found) == 1:
                 value[0] = found[0]
+
+
+class MessageRelocations(Relocations):
+    """Resolves moved classes in the frames that a node receives, which are neither stored nor decoded again."""
+
+    def class_for(self, name: str, error: UnknownTypeError) -> str:
+        # A class that is loaded here under its own name has not moved. It is merely not trusted.
+        if qualname_in(name) not in self._types.names() or is_loaded(name):
+            raise error
+        return super().class_for(name, error)
+
+    def follow_error(self, value: Any) -> None:
+        with suppress(UnknownTypeError):  # the error arrives as a plain `ApplicationError`
+            super().follow_error(value)

@@ -142,6 +142,8 @@ class Peers(NamedTuple):
     """True if the member's store has not caught up since it started or received a snapshot (REQUEST-11)."""
     verified: int | None = None
     """The log index up to which a member of Casty 0.5 can read the store. Ignored (CHECK-2)."""
+    collisions: bytes | None = None
+    """The encoded name collisions that the node knows (VALUE-11)."""
 
 
 class LookupRequest(NamedTuple):

@@ -87,7 +87,9 @@ class Peer:
         answer = await self.next()
         assert answer.type == p.PEER_LIST, answer
         peers = await self.next()
-        assert {"peers"} <= set(peers.payload) <= {"peers", "cluster_id", "leader", "commands"}, peers
+        assert {"peers"} <= set(peers.payload) <= {"peers", "cluster_id", "leader", "commands", "collisions"}, (
+            peers
+        )
         self.send(frame(p.PEER_LIST, self.node_id, {"peers": []}))
         return answer
 
@@ -239,7 +241,7 @@ class Listener:
         assert first.type == p.PEER_LIST, first
         peer.send(peer.hello(**{"lane": first.payload["lane"], "address": self.address, **hello}))
         second = await peer.next()
-        assert {"peers"} <= set(second.payload) <= {"peers", "cluster_id", "commands"}, second
+        assert {"peers"} <= set(second.payload) <= {"peers", "cluster_id", "commands", "collisions"}, second
         return peer
 
     async def __aexit__(self, *_: object) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from casty.base.text import shown
 from casty.errors import ApplicationError, CastyError, UnknownTypeError
@@ -24,15 +24,25 @@ class NameCollisionCache:
 
     def __init__(self, leader: LeaderRoute) -> None:
         self._leader = leader
-        self._reported: dict[str, Groups] = {}
+        self._reported: dict[str, dict[str, Any]] = {}
+        """The leader's answer for each type name."""
         self._wanted: str | None = None
         leader.on_leader(lambda _: self._reported.clear())  # it may be another version
 
     def groups_for(self, name: str) -> Groups:
-        """Return the cached name collisions for a type name.
+        """Return the name collisions for a type name among the members' application versions.
 
         If the name is not cached, record it for `learn` to fetch, and raise UnknownTypeError.
         """
+        groups: Groups = self._answer_for(name)["groups"]
+        return groups
+
+    def all_groups_for(self, name: str) -> Groups:
+        """Like `groups_for`, but include the collisions that hosts and other non-member nodes advertised."""
+        answer = self._answer_for(name)
+        return [*answer["groups"], *answer.get("advertised", ())]
+
+    def _answer_for(self, name: str) -> dict[str, Any]:
         if name not in self._reported:
             self._wanted = name
             raise UnknownTypeError(
@@ -58,9 +68,8 @@ class NameCollisionCache:
         if name is None:
             return False
 
-        async def ask() -> Groups:
-            groups: Groups = checked(await self._leader.ask(ACTOR, {"op": "namesakes", "type": name}))["groups"]
-            return groups
+        async def ask() -> dict[str, Any]:
+            return checked(await self._leader.ask(ACTOR, {"op": "namesakes", "type": name}))
 
         try:
             self._reported[name] = await self._leader.retry(ask, ASK_SECONDS)

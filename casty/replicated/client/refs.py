@@ -165,6 +165,10 @@ class ActorClient:
         relocations = Relocations(types, self.name_collisions.groups_for)
         self.messages = codec(types, CodecMode.STATE, relocations=relocations)
         self.replies = codec(types, CodecMode.REPLY, relocations=relocations)
+        self.distributed_replies = codec(
+            types, relocations=Relocations(types, self.name_collisions.all_groups_for)
+        )
+        """Decodes the replies of distributed actors. Use it within `NameCollisionCache.decoded`."""
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
         """Return a reference to the replicated actor at `address`, without checking that it exists."""

@@ -6,18 +6,23 @@ and clients read them through `NameCollisionCache`.
 
 from __future__ import annotations
 
-from typing import Any, cast
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, cast
 
 from casty.base.sorted_map import OrderedMap
 from casty.log.members.schemas import MemberSchemas
 from casty.node.node import Node
+from casty.remote.name_collisions import NO_REPORT, CollisionGossip
 from casty.replicated.leader.admission import Priority
 from casty.replicated.leader.pipeline import Pipeline, PipelineObserver
 from casty.replicated.store.keys import NAME_COLLISIONS
-from casty.replicated.store.state_machine import Writes
+from casty.replicated.store.state_machine import Store, Writes
 from casty.values.packing import pack, unpack
 from casty.values.registry import qualname_in
-from casty.values.relocation import Relocations, find_collisions
+from casty.values.relocation import Groups, Relocations, find_collisions
+
+ADVERTISED: Final = ":"
+"""Precedes the qualified name in the store key of groups that nodes have advertised."""
 
 
 def stored_groups(data: OrderedMap, qualname: str) -> list[list[str]]:
@@ -25,6 +30,21 @@ def stored_groups(data: OrderedMap, qualname: str) -> list[list[str]]:
     if stored is None:
         return []
     return cast("list[list[str]]", unpack(stored))
+
+
+def _store_groups(pipeline: Pipeline, groups: Iterable[tuple[str, Sequence[str]]]) -> None:
+    """Store each group under its qualified name, unless a group that is stored there includes it."""
+    has_news = False
+    for qualname, group in groups:
+        stored = stored_groups(pipeline.pending.data, qualname)
+        if not any(set(group) <= set(each) for each in stored):
+            writes = Writes()
+            writes.keys[NAME_COLLISIONS + qualname.encode()] = pack([*stored, list(group)])
+            pipeline.commit(writes, Priority.EXEMPT)
+            has_news = True
+    if has_news:
+        # Nothing awaits this future. Retrieve its exception so that asyncio does not log it.
+        pipeline.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
 
 
 class NameCollisions(PipelineObserver):
@@ -56,17 +76,7 @@ class NameCollisions(PipelineObserver):
         if own == self._listed:
             return
         self._listed = own
-        has_news = False
-        for qualname, group in own.items():
-            groups = stored_groups(pipeline.pending.data, qualname)
-            if not any(set(group) <= set(each) for each in groups):
-                writes = Writes()
-                writes.keys[NAME_COLLISIONS + qualname.encode()] = pack([*groups, group])
-                pipeline.commit(writes, Priority.EXEMPT)
-                has_news = True
-        if has_news:
-            # Nothing awaits this future. Retrieve its exception so that asyncio does not log it.
-            pipeline.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
+        _store_groups(pipeline, own.items())
 
     def answer(self, data: OrderedMap, name: str) -> dict[str, Any]:
         """Return the known collisions for a type name, as the reply to the `namesakes` operation.
@@ -83,3 +93,63 @@ class NameCollisions(PipelineObserver):
         return {
             "groups": stored_groups(data, qualname) + [own[qualname] for own in versions if qualname in own]
         }
+
+
+class AdvertisedCollisions(PipelineObserver):
+    """Connects `CollisionGossip` to the store, so that the collisions of hosts survive a full restart.
+
+    Advertised groups have their own keys, and never apply to stored values. Otherwise any non-member node could
+    make the stored values of a moved class unreadable, without passing the compatibility check.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        pipeline: Pipeline,
+        store: Store,
+        gossip: CollisionGossip,
+        *,
+        has_shard_tables: Callable[[OrderedMap], bool],
+    ) -> None:
+        self._has_shard_tables = has_shard_tables
+        self._pipeline = pipeline
+        self._store = store
+        self._gossip = gossip
+        self._read_revision: bytes | None = None
+        self._read_records: list[tuple[bytes, bytes]] = []
+        self._stored_report: bytes | None = None
+        gossip.read_store_with(self._read_if_changed)
+        pipeline.subscribe(self)
+        node.on_tick(self._store_if_changed)
+
+    def groups_for(self, name: str) -> list[list[str]]:
+        """Return the groups that this node knows for the qualified name of a type."""
+        self._gossip.refresh()
+        return [list(group) for group in sorted(self._gossip.groups.get(qualname_in(name), ()))]
+
+    def _read_if_changed(self) -> Groups:
+        """Return all stored groups if they have changed since the previous call, and otherwise none."""
+        if self._store.revision == self._read_revision:
+            return []
+        self._read_revision = self._store.revision
+        records = list(self._store.data.with_prefix(NAME_COLLISIONS))
+        if records == self._read_records:
+            return []
+        self._read_records = records
+        return [group for _, value in records for group in cast("list[list[str]]", unpack(value))]
+
+    def pending_state_begins(self) -> None:
+        self._stored_report = None
+
+    def _store_if_changed(self) -> None:
+        """Store the known groups if this node leads a cluster that has distributed actors."""
+        pipeline = self._pipeline
+        report = self._gossip.report
+        if not pipeline.is_ready or not self._gossip.groups or report in (self._stored_report, NO_REPORT):
+            return
+        if self._has_shard_tables(pipeline.pending.data):
+            self._stored_report = report
+            known = sorted(self._gossip.groups.items())
+            _store_groups(
+                pipeline, [(ADVERTISED + name, group) for name, groups in known for group in sorted(groups)]
+            )

@@ -1,0 +1,198 @@
+"""Ordinary and distributed actors whose messages and classes differ between application versions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import field, make_dataclass
+from decimal import Decimal
+from functools import partial
+from typing import Any
+
+import pydantic
+import pytest
+
+from casty import Actor, Context, DistributedActorSystem, ResultLostError, SerializationError, UnknownTypeError
+from casty.remote.name_collisions import CollisionGossip
+from casty.testing import Cluster
+from casty.testing.cluster import Setup
+from casty.types import Lease
+from casty.values.packing import pack
+from tests.replicated.upgrades.test_relocation import Shelf, Version, register, version
+
+pytestmark = pytest.mark.extended
+
+
+class Mirror(Actor[Any]):
+    """Replies with the message. For a wire name, it replies with an instance of that class."""
+
+    def __init__(self, key: str = "", lease: Lease | None = None, *, classes: Version) -> None:
+        self._classes = classes
+
+    async def receive(self, msg: Any, ctx: Context[Any]) -> None:
+        ctx.reply(self._classes[msg](1) if isinstance(msg, str) else msg)
+
+
+def program(classes: Version, *, hosts: bool = False) -> Setup:
+    async def setup(system: DistributedActorSystem) -> None:
+        register(system, classes)
+        if hosts:
+            system.distribute("mirror", partial(Mirror, classes=classes))
+            await system.spawn(partial(Mirror, classes=classes), name="plain")
+
+    return setup
+
+
+async def start(cluster: Cluster) -> None:
+    """Start a single member, which has none of the application's classes."""
+    await cluster.start(1, program({}), trusted_modules=[])
+
+
+async def add(cluster: Cluster, classes: Version, *, hosts: bool = False) -> str:
+    return await cluster.add_node(program(classes, hosts=hosts), trusted_modules=[])
+
+
+async def ask(cluster: Cluster, node: str, address: str, message: object) -> Any:
+    async def call(system: DistributedActorSystem) -> Any:
+        ref = system.ref(address, Mirror) if "/" in address else await system.lookup(address, timeout=30)
+        return await ref.ask(message, timeout=30)
+
+    return await cluster.run_on(node, call)
+
+
+both_kinds = pytest.mark.parametrize("address", ["plain", "mirror/1"])
+
+
+@both_kinds
+async def test_messages_and_replies_follow_moved_classes(cluster: Cluster, address: str) -> None:
+    """[ACTOR-94], [VALUE-11]"""
+    await start(cluster)
+    old = version("a:Parcel", "a:Stage")
+    await add(cluster, version("b:Parcel", "b:Stage"), hosts=True)
+    value = old["a:Parcel"](old["a:Stage"].PAID)
+    assert await ask(cluster, await add(cluster, old), address, value) == value
+
+
+@both_kinds
+async def test_migrate_converts_fields_whose_names_or_types_differ(cluster: Cluster, address: str) -> None:
+    """[ACTOR-94], [VALUE-3] Without `migrate`, a record may have both unknown and missing fields."""
+    await start(cluster)
+
+    def order(*fields: Any, migrate: Callable[[Any], Any] | None = None) -> Any:
+        return make_dataclass("Order", fields, namespace={"migrate": staticmethod(migrate)} if migrate else {})
+
+    new = order(("count", int), migrate=lambda sent: {"count": int(sent.get("count") or sent["qty"]) + 100})
+    await add(cluster, {"a:Order": new}, hosts=True)
+    renamed = order(("qty", int, field(default=-1)))
+    assert await ask(cluster, await add(cluster, {"a:Order": renamed}), address, renamed(1)) == renamed(-1)
+    retyped = order("count")
+    node = await add(cluster, {"a:Order": retyped})
+    assert await ask(cluster, node, address, [retyped("2"), retyped(2)]) == [retyped(102), retyped(2)]
+    with pytest.raises(SerializationError, match="a received a:Order cannot be read: migrate raised"):
+        await ask(cluster, node, address, retyped("many"))
+
+
+async def test_limits_for_clients_apply_after_migrate(cluster: Cluster) -> None:
+    """[CLIENT-6] A non-member node without a certificate has the limits of a client."""
+    await start(cluster)
+
+    class New(pydantic.BaseModel):
+        count: int
+
+        @staticmethod
+        def migrate(sent: dict[str, Any]) -> dict[str, Any]:
+            return {"count": Decimal(sent["text"])}
+
+    old = make_dataclass("Old", ["text"])
+    await add(cluster, {"b:Order": New}, hosts=True)
+    with pytest.raises(SerializationError, match="exponent"):
+        await ask(cluster, await add(cluster, {"a:Order": old}), "plain", old("1E+9999"))
+
+
+@both_kinds
+async def test_a_senders_collision_arrives_before_its_message(cluster: Cluster, address: str) -> None:
+    """[VALUE-11] The sender loads the second class just before it sends an instance."""
+    await start(cluster)
+    await add(cluster, version("a:Parcel"), hosts=True)
+    sender = await add(cluster, version("a:Parcel"))
+    await ask(cluster, sender, address, 0)
+
+    async def load_and_ask(system: DistributedActorSystem) -> None:
+        ref = system.ref(address, Mirror) if "/" in address else await system.lookup(address)
+        register(system, other := version("b:Parcel"))
+        await ref.ask(other["b:Parcel"](1))
+
+    with pytest.raises(UnknownTypeError, match="'a:Parcel' may be another class"):
+        await cluster.run_on(sender, load_and_ask)
+
+
+async def test_a_hosts_collision_outlives_every_process(cluster: Cluster) -> None:
+    """[VALUE-11] Afterwards, neither the sender nor the receiver has both classes."""
+    await start(cluster)
+    host = await add(cluster, version("a:Parcel", "b:Parcel"), hosts=True)
+    await asyncio.sleep(5)
+    await cluster.stop(host)
+    await cluster.restart("n1")
+    await add(cluster, version("a:Parcel"), hosts=True)
+    caller = await add(cluster, other := version("b:Parcel"))
+    with pytest.raises(UnknownTypeError, match="may be another class"):
+        await ask(cluster, caller, "mirror/1", other["b:Parcel"](1))
+    with pytest.raises(ResultLostError, match="may be another class"):
+        await ask(cluster, caller, "mirror/1", "a:Parcel")
+
+
+async def test_a_hosts_collision_does_not_make_stored_values_unreadable(cluster: Cluster) -> None:
+    """[VALUE-11]"""
+    await start(cluster)
+
+    async def deploy(classes: Version) -> None:
+        def setup(system: DistributedActorSystem) -> None:
+            register(system, classes)
+            system.replicate("shelf", Shelf)
+
+        await cluster.restart("n1", setup)
+
+    await deploy(old := version("a:Parcel"))
+    await cluster.run_on("n1", lambda system: system.ref("shelf").ask(old["a:Parcel"](1), timeout=30))
+    await add(cluster, version("a:Parcel", "b:Parcel"), hosts=True)
+    await asyncio.sleep(5)
+    await deploy(new := version("b:Parcel"))
+    items = await cluster.run_on("n1", lambda system: system.ref("shelf").ask(None, timeout=30))
+    assert items == [new["b:Parcel"](1)]
+
+
+@pytest.mark.parametrize("report", [None, b"", b"\xc1", pack([[]]), pack([[1, 2]]), pack([["a:B"] * 20_000])])
+async def test_no_move_is_followed_if_the_senders_collisions_are_unknown(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, report: bytes | None
+) -> None:
+    """[VALUE-11] Casty 0.5 sends no report. Classes that have not moved keep working."""
+    await start(cluster)
+    await add(cluster, version("a:Parcel", "a:Post"), hosts=True)
+    await ask(cluster, "n1", "plain", 0)
+    monkeypatch.setattr(CollisionGossip, "_current_report", lambda self: report)
+    sender = await add(cluster, classes := version("a:Parcel", "b:Post"))
+    assert await ask(cluster, sender, "plain", classes["a:Parcel"](1)) == classes["a:Parcel"](1)
+    with pytest.raises(UnknownTypeError, match=f"cannot tell whether the class has moved: node {sender}"):
+        await ask(cluster, sender, "plain", classes["b:Post"](1))
+
+
+@pytest.mark.parametrize("has_coexisted", [False, True])
+async def test_lookup_follows_a_moved_actor_class(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, has_coexisted: bool
+) -> None:
+    """[ACTOR-32], [VALUE-11] All nodes of a test share their classes, so the answer's name is replaced."""
+    await start(cluster)
+    name = f"Desk{has_coexisted}"
+    desks: list[Any] = [type(name, (Mirror,), {"__module__": "new"})]
+    if has_coexisted:
+        desks.append(type(name, (Mirror,), {"__module__": "old"}))
+    monkeypatch.setattr("casty.remote.lookup.class_name", lambda cls: f"old:{name}")
+    await add(cluster, {}, hosts=True)
+    with pytest.raises(TypeError, match="not a tests"):
+        await cluster.run_on("n1", lambda system: system.lookup("plain", Mirror))
+    lookup = cluster.run_on("n1", lambda system: system.lookup("plain", desks[0]))
+    if has_coexisted:
+        with pytest.raises(TypeError, match=f"is a old:{name}, not a new:{name}"):
+            await lookup
+    else:
+        assert (await lookup).address == "plain"
