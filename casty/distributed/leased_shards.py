@@ -23,9 +23,13 @@ from casty.replicated.protocol import shard_table
 logger = logger_of(__name__)
 
 CANCEL_ROUNDS: Final = 16
-"""How often the hooks of cancelled actors are cancelled in turn, each time after half of the time left."""
+"""The maximum number of times that `stop_actors` cancels the running hooks, because a hook may ignore it."""
 
 CANCEL_SECONDS_MIN: Final = 0.001
+"""The shortest time that the hooks get between two cancellations, even if the lease has already ended."""
+
+SHORT_HANDLER_SECONDS: Final = 0.25
+"""A leaving host does not keep a shard open for the sake of handlers that take less than this."""
 
 POLL_SECONDS: Final = 0.02
 """How often a host with too many open shards checks whether a busy one has become idle."""
@@ -75,6 +79,7 @@ class LeasedShards:
         return False
 
     def on_table_changed(self) -> None:
+        """Wake `serve`, so that it opens and closes shards according to the new table."""
         self._changed.set()
 
     def announce_leave(self) -> None:
@@ -95,6 +100,14 @@ class LeasedShards:
         self._is_leaving = True
         self._close_busy_at = self._node.loop.time() + seconds_to_stay_open(self._hosted.stop_timeout, timeout)
         self._changed.set()
+        for shard in self.shards.values():
+            if shard.is_open and (tasks := shard.running_tasks()):
+                self._start_task(self._time_handlers(shard, tasks))
+
+    async def _time_handlers(self, shard: Shard, tasks: list[asyncio.Task[Any]]) -> None:
+        """Find out whether a shard's running handlers are short, so that closing it causes no long pause."""
+        _, still_running = await asyncio.wait(tasks, timeout=SHORT_HANDLER_SECONDS)
+        shard.has_short_handlers = not still_running
 
     async def cancel_handlers(self) -> None:
         """Stop all actors of a leaving host now. The lease is still renewed, so their `on_stop` can save."""
@@ -132,6 +145,7 @@ class LeasedShards:
                     await self._changed.wait()
 
     def _open_assigned(self) -> None:
+        """Open the shards that the table has newly assigned to this host."""
         table = self._copy.table
         if table is None:
             return
@@ -158,17 +172,12 @@ class LeasedShards:
             # A leaving host gets here only for a shard that was assigned after it had closed all others.
             seconds = 0.0 if self._is_leaving else seconds_to_stay_open(self._hosted.stop_timeout, None)
             self._close_busy_at = now + seconds
-        may_wait = now < self._close_busy_at and self._has_successor()
+        may_wait = now < self._close_busy_at and not self._copy.has_no_other_host
         stopping = sum(shard.actor_count - shard.busy_count for shard in self._closing())
         for number in shards_to_close(open_shards, quota, stopping, may_wait=may_wait):
             shard = self.shards[number]
             shard.close()
             self._start_task(self._release_when_stopped(number, shard))
-
-    def _has_successor(self) -> bool:
-        """Return whether the table lists another host that can take over shards."""
-        table = self._copy.table
-        return table is not None and any(node_id != self._node_id for node_id in table.quotas())
 
     async def _release_when_stopped(self, number: int, shard: Shard) -> None:
         """Wait until the actors of a closed shard have stopped, then report the shard as free."""
@@ -205,22 +214,13 @@ class LeasedShards:
         self.abort()
         for task in list(self._tasks):
             task.cancel()  # the end of the lease frees every shard
-        loop = self._node.loop
-        deadline = loop.time() + self._lease.seconds_left
+        deadline = self._node.loop.time() + self._lease.seconds_left
         for shard in self._occupied():
             has_actors = shard.actor_count > 0
             shard.cancel()
             if has_actors:
                 await asyncio.sleep(0)  # so that Raft keeps running on a host with many actors
-        for _ in range(CANCEL_ROUNDS):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max((deadline - loop.time()) / 2, CANCEL_SECONDS_MIN)):
-                    for shard in self._occupied():
-                        await shard.emptied.wait()
-                break
-            for shard in self._occupied():
-                shard.cancel_hooks()
-                await asyncio.sleep(0)
+        await self._wait_for_hooks(deadline)
         if self._losses and self._is_leaving:
             self._log_losses("it is shutting down; raise shutdown_timeout, or the stop_timeout of the class")
         elif self._losses:
@@ -233,6 +233,19 @@ class LeasedShards:
                 self._hosted.name,
                 self._node_id,
             )
+
+    async def _wait_for_hooks(self, deadline: float) -> None:
+        """Wait for the actors to stop. Cancel their hooks whenever half of the time left has passed."""
+        for _ in range(CANCEL_ROUNDS):
+            seconds_left = deadline - self._node.loop.time()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(seconds_left / 2, CANCEL_SECONDS_MIN)):
+                    for shard in self._occupied():
+                        await shard.emptied.wait()
+                return
+            for shard in self._occupied():
+                shard.cancel_hooks()
+                await asyncio.sleep(0)
 
     def _log_losses(self, cause: str) -> None:
         """Log one error that counts all the work that was cut off since the previous one."""

@@ -137,6 +137,27 @@ async def test_a_busy_actor_on_a_leaving_host_does_not_block_the_rest_of_its_sha
     assert await host_of(room(system, "busy")) == new
 
 
+async def test_steady_short_calls_do_not_prolong_a_shutdown(cluster: Cluster) -> None:
+    """[ACTOR-112] Two actors take turns, so their shard is never idle and never has a backlog."""
+    journal = Journal()
+    system, old = await start_with_one_host(cluster, journal)
+    neighbor = next(key for key in itertools.count() if shard_of(str(key)) == shard_of("busy"))
+    await host_of(room(system, "busy"))
+
+    async def keep_calling(key: object, delay: float) -> None:
+        await asyncio.sleep(delay)
+        for number in range(30):
+            await room(system, key).ask(Note(number, 0.1))
+
+    calling = asyncio.gather(keep_calling("busy", 0), keep_calling(neighbor, 0.05))
+    await cluster.add_node(journal.host)
+    await asyncio.sleep(0.5)
+    began = asyncio.get_running_loop().time()
+    await cluster.stop(old)
+    assert asyncio.get_running_loop().time() - began < 0.5
+    await calling
+
+
 async def test_one_error_counts_the_work_that_a_shutdown_cuts_off(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
