@@ -69,7 +69,7 @@ class QuorumGuard:
         """
         mesh = self._raft_host.mesh
         voters = self._view().members.voters
-        self._events.leave()  # again, for the peers that have connected since the shutdown began
+        self._events.leave()  # again, for the peers that have connected since the first announcement
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SIGNAL_SECONDS):
                 await mesh.pings.reach(each for each in mesh.routes.all() if each.node_id in voters)
@@ -80,14 +80,12 @@ class QuorumGuard:
         if not view.nodes or self._raft_host.node.known_as not in view.members.voters:
             return set()
         self.record_hosts()
+        tables = self._tables()
         # A host still stops its ordinary actors after it has left the tables. Voters cannot wait for each
         # other to do that, because none of them would go first.
-        awaited = (self._known_hosts & view.leaving) - set(view.members.voters)
-        for table in self._tables():
-            if self._clock() < self._signals_end:
-                awaited.update(table.hosts)
-            else:
-                awaited.update(table.leaving, view.leaving.intersection(table.hosts))
+        awaited = self._known_hosts.difference(view.members.voters, *(table.hosts for table in tables))
+        for table in tables:
+            awaited.update(table.hosts if self._clock() < self._signals_end else table.leaving)
         return awaited & view.nodes
 
     def _view(self) -> View:

@@ -38,6 +38,9 @@ class Cutoff(IntEnum):
 RESERVED_SECONDS: Final = max(Cutoff) + LINGER_SECONDS + STOP_BACKUP_SECONDS + STOP_SEGMENTS_SECONDS
 """How much longer than `shutdown_timeout` a shutdown can take. A process manager must allow for both."""
 
+PONG_SECONDS: Final = 1.0
+"""How long a host that has handed over its shards waits for the calls that are still on their way to it."""
+
 POLL_SECONDS: Final = 0.02
 """How often the last host checks whether its jobs and actors have finished their work."""
 
@@ -96,9 +99,10 @@ class Shutdown:
     async def run(self) -> None:
         """Run the steps in order. A step runs even if an earlier one has failed."""
         steps = (
-            self._announce,
+            self._refuse_new_work,
             self._wait_for_local_callers,
             self._hand_over_shards,
+            self._notify_peers,
             self._finish_jobs,
             self._wait_for_other_hosts,
             self._transfer_leadership,
@@ -110,11 +114,10 @@ class Shutdown:
             for step in reversed(steps):
                 stack.push_async_callback(step)
 
-    async def _announce(self) -> None:
-        """Report "not ready", notify the peers, and take no more jobs or shards."""
+    async def _refuse_new_work(self) -> None:
+        """Report "not ready", and take no more jobs or shards."""
         parts = self._parts
         parts.probe.is_shutting_down = True
-        parts.cluster_events.leave()
         parts.router.announce_leave()
         self._quorum.record_hosts()
         if parts.workers.by_class:
@@ -145,6 +148,19 @@ class Shutdown:
                 )
         finally:
             self._registry.is_closed = True
+
+    async def _notify_peers(self) -> None:
+        """Announce the shutdown (spec PEER-17). A host then waits for the calls that are on their way to it.
+
+        A refused call can be sent again, but one that meets a closed connection has an unknown outcome. A
+        peer stops using its routes to this host when it reads the announcement, so no call follows its pong.
+        """
+        parts = self._parts
+        parts.cluster_events.leave()
+        if parts.router.status():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PONG_SECONDS):
+                    await parts.mesh.pings.reach(parts.mesh.routes.all())
 
     async def _finish_jobs(self) -> None:
         """Wait for the workers, whose `stop_timeout` the deadline allows for."""
