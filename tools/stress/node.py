@@ -1,7 +1,8 @@
 """The program that each node of a stress test runs. `Nodes.start` passes its settings as a JSON argument.
 
 The node prints its address and logs to standard error. Each line of standard input sets the extra delay of
-every disk sync, in seconds, and is answered with a status report. The node exits when its input is closed.
+every disk sync, in seconds, and is answered with a status report. The node shuts down gracefully on SIGTERM,
+or when its input is closed.
 """
 
 from __future__ import annotations
@@ -10,12 +11,11 @@ import asyncio
 import faulthandler
 import json
 import logging
+import signal
 import sys
 import time
 from importlib import import_module
 from typing import Any, override
-
-from child import read_line
 
 from casty import TLS, DistributedActorSystem
 from casty.base import platform
@@ -37,7 +37,7 @@ class SlowDisk(Disk):
 
 
 async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any]) -> None:
-    """Run a node of the named workload until standard input is closed.
+    """Run a node of the named workload until it gets SIGTERM, or standard input is closed.
 
     The workload's `node.serve` is a context manager that starts and stops the node. It yields a function that
     returns the node's status report.
@@ -45,9 +45,13 @@ async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any]
     disk = platform.current().disk = SlowDisk()
     tls = TLS(*options.pop("tls")) if "tls" in options else None
     system = DistributedActorSystem("127.0.0.1", 0, tls=tls, **options)
+    loop = asyncio.get_running_loop()
+    commands = asyncio.StreamReader()
+    pipe, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
+    loop.add_signal_handler(signal.SIGTERM, pipe.close)
     async with import_module(f"stress.{workload}.node").serve(system, **parameters) as report:
         print(system.listen, flush=True)
-        while line := await read_line():
+        while line := await commands.readline():
             disk.sync_delay = float(line)
             print(json.dumps(report()), flush=True)
 

@@ -107,6 +107,13 @@ class Nodes:
             if status != (0 if gracefully else -signal.SIGKILL):
                 raise CheckError(f"{name} exited with status {status}; see its log")
 
+    async def terminate_all(self) -> None:
+        """Send SIGTERM to all nodes at once. Raise CheckError unless they all exit with status 0."""
+        for node in self.running.values():
+            node.signal(signal.SIGTERM)
+        await asyncio.gather(*(node.wait() for node in self.running.values()))
+        await self.end(list(self.running), gracefully=True)
+
     async def report(self, name: str, *, sync_delay: float = 0.0) -> dict[str, Any]:
         """Return a running node's status report, and delay each later sync of its log by
         `sync_delay` seconds.

@@ -1,4 +1,4 @@
-"""The application on each node: rooms that keep a journal, and optionally a large number of idle actors."""
+"""The application on each node: rooms that keep a journal, counters that save, and optionally idle actors."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import json
 import os
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, TextIO
 
-from casty import Actor, Context, DistributedActorSystem
+from casty import Actor, CastyError, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.cluster.system import parts_of
 from casty.types import Lease
 from stress.distributed.journal import Record
@@ -58,6 +58,40 @@ class Room(Actor[int]):
         self._journal.write(f"{json.dumps(record)}\n")
 
 
+class Checkpoint(ReplicatedActor[int | None]):
+    """Stores the number in a message, if there is one, and replies with the stored number."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def receive(self, msg: int | None, ctx: ReplicatedContext[int | None]) -> None:
+        if msg is not None:
+            self.count = msg
+        ctx.reply(self.count)
+
+
+class Counter(Actor[None]):
+    """Counts its messages in memory. Its `on_stop` says farewell to a room, and then saves the count."""
+
+    def __init__(self, key: str, lease: Lease) -> None:
+        self._key = key
+        self._count = 0
+
+    async def on_start(self) -> None:
+        self._checkpoint = self.context.system.ref(f"checkpoint/{self._key}", Checkpoint)
+        self._count = await self._checkpoint.ask(None)
+
+    async def receive(self, msg: None, ctx: Context[None]) -> None:
+        await asyncio.sleep(HOOK_SECONDS)
+        self._count += 1
+        ctx.reply(self._count)
+
+    async def on_stop(self) -> None:
+        with suppress(CastyError):  # the room's host may have stopped already
+            await self.context.system.ref(f"room/{self._key}", Room).ask(0)
+        await self._checkpoint.ask(self._count)
+
+
 class Idle(Actor[None]):
     """An actor that only replies, and adds its key to `stopped` once its `on_stop` has completed."""
 
@@ -88,6 +122,9 @@ async def serve(
 
     with _open_output(folder, "journal") as journal:
         system.distribute("room", partial(Room, journal))
+        system.distribute("counter", Counter)
+        if parts.node.options.member:
+            system.replicate("checkpoint", Checkpoint)
         if hosts_idle:
             system.distribute("idle", partial(Idle, stopped))
         async with system:

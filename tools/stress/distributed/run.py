@@ -10,8 +10,11 @@ The hosts' journals must show that no two instances of a room overlapped, that t
 whenever a room moved, and that messages were handled at most once and in order. A killed instance is
 considered to be running until its lease has expired.
 
-Finally, a non-member host and then the leader each start many idle actors and shut down. Each must run every
+Then a non-member host and then the leader each start many idle actors and shut down. Each must run every
 `on_stop` within its `shutdown_timeout`, and cause no election other than the leader's own transfer.
+
+Finally, all five nodes get SIGTERM together while their counters are busy. After a restart, each counter's
+checkpoint must include every message that the counter had answered.
 """
 
 from __future__ import annotations
@@ -32,8 +35,8 @@ from typing import Any, Final
 from casty import CastyError, DistributedActorSystem
 from casty.replicated.protocol.shard_table import SHARDS
 from stress.distributed.journal import instances_of, read_records, violations
-from stress.distributed.node import SHUTDOWN_SECONDS, Idle, Room
-from stress.nodes import CheckError, Nodes, polls, retry
+from stress.distributed.node import SHUTDOWN_SECONDS, Checkpoint, Counter, Idle, Room
+from stress.nodes import CheckError, Nodes, polls, retry, until_answered
 
 MEMBERS: Final = ("n1", "n2", "n3")
 NON_MEMBERS: Final = ("h1", "h2")
@@ -43,6 +46,9 @@ CALL_SECONDS: Final = 30.0
 
 PAUSE_SECONDS_MAX: Final = 2.0
 """The longest pause between two asks to one room."""
+
+COUNT_PAUSE_SECONDS_MAX: Final = 0.5
+"""The longest pause between two asks to one counter."""
 
 ACTIVATIONS_IN_FLIGHT: Final = 64
 
@@ -236,6 +242,48 @@ async def shut_down_large_host(hosts: Hosts, client: DistributedActorSystem, nam
     print(f"large {'leader' if is_member else 'non-member'}: {outcome}, without an election", flush=True)
 
 
+async def stop_together(hosts: Hosts, actors: int) -> None:
+    """Send SIGTERM to every node while `actors` counters are busy, and check that all of them have saved."""
+    for name in (*MEMBERS, *NON_MEMBERS):
+        if name not in hosts.nodes.running:
+            await hosts.start(name)
+    await hosts.wait_until_balanced()
+    answered = dict.fromkeys(range(actors), 0)
+    is_stopping = False
+
+    async def count(client: DistributedActorSystem, key: int) -> None:
+        try:
+            while True:
+                answered[key] = await client.ref(f"counter/{key}", Counter).ask(None, timeout=CALL_SECONDS)
+                await asyncio.sleep(random.uniform(0, COUNT_PAUSE_SECONDS_MAX))
+        except CastyError as error:
+            if not is_stopping:
+                raise CheckError(f"a call to counter {key} failed before the signal: {error!r}") from None
+
+    async with hosts.nodes.client() as client, asyncio.TaskGroup() as tasks:
+        callers = [tasks.create_task(count(client, key)) for key in answered]
+        async for _ in polls(lambda: "not all counters answer"):
+            if min(answered.values()) >= 2:
+                break
+        is_stopping = True
+        began = time.monotonic()
+        await hosts.nodes.terminate_all()
+        seconds = time.monotonic() - began
+        for caller in callers:
+            caller.cancel()
+
+    for name in MEMBERS:
+        await hosts.start(name)
+    async with hosts.nodes.client() as client:
+        checkpoints = [client.ref(f"checkpoint/{key}", Checkpoint) for key in answered]
+        saved = await asyncio.gather(*(until_answered(partial(each.ask, None)) for each in checkpoints))
+    if lost := [key for key in answered if saved[key] < answered[key]]:
+        raise CheckError(f"{len(lost):,} of {actors:,} counters did not save their count, such as {lost[:5]}")
+    print(
+        f"SIGTERM to all: {actors:,} busy counters saved, and all nodes exited in {seconds:.1f} s", flush=True
+    )
+
+
 async def stress(options: argparse.Namespace, folder: Path) -> None:
     """Run the workload in `folder`. Raise CheckError if a check fails."""
     async with Nodes("distributed", folder) as nodes:
@@ -252,3 +300,4 @@ async def stress(options: argparse.Namespace, folder: Path) -> None:
             check_journals(folder, traffic)
             await shut_down_large_host(hosts, client, "h1", options.idle)
             await shut_down_large_host(hosts, client, "n1", options.idle)
+        await stop_together(hosts, options.rooms)
