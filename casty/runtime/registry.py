@@ -193,10 +193,10 @@ class Registry(Host["Cell"]):
     async def abort_all(self) -> None:
         """Cancel whatever the actors are still running after `stop_all` was interrupted, even `on_stop`."""
         logger.error(
-            "%d actors%s had not finished on_stop at the shutdown's deadline and will be cancelled, so they "
-            "may not have saved their state; raise shutdown_timeout",
-            len(self._cells),
+            "the shutdown%s could not stop its ordinary actors in time (saves cancelled in on_stop: %d); "
+            "raise shutdown_timeout",
             self.on_node(),
+            len(self._cells),
         )
         for _ in range(ABORT_ROUNDS):
             for cell in list(self._cells.values()):

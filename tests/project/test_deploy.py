@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from pathlib import Path
 
 import pytest
 import yaml
 
+from casty import ActorSystem
 from casty.cli.arguments import parse
 from casty.cli.node.settings import SETTINGS, Settings, settings_from
+from casty.cluster.shutdown import RESERVED_SECONDS, Cutoff
 from casty.monitoring.metrics import METRICS
 from deploy_check import files, programs
 from stress.nodes import CheckError
+
+DOCS = files.PAGE.parent.parent
 
 
 def settings_of(launch: files.Launch, command: str = "node") -> Settings:
@@ -75,6 +80,31 @@ def test_network_policy_matches_the_labels_and_ports_of_the_pods() -> None:
     assert policy["podSelector"] == members
     assert sources.keys() == {port["name"] for port in pod["spec"]["containers"][0]["ports"]}
     assert {"podSelector": members} in sources["cluster"]
+
+
+@pytest.mark.parametrize(
+    ("path", "setting"),
+    [
+        ("deploy/casty.service", "TimeoutStopSec="),
+        ("deploy/statefulset.yaml", "terminationGracePeriodSeconds: "),
+        ("deploy/statefulset-single.yaml", "terminationGracePeriodSeconds: "),
+        ("operations/container.md", "--stop-timeout "),
+        ("operations/restore-runbooks.md", "--stop-timeout "),
+    ],
+)
+def test_the_grace_period_covers_the_deadline_of_a_shutdown(path: str, setting: str) -> None:
+    """[ACTOR-26] Otherwise SIGKILL could interrupt the saves or the archive's last upload."""
+    shutdown_timeout = inspect.signature(ActorSystem).parameters["shutdown_timeout"].default
+    periods = re.findall(rf"{setting}(\d+)", (DOCS / path).read_text())
+    assert periods
+    assert min(map(int, periods)) > shutdown_timeout + RESERVED_SECONDS
+
+
+def test_the_manual_states_the_cutoffs_of_a_shutdown() -> None:
+    page = (DOCS / "guides/application.md").read_text()
+    *cutoffs, _connections = [int(seconds or 0) for seconds in re.findall(r"\| \*T\*(?: \+ (\d+))? \|", page)]
+    assert cutoffs == list(Cutoff)
+    assert f"`shutdown_timeout` plus {RESERVED_SECONDS:g} seconds" in page
 
 
 def test_a_missing_program_is_an_error_that_says_how_to_install_it(

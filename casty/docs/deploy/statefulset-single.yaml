@@ -26,6 +26,7 @@ spec:
       labels: {app.kubernetes.io/name: casty}
     spec:
       automountServiceAccountToken: false
+      # A graceful shutdown takes up to `shutdown_timeout` (10 by default) plus 40 seconds.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
