@@ -721,8 +721,13 @@ class Asker(Protocol):
     `reply` and `fail` never raise. Call one of them, once, right after `done` has returned False.
     """
 
-    progress: Progress
-    """Updated by the actor's cell."""
+    @property
+    def progress(self) -> Progress:
+        """How far the message has come. The actor's cell updates it."""
+        ...
+
+    @progress.setter
+    def progress(self, progress: Progress, /) -> None: ...
 
     def done(self) -> bool:
         """Return whether the ask has been answered, has failed, was cancelled or has timed out.

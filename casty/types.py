@@ -1,7 +1,7 @@
 """Types of the objects that Casty returns. You need to import them only for annotations."""
 
 from casty.actor import Envelope, Supervision
-from casty.client.blocking import BlockingClient, BlockingRef
+from casty.client.blocking import BlockingActorRef, BlockingClient, BlockingRef
 from casty.cluster.admin import Member
 from casty.cluster.probe import NodeHealth
 from casty.dead_letters import DeadLetter
@@ -10,6 +10,7 @@ from casty.replicated.api.changes import Change
 from casty.replicated.leases.client import Lease
 
 __all__ = [
+    "BlockingActorRef",
     "BlockingClient",
     "BlockingRef",
     "Change",

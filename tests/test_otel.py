@@ -33,6 +33,7 @@ from casty import (
 )
 from casty.otel import Spans
 from casty.testing import Cluster
+from tests.distributed.rooms import Journal, Note, Room
 from tests.project.test_docs import blocks, namespace
 from tests.replicated.inside import store_of
 from tests.support import DOCS
@@ -189,6 +190,16 @@ async def test_one_trace_covers_all_asks_sends_and_jobs_of_a_request(
     if caller != "client":
         expected += ["request > ask mail > process mail", "request > send mail > process mail"]
     assert traces.paths() == sorted(expected)
+
+
+async def test_a_trace_passes_through_a_leader_that_relays_a_call(cluster: Cluster, traces: Traces) -> None:
+    """[ACTOR-132] The leader has no interceptor, and adds no span."""
+    await cluster.start(1)
+    await cluster.add_node(Journal().host, interceptor=traces.spans)
+    async with cluster.connect(interceptor=traces.spans) as client:
+        await client.ref("room/1", Room).send(Note(1))
+        await client.ref("room/1", Room).ask(Note(2))
+    assert traces.paths() == ["ask room/{key} > process", "send room/{key} > process"]
 
 
 @pytest.mark.extended

@@ -17,16 +17,17 @@ import os
 import sys
 import threading
 import warnings
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack, cast, overload
 
-from casty.actor import ActorRef
+from casty.actor import Actor, ActorRef
 from casty.base.arguments import checked_timeout
 from casty.base.futures import fail, resolve
 from casty.client.client import BlockingOptions, Client, parts_of
+from casty.client.distributed import RelayedRef
 from casty.client.thread import CHECK_SECONDS, ClientThread, NoAnswerError
 from casty.errors import (
     AskTimeoutError,
@@ -153,8 +154,8 @@ class _Starter:
             thread.close()
 
 
-class BlockingRef[M]:
-    """A synchronous reference to a replicated actor, returned by `BlockingClient.ref`.
+class BlockingActorRef[M]:
+    """The synchronous form of `ActorRef`, which `BlockingClient.ref` returns for a distributed actor.
 
     It remains valid in a forked child process.
     """
@@ -167,6 +168,76 @@ class BlockingRef[M]:
     def __init__(self, starter: _Starter, address: str) -> None:
         self._starter = starter
         self.address = address
+
+    @property
+    def actor_ref(self) -> ActorRef[M]:
+        """The equivalent `ActorRef`, which can be included in a message."""
+        return self._of(self._starter.thread().client)
+
+    def _of(self, client: Client) -> ActorRef[Any]:
+        return parts_of(client).relay.ref(self.address)
+
+    def send(self, msg: M, *, timeout: float | None = 5.0) -> None:
+        """Send a message and block until it is in the actor's mailbox.
+
+        Args:
+            msg: The message to deliver.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Raises:
+            ActorNotFoundError: No node hosts the actor's type, or the actor did not start.
+            NotExecutedError: The message was not delivered. It is safe to retry.
+            AskTimeoutError: No confirmation arrived in time. The message may have been delivered.
+            NodeUnreachableError: A connection was lost. The message may have been delivered.
+            CastyError: Any other failure. Its `effect` says whether the message may have been delivered.
+        """
+        seconds = checked_timeout(timeout)
+        self._wait(lambda client: parts_of(client).relay.send_or_raise(self._of(client), msg, seconds), seconds)
+
+    @overload
+    def ask[R](self, msg: Question[M, R], *, timeout: float | None = 5.0) -> R: ...
+    @overload
+    def ask(self, msg: Question[M, Any], *, timeout: float | None = 5.0) -> object: ...
+    @overload
+    def ask(self, msg: M, *, timeout: float | None = 5.0) -> Any: ...
+    def ask(self, msg: Any, *, timeout: float | None = 5.0) -> Any:
+        """Send a message and block until the actor replies. The message is handled at most once.
+
+        Args:
+            msg: The message to deliver.
+            timeout: Seconds to wait, or `None` to wait indefinitely.
+
+        Returns:
+            The value that the actor passed to `ctx.reply`.
+
+        Raises:
+            ApplicationError: The actor rejected the message.
+            ActorFailedError: The actor raised another exception.
+            ActorNotFoundError: No node hosts the actor's type, or the actor did not start.
+            NotExecutedError: The message was not handled. It is safe to retry.
+            AskTimeoutError: No reply arrived in time. The outcome is unknown.
+            NodeUnreachableError: A connection was lost. The outcome is unknown.
+            CastyError: Any other failure. Its `effect` says whether the message may have been handled.
+        """
+        return self._wait(lambda client: self._of(client).ask(msg, timeout=timeout), checked_timeout(timeout))
+
+    def _wait[R](self, call: Callable[[Client], Awaitable[R]], timeout: float | None) -> R:
+        """Make a call in the client's thread, and report its true effect if that thread does not answer."""
+        try:
+            return self._starter.thread().wait(call, timeout)
+        except NoAnswerError as late:
+            if late.has_begun:
+                raise AskTimeoutError(f"the message for {self.address} may take effect: {late}") from None
+            raise NotSentError(f"the message for {self.address} was not handled: {late}") from None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.address}>"
+
+
+class BlockingRef[M](BlockingActorRef[M]):
+    """The synchronous form of `ReplicatedRef`, which `BlockingClient.ref` returns for a replicated actor."""
+
+    __slots__ = ()
 
     @property
     def actor_ref(self) -> ReplicatedRef[M]:
@@ -229,15 +300,10 @@ class BlockingRef[M]:
             AskTimeoutError: The outcome is unknown. Retry with the same idempotency key.
             CastyError: Any other failure. Its `effect` says whether the message may have been applied.
         """
-        try:
-            return self._starter.thread().wait(
-                lambda client: self._of(client).ask(msg, timeout=timeout, idempotency_key=idempotency_key),
-                checked_timeout(timeout),
-            )
-        except NoAnswerError as late:
-            if late.has_begun:
-                raise AskTimeoutError(f"the message for {self.address} may take effect: {late}") from None
-            raise NotSentError(f"the message for {self.address} was not handled: {late}") from None
+        return self._wait(
+            lambda client: self._of(client).ask(msg, timeout=timeout, idempotency_key=idempotency_key),
+            checked_timeout(timeout),
+        )
 
     def observe[R](self, query: QueryOf[M, R]) -> Generator[R]:
         """Watch the result of a query. This is the synchronous form of `ReplicatedRef.observe`.
@@ -255,9 +321,6 @@ class BlockingRef[M]:
         """
         thread = self._starter.thread()
         return _items(self._starter, thread, self._of(thread.client).observe(query))
-
-    def __repr__(self) -> str:
-        return f"<BlockingRef {self.address}>"
 
 
 class BlockingClient:
@@ -342,42 +405,52 @@ class BlockingClient:
     def ref(self, name: str, actor: None = None) -> BlockingRef[Any]: ...
     @overload
     def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> BlockingRef[T]: ...
-    def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> BlockingRef[Any]:
-        """Return a reference to a replicated actor, without contacting the cluster.
+    @overload
+    def ref[T](self, name: str, actor: Callable[..., Actor[T]]) -> BlockingActorRef[T]: ...
+    def ref(self, name: str, actor: Callable[..., Any] | None = None) -> BlockingActorRef[Any]:
+        """Return a reference to a replicated or distributed actor, without contacting the cluster.
 
         Args:
             name: The actor's type name and key, such as `"account/42"`.
-            actor: The actor's class, or `ReplicatedActor[M]` if you only have the message types. Type
-                checkers use this argument to check messages. Passing a replicated actor class also allows
-                replies to contain types from the package that defines the class.
+            actor: The actor's class. A subclass of `Actor` selects a distributed actor, whose calls the
+                leader relays to its host (ACTOR-132). If you only have the message types, pass `Actor[M]` or
+                `ReplicatedActor[M]`. Type checkers use this argument to check messages. Passing a class also
+                allows replies to contain types from the package that defines the class.
 
         Returns:
             A reference to the actor, which need not exist yet.
 
         Raises:
-            TypeError: `actor` is not a replicated actor class.
+            TypeError: `actor` is not an actor class, or is a subclass of `Actor` and `name` has no key.
             ValueError: The name is invalid.
         """
-        return self.blocking(self._starter.client.ref(name, actor))
+        ref: ActorRef[Any] = self._starter.client.ref(name, actor)
+        return self.blocking(ref)
 
-    def blocking[T](self, ref: ActorRef[T]) -> BlockingRef[T]:
+    @overload
+    def blocking[T](self, ref: ReplicatedRef[T]) -> BlockingRef[T]: ...
+    @overload
+    def blocking[T](self, ref: ActorRef[T]) -> BlockingActorRef[T]: ...
+    def blocking[T](self, ref: ActorRef[T]) -> BlockingActorRef[T]:
         """Convert a ref that arrived in a reply to its synchronous form.
 
         Args:
-            ref: A reference to a replicated actor.
+            ref: A reference to a replicated or distributed actor.
 
         Returns:
             A blocking reference to the same actor.
 
         Raises:
-            TypeError: The ref points to an actor that is not replicated.
+            TypeError: The ref points to an actor that is neither replicated nor distributed.
         """
-        if not isinstance(ref, ReplicatedRef):
-            raise TypeError(
-                f"a client can only call replicated actors, not {ref}; to call other actors, use a "
-                "non-member node (DistributedActorSystem with member=False)"
-            )
-        return BlockingRef(self._starter, ref.address)
+        if isinstance(ref, ReplicatedRef):
+            return BlockingRef(self._starter, ref.address)
+        if isinstance(ref, RelayedRef):
+            return BlockingActorRef(self._starter, ref.address)
+        raise TypeError(
+            f"a client can only call replicated and distributed actors, not {ref}; to call other actors, use "
+            "a non-member node (DistributedActorSystem with member=False)"
+        )
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> Generator[str]:
         """List the keys of an actor type, fetching one page at a time.

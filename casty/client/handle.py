@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, overload
 
+from casty.actor import Actor, ActorRef
 from casty.replicated.api.actor import Query, ReplicatedActor, ReplicatedRef
 from casty.replicated.api.changes import Change
 from casty.replicated.api.jobs import Handler, JobOf
@@ -43,12 +44,15 @@ class ClusterHandle(Protocol):
     def ref(self, name: str, actor: None = None) -> ReplicatedRef[Any]: ...
     @overload
     def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
-    def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
-        """Return a reference to a replicated actor, without contacting the cluster.
+    @overload
+    def ref[T](self, name: str, actor: Callable[..., Actor[T]]) -> ActorRef[T]: ...
+    def ref(self, name: str, actor: Callable[..., object] | None = None) -> ActorRef[Any]:
+        """Return a reference to a replicated or distributed actor, without contacting the cluster.
 
         Args:
             name: The actor's type name and key, such as `"account/42"`.
-            actor: The actor's class, which lets type checkers verify your messages.
+            actor: The actor's class, which lets type checkers verify your messages. A distributed actor
+                requires it.
 
         Returns:
             A reference to the actor, which need not exist yet.

@@ -184,10 +184,11 @@ class Shutdown:
             await self._registry.abort_all()
 
     async def _wait_for_messages_in_flight(self) -> None:
-        """Wait until the messages that this node has sent are confirmed, and its leases are released."""
+        """Wait for this node's sends and the release of its leases, then for the calls that it relays."""
         if self._parts.node.is_started:
             async with self._deadline.limit(Cutoff.MESSAGES_IN_FLIGHT):
                 await self._parts.drain()
+                await self._parts.relay.drain(self._deadline.seconds_until(Cutoff.MESSAGES_IN_FLIGHT))
 
     async def _disconnect(self) -> None:
         """Archive what the actors have saved, and close the connections and the storage."""

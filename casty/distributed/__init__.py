@@ -11,6 +11,8 @@ constructor to `on_stop`. Only the table and the leases are in the log; calls ne
   `calls` defines its wire form.
 - `host` holds a host's lease, and `leased_shards` opens and closes shards under that lease, as `plan`
   decides. `shard` runs the actors.
+- `relay` makes calls on behalf of clients, and `client_calls` decodes them on the host. `relay_protocol`
+  defines their wire form, which `casty.client.distributed` shares.
 
 An ask goes from its ref through `Router` to the type's `Caller`, which sends it to the owner with the shard's
 token. There, `ShardHost` checks the token, and `Shard` delivers the message, starting an instance if needed.

@@ -34,6 +34,7 @@ from casty.network.roles import (
     ADMINISTRATOR,
     FRAMES,
     MEMBER,
+    RELAY,
     Role,
     fields_of,
     role_for,
@@ -73,6 +74,9 @@ BUFFER_BYTES = 256 << 20
 ASK_BYTES: Final = 1024
 VALUE_BYTES: Final = 64
 """Estimated memory overhead of an in-flight ask, and of each unit of its decoding cost."""
+
+RELAYED_CALL_BYTES: Final = 6144
+"""Estimated memory overhead of a call that is relayed to a distributed actor, which has a task of its own."""
 
 THROTTLE_COST: Final = 100_000
 THROTTLE_SECONDS: Final = 0.5e-6
@@ -292,7 +296,7 @@ class AdmissionControl:
                 size += VALUE_BYTES * cost
             if kind == p.ASK_REQ:
                 usage = quota.observers if name == "$actors" else quota.requests
-                size += ASK_BYTES
+                size += RELAYED_CALL_BYTES if name == RELAY else ASK_BYTES
                 if usage.pool.used + size > usage.pool.limit and not usage.has_room(size):
                     self._answer(connection, frame, "MAILBOX_FULL", quota.refuse_more(usage))
                     return None
@@ -355,13 +359,9 @@ class AdmissionControl:
 
     def refuse_internal(self, connection: Connection, address: str, message: object) -> NotPermittedError:
         """Count and log an `Internal` message that a peer may not send, and return the error (spec MSG-15)."""
-        text = (
-            f"{type(message).__qualname__} is an Internal message, which actor {shown(address)} does not "
-            "accept from a client or from a node without a member's certificate; send a message that does not "
-            "subclass Internal"
-        )
-        connection.quota.refuse("role", text)
-        return NotPermittedError(text)
+        error = internal_message_error(address, message)
+        connection.quota.refuse("role", str(error))
+        return error
 
     def _answer(self, connection: Connection, frame: Frame, code: str, text: str) -> bool:
         """Send an error response to a rejected ask. Return False if the frame is not an ask."""
@@ -457,6 +457,15 @@ class AdmissionControl:
                 if self._cost < THROTTLE_COST or not _is_large(frame):
                     return connection
         return None
+
+
+def internal_message_error(address: str, message: object) -> NotPermittedError:
+    """Return the error for an `Internal` message from a peer that may not send one (spec MSG-15)."""
+    return NotPermittedError(
+        f"{type(message).__qualname__} is an Internal message, which actor {shown(address)} does not "
+        "accept from a client or from a node without a member's certificate; send a message that does not "
+        "subclass Internal"
+    )
 
 
 def _is_large(frame: Frame) -> bool:

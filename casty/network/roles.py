@@ -79,8 +79,11 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     | {"keys": CLIENT, "namesakes": CLIENT, "reads": MEMBER},
 }
 
-OPEN_ACTORS: Final = frozenset({"$counter", "$echo", "$kv", "$sleep"})
-"""The built-in sample actors of `casty node`, which every role may call."""
+RELAY: Final = "$relay"
+"""The address at which a member accepts its clients' calls to distributed actors (spec SHARD-7)."""
+
+OPEN_ACTORS: Final = frozenset({RELAY, "$counter", "$echo", "$kv", "$sleep"})
+"""The built-in actors that every role may call: the relay, and the sample actors of `casty node`."""
 
 OF_MEMBERS: Final = frozenset(OPERATIONS) - {"$actors", "$probes"}
 """Built-in actors whose replies are trusted only if they come from a member."""

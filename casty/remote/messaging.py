@@ -329,13 +329,13 @@ class RemoteMessaging(MeshObserver):
         address: str,
         message: Any,
         timeout: float | None,
-        named: type | None = None,
+        message_name: str | None = None,
     ) -> Any:
         """Ask an actor on a node with at least `role`, and wait for the reply. This implements `ActorRef.ask`.
 
-        If `message` only wraps the application's message, `named` is the class that errors should name.
+        If `message` only wraps the application's message, `message_name` is what errors should call it.
         """
-        kind = (named or type(message)).__qualname__
+        kind = message_name or type(message).__qualname__
         if not self.node.is_started or asyncio.get_running_loop() is not self.node.loop:
             self.node.registry.check_loop()
         if node_id == self.node.known_as:

@@ -134,7 +134,7 @@ async def test_a_ref_to_an_ordinary_actor_can_only_be_passed_on(
     await system.ref("counter/a", Counter).ask(Keep(probe))
     found = await counter.ask(Keep(None))
     for call in (partial(found.send, 1), partial(found.ask, 1), found.terminated):
-        with pytest.raises(TypeError, match="a client can only call replicated actors"):
+        with pytest.raises(TypeError, match="a client can only call replicated and distributed actors"):
             await call()
     await counter.ask(Keep(found))
     assert await system.ref("counter/a", Counter).ask(Keep(None)) == probe

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from casty import DistributedActorSystem
+import pytest
+
+from casty import Client, DistributedActorSystem
+from casty.client.client import parts_of as parts_of_client
 from casty.cluster.system import parts_of
+from casty.distributed import calls
 from casty.distributed.host import HostStatus
+from casty.distributed.relay import Relay
 from casty.replicated.leases.shards import tables_in
 from casty.replicated.protocol.shard_table import ShardTable
 from casty.replicated.protocol.shard_table import shard_of as shard_of
@@ -26,6 +31,26 @@ def host_leases_of(member: DistributedActorSystem) -> dict[str, int]:
     """Return the token of each host's lease in a member's store, by the lease's name."""
     grants = parts_of(member).engine.leases.grants
     return {name: grant.token for name, grant in grants.items() if name.startswith("$host/")}
+
+
+def relayed_call_count(member: DistributedActorSystem) -> int:
+    return parts_of(member).relay.call_count
+
+
+async def ask_relay(client: Client, request: object) -> Any:
+    """Send any value to the leader's `$relay`, and return the outcome."""
+    return await parts_of_client(client).leader.ask("$relay", request)
+
+
+def lead_like_0_5(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove `$relay` from every node."""
+    monkeypatch.setattr(Relay, "handle", lambda *arguments: False)
+
+
+def host_like_0_5(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every host treat the operations for clients as unknown."""
+    for operation in calls.CLIENT_OPERATIONS:
+        monkeypatch.delitem(calls._OPERATIONS, operation)
 
 
 async def tell_built_in(system: DistributedActorSystem, address: str, *message: object) -> Any:

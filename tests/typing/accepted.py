@@ -46,7 +46,7 @@ from casty import (
 )
 from casty.actor import Spawner, System
 from casty.testing import Probe
-from casty.types import BlockingClient, BlockingRef, Change, DeadLetter, Lease, LogPosition
+from casty.types import BlockingActorRef, BlockingClient, BlockingRef, Change, DeadLetter, Lease, LogPosition
 from tests.typing.messages import (
     AliasCounter,
     Book,
@@ -398,6 +398,8 @@ def blocking_client(replicated: ReplicatedRef[Increment], ordinary: ActorRef[Inc
         tally = assert_type(client.ref("tally/a", Tally), BlockingRef[Increment | ReadCount])
         assert_type(client.ref("tally/a"), BlockingRef[Any])
         assert_type(client.ref("tally/a", ReplicatedActor[Increment]), BlockingRef[Increment])
+        room = assert_type(client.ref("room/1", Actor[ReadCount]), BlockingActorRef[ReadCount])
+        assert_type(room.ask(ReadCount()), int)
         narrower: BlockingRef[Increment] = tally
         narrower.send(Increment())
         assert_type(tally.ask(ReadCount()), int)
@@ -407,7 +409,7 @@ def blocking_client(replicated: ReplicatedRef[Increment], ordinary: ActorRef[Inc
         assert_type(tally.actor_ref, ReplicatedRef[Increment | ReadCount])
         assert_type(next(tally.observe(ReadCount())), int)
         assert_type(client.blocking(replicated), BlockingRef[Increment])
-        assert_type(client.blocking(ordinary), BlockingRef[Increment])
+        assert_type(client.blocking(ordinary), BlockingActorRef[Increment])
         assert_type(next(client.keys("tally")), str)
         with client.lease("job") as lease:
             assert_type(lease, Lease)
@@ -431,6 +433,7 @@ async def application(cluster: ClusterHandle) -> None:
     assert_type(cluster.ref("tally/a"), ReplicatedRef[Any])
     assert_type(cluster.ref("tally/a", Tally), ReplicatedRef[Increment | ReadCount])
     assert_type(cluster.ref("tally/a", ReplicatedActor[Increment]), ReplicatedRef[Increment])
+    assert_type(cluster.ref("room/1", Actor[Increment]), ActorRef[Increment])
     cluster.worker(Charge, charge, concurrency=100, stop_timeout=1.0)
     cluster.worker(Book, lambda job, _: job.parcel)
     cluster.register_type(Increment, "increment", encode=repr, decode=Increment)

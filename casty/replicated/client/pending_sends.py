@@ -44,7 +44,7 @@ class PendingSends:
                 why = "the sender has shut down"
             else:
                 why = "this node has not started"
-            self._report_lost(DeadLetter(message, address, None, why))
+            self.report_lost(DeadLetter(message, address, None, why))
             return None
         await self._slots.acquire()
         self._watcher = self._watcher or self._endpoint.create_task(self._watch_loop(), eager=True)
@@ -65,18 +65,19 @@ class PendingSends:
         address, message = self._in_flight.pop(key)
         self._slots.release()
         if not isinstance(outcome, Response):
-            self._report_lost(
+            self.report_lost(
                 DeadLetter(message, address, None, str(outcome), isinstance(outcome, CommitUncertainError))
             )
         elif outcome == SHED:
-            self._report_lost(DeadLetter(message, address, None, error_text(outcome)))
+            self.report_lost(DeadLetter(message, address, None, error_text(outcome)))
         elif outcome.status != OK:  # it was delivered, so the leader logs any failure
             self._endpoint.dead_letters.add(DeadLetter(message, address, None, error_text(outcome)))
             observer = platform.current().failure_observer
             if observer is not None:
                 observer.message_failed(address, error_text(outcome))
 
-    def _report_lost(self, letter: DeadLetter) -> None:
+    def report_lost(self, letter: DeadLetter) -> None:
+        """Record a dead letter for a message that may not have been delivered, and log a warning."""
         self._warn(letter)
         self._endpoint.dead_letters.add(letter)
 

@@ -1,0 +1,143 @@
+"""The requests and outcomes of the calls that a member relays for a client (spec SHARD-7, SHARD-8). Pure.
+
+The application's message, context variables and reply are nested in these arrays as bytes, so the member that
+relays them needs none of the application's classes.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple, cast
+
+from casty.base.arguments import SECONDS_MAX
+from casty.distributed.calls import MESSAGE_NAME_MAX, is_address, is_client_message
+from casty.errors import (
+    ActorFailedError,
+    ActorNotFoundError,
+    ActorStoppedError,
+    AskTimeoutError,
+    CastyError,
+    Effect,
+    MailboxFullError,
+    MessageTooLargeError,
+    NodeUnreachableError,
+    NotPermittedError,
+    NotSentError,
+    OverloadedError,
+    ResultLostError,
+    SerializationError,
+    UnknownTypeError,
+)
+
+type Outcome = list[object]
+"""An array that starts with "reply", "rejected", "failed" or "error"."""
+
+NO_HOST: Final = "no_host"
+NOT_SENT: Final = "not_sent"
+NOT_PERMITTED: Final = "not_permitted"
+UNSUPPORTED: Final = "unsupported"
+
+RETRIED_CODES: Final = frozenset({NO_HOST, NOT_SENT})
+"""The codes after which a client sends its call again. The call has reached no actor."""
+
+TEXT_MAX: Final = 10_000
+"""The maximum length of an error's text, in characters."""
+
+_EFFECTS: Final[dict[str, Effect]] = {name: name for name in ("no", "maybe", "yes")}
+
+_CODES: Final[dict[type[CastyError], str]] = {
+    ActorNotFoundError: "actor_not_found",
+    ActorStoppedError: "actor_stopped",
+    AskTimeoutError: "timeout",
+    MailboxFullError: "mailbox_full",
+    MessageTooLargeError: "message_too_large",
+    NodeUnreachableError: "unreachable",
+    NotPermittedError: NOT_PERMITTED,
+    NotSentError: NOT_SENT,
+    OverloadedError: "overloaded",
+    ResultLostError: "bad_reply",
+    SerializationError: "bad_message",
+    UnknownTypeError: "unknown_type",
+}
+
+_CLASSES: Final[dict[str, type[CastyError]]] = {
+    **{code: kind for kind, code in _CODES.items()},
+    NO_HOST: ActorNotFoundError,
+    UNSUPPORTED: NotSentError,
+}
+
+
+class RelayRequest(NamedTuple):
+    """A client's call to a distributed actor. It is sent as an array, in an ask to `$relay`."""
+
+    operation: Literal["ask", "send"]
+    address: str
+    timeout_ms: int | None
+    """How long the member may try, or None for no limit.
+
+    This is not the timeout of the ask that carries the request, because the client wants an answer after this
+    time too: only the member knows whether the message was sent.
+    """
+    message_name: str
+    """The name of the message's class, for errors."""
+    message: bytes
+    context: bytes | None
+    """An encoded map of the caller's propagated context variables."""
+
+
+def _items_of(value: object) -> list[object]:
+    """Return the items of a decoded array, or no items for any other value."""
+    return cast("list[object]", value) if type(value) is list else []
+
+
+def name_of(message: object) -> str:
+    """Return the `message_name` of a request for `message`."""
+    return type(message).__qualname__[:MESSAGE_NAME_MAX]
+
+
+def parse_request(value: object) -> RelayRequest | None:
+    """Return the request in a decoded message, or None if the message is not a valid request."""
+    match _items_of(value):
+        case ["ask" | "send", str(address), int() | None as timeout_ms, *rest]:
+            is_valid_timeout = timeout_ms is None or 0 <= timeout_ms <= 1000 * SECONDS_MAX
+            if is_valid_timeout and is_address(address) and is_client_message(rest):
+                return RelayRequest._make(_items_of(value))
+            return None
+        case _:
+            return None
+
+
+def error_outcome(code: str, text: str, effect: Effect = "no") -> Outcome:
+    """Return the outcome of a call that failed with one of the codes of SHARD-8."""
+    return ["error", code, effect, text[:TEXT_MAX]]
+
+
+def outcome_of(error: CastyError) -> Outcome:
+    """Return the outcome that makes a client raise an error like `error`, with the same effect."""
+    if isinstance(error, ActorFailedError):
+        return ["failed", error.error_type, error.effect, error.message[:TEXT_MAX], error.node_id]
+    codes = (_CODES[kind] for kind in type(error).__mro__ if kind in _CODES)
+    return error_outcome(next(codes, "other"), str(error), error.effect)
+
+
+def error_code(outcome: object) -> str | None:
+    """Return the code of an "error" outcome, or None for any other value."""
+    match _items_of(outcome):
+        case ["error", str(code), _, _]:
+            return code
+        case _:
+            return None
+
+
+def error_in(outcome: object, address: str, message_name: str) -> CastyError:
+    """Return the error to raise for an outcome that holds neither a reply nor an application error."""
+    match _items_of(outcome):
+        case ["error", str(code), str(effect), str(text)] if effect in _EFFECTS:
+            return _CLASSES.get(code, CastyError)(text).with_effect(_EFFECTS[effect])
+        case ["failed", str(error_type), str(effect), str(text), str() | None as node_id] if effect in _EFFECTS:
+            failure = ActorFailedError(error_type, text, node_id, address, message_name)
+            return failure.with_effect(_EFFECTS[effect])
+        case _:
+            return CastyError(
+                f"the outcome of {message_name} for actor {address} is malformed, so the message may have been "
+                "handled; check that the client and the cluster run compatible versions"
+            )
