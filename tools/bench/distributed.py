@@ -1,7 +1,7 @@
 """The group `distributed`: the cost of distributed actors, their spread over hosts, and their use of cores.
 
 Each measurement starts a new cluster with one member. The hosts are non-member nodes in processes of their own,
-and the caller is a non-member node in this process. `main` runs the member or a host.
+and the caller is a non-member node or a client in this process. `main` runs the member or a host.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from child import Child, read_line, start
 from bench.replicated import report_of
 from bench.results import Figure
 from bench.systems import CASTY, variables_of
-from casty import Actor, ActorRef, ActorSystem, Context, DistributedActorSystem
+from casty import Actor, ActorRef, ActorSystem, Context, DistributedActorSystem, connect
 from casty.cli.console import program
 from casty.cluster.system import parts_of
 from casty.replicated.protocol.shard_table import SHARDS
@@ -144,12 +144,17 @@ async def spawn_cost(rounds: int) -> list[Figure]:
 
 
 async def ask_cost(rounds: int) -> list[Figure]:
-    """Compare the CPU time of asks to distributed actors with that of asks to ordinary actors on their host."""
+    """Compare the CPU time of three kinds of ask, all answered by the same host.
+
+    A node's ask to a distributed actor is compared with its ask to an ordinary actor, and a client's ask to a
+    distributed actor with the node's.
+    """
     figures: list[Figure] = []
-    async with cluster_with(["room"]) as cluster:
+    async with cluster_with(["room"]) as cluster, connect([cluster.member.listen]) as client:
         distributed = cluster.refs("room", IN_FLIGHT)
         plain = [cluster.caller.ref(f"plain{number}", Plain, node="host1") for number in range(IN_FLIGHT)]
-        await ask_each([*distributed, *plain], 1)
+        relayed = [client.ref(ref.address, Keyed) for ref in distributed]
+        await ask_each([*distributed, *plain, *relayed], 1)
 
         async def cpu_seconds(refs: list[ActorRef[float]], in_flight: int) -> float:
             began = await cluster.cpu_seconds()
@@ -158,14 +163,20 @@ async def ask_cost(rounds: int) -> list[Figure]:
 
         first_index = await cluster.commit_index()
         for in_flight in (1, IN_FLIGHT):
-            ratios = [
-                await cpu_seconds(distributed, in_flight) / await cpu_seconds(plain, in_flight)
-                for _ in range(rounds)
-            ]
-            title = f"ask, {in_flight} in flight: CPU time against a plain remote ask"
-            figures.append(Figure(title, statistics.median(ratios), 2, "×"))
+            node_ratios: list[float] = []
+            client_ratios: list[float] = []
+            for _ in range(rounds):
+                plain_seconds = await cpu_seconds(plain, in_flight)
+                node_seconds = await cpu_seconds(distributed, in_flight)
+                client_seconds = await cpu_seconds(relayed, in_flight)
+                node_ratios.append(node_seconds / plain_seconds)
+                client_ratios.append(client_seconds / node_seconds)
+            title = f"ask from a node, {in_flight} in flight: CPU time against a plain remote ask"
+            figures.append(Figure(title, statistics.median(node_ratios), 1.6, "×"))
+            title = f"ask from a client, {in_flight} in flight: CPU time against one from a node"
+            figures.append(Figure(title, statistics.median(client_ratios), 2.5, "×"))
         entries = await cluster.commit_index() - first_index
-    return [*figures, Figure(f"{2 * rounds * ASKS_PER_ROUND:,} messages: log entries", entries, 0, "")]
+    return [*figures, Figure(f"{4 * rounds * ASKS_PER_ROUND:,} messages: log entries", entries, 0, "")]
 
 
 async def spread(count: int) -> list[Figure]:
