@@ -90,6 +90,7 @@ async def test_embedded_guide_starts_twice(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "likes.py").write_text(LIKES)
+    (tmp_path / "backups").mkdir()
     web = tmp_path / "web.py"
     web.write_text(WEB)
     assert await request_after_each_of_two_starts(web, "POST", "/posts/1/likes", None) == [1, 2]

@@ -71,6 +71,7 @@ async def test_message_moves_leadership_to_a_version_that_can_run_it(cluster: Cl
     with pytest.raises(ActorFailedError, match="UnhandledMessage: Old accepts bytes or Removed, not Added"):
         await system.ref("it", New).ask(Added())
     await cluster.restart("n3")
+    await asyncio.sleep(0.05)  # for the leader to hear that n3 is ready
     assert await asyncio.gather(*(answer(system, each) for each in (b"", Added(), b""))) == [
         "old",
         "new",

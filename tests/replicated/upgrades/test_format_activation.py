@@ -97,6 +97,8 @@ async def test_a_leader_that_has_not_passed_its_check_activates_nothing(
     del releases[0]
     has_passed = True
     monkeypatch.setattr(CompatibilityCheck, "has_passed", lambda self: has_passed)
+    # A leader may write before it has passed, if its sample was readable and no other voter is ready.
+    monkeypatch.setattr(CompatibilityCheck, "write_hold", lambda self: None)
     await cluster.restart("n1")
     has_passed = False
     answer = await ask(system, {"op": "activate", "format": 5}, 5.0)
