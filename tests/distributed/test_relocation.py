@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from functools import partial
 from typing import Any
@@ -18,9 +18,17 @@ from casty.testing import Cluster
 from casty.testing.cluster import Setup
 from casty.types import Lease
 from casty.values.packing import pack
+from casty.values.registry import DeclaredTypes, TypeRegistry
+from casty.values.relocation import MessageRelocations
+from casty.values.value_codec import ValueCodec
 from tests.replicated.upgrades.test_relocation import Shelf, Version, register, version
 
 pytestmark = pytest.mark.extended
+
+
+@dataclass
+class MovedSettings:
+    path: str
 
 
 class Mirror(Actor[Any]):
@@ -90,6 +98,36 @@ async def test_migrate_converts_fields_whose_names_or_types_differ(cluster: Clus
     assert await ask(cluster, node, address, [retyped("2"), retyped(2)]) == [retyped(102), retyped(2)]
     with pytest.raises(SerializationError, match="a received a:Order cannot be read: migrate raised"):
         await ask(cluster, node, address, retyped("many"))
+
+
+async def test_a_client_follows_moves_but_not_a_hosts_collision(cluster: Cluster) -> None:
+    """[ACTOR-94], [VALUE-3], [VALUE-11] The leader has none of the classes."""
+    await start(cluster)
+    new_order = make_dataclass("Order", ["count"])
+    old_order = make_dataclass("Order", [("qty", int, field(default=-1))])
+    await add(cluster, version("b:Parcel", "a:Post", "b:Post") | {"b:Order": new_order}, hosts=True)
+    async with cluster.connect(trusted_modules=[]) as client:
+        register(client, old := version("a:Parcel", "a:Post") | {"a:Order": old_order})
+        mirror = client.ref("mirror/1", Mirror)
+        assert await mirror.ask(old["a:Parcel"](1), timeout=30) == old["a:Parcel"](1)
+        assert await mirror.ask("b:Order") == old_order(-1)
+        with pytest.raises(ResultLostError, match="'a:Post' may be another class"):
+            await mirror.ask("b:Post")
+
+
+def test_a_moved_class_must_be_declared_before_a_client_may_send_it() -> None:
+    """[CLIENT-7], [VALUE-11]"""
+    old = make_dataclass("Settings", ["path"])
+    sender = TypeRegistry()
+    sender.register(old, "old:MovedSettings")
+    data = ValueCodec(sender).encode(old("/"))
+    types = TypeRegistry()
+    types.trust(MovedSettings)
+    codec = ValueCodec(DeclaredTypes(types), relocations=MessageRelocations(types, lambda name: ()))
+    with pytest.raises(UnknownTypeError, match="MovedSettings' is not accepted from clients"):
+        codec.decode(data)
+    types.register(MovedSettings)
+    assert codec.decode(data) == MovedSettings("/")
 
 
 async def test_limits_for_clients_apply_after_migrate(cluster: Cluster) -> None:
