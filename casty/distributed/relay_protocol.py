@@ -96,14 +96,17 @@ def name_of(message: object) -> str:
 
 def parse_request(value: object) -> RelayRequest | None:
     """Return the request in a decoded message, or None if the message is not a valid request."""
-    match _items_of(value):
-        case ["ask" | "send", str(address), int() | None as timeout_ms, *rest]:
-            is_valid_timeout = timeout_ms is None or 0 <= timeout_ms <= 1000 * SECONDS_MAX
-            if is_valid_timeout and is_address(address) and is_client_message(rest):
-                return RelayRequest._make(_items_of(value))
-            return None
-        case _:
-            return None
+    items = _items_of(value)
+    if len(items) != len(RelayRequest._fields):
+        return None
+    operation, address, timeout_ms = items[:3]
+    if operation not in ("ask", "send") or type(address) is not str or not is_address(address):
+        return None
+    if timeout_ms is not None and not (type(timeout_ms) is int and 0 <= timeout_ms <= 1000 * SECONDS_MAX):
+        return None
+    if not is_client_message(items[3:]):
+        return None
+    return RelayRequest._make(items)
 
 
 def error_outcome(code: str, text: str, effect: Effect = "no") -> Outcome:
