@@ -81,6 +81,21 @@ async def test_messages_and_replies_follow_moved_classes(cluster: Cluster, addre
     assert await ask(cluster, await add(cluster, old), address, value) == value
 
 
+async def test_relayed_calls_follow_moved_classes_but_not_collisions(cluster: Cluster) -> None:
+    """[ACTOR-132], [VALUE-11] The leader, which relays the calls, has none of the classes."""
+    await start(cluster)
+    await add(cluster, version("b:Parcel", "a:Post", "b:Post"), hosts=True)
+    await asyncio.sleep(5)
+    old = version("a:Parcel", "a:Post")
+    async with cluster.connect(trusted_modules=[]) as client:
+        for name, cls in old.items():
+            client.register_type(cls, name)
+        mirror = client.ref("mirror/1", Mirror)
+        assert await mirror.ask(old["a:Parcel"](1)) == old["a:Parcel"](1)
+        with pytest.raises(ResultLostError, match="may be another class"):
+            await mirror.ask("b:Post")
+
+
 @both_kinds
 async def test_migrate_converts_fields_whose_names_or_types_differ(cluster: Cluster, address: str) -> None:
     """[ACTOR-94], [VALUE-3] Without `migrate`, a record may have both unknown and missing fields."""
