@@ -25,6 +25,7 @@ from bench.systems import CASTY, variables_of
 from casty import Actor, ActorRef, ActorSystem, Context, DistributedActorSystem, connect
 from casty.cli.console import program
 from casty.cluster.system import parts_of
+from casty.node.endpoint import TICK_SECONDS
 from casty.replicated.protocol.shard_table import SHARDS
 from casty.types import Lease
 
@@ -81,6 +82,15 @@ class Cluster(NamedTuple):
 
     async def commit_index(self) -> int:
         return int((await self.member.command("report"))["commit"])
+
+    async def settled_commit_index(self) -> int:
+        """Return the commit index once the one-time entries of a new cluster have been written."""
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            while True:
+                index = await self.commit_index()
+                await asyncio.sleep(2 * TICK_SECONDS)
+                if await self.commit_index() == index:
+                    return index
 
     async def is_balanced(self, names: Iterable[str]) -> bool:
         """Return whether all shards of these types are open, and evenly divided among their hosts."""
@@ -161,7 +171,7 @@ async def ask_cost(rounds: int) -> list[Figure]:
             await ask_each(islice(cycle(refs), ASKS_PER_ROUND), in_flight)
             return await cluster.cpu_seconds() - began
 
-        first_index = await cluster.commit_index()
+        first_index = await cluster.settled_commit_index()
         for in_flight in (1, IN_FLIGHT):
             node_ratios: list[float] = []
             client_ratios: list[float] = []
@@ -183,7 +193,7 @@ async def spread(count: int) -> list[Figure]:
     """Start `count` actors on three hosts, and measure their distribution, memory and log entries."""
     async with cluster_with(["room"], ["room"], ["room"]) as cluster:
         await ask_each([cluster.caller.ref("room/0", Keyed)], 1)  # opens the caller's session
-        first_index = await cluster.commit_index()
+        first_index = await cluster.settled_commit_index()
         await ask_each((cluster.caller.ref(f"room/{number}", Keyed) for number in range(count)), IN_FLIGHT)
         entries = await cluster.commit_index() - first_index
         reports = await cluster.reports()
