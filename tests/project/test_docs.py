@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import signal
 import sys
 import tempfile
 from argparse import Namespace
@@ -13,6 +14,7 @@ from datetime import date
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID
 
 import pytest
@@ -355,18 +357,15 @@ def guide_checkpoint() -> None:
 
 
 async def guide_host() -> None:
-    """Check that a member which hosts nothing reaches the actors of a non-member host."""
-    hosts: list[DistributedActorSystem] = []
-
-    def create(*args: Any, **options: Any) -> DistributedActorSystem:
-        hosts.append(DistributedActorSystem(*args, **options))
-        return hosts[-1]
-
-    names = namespace(blocks(GUIDE)["distributed"][0] + blocks(GUIDE)["host"][0], DistributedActorSystem=create)
-    async with loopback("", 0, []) as member, asyncio.TaskGroup() as tasks:
-        tasks.create_task(names["host_games"]("127.0.0.1", [str(member.listen)]))
-        assert await names["enter"](member, "chess", "ann") == ["ann"]
-        await hosts[0].shutdown()
+    """Check that a member which hosts nothing reaches the actors of a non-member host, which SIGTERM stops."""
+    names = namespace(blocks(GUIDE)["distributed"][0] + blocks(GUIDE)["host"][0])
+    handlers: dict[int, Callable[[], None]] = {}
+    # A loop in virtual time receives no signals.
+    with patch.object(asyncio.get_running_loop(), "add_signal_handler", handlers.__setitem__):
+        async with loopback("", 0, []) as member, asyncio.TaskGroup() as tasks:
+            tasks.create_task(names["host_games"]("127.0.0.1", [str(member.listen)]))
+            assert await names["enter"](member, "chess", "ann") == ["ann"]
+            handlers[signal.SIGTERM]()
 
 
 GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
