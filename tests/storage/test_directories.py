@@ -238,11 +238,19 @@ def test_regular_file_is_refused_as_a_data_directory(tmp_path: Path) -> None:
 def test_a_directory_that_may_not_be_used_is_refused(tmp_path: Path) -> None:
     """STORE-1."""
 
-    class Forbidden(Disk):
-        def names(self, path: Path) -> list[str]:
-            raise PermissionError(13, "permission denied", str(path))
+    class Forbidding(Disk):
+        is_forbidden = False
 
-    store = FileStorage.open(tmp_path / "store", ME, disk=Forbidden())
+        def names(self, path: Path) -> list[str]:
+            if self.is_forbidden:
+                raise PermissionError(13, "permission denied", str(path))
+            return super().names(path)
+
+    disk = Forbidding()
+    store = FileStorage.open(tmp_path / "store", ME, disk=disk)
+    disk.is_forbidden = True
+    with pytest.raises(UnusableStorageError, match="permission denied"):
+        FileStorage.open(tmp_path / "other", ME, disk=disk)
     with pytest.raises(UnusableStorageError, match="permission denied"):
         store.load()
     with pytest.raises(StorageError, match="the operation was not performed because the storage has stopped"):

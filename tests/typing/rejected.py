@@ -256,14 +256,14 @@ async def probing(probe: Probe[Increment]) -> None:
 async def light_client(client: Client) -> str:
     connect(["a:1"], member=False)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
     client.ref("a", Foreign)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
-    client.ref("a", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    await client.ref("a", Counter).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     await client.ref("a", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     return await client.ref("a", Tally).ask(ReadCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
 
 
 def blocking_client(client: BlockingClient) -> str:
     connect_blocking(["a:1"], tls=True)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    client.ref("a", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    client.ref("a", Counter).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     tally = client.ref("a", Tally)
     tally.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     tally.ask(ForeignRequest())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
@@ -271,10 +271,9 @@ def blocking_client(client: BlockingClient) -> str:
     return tally.ask(ReadCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
 
 
-async def distributed_actors(system: DistributedActorSystem, client: Client) -> str:
+async def distributed_actors(system: DistributedActorSystem) -> str:
     system.distribute("counter", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     system.distribute("tally", Tally)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    client.ref("counter/a", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
     counter = system.ref("counter/a", Counter)
     await counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     return await counter.ask(GetCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
