@@ -30,6 +30,7 @@ class Server:
             self.vote = 0
         if "abstains-after-restart" in VARIATIONS and records:
             self.vote = number
+        self.durable = len(self.log)
         self.role = "follower"
         self.votes: set[int] = set()
         self.match: dict[int, int] = {}
@@ -38,9 +39,11 @@ class Server:
         self.leader = 0
         self.effects: list[Json] = []
 
-    def save(self) -> None:
+    def save(self, *, sync: bool = True) -> None:
         self.effects.append({"write": {"term": self.term, "vote": self.vote, "log": [*self.log]}})
-        self.effects.append({"sync": True})
+        if sync:
+            self.effects.append({"sync": True})
+            self.durable = len(self.log)
 
     def delay_sync(self) -> None:
         """Move the syncs of this request behind its other effects."""
@@ -54,8 +57,18 @@ class Server:
 
     def timeout(self) -> None:
         if self.role == "leader":
+            if self.durable < len(self.log):
+                self.save()
             self.replicate(self.peers)
-            return
+        elif "pre-vote" in VARIATIONS:
+            self.role = "pre-candidate"
+            self.votes = {self.number}
+            for peer in self.peers:
+                self.send(peer, "pre-vote?", last=[self.term_at(len(self.log)), len(self.log)])
+        else:
+            self.campaign()
+
+    def campaign(self) -> None:
         self.term += 1
         self.vote = self.number
         self.leader = 0
@@ -68,7 +81,7 @@ class Server:
     def propose(self, command: str) -> None:
         if "drops-commands" not in VARIATIONS:
             self.log.append([self.term, command])
-            self.save()
+            self.save(sync="writes-in-parallel" not in VARIATIONS)
             self.replicate(self.peers)
             if "replicates-before-sync" in VARIATIONS:
                 self.delay_sync()
@@ -90,6 +103,16 @@ class Server:
         counts_old = "counts-old-acknowledgments" in VARIATIONS
         if message["kind"] == "vote?":
             self.on_vote_request(sender, message)
+        elif message["kind"] == "pre-vote?":
+            self.send(
+                sender, "pre-vote", granted=message["last"] >= [self.term_at(len(self.log)), len(self.log)]
+            )
+        elif (
+            message["kind"] == "pre-vote" and is_current and message["granted"] and self.role == "pre-candidate"
+        ):
+            self.votes.add(sender)
+            if len(self.votes) >= self.majority:
+                self.campaign()
         elif message["kind"] == "append":
             self.on_append(sender, message)
         elif message["kind"] == "vote" and is_current and message["granted"] and self.role == "candidate":
@@ -111,7 +134,7 @@ class Server:
 
     def on_vote(self, sender: int) -> None:
         self.votes.add(sender)
-        if len(self.votes) >= self.majority:
+        if len(self.votes) >= (2 if "leads-with-two-votes" in VARIATIONS else self.majority):
             self.role = "leader"
             self.match = dict.fromkeys(self.peers, 0)
             self.next = dict.fromkeys(self.peers, len(self.log) + 1)
@@ -124,9 +147,13 @@ class Server:
             return
         self.role = "follower"
         self.leader = sender
+        if "leader-frees-vote" in VARIATIONS:
+            self.vote = 0
         if previous > len(self.log) or self.term_at(previous) != message["previous_term"]:
             self.send(sender, "ack", match=None)
             return
+        if "truncates-without-conflict" in VARIATIONS:
+            del self.log[previous:]
         for index, entry in enumerate(message["entries"], previous + 1):
             if index > len(self.log) or self.term_at(index) != entry[0]:
                 self.log[index - 1 :] = [entry]
@@ -144,7 +171,7 @@ class Server:
             return
         self.match[sender] = max(self.match[sender], min(match, len(self.log)))
         self.next[sender] = self.match[sender] + 1
-        replicated = sorted([len(self.log), *self.match.values()])[-self.majority]
+        replicated = sorted([self.durable, *self.match.values()])[-self.majority]
         if self.term_at(replicated) == self.term:
             self.apply(replicated)
 

@@ -1,0 +1,161 @@
+"""The `library` profile reports a broken rule of Raft before data is lost, and accepts correct variants."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from conformance.library import properties
+from conformance.library.properties import Checker, Node, Property, Violation
+from conformance.library.replies import Apply, Entry, Status
+from conformance.library.schedules import leader_churn
+from tests.conformance.test_library import broken_property, explore, toy
+
+
+def log(*terms: int) -> tuple[Entry, ...]:
+    return tuple(Entry(term, "") for term in terms)
+
+
+class Scenario:
+    """Shows a checker one status after another, as a cluster does. n1 has been elected in term 2."""
+
+    def __init__(self) -> None:
+        self.nodes = [Node(number) for number in (1, 2, 3)]
+        self.checker = Checker(self.nodes)
+        self.report(2, Status(term=2, vote=1), answers=1)
+        self.report(1, Status(term=2, vote=1, leads=True, log=log(2, 2, 2)))
+
+    def report(self, number: int, status: Status, *, answers: int = 0, is_synced: bool = True) -> None:
+        """Let a node write and report `status`, optionally in a response to the node `answers`."""
+        node = self.nodes[number - 1]
+        before = node.status
+        node.status = status
+        node.records.append(status)
+        if is_synced:
+            node.synced = len(node.records)
+        self.checker.record_status(node)
+        self.checker.check_transition(node, before)
+        if answers:
+            self.checker.record_response(node, answers, before)
+        self.checker.check_status(node)
+        self.checker.check_commits()
+
+
+@pytest.mark.processes
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("bug", "size", "broken", "detail"),
+    [
+        ("leads-with-two-votes", 5, properties.ELECTION_SAFETY, "voted for it"),
+        ("leader-frees-vote", 3, properties.ELECTION_SAFETY, "did not keep its vote"),
+        ("truncates-without-conflict", 3, properties.PERSISTENCE, "of its current term"),
+        ("ignores-logs", 3, properties.LEADER_COMPLETENESS, "whose log is less up-to-date"),
+    ],
+)
+def test_bug_is_reported_by_its_cause(
+    bug: str, size: int, broken: Property, detail: str, tmp_path: Path
+) -> None:
+    """[LIBRARY-2], [LIBRARY-4], [LIBRARY-6]."""
+    failure = explore(tmp_path, toy(bug), 100, leader_churn, size)
+    assert broken_property(failure) == broken
+    assert failure is not None
+    assert detail in str(failure.error)
+
+
+@pytest.mark.processes
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "variations", ["pre-vote shows-leader-as-vote", "writes-in-parallel abstains-after-restart"]
+)
+def test_correct_variant_passes_leader_churn(variations: str, tmp_path: Path) -> None:
+    assert explore(tmp_path, toy(*variations.split()), 15, leader_churn) is None
+
+
+def test_sole_voter_leads_and_commits_alone() -> None:
+    """[LIBRARY-2], [LIBRARY-4] The two learners neither vote nor count toward a majority."""
+    scenario = Scenario()
+    leader = scenario.nodes[0]
+    scenario.checker.voters = [leader]
+    scenario.report(1, Status(term=3, vote=1, leads=True, log=log(2, 2, 2, 3)))
+    scenario.checker.check_apply(leader, Apply(4, ""))
+    scenario.checker.check_commits()
+    with pytest.raises(Violation, match="n2 leads term 4, but no voter voted for it"):
+        scenario.report(2, Status(term=4, vote=2, leads=True))
+
+
+def test_pre_votes_do_not_elect_a_leader() -> None:
+    """[LIBRARY-2]."""
+    scenario = Scenario()
+    scenario.report(2, Status(term=2, vote=1), answers=3)
+    with pytest.raises(Violation, match="n3 leads term 3, but only n3 voted for it"):
+        scenario.report(3, Status(term=3, vote=3, leads=True))
+
+
+@pytest.mark.parametrize("vote", [0, 1])
+def test_node_may_leave_the_term_of_its_pre_vote_but_not_one_in_which_it_answered(vote: int) -> None:
+    """[LIBRARY-6] n2 has voted in term 2, and n3 has only answered the leader."""
+    number = 2 if vote else 3
+    scenario = Scenario()
+    if not vote:
+        scenario.report(number, Status(term=2), answers=1)
+    scenario.report(number, Status(term=3, vote=number))
+    scenario.report(number, Status(term=2, vote=vote))
+    with pytest.raises(Violation, match="went back from term 2 to term 1"):
+        scenario.report(number, Status(term=1))
+
+
+@pytest.mark.parametrize(
+    ("first", "terms", "is_allowed"),
+    [(2, (2, 2), True), (6, (), True), (3, (), True), (1, (2, 2), False), (2, (2,), False), (1, (), False)],
+)
+def test_only_a_snapshot_may_replace_acknowledged_entries_of_the_current_term(
+    first: int, terms: tuple[int, ...], is_allowed: bool
+) -> None:
+    """[LIBRARY-6]."""
+    scenario = Scenario()
+    scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1)
+    status = Status(term=2, vote=1, first=first, log=log(*terms))
+    if is_allowed:
+        scenario.report(2, status)
+    else:
+        with pytest.raises(Violation, match="n2 removed entry 3"):
+            scenario.report(2, status)
+
+
+def test_voter_may_disregard_entries_that_it_is_still_writing() -> None:
+    """[LIBRARY-4] n1 wrote its entries in parallel, and n2 answered a heartbeat before it had synced them."""
+    scenario = Scenario()
+    scenario.report(2, Status(term=2, vote=1, log=log(2)), answers=1)
+    scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1, is_synced=False)
+    scenario.report(3, Status(term=3, vote=3, log=log(2)))
+    for voter in (1, 2):
+        scenario.report(voter, Status(term=3, vote=3, log=log(2, 2, 2)), answers=3)
+
+
+def test_log_that_ends_in_a_snapshot_is_not_taken_for_an_empty_one() -> None:
+    """[LIBRARY-4] n1 would not vote for n3, and is as up-to-date as n2."""
+    scenario = Scenario()
+    scenario.report(3, Status(term=2, log=log(1)))
+    scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1)
+    scenario.checker.check_apply(scenario.nodes[0], Apply(3, ""))
+    scenario.report(1, Status(term=3, vote=1, first=4))
+    scenario.report(2, Status(term=3, vote=1, log=log(2, 2, 2)), answers=1)
+
+
+@pytest.mark.parametrize("has_own_entry", [False, True])
+def test_entry_of_an_earlier_term_is_committed_only_with_one_of_the_current_term(has_own_entry: bool) -> None:
+    """[LIBRARY-4] As in Figure 8 of the paper, n3 has a competing entry of a later term."""
+    scenario = Scenario()
+    scenario.report(2, Status(term=3, vote=3))
+    scenario.report(3, Status(term=3, vote=3, leads=True, log=log(3)))
+    entries = log(2, 2, 2, 4) if has_own_entry else log(2, 2, 2)
+    scenario.report(2, Status(term=4, vote=1))
+    scenario.report(1, Status(term=4, vote=1, leads=True, log=entries))
+    scenario.report(2, Status(term=4, vote=1, log=entries), answers=1)
+    scenario.checker.check_apply(scenario.nodes[0], Apply(1, ""))
+    if has_own_entry:
+        scenario.checker.check_commits()
+    else:
+        with pytest.raises(Violation, match="can still elect n3, which lacks it"):
+            scenario.checker.check_commits()
