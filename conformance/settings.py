@@ -20,7 +20,7 @@ class Settings:
     """The command line under test. It may contain the placeholders of spec/launch.md, such as `{config}`."""
     impl: str = ""
     caps: frozenset[str] = frozenset()
-    """The capabilities that the implementation declares with `--describe`."""
+    """The capabilities that the implementation declares with `--describe`, or in a library's greeting."""
     seed: str = "0"
     scale: float = 1.0
     """The factor for all time limits: how many times slower this machine is than a typical one."""

@@ -19,10 +19,10 @@ type Json = dict[str, Any]
 class Server:
     """Raft as in Figure 2 of the paper. Each record holds the whole persistent state."""
 
-    def __init__(self, number: int, size: int, records: list[Any]) -> None:
+    def __init__(self, number: int, size: int, voters: list[int], records: list[Any]) -> None:
         self.number = number
         self.peers = [peer for peer in range(1, size + 1) if peer != number]
-        self.majority = size // 2 + 1
+        self.voters = set(voters)
         self.term: int = records[-1]["term"] if records else 0
         self.vote: int = records[-1]["vote"] if records else 0
         self.log: list[list[Any]] = records[-1]["log"] if records else []
@@ -38,6 +38,11 @@ class Server:
         self.applied = 0
         self.leader = 0
         self.effects: list[Json] = []
+        self.reads: dict[int, set[int]] = {}
+        """The nodes that have confirmed this leader since each pending read began."""
+
+    def is_majority(self, nodes: set[int]) -> bool:
+        return len(nodes & self.voters) > len(self.voters) // 2
 
     def save(self, *, sync: bool = True) -> None:
         self.effects.append({"write": {"term": self.term, "vote": self.vote, "log": [*self.log]}})
@@ -65,7 +70,7 @@ class Server:
             self.votes = {self.number}
             for peer in self.peers:
                 self.send(peer, "pre-vote?", last=[self.term_at(len(self.log)), len(self.log)])
-        else:
+        elif self.number in self.voters:
             self.campaign()
 
     def campaign(self) -> None:
@@ -77,6 +82,28 @@ class Server:
         self.save()
         for peer in self.peers:
             self.send(peer, "vote?", last=[self.term_at(len(self.log)), len(self.log)])
+        self.on_vote(self.number)
+
+    def read(self, read_id: int) -> None:
+        """Begin a read as in §6.4 of the thesis, or drop it."""
+        if self.role != "leader" or self.term_at(self.applied) != self.term:
+            return
+        self.reads[read_id] = set()
+        for peer in self.peers:
+            self.send(peer, "confirm?", read=read_id)
+        self.on_confirmation(self.number, read_id)
+
+    def on_confirmation(self, sender: int, read_id: int) -> None:
+        if read_id in self.reads:
+            self.reads[read_id].add(sender)
+            if self.is_majority(self.reads[read_id]) or "reads-without-majority" in VARIATIONS:
+                del self.reads[read_id]
+                self.effects.append({"read": read_id})
+
+    def change(self, voters: list[int]) -> None:
+        """Refuse the change, unless a bug makes the leader adopt it without asking anyone."""
+        if "changes-at-once" in VARIATIONS:
+            self.voters = set(voters)
 
     def propose(self, command: str) -> None:
         if "drops-commands" not in VARIATIONS:
@@ -85,6 +112,7 @@ class Server:
             self.replicate(self.peers)
             if "replicates-before-sync" in VARIATIONS:
                 self.delay_sync()
+            self.commit()
 
     def replicate(self, peers: list[int]) -> None:
         for peer in peers:
@@ -111,7 +139,7 @@ class Server:
             message["kind"] == "pre-vote" and is_current and message["granted"] and self.role == "pre-candidate"
         ):
             self.votes.add(sender)
-            if len(self.votes) >= self.majority:
+            if self.is_majority(self.votes):
                 self.campaign()
         elif message["kind"] == "append":
             self.on_append(sender, message)
@@ -119,6 +147,10 @@ class Server:
             self.on_vote(sender)
         elif message["kind"] == "ack" and self.role == "leader" and (is_current or counts_old):
             self.on_acknowledgment(sender, message["match"])
+        elif message["kind"] == "confirm?" and is_current:
+            self.send(sender, "confirmed", read=message["read"])
+        elif message["kind"] == "confirmed":
+            self.on_confirmation(sender, message["read"])
 
     def on_vote_request(self, sender: int, message: Json) -> None:
         is_up_to_date = message["last"] >= [self.term_at(len(self.log)), len(self.log)]
@@ -134,7 +166,7 @@ class Server:
 
     def on_vote(self, sender: int) -> None:
         self.votes.add(sender)
-        if len(self.votes) >= (2 if "leads-with-two-votes" in VARIATIONS else self.majority):
+        if self.is_majority(self.votes) or ("leads-with-two-votes" in VARIATIONS and len(self.votes) == 2):
             self.role = "leader"
             self.match = dict.fromkeys(self.peers, 0)
             self.next = dict.fromkeys(self.peers, len(self.log) + 1)
@@ -171,7 +203,11 @@ class Server:
             return
         self.match[sender] = max(self.match[sender], min(match, len(self.log)))
         self.next[sender] = self.match[sender] + 1
-        replicated = sorted([self.durable, *self.match.values()])[-self.majority]
+        self.commit()
+
+    def commit(self) -> None:
+        matches = self.match | {self.number: self.durable}
+        replicated = sorted(matches[voter] for voter in self.voters)[(len(self.voters) - 1) // 2]
         if self.term_at(replicated) == self.term:
             self.apply(replicated)
 
@@ -213,11 +249,18 @@ def misbehave(reply: Json) -> None:
 
 
 def main() -> None:
-    print(json.dumps({"name": "toy", "ordered": "ordered" in VARIATIONS}), flush=True)
-    server = Server(1, 1, [])
+    options = {option: True for option in ("ordered", "read", "change") if option in VARIATIONS}
+    print(json.dumps({"name": "toy", **options}), flush=True)
+    server = Server(1, 1, [1], [])
     for request in map(json.loads, sys.stdin):
         if request["op"] == "start":
-            server = Server(request["node"], request["size"], request["records"])
+            assert ("voters" in request) == ("change" in options), "only `change` adds a field to `start`"
+            voters = request.get("voters") or [*range(1, request["size"] + 1)]
+            server = Server(request["node"], request["size"], voters, request["records"])
+        elif request["op"] == "read" and "read" in options:
+            server.read(request["id"])
+        elif request["op"] == "change" and "change" in options:
+            server.change(request["voters"])
         elif request["op"] == "timeout":
             server.timeout()
         elif request["op"] == "receive":

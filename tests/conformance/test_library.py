@@ -19,12 +19,24 @@ import pytest
 from conformance.cases import load
 from conformance.library import adapter, properties, search
 from conformance.library.adapter import AdapterError
+from conformance.library.cluster import Cluster
 from conformance.library.plan import Action, Plan, Step
 from conformance.library.progress import ProgressFile, watch_progress
 from conformance.library.properties import Checker, Node, Property, Violation
-from conformance.library.replies import Apply, Entry, InvalidLine, Restore, Status, parse_greeting, parse_reply
-from conformance.library.schedules import Schedule, random_faults, stale_acknowledgment
+from conformance.library.replies import (
+    Apply,
+    Entry,
+    InvalidLine,
+    Read,
+    Restore,
+    Send,
+    Status,
+    parse_greeting,
+    parse_reply,
+)
+from conformance.library.schedules import Schedule, leader_churn, random_faults, stale_acknowledgment
 from conformance.library.search import Failure, Search
+from conformance.library.transcript import Message
 from conformance.outcome import State
 from conformance.report import console
 from conformance.suite.runner import run_case
@@ -90,6 +102,62 @@ def test_directed_schedule_finds_a_leader_that_counts_old_acknowledgments(tmp_pa
     with closing(Search(toy(), tmp_path)) as correct:
         assert correct.run(stale_acknowledgment, 5, 3, Random(1)) is None
         assert correct.statistics.reached_target == 3
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", [(), ("read", "change")])
+def test_adapter_gets_only_the_optional_requests_that_it_supports(
+    options: tuple[str, ...], tmp_path: Path
+) -> None:
+    """[LIBRARY-8] [LIBRARY-9] The toy adapter exits on any request or field that it did not ask for."""
+    with closing(Search(toy(*options), tmp_path)) as correct:
+        assert correct.run(leader_churn, 3, 20, Random(1)) is None
+        assert bool(correct.statistics.answered_reads) == bool(options)
+        assert bool(correct.statistics.changes) == bool(options)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("option", "bug", "rule"),
+    [("read", "reads-without-majority", "LIBRARY-8"), ("change", "changes-at-once", "LIBRARY-9")],
+)
+def test_bug_in_an_optional_operation_is_reported_under_its_rule(
+    option: str, bug: str, rule: str, tmp_path: Path
+) -> None:
+    """[LIBRARY-8] [LIBRARY-9] The saved plan repeats the failure."""
+    with closing(Search(toy(option, bug), tmp_path)) as trial_runner:
+        failure = trial_runner.run(leader_churn, 3, 200, Random(1))
+        assert failure is not None
+        assert failure.is_unsafe
+        assert rule in failure.rules
+        replayed = trial_runner.replay(Plan.from_json(failure.plan.to_json()))
+    assert replayed is not None
+    assert (replayed.plan, str(replayed.error)) == (failure.plan, str(failure.error))
+
+
+def test_read_must_see_what_a_leader_applied_or_a_read_saw_before_it_began() -> None:
+    """[LIBRARY-8] A command that only a follower has applied is not yet visible to any client."""
+    ahead, behind = Node(1), Node(2)
+    checker = Checker([ahead, behind])
+    checker.check_apply(ahead, Apply(1, "c1"))
+    first, concurrent = checker.record_read(), checker.record_read()
+    checker.check_read(ahead, Read(first))
+    checker.check_read(behind, Read(concurrent))
+    with pytest.raises(Violation, match="n2 answered read 3 without c1"):
+        checker.check_read(behind, Read(checker.record_read()))
+
+
+def test_message_to_self_is_lost_only_in_a_crash_and_keeps_its_order(tmp_path: Path) -> None:
+    with closing(adapter.Adapter(toy(), tmp_path / "stderr.txt", scale=1.0)) as process:
+        cluster = Cluster([process], seed=0)
+        cluster.start()
+        link = cluster.links[1, 1]
+        link += [Message(Send(1, {"kind": "work", "term": 0}, text), 1, 0) for text in "abc"]
+        cluster.perform(Step(Action.LOSE, 1, 1))
+        cluster.perform(Step(Action.DUPLICATE, 1, 1, message=2))
+        assert [message.effect.text for message in link] == ["b", "c"]
+        cluster.perform(Step(Action.CRASH, 1))
+        assert not link
 
 
 def test_shrinking_stops_after_a_fixed_number_of_attempts(
@@ -186,6 +254,7 @@ def test_adapter_that_fails_before_its_greeting_shows_its_stderr(tmp_path: Path)
         ({"effects": [{"apply": "c1", "index": 1}]}, "where `log` has ''"),
         ({"effects": [{"apply": "c1", "index": 3}]}, "where `log` has no entry"),
         ({"effects": [{"restore": '["c1"]', "index": 2}]}, "was not proposed"),
+        ({"effects": [{"read": 1}]}, "answers read 1, which was not requested"),
     ],
 )
 def test_invalid_reply_is_rejected_before_it_can_look_like_a_violation(
