@@ -123,6 +123,13 @@ def test_only_a_snapshot_may_replace_acknowledged_entries_of_the_current_term(
             scenario.report(2, status)
 
 
+def test_entry_of_a_later_term_may_replace_acknowledged_entries() -> None:
+    """[LIBRARY-6] The conflict proves that the entries were never committed, whichever term n2 is in."""
+    scenario = Scenario()
+    scenario.report(2, Status(term=2, vote=1, log=log(2, 2, 2)), answers=1)
+    scenario.report(2, Status(term=2, vote=1, log=log(2, 4)), answers=1)
+
+
 def test_voter_may_disregard_entries_that_it_is_still_writing() -> None:
     """[LIBRARY-4] n1 wrote its entries in parallel, and n2 answered a heartbeat before it had synced them."""
     scenario = Scenario()
