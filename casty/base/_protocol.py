@@ -188,6 +188,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("replaying", "bool", optional=True),
             Field("verified", "u63", optional=True),
             Field("collisions", "bin", optional=True),
+            Field("serves_reads", "bool", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

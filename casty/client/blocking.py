@@ -354,6 +354,11 @@ class BlockingClient:
         """The node id of the leader that this client is connected to, or `None`."""
         return self._starter.client.leader_id
 
+    @property
+    def follower_id(self) -> str | None:
+        """The node id of the follower that serves this client's reads, or `None` if none does."""
+        return self._starter.client.follower_id
+
     def wait_ready(self, timeout: float | None = None) -> None:
         """Block until the client is connected to the leader.
 

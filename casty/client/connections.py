@@ -5,6 +5,10 @@ responsive leader, it dials the members in turn, starting with the last reported
 connections open to learn the election result without polling. Once a member reports that it is the leader,
 the client closes every other connection that has no call in flight.
 
+A client that reads from followers also ranks the other members in a random order, and uses the first one that
+offers to serve reads (spec CLIENT-8). It stays connected to those that it ranks higher, and returns to one as
+soon as it offers again. Clients therefore spread out evenly, even after a rolling restart has herded them.
+
 Invariant: a request is never sent to a cluster other than the one the client is bound to (spec CLIENT-1).
 """
 
@@ -14,7 +18,7 @@ import asyncio
 import contextlib
 import logging
 import ssl
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -65,6 +69,9 @@ RETRY_SECONDS_MIN: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
 """Bounds of the exponential backoff between attempts to dial an address."""
 
+AVOID_SECONDS: Final = 10.0
+"""How long a follower gets no reads after it was slow or refused one."""
+
 NO_ADDRESS: Final = "0.0.0.0:9"
 """Placeholder for the handshake's mandatory address field, since clients do not listen."""
 
@@ -93,6 +100,10 @@ class _Target:
     is_member: bool = False
     """Whether the node at this address belongs to the client's cluster."""
     leads: bool = False
+    serves_reads: bool = False
+    """Whether the node is a follower or learner that offers to serve reads."""
+    avoided_until: float = 0.0
+    """The event loop time before which the client does not accept that offer."""
     silent_checks: int = 0
     leaderless_checks: int = 0
     problem: str = ""
@@ -106,6 +117,8 @@ class Connections:
     def __init__(self, endpoint: Endpoint, calls: Calls, seeds: Iterable[Address], tls: TLS | None) -> None:
         """Set up the connection state. Raise ssl.SSLError if a TLS certificate or key cannot be loaded."""
         self.leader: Connection | None = None
+        self.follower: Connection | None = None
+        """The connection to the follower that serves this client's reads, if any."""
         self.binding = ClusterBinding()
         self._endpoint = endpoint
         self._calls = calls
@@ -119,6 +132,10 @@ class Connections:
         """The leader's address, as most recently reported by a member."""
         self._dialer = Dialer()
         self._timer = Timer(self.check)
+        self._on_follower: Callable[[Connection | None], None] | None = None
+        self._follower_ranks: dict[Address, float] = {}
+        """A random rank for each member but the leader, lowest first. Empty if reads go to the leader."""
+        self._next_follower_dial = 0.0
 
     def explain(self) -> str:
         """Describe why no leader is connected, for error messages."""
@@ -204,19 +221,29 @@ class Connections:
             name = self._endpoint.known_as
             leader = self.leader.node_id
             logger.info("client %s connected to leader %s", name, leader, extra={"node": name, "peer": leader})
+            for target in self._targets.values():
+                target.avoided_until = 0.0  # Every follower is slow while there is no leader.
             self._calls.follow(self.leader.node_id)
+        preferred = self._choose_follower()
         if leading:
-            for connection in self._connected:
-                if connection is not self.leader and not self._calls.waits_on(connection):
+            for connection, target in self._connected.items():
+                is_needed = connection is self.leader or target in preferred
+                if not is_needed and not self._calls.waits_on(connection):
                     connection.has_failed = True
                     connection.close()
-            return
+            self._dial_follower(preferred)
+        else:
+            self._dial_next(self._targets.values())
+
+    def _dial_next(self, targets: Iterable[_Target]) -> bool:
+        """Dial the reported leader, or else the longest overdue target. Return whether any was due."""
         now = self._endpoint.loop.time()
-        due = [target for target in self._targets.values() if not target.is_dialed and target.next_dial <= now]
+        due = [target for target in targets if not target.is_dialed and target.next_dial <= now]
         target = min(due, key=lambda each: (each is not self._leader_hint, each.next_dial), default=None)
         if target is not None:
             target.is_dialed = True
             self._endpoint.create_task(self._dial(target))
+        return target is not None
 
     async def _dial(self, target: _Target) -> None:
         context = None
@@ -240,7 +267,7 @@ class Connections:
         target.connection = None
         target.silent_checks = 0
         target.leaderless_checks = 0
-        target.is_dialed = target.is_member = target.leads = False
+        target.is_dialed = target.is_member = target.leads = target.serves_reads = False
         self._search()
 
     def _record_problem(self, target: _Target, text: str, is_refused: bool) -> None:
@@ -255,6 +282,52 @@ class Connections:
     def _log_certificates(self, text: str, is_problem: bool) -> None:
         level = logging.WARNING if is_problem else logging.INFO
         self._log.log(level, f"this client {text}", key=("certificates",), on_change=True)
+
+    # -------------------------------------------------------------------------------- the choice of follower
+
+    def use_followers(self, on_change: Callable[[Connection | None], None]) -> None:
+        """Keep a connection to a follower for reads, and call `on_change` whenever `follower` changes."""
+        self._on_follower = on_change
+
+    def avoid_follower(self, reason: str) -> None:
+        """Stop reading from the current follower for `AVOID_SECONDS`, and log the reason."""
+        target = None if self.follower is None else self._connected.get(self.follower)
+        if target is None:
+            return
+        target.avoided_until = self._endpoint.loop.time() + AVOID_SECONDS
+        text = f"this client stops reading from {target.address} for {AVOID_SECONDS:g} s, because {reason}"
+        self._log.log(logging.INFO, text, key=("avoid", target.address), peer=str(target.address))
+        self._search()
+
+    def _rank_followers(self, addresses: Iterable[Address]) -> None:
+        """Replace the list of followers. Those that were already listed keep their ranks."""
+        random = platform.current().random
+        ranks = {address: self._follower_ranks.get(address, random.random()) for address in addresses}
+        self._follower_ranks = {address: ranks[address] for address in sorted(ranks, key=ranks.__getitem__)}
+
+    def _choose_follower(self) -> list[_Target]:
+        """Switch to the best follower that can serve reads. Return it and all followers that rank higher."""
+        if self._on_follower is None:
+            return []
+        now = self._endpoint.loop.time()
+        preferred: list[_Target] = []
+        chosen = None
+        for address in self._follower_ranks:
+            target = self._targets[address]
+            preferred.append(target)
+            if target.serves_reads and target.avoided_until <= now and _is_usable(target):
+                chosen = target.connection
+                break
+        if chosen is not self.follower:
+            self.follower = chosen
+            self._on_follower(chosen)
+        return preferred
+
+    def _dial_follower(self, preferred: list[_Target]) -> None:
+        """Dial at most one follower per check interval, because the first usually makes the others needless."""
+        now = self._endpoint.loop.time()
+        if now >= self._next_follower_dial and self._dial_next(preferred):
+            self._next_follower_dial = now + CHECK_SECONDS
 
     # ------------------------------------------------------------------------------- events of a connection
 
@@ -318,9 +391,12 @@ class Connections:
                 members[NodeId(node_id)] = parse_address(text)
         target.is_member = True
         target.leads = view.leader == hello.node_id
+        target.serves_reads = bool(view.serves_reads)
         target.problem = "" if view.leader else f"node {hello.node_id} does not know the leader"
         if target.leads:  # Only the leader's member list is sure to be current.
             self._forget_others(members.values())
+            if self._on_follower is not None:
+                self._rank_followers(address for name, address in members.items() if name != hello.node_id)
         elif connection is self.leader:
             self.leader = None
         for address in members.values():

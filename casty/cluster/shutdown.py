@@ -115,9 +115,10 @@ class Shutdown:
                 stack.push_async_callback(step)
 
     async def _refuse_new_work(self) -> None:
-        """Report "not ready", and take no more jobs or shards."""
+        """Report "not ready", send reading clients elsewhere, and take no more jobs or shards."""
         parts = self._parts
         parts.probe.is_shutting_down = True
+        parts.mesh.clients.announce()
         parts.router.announce_leave()
         self._quorum.record_hosts()
         if parts.workers.by_class:

@@ -44,7 +44,7 @@ class LightClients:
         self.connections.add(connection)
 
     def announce(self) -> None:
-        """Notify all clients if the members or the leader have changed."""
+        """Notify all clients if the members, the leader or this node's offer to serve reads have changed."""
         if not self.connections:
             return
         view = self._view()

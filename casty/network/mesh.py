@@ -111,6 +111,8 @@ class Mesh:
         """The connection whose frame is being decoded or handled, if any."""
         self.collision_report: Callable[[], bytes | None] = lambda: None
         """Returns the name collisions to advertise after a handshake (spec VALUE-11)."""
+        self.serves_reads: Callable[[], bool] = lambda: False
+        """Returns whether this node is a follower that offers to serve clients' reads (spec CLIENT-8)."""
         self._observers: list[MeshObserver] = []
         self._handlers: dict[int, Handler] = {
             p.PEER_LIST: self._on_peers,
@@ -444,7 +446,8 @@ class Mesh:
         cluster = self._cluster
         addresses = {who: self.address_book.address_of(who) for who in cluster.member_ids if who != me}
         members = tuple(Peer(who, str(address)) for who, address in addresses.items() if address is not None)
-        return Peers(me, members, None, cluster.cluster_id, cluster.leader_id)
+        serves_reads = self.serves_reads() or None
+        return Peers(me, members, None, cluster.cluster_id, cluster.leader_id, serves_reads=serves_reads)
 
     # ------------------------------------------------------------------------------------- one-way dialing
 

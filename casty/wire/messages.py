@@ -144,6 +144,8 @@ class Peers(NamedTuple):
     """The log index up to which a member of Casty 0.5 can read the store. Ignored (CHECK-2)."""
     collisions: bytes | None = None
     """The encoded name collisions that the node knows (VALUE-11)."""
+    serves_reads: bool | None = None
+    """True if the node is a follower or learner that offers to serve a client's reads (CLIENT-8)."""
 
 
 class LookupRequest(NamedTuple):

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+import tickets
 import visits
 from tests.cluster.harness import cluster
 from tests.project.test_docs import BLOCK, blocks, namespace
@@ -16,7 +17,7 @@ PAGE = (DOCS / "guides" / "clients.md").read_text()
 
 @pytest.mark.real_time
 async def test_both_clients_count_visits() -> None:
-    assert [name for name, _, _ in BLOCK.findall(PAGE)] == ["connect", "blocking"]
+    assert [name for name, _, _ in BLOCK.findall(PAGE)] == ["connect", "blocking", "followers"]
     code = blocks(PAGE)["connect"][0] + blocks(PAGE)["blocking"][0]
     names = namespace(code)
     async with cluster(1, cluster="casty") as (system,):
@@ -24,3 +25,13 @@ async def test_both_clients_count_visits() -> None:
         seeds = [str(system.listen)]
         await asyncio.to_thread(names["visit_alone"], seeds, ["home", "about"])
         assert await names["visit_twice"](seeds) == 3
+
+
+@pytest.mark.extended
+async def test_client_that_reads_from_followers_sees_its_hold() -> None:
+    names = namespace(blocks(PAGE)["followers"][0])
+    async with cluster(3, cluster="casty") as systems:
+        for system in systems:
+            tickets.setup(system)
+        bookings = await names["hold_and_list"]([str(systems[0].listen)])
+        assert bookings[7] == tickets.Booking("alice", "held")

@@ -94,6 +94,10 @@ class Dispatcher(MeshObserver, PipelineObserver):
             )
         self._dispatch(self._own, requests, size)
 
+    def has_clients(self) -> bool:
+        """Return whether any connected client has sent a request to this member."""
+        return any(connection.hello is not None and connection.hello.light for connection in self._callers)
+
     def _send(self, connection: Connection, answers: list[Answer]) -> None:
         connection.send(self._node.wire.encode(Responses(pack(answers))), flush=True)
 

@@ -167,6 +167,7 @@ HELLO = Group(
             clock=1_800_000_000_000,
             replaying=True,
         ),
+        peer_list("PEERS-SERVES-READS", "A follower offers to serve reads", "CLIENT-8", serves_reads=True),
         peer_list("PEERS-NONE", "No other node is known", "PEER-1"),
         peer_list(
             "PEERS-TWO",
