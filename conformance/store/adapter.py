@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
 from conformance.harness.node.pipes import describe_missing_line
-from conformance.harness.node.process import stderr_excerpt
+from conformance.harness.node.process import log_suffix
 from conformance.harness.timeout import input_timeout
 from conformance.history.operation import OUTCOMES, Operation, request_of
 from conformance.outcome import HarnessError
@@ -60,12 +60,6 @@ def environment_of(number: int, size: int, data: Path) -> dict[str, str]:
         "STORE_ADDRESSES": ",".join(map(address_of, range(1, size + 1))),
         "STORE_DATA": str(data),
     }
-
-
-def log_suffix(log: Path) -> str:
-    """Return the last lines of a log file as a suffix for an error message, or "" if the log is empty."""
-    lines = [line.strip()[:300] for line in stderr_excerpt(log, 3) if line.strip()]
-    return f"; its last output: {' | '.join(lines)}" if lines else ""
 
 
 class AdapterClient:

@@ -12,12 +12,12 @@ from typing import Any, Final, Self
 
 from conformance.harness.clients import check_history
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.process import stderr_excerpt
+from conformance.harness.node.process import log_suffix, stderr_excerpt
 from conformance.history import Operation, Result, Verdict
 from conformance.history.plan import Plan
 from conformance.outcome import ExpectationFailed, Inconclusive, Unsupported
 from conformance.store import findings
-from conformance.store.adapter import AdapterClient, AdapterError, log_suffix
+from conformance.store.adapter import AdapterClient, AdapterError
 from conformance.store.network import Network
 from conformance.store.node import StoreNode, limit_logs
 from conformance.trace.record import Marked
@@ -404,7 +404,7 @@ class Store:
         failure.steps = findings.steps(self.history, verdict, self.env.trace)
         for node in self.nodes:
             self.env.notes += [
-                f"{node.name} said: {line[:300]}" for line in stderr_excerpt(node.log, 2) if line
+                f"{node.name} said: {line[:300]}" for line in stderr_excerpt(node.log, 3) if line
             ]
         if rule == "DICT-1" and any(
             isinstance(each, Marked) and each.event == "power cut" for each in self.env.trace

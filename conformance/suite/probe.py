@@ -21,7 +21,7 @@ from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.contract import Description, Launch, not_a_ready_line, read_description
 from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess
-from conformance.harness.node.stderr import excerpt, last_output_clause
+from conformance.harness.node.stderr import ERROR_LINES, SEARCHED_BYTES, excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
 from conformance.suite import launchers
 from conformance.suite.executables import why_not_runnable
@@ -205,7 +205,7 @@ class _ProcessResult(NamedTuple):
 
     @property
     def last_output(self) -> str:
-        return last_output_clause(excerpt(self.err.strip(), 1))
+        return last_output_clause(excerpt(self.err.strip(), ERROR_LINES))
 
 
 def _with_placeholders_filled(command: Sequence[str]) -> list[str]:
@@ -250,7 +250,7 @@ def _run(command: Sequence[str], caps: tuple[str, ...], scale: float) -> _Proces
 def _collect_output(
     process: subprocess.Popen[bytes], out: IO[bytes], err: IO[bytes], seconds: float
 ) -> _ProcessResult:
-    """Collect the start of a process's stdout and stderr until it exits or `seconds` have passed.
+    """Collect the start of a process's stdout and the end of its stderr, until it exits or `seconds` pass.
 
     Child processes that inherited the pipes are not waited for.
     """
@@ -268,7 +268,8 @@ def _collect_output(
                 data = os.read(pipe.fileno(), _OUTPUT_MAX)
                 if not data:
                     selector.unregister(pipe)
-                output[pipe] = (output[pipe] + data)[:_OUTPUT_MAX]
+                received = output[pipe] + data
+                output[pipe] = received[:_OUTPUT_MAX] if pipe is out else received[-SEARCHED_BYTES:]
             is_late = time.monotonic() > deadline
             if is_late or (status is not None and not ready):
                 texts = (text.decode(errors="replace") for text in output.values())

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 import pytest
 
-from conformance.harness.node.process import stderr_excerpt
+from conformance.harness.node.process import log_suffix, stderr_excerpt
+from conformance.library.adapter import Adapter, AdapterError
 from conformance.outcome import ExpectationFailed
+from conformance.suite.probe import describe
 from conformance.trace.excerpt import last_messages
 from conformance.trace.record import Sent
 from conformance.wire.message import Message, encode, message
@@ -82,3 +85,48 @@ def test_earlier_backtrace_does_not_hide_the_last_line(tmp_path: Path) -> None:
     file = tmp_path / "stderr.txt"
     file.write_text("\n".join(["Error: reset", *["    at read (net.js:1:1)"] * 9, "log.bin is corrupt"]))
     assert stderr_excerpt(file, 1) == ["Error: reset", "    at read (net.js:1:1)", "log.bin is corrupt"]
+
+
+GO_PANIC: Final = "panic: MESSAGE\n\ngoroutine 1 [running]:\n" + "main.step()\n\t/src/main.go:3 +0x50\n" * 40
+JAVA_FRAMES: Final = "\tat Node.run(Node.java:2)\n" * 40
+CRASHES: Final = {
+    "python": 'Traceback (most recent call last):\n  File "n.py", line 1\n    f()\nInvalid: MESSAGE\n'
+    + "  a field\n" * 40,
+    "python-group": "  | ExceptionGroup: unhandled errors (1 sub-exception)\n  +-+---- 1 ----\n"
+    '    | Traceback (most recent call last):\n    |   File "n.py", line 2, in f\n    | Invalid: MESSAGE\n'
+    + "    | a note\n" * 40
+    + "    +--------\n",
+    "go": GO_PANIC,
+    "node": "/src/n.js:1\nfunction (\n^^^^^^^^\n\nSyntaxError: MESSAGE\n"
+    + "    at load (node:internal/loader:14:18)\n" * 40
+    + "\nNode.js v20.20.2\n",
+    "node-value": 'throw text\n^\nMESSAGE\n(Use `node --trace-uncaught ...` to show where)\n\nNode.js v20.20.2\n',
+    "java": f'Exception in thread "main" Wrapper\n{JAVA_FRAMES}Caused by: Invalid: MESSAGE\n{JAVA_FRAMES}',
+    "javac": "N.java:1: error: MESSAGE\nint x = }\n        ^\n1 error\nerror: compilation failed\n",
+    "rust": "thread 'main' (39) panicked at n.rs:1:12:\nMESSAGE\nstack backtrace:\n" + "   0: n::main\n" * 40,
+    "unknown": "MESSAGE\ndef (\n     ^\n",
+}
+"""What programs print when they fail, by language."""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("language", CRASHES)
+def test_every_profile_quotes_the_error_message(language: str, tmp_path: Path) -> None:
+    log = tmp_path / "crash.txt"
+    log.write_text("INFO loading a segment\n" * 4000 + CRASHES[language])
+    command = ["sh", "-c", 'cat "$0" >&2; exit 1', str(log)]
+    assert "MESSAGE" in log_suffix(log)
+    assert "MESSAGE" in "".join(stderr_excerpt(log, 3))
+    with pytest.raises(ExpectationFailed, match="MESSAGE"):
+        describe(command, scale=10)
+    with pytest.raises(AdapterError) as caught:
+        Adapter(command, tmp_path / "stderr.txt", scale=10)
+    assert "MESSAGE" in "".join(caught.value.details)
+
+
+@pytest.mark.processes
+def test_panic_of_a_go_adapter_with_a_fake_clock_is_readable(tmp_path: Path) -> None:
+    log = tmp_path / "crash.txt"
+    log.write_text("".join("\0\0PB" + "\n" * 12 + part for part in GO_PANIC.partition("MESSAGE")))
+    with pytest.raises(AdapterError, match="before its greeting: panic: MESSAGE"):
+        Adapter(["sh", "-c", 'cat "$0" >&2; exit 2', str(log)], tmp_path / "stderr.txt", scale=10)

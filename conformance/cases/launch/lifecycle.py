@@ -21,6 +21,7 @@ from conformance.cases.common.steps import (
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.contract import Launch, read_description
 from conformance.harness.node.disk import files
+from conformance.harness.node.stderr import ERROR_LINES, excerpt, last_output_clause
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
@@ -184,7 +185,8 @@ async def describe_prints_the_capabilities(env: CaseEnv) -> None:
     launch = replace(env.launch(), data_dir=str(env.folder / "config.json" / "no-directory"))
     status, out, err = await run_to_completion(env, launch, "--describe")
     if status != 0:
-        raise ExpectationFailed("--describe to exit with status 0", f"status {status}: {err[-200:]}")
+        last_output = last_output_clause(excerpt(err, ERROR_LINES))
+        raise ExpectationFailed("--describe to exit with status 0", f"status {status}{last_output}")
     described = read_description(out)
     fields: dict[str, Any] = json.loads(out)
     if described.protocol != PROTOCOL_VERSION or not {"impl", "protocol", "caps"} <= fields.keys():
@@ -213,8 +215,9 @@ async def unknown_capability_is_refused(env: CaseEnv) -> None:
     wanted = env.launch(caps=[*sorted(env.settings.caps), "no-such-capability"])
     status, out, err = await run_to_completion(env, wanted)
     if status != 127 or out or not err.strip():
+        last_output = last_output_clause(excerpt(err, ERROR_LINES)) or " and nothing on standard error"
         raise ExpectationFailed(
-            "status 127, a line on standard error and no READY", f"status {status}, {out!r}, {err!r}"
+            "status 127, a line on standard error and no READY", f"status {status}, {out!r}{last_output}"
         )
     node = env.node(env.launch(caps=sorted(env.settings.caps)))
     await node.start()

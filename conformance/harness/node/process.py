@@ -16,13 +16,12 @@ from conformance.harness.node.contract import Description, read_ready
 from conformance.harness.node.fork_server import ForkedProcess, ForkServer
 from conformance.harness.node.pipes import Pipes, describe_missing_line
 from conformance.harness.node.ptrace import allow_tracing_hook
-from conformance.harness.node.stderr import excerpt, last_output_clause
+from conformance.harness.node.stderr import ERROR_LINES, SEARCHED_BYTES, excerpt, last_output_clause
 from conformance.outcome import ExpectationFailed, HarnessError
 
 type Process = asyncio.subprocess.Process | ForkedProcess
 
 _UNKNOWN_STATUS: Final = 255
-_EXCERPT_BYTES_MAX: Final = 1 << 20
 STDOUT_MAX: Final = 65536
 """The maximum number of bytes of a node's standard output that the suite keeps."""
 STRAY_SECONDS: Final = 1.0
@@ -166,10 +165,10 @@ def _open_log(errors: Path) -> BinaryIO:
 def stderr_excerpt(errors: Path, lines: int = 8) -> list[str]:
     """Return the last lines of the log file `errors`, extended to include the latest error message.
 
-    Only the last `_EXCERPT_BYTES_MAX` bytes are searched. The result is empty if the file cannot be read.
+    Only the last `SEARCHED_BYTES` bytes are searched. The result is empty if the file cannot be read.
     """
     with contextlib.suppress(OSError), errors.open("rb") as file:
-        file.seek(max(0, errors.stat().st_size - _EXCERPT_BYTES_MAX))
+        file.seek(max(0, errors.stat().st_size - SEARCHED_BYTES))
         return excerpt(file.read().decode(errors="replace"), lines)
     return []
 
@@ -189,16 +188,14 @@ async def _await_ready(
                 line = await output.readline()
             if not line:
                 status = await process.wait()
-                raise ExpectationFailed(
-                    "a READY line (LAUNCH-2)", f"exit status {status}{_last_output(errors)}"
-                )
+                raise ExpectationFailed("a READY line (LAUNCH-2)", f"exit status {status}{log_suffix(errors)}")
     except TimeoutError:
         if process.returncode is None:
             got = await describe_missing_line(output)
         else:
             got = f"exit status {process.returncode}"  # A child has kept the pipe open.
         raise ExpectationFailed(
-            f"a READY line within {seconds:.1f} s (LAUNCH-2)", f"{got}{_last_output(errors)}"
+            f"a READY line within {seconds:.1f} s (LAUNCH-2)", f"{got}{log_suffix(errors)}"
         ) from None
     except ValueError:
         raise ExpectationFailed(
@@ -222,8 +219,9 @@ async def _real_exit_status(pid: int, status: int) -> int:
     return status
 
 
-def _last_output(errors: Path) -> str:
-    return last_output_clause(stderr_excerpt(errors, 1))
+def log_suffix(errors: Path) -> str:
+    """Return a clause for a failure message that quotes the log file `errors`, or "" if the log is empty."""
+    return last_output_clause(stderr_excerpt(errors, ERROR_LINES))
 
 
 async def _kill_group(process: Process) -> None:
