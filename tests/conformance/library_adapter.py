@@ -36,6 +36,7 @@ class Server:
         self.match: dict[int, int] = {}
         self.next: dict[int, int] = {}
         self.applied = 0
+        self.commit = 0
         self.leader = 0
         self.effects: list[Json] = []
         self.reads: dict[int, set[int]] = {}
@@ -61,6 +62,10 @@ class Server:
         return self.log[index - 1][0] if index else 0
 
     def timeout(self) -> None:
+        if self.applied < self.commit:
+            self.applied += 1
+            self.effects.append({"apply": self.log[self.applied - 1][1], "index": self.applied})
+            return
         if self.role == "leader":
             if self.durable < len(self.log):
                 self.save()
@@ -212,6 +217,9 @@ class Server:
             self.apply(replicated)
 
     def apply(self, commit: int) -> None:
+        if "applies-one-entry-per-tick" in VARIATIONS:
+            self.commit = max(self.commit, commit)
+            return
         for index in range(self.applied + 1, commit + 1):
             if not ("skips-entries" in VARIATIONS and self.number == 1 and index == 1):
                 self.effects.append({"apply": self.log[index - 1][1], "index": index})

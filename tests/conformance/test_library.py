@@ -86,6 +86,16 @@ def test_bug_is_reported_under_the_property_that_it_breaks(bug: str, broken: Pro
 
 
 @pytest.mark.extended
+def test_library_that_applies_one_entry_per_tick_is_not_stuck(tmp_path: Path) -> None:
+    """[LIBRARY-7] It also recovers from a backlog of more entries than there are rounds with such ticks."""
+    election = (Step(Action.TIMEOUT, 1), Step(Action.DELIVER, 2, 1), Step(Action.DELIVER, 1, 2))
+    backlog = (Step(Action.PROPOSE, 1),) * 30
+    with closing(Search(toy("applies-one-entry-per-tick"), tmp_path)) as trial_runner:
+        assert trial_runner.replay(Plan(3, 0, election + backlog)) is None
+        assert trial_runner.run(random_faults, 3, 10, Random(1)) is None
+
+
+@pytest.mark.extended
 def test_library_that_commits_nothing_is_stuck_but_not_unsafe(tmp_path: Path) -> None:
     """[LIBRARY-7]."""
     failure = explore(tmp_path, toy("drops-commands"), trials=1)
