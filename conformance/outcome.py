@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -163,6 +163,9 @@ class Stalled(Inconclusive):
 class HarnessError(Exception):
     """The suite or this machine malfunctioned. The node is not at fault."""
 
+    steps: Sequence[str] = ()
+    """The events that led to the error, if they are known."""
+
 
 @dataclass(slots=True)
 class Outcome:
@@ -213,6 +216,8 @@ class Outcome:
     """The name of the setup step that failed; empty if the case got past its setup."""
     partial: bool = False
     """Whether an INCOMPLETE case ran to its end, without the faults that this machine cannot inject."""
+    safe_trials: int = 0
+    """The number of trials of a `library` case that broke no safety property."""
 
     @property
     def has_run(self) -> bool:

@@ -59,6 +59,8 @@ class CaseEnv:
         self.lag = LagMeter(self._timeouts_in_effect)
         self.reruns: list[str] = []
         """The reason for each randomized trial that had to be rerun within this case."""
+        self.safe_trials = 0
+        """The number of trials of a `library` case that broke no safety property."""
         self._has_peers = False
         self._step_timeouts: list[float] = []
         self._networks: list[Network] = []

@@ -185,10 +185,12 @@ def _verdict_sentence(results: Json) -> str:
             return f"Does not conform: {failed} of {sum(counts.values())} cases failed."
         case 2:
             return "Inconclusive: no failure was found, but some cases have no result."
+        case 130 if State.FAIL in counts:
+            return f"Interrupted, but does not conform: {counted(counts[State.FAIL], 'case')} failed."
         case 130:
             return "Interrupted: the result says nothing about the node."
         case _ if any(outcome["reason"].startswith("the adapter") for outcome in results["outcomes"]):
-            return "The adapter is faulty, so there is no verdict."
+            return "The adapter failed, so there is no verdict."
         case _:
             return "The suite or this machine failed: the result says nothing about the node."
 

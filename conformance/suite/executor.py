@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shlex
 import shutil
@@ -22,7 +23,7 @@ from conformance.harness.process_reaper import ProcessReaper
 from conformance.outcome import Outcome, State
 from conformance.run_result import Run
 from conformance.settings import Settings
-from conformance.suite.plugin import CATALOGUE_MODULE, WORKER_SUFFIX, outcome_of
+from conformance.suite.plugin import CATALOGUE_MODULE, OUTCOME_SUFFIX, WORKER_SUFFIX, outcome_of
 
 PACKAGES: Final = {"xdist": "pytest-xdist", "pytest_timeout": "pytest-timeout"}
 """The pytest plugins that must be installed: the package name of each, by module name."""
@@ -95,6 +96,10 @@ def run_cases(
         run.interrupted = True
     finally:
         strays = reaper.dismiss()
+    for file in sorted(work.glob(f"*{OUTCOME_SUFFIX}")):
+        outcome = Outcome.from_dict(json.loads(file.read_text(encoding="utf-8")))
+        run.outcomes.append(outcome)
+        listener.show(outcome)
     if not (run.interrupted or run.is_stopped):
         run.trouble += [f"had to be killed after the run: {stray.command[:200]}" for stray in strays]
     run.seconds = time.monotonic() - began

@@ -24,12 +24,14 @@ from conformance.outcome import HarnessError, Outcome, State
 from conformance.report.text import failure
 from conformance.settings import Settings
 from conformance.suite import interruption
-from conformance.suite.runner import may_fork, new_outcome, run_case
+from conformance.suite.runner import InterruptedAfterFailure, may_fork, new_outcome, run_case
 
 PROPERTY: Final = "conformance"
 """The name of the pytest user property that carries an outcome from a worker to the main process."""
 WORKER_SUFFIX: Final = ".worker"
 """Each worker creates the file `PID.worker` next to the settings, so that the main process can signal it."""
+OUTCOME_SUFFIX: Final = ".outcome"
+"""An interrupted case leaves its failure in `NAME.outcome` next to the settings, as pytest would drop it."""
 CATALOGUE_MODULE: Final = "conformance.case"
 """The module that pytest is told to collect. `pytest_collect_file` replaces it with the selected cases."""
 CATALOGUE_FILE: Final = Path(os.path.abspath(__file__)).parent.with_name("case.py")
@@ -145,6 +147,11 @@ class CaseItem(pytest.Item):
         began = time.monotonic()
         try:
             outcome = run_case(self.case, settings, self.repeat, self._fork_server())
+        except InterruptedAfterFailure as interrupt:
+            work = Path(str(self.config.getoption("--conformance-settings"))).parent
+            saved = json.dumps(interrupt.outcome.as_dict())
+            (work / f"{self.name}{OUTCOME_SUFFIX}").write_text(saved, encoding="utf-8")
+            raise KeyboardInterrupt from None
         except pytest.fail.Exception as error:  # raised by the timer
             outcome = new_outcome(self.case, settings, self.repeat)
             place = extract_tb(error.__traceback__)

@@ -46,6 +46,14 @@ from conformance.wire.describe import hexdump, tree
 from conformance.wire.frame import Frame
 
 
+class InterruptedAfterFailure(KeyboardInterrupt):
+    """A case was interrupted, but it had already found the failure in `outcome`."""
+
+    def __init__(self, outcome: Outcome) -> None:
+        super().__init__()
+        self.outcome = outcome
+
+
 def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkServer | None = None) -> Outcome:
     """Run one case and return its outcome. A misbehaving node shows in the outcome and raises nothing.
 
@@ -106,6 +114,10 @@ def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServe
     """Run a case once in this process, and keep its artifacts if needed.
 
     The caller must have checked that the node and this machine have what the case requires.
+
+    Raises:
+        InterruptedAfterFailure: SIGINT arrived while a `library` case was shrinking a failure.
+        KeyboardInterrupt: SIGINT arrived at any other time.
     """
     began = time.monotonic()
     outcome = new_outcome(case, settings, repeat)
@@ -116,7 +128,14 @@ def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServe
     trace = Trace(folder / "wire.jsonl", file_bytes_max=artifacts.TRACE_BYTES_MAX)
     with contextlib.closing(trace), _marked(outcome) as mark:
         env = CaseEnv(settings, trace, folder, outcome.seed, fork_server if may_fork(case) else None)
-        interruption.run(_play(case, env, outcome, mark))
+        is_interrupted = False
+        try:
+            interruption.run(_play(case, env, outcome, mark))
+        except KeyboardInterrupt:
+            # In the other profiles, a failure is not final until the case has been checked for stalls.
+            if case.profile != "library" or outcome.state not in (State.FAIL, State.HARNESS_ERROR):
+                raise
+            is_interrupted = True
         outcome.seconds = time.monotonic() - began
         _apply_missing_faults(case, settings, outcome)
         _apply_level_and_baseline(case, settings, outcome)
@@ -125,6 +144,8 @@ def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServe
             artifacts.finish(folder, case, settings, outcome, trace)
     if not outcome.artifacts:
         shutil.rmtree(folder, ignore_errors=True)
+    if is_interrupted:
+        raise InterruptedAfterFailure(outcome)
     return outcome
 
 
@@ -193,6 +214,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         outcome.seen = len(env.trace)
         outcome.notes += env.notes
         outcome.reruns += env.reruns
+        outcome.safe_trials = env.safe_trials
         try:
             await env.close()
         except Exception as error:
@@ -382,6 +404,7 @@ def _blame_harness(outcome: Outcome, error: Exception) -> None:
     outcome.state = State.HARNESS_ERROR
     if isinstance(error, HarnessError):
         outcome.reason = str(error)
+        outcome.steps += error.steps
     else:
         last = traceback.extract_tb(error.__traceback__)[-1]
         outcome.reason = f"{type(error).__name__}: {error} ({last.filename.rpartition('/')[2]}:{last.lineno})"

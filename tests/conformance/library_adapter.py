@@ -7,11 +7,14 @@ some are mistakes in the adapter. The script imports nothing from the project, s
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from typing import Any
 
 VARIATIONS = set(sys.argv[1:])
+HANG_FILES = [each.removeprefix("hangs-after=") for each in VARIATIONS if each.startswith("hangs-after=")]
+"""The adapter stops answering once one of these files exists."""
 
 type Json = dict[str, Any]
 
@@ -111,6 +114,7 @@ class Server:
             self.voters = set(voters)
 
     def propose(self, command: str) -> None:
+        assert "asserts" not in VARIATIONS, "cannot append"
         if "drops-commands" not in VARIATIONS:
             self.log.append([self.term, command])
             self.save(sync="writes-in-parallel" not in VARIATIONS)
@@ -261,6 +265,8 @@ def main() -> None:
     print(json.dumps({"name": "toy", **options}), flush=True)
     server = Server(1, 1, [1], [])
     for request in map(json.loads, sys.stdin):
+        if any(map(os.path.exists, HANG_FILES)):
+            time.sleep(60)
         if request["op"] == "start":
             assert ("voters" in request) == ("change" in options), "only `change` adds a field to `start`"
             voters = request.get("voters") or [*range(1, request["size"] + 1)]

@@ -40,7 +40,7 @@ from conformance.library.transcript import Message
 from conformance.outcome import State
 from conformance.report import console
 from conformance.suite.runner import run_case
-from tests.conformance.nodes import conformance_run, settings_for, suite
+from tests.conformance.nodes import conformance_run, settings_for, suite, until
 
 pytestmark = pytest.mark.processes
 
@@ -170,16 +170,48 @@ def test_message_to_self_is_lost_only_in_a_crash_and_keeps_its_order(tmp_path: P
         assert not link
 
 
-def test_shrinking_stops_after_a_fixed_number_of_attempts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("limit", "value", "attempts"), [("SHRINK_ATTEMPTS", 3, 3), ("SHRINK_REQUESTS", 1, 1)])
+def test_shrinking_stops_after_a_fixed_amount_of_work(
+    limit: str, value: int, attempts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(search, "SHRINK_ATTEMPTS", 3)
+    monkeypatch.setattr(search, limit, value)
     phrases: list[str] = []
     with closing(Search(toy("ignores-logs"), tmp_path, report_progress=phrases.append)) as trial_runner:
         failure = trial_runner.run(random_faults, 3, 100, Random(1))
         assert failure is not None
         assert broken_property(trial_runner.shrink(failure)) == broken_property(failure)
-    assert sum(phrase.startswith("shrinking") for phrase in phrases) == 3
+    progress = f"violation of {broken_property(failure).name}; shrinking"
+    assert sum(phrase.startswith(progress) for phrase in phrases) == attempts
+
+
+@pytest.mark.extended
+def test_failed_assertion_is_shrunk_and_shown_with_its_steps(tmp_path: Path) -> None:
+    outcome = run_case(load()["B-01"], settings_for(toy("asserts"), tmp_path, trials=2))
+    assert outcome.state is State.HARNESS_ERROR
+    assert "AssertionError: cannot append" in outcome.reason
+    assert "proposes c1" in outcome.steps[-1]
+    assert len(Plan.from_json(Path(outcome.artifacts, "plan.json").read_text()).steps) <= 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_run_that_is_interrupted_while_shrinking_reports_the_failure(workers: str, tmp_path: Path) -> None:
+    saved = tmp_path / "cases" / "B-01"
+    options = ["--profile=library", "--seed=1", "--scale=10", f"--workers={workers}", f"--out={tmp_path}"]
+    command = suite("run", "B-01", *options, "--", *toy("forgets-vote", f"hangs-after={saved / 'plan.json'}"))
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            until((saved / "plan.json").exists, "a saved plan")
+        finally:
+            process.terminate()
+        output, _ = process.communicate()
+    assert process.returncode == 130
+    assert "shrinking was interrupted" in output
+    assert "interrupted, but toy does not conform: FAIL B-01" in output
+    assert json.loads((tmp_path / "results.json").read_text())["summary"] == {"FAIL": 1}
+    with closing(Search(toy("forgets-vote"), tmp_path)) as trial_runner:
+        failure = trial_runner.replay(Plan.from_json((saved / "plan.json").read_text()))
+    assert broken_property(failure) == properties.PERSISTENCE
 
 
 def test_removing_a_delivery_can_leave_the_other_deliveries_their_messages() -> None:
