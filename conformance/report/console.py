@@ -14,7 +14,15 @@ from conformance.case import GROUPS, Case
 from conformance.console import is_coloured, is_live
 from conformance.outcome import Outcome, State
 from conformance.report.deviations import EXPLANATION, SOURCE, Deviation
-from conformance.report.safety import INCOMPLETE, NOT_TESTED, Assessment, assess, find_deviations
+from conformance.report.safety import (
+    HELD,
+    INCOMPLETE,
+    NOT_TESTED,
+    Assessment,
+    assess,
+    describe_held,
+    find_deviations,
+)
 from conformance.report.text import (
     WIDTH,
     counted,
@@ -202,6 +210,9 @@ class Console:
             if assessment.verdict == NOT_TESTED:
                 self._print(name + self._colorize(NOT_TESTED, "2"))
                 continue
+            if assessment.verdict == HELD:
+                self._print(f"{name}{HELD} {describe_held(assessment.held_trials)}")
+                continue
             details = counted(assessment.tested, "case")
             if assessment.broken:
                 details += f", broken in {_format_case_ids(assessment.broken)}"
@@ -209,6 +220,8 @@ class Console:
                 details += f", possibly broken in {_format_case_ids(assessment.suspected)}"
             elif assessment.incomplete:
                 details += f", could not complete {_format_case_ids(assessment.incomplete)}"
+            if assessment.held_trials and not assessment.broken:
+                details += f"; {HELD} {describe_held(assessment.held_trials)}"
             state = State.INCOMPLETE if assessment.verdict == INCOMPLETE else State(assessment.verdict)
             verdict = f"{assessment.verdict:<14}"
             indent = len(name + verdict)

@@ -12,7 +12,7 @@ from conformance.outcome import Outcome, State
 from conformance.report.deviations import EXPLANATION
 from conformance.report.evidence import Evidence
 from conformance.report.html import SIGNS, TONES, document, pill, text, worst
-from conformance.report.safety import INCOMPLETE, NOT_TESTED
+from conformance.report.safety import HELD, INCOMPLETE, NOT_TESTED, describe_held
 from conformance.report.text import STORE_PASS, counted, group_setup_failures, is_setup_failure, shortened
 
 type Json = Mapping[str, Any]
@@ -55,10 +55,12 @@ def _header(results: Json) -> Iterator[str]:
     yield from _incomplete_cases(results["outcomes"])
     yield from _deviations(results.get("deviations", []))
     selected = f"{results['selected']} selected{_selection_phrase(results)}"
+    is_library = any(case["group"] == "library" for case in results["cases"].values())
+    nothing_declared = "no options in its greeting" if is_library else "no capabilities"
     facts = {
         "command": f"<code>{text(shlex.join(results['command']))}</code>",
         "cases": f"{total} of {selected}, in {results['seconds']:.1f} s",
-        "declares": text(", ".join(results["capabilities"]) or "no capabilities"),
+        "declares": text(", ".join(results["capabilities"]) or nothing_declared),
         "seed": f"<code>{text(results['seed'])}</code>, timeouts × {results['scale']:g}",
         "ended": text(f"{results['ended']}, {results['system']}"),
     }
@@ -86,6 +88,10 @@ def _safety(assessments: list[Json]) -> Iterator[str]:
         if each["verdict"] == NOT_TESTED:
             yield f'<td><span class="pill none">{NOT_TESTED}</span></td><td></td></tr>'
             continue
+        if each["verdict"] == HELD:
+            yield f'<td><span class="pill none">{HELD}</span></td>'
+            yield f"<td>{describe_held(each['held_trials'])}</td></tr>"
+            continue
         details = counted(each["tested"], "case")
         if each["broken"]:
             details += f", broken in {_links(each['broken'])}"
@@ -96,6 +102,8 @@ def _safety(assessments: list[Json]) -> Iterator[str]:
             label = f'<span class="pill {TONES[State.INCOMPLETE]}">{INCOMPLETE}</span>'
         else:
             label = pill(each["verdict"])
+        if each.get("held_trials") and not each["broken"]:
+            details += f"; {HELD} {describe_held(each['held_trials'])}"
         yield f"<td>{label}</td><td>{details}</td></tr>"
     yield "</tbody></table>"
 
@@ -257,7 +265,6 @@ def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Ite
         remarks.append("rerun")
     remarks += [case["layer"], f"{seconds:.2f} s" + (f" ({len(outcomes)}×)" if len(outcomes) > 1 else "")]
     yield f'<span class="aside">{" · ".join(remarks)}</span></summary><div class="inside">'
-    yield _clauses(case, "given", "when", "expect", "why", "hint")
     for outcome in outcomes:
         if len(outcomes) > 1 and outcome["state"] != State.PASS:
             yield f"<h3>{pill(outcome['state'])} repeat {outcome['repeat']}</h3>"
@@ -265,6 +272,7 @@ def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Ite
             yield from _setup_reference(outcome)
         else:
             yield from evidence.of(outcome, case)
+    yield _clauses(case, "given", "when", "expect", "why", "hint")
     if not all(map(_failed_in_setup, outcomes)):
         yield "<h3>The rules of the specification</h3>"
         found = [rule for each in outcomes for rule in each.get("rules", ())]

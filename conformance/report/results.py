@@ -103,6 +103,8 @@ def _describe_assessment(assessment: Assessment) -> dict[str, Any]:
         "broken": assessment.broken,
         "suspected": assessment.suspected,
         "incomplete": assessment.incomplete,
+        "held": assessment.held,
+        "held_trials": assessment.held_trials,
     }
 
 

@@ -14,9 +14,11 @@ from conformance.case import Case, Harm
 from conformance.library.properties import SAFETY_PROPERTIES
 from conformance.outcome import Outcome, State
 from conformance.report.deviations import STRICTER_CASES, Deviation, harmless_checks
+from conformance.report.text import counted
 from conformance.trace.invariants import INVARIANTS
 
 INCOMPLETE: Final = "incomplete"
+HELD: Final = "held"
 NOT_TESTED: Final = "not tested"
 _UNFINISHED: Final = (State.INCOMPLETE, State.HARNESS_ERROR)
 _PASSED: Final = (State.PASS, State.XPASS)
@@ -88,6 +90,10 @@ class Assessment:
     """The ids of the failed cases in which one of the property's rules is a possible but unproven cause."""
     incomplete: list[str]
     """The ids of the cases that would have tested the property, but that the suite could not run in full."""
+    held: list[str]
+    """The ids of the `library` cases in which the property held until another failure stopped the search."""
+    held_trials: int
+    """The number of trials that the property passed in cases that stopped early."""
 
     @property
     def tested(self) -> int:
@@ -96,7 +102,7 @@ class Assessment:
 
     @property
     def verdict(self) -> str:
-        """The property's overall result: FAIL, INCONCLUSIVE, "incomplete", PASS or "not tested"."""
+        """The property's overall result: FAIL, INCONCLUSIVE, "incomplete", PASS, "held" or "not tested"."""
         if self.broken:
             return State.FAIL
         if self.suspected:
@@ -105,7 +111,18 @@ class Assessment:
             return INCOMPLETE
         if self.passed:
             return State.PASS
+        if self.held:
+            return HELD
         return NOT_TESTED
+
+
+def describe_held(trials: int) -> str:
+    """Return the phrase that follows "held" for a property that passed `trials` trials before a failure."""
+    return (
+        f"for {counted(trials, 'trial')} before the search stopped"
+        if trials
+        else "until the first trial failed"
+    )
 
 
 def assess(cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> list[Assessment]:
@@ -145,21 +162,36 @@ def _assess(subject: SafetyProperty, cases: Mapping[str, Case], outcomes: Sequen
     broken: set[str] = set()
     suspected: set[str] = set()
     incomplete: set[str] = set()
+    held: set[str] = set()
+    held_trials = 0
     for outcome in outcomes:
         if outcome.state in _PASSED and _tests(subject, cases[outcome.case]):
             passed.add(outcome.case)
         elif outcome.state in _UNFINISHED and _would_test(subject, cases[outcome.case]):
             incomplete.add(outcome.case)
+            held_trials += outcome.safe_trials
         elif outcome.state in _FAILED:
             if _breaks(subject, outcome):
                 broken.add(outcome.case)
             elif _may_break(subject, outcome):
                 suspected.add(outcome.case)
+            elif cases[outcome.case].profile == "library" and _tests(subject, cases[outcome.case]):
+                held.add(outcome.case)
+                held_trials += outcome.safe_trials
     # A repeated case counts once, with its worst result.
     suspected -= broken
     incomplete -= broken | suspected
     passed -= broken | suspected | incomplete
-    return Assessment(subject, sorted(passed), sorted(broken), sorted(suspected), sorted(incomplete))
+    held -= broken | suspected | incomplete | passed
+    return Assessment(
+        subject,
+        sorted(passed),
+        sorted(broken),
+        sorted(suspected),
+        sorted(incomplete),
+        sorted(held),
+        held_trials,
+    )
 
 
 def _tests(subject: SafetyProperty, case: Case) -> bool:

@@ -86,6 +86,7 @@ def setup_failure(group: Sequence[Outcome], width: int = WIDTH) -> str:
     ids = sorted({outcome.case for outcome in group})
     lines = [
         fill(f"{first.state} in setup, while {first.setup_step}  seed={seed_of(first)}", width),
+        *_result(first, width),
         _paragraph("cases", " ".join(ids), width),
     ]
     if len(ids) > 1:
@@ -111,6 +112,7 @@ def _head(case: Case, outcome: Outcome, width: int) -> str:
 def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
     rules = outcome.rules
     is_case_rule = not rules or not set(rules).isdisjoint(case.rules) or bool(outcome.candidates)
+    yield from _result(outcome, width)
     yield from _rules(outcome, width)
     if not is_case_rule:
         yield _paragraph(
@@ -142,9 +144,8 @@ def _rules(outcome: Outcome, width: int) -> Iterator[str]:
         yield from _clauses(rule, " " * _INDENT, width)
 
 
-def _evidence(outcome: Outcome, width: int) -> Iterator[str]:
-    for number, step in enumerate(outcome.steps):
-        yield _paragraph("" if number else "steps", step, width)
+def _result(outcome: Outcome, width: int) -> Iterator[str]:
+    """Yield the lines that open a report: what was wanted and what happened, or why there is no verdict."""
     if outcome.expected:
         yield _paragraph("wanted", outcome.expected, width)
     if outcome.got:
@@ -154,6 +155,11 @@ def _evidence(outcome: Outcome, width: int) -> Iterator[str]:
     yield from (f"{' ' * _INDENT}{line}" for line in outcome.hexdump.splitlines())
     if outcome.reason:
         yield _paragraph("reason", outcome.reason, width)
+
+
+def _evidence(outcome: Outcome, width: int) -> Iterator[str]:
+    for number, step in enumerate(outcome.steps):
+        yield _paragraph("" if number else "steps", step, width)
     for rerun in outcome.reruns:
         yield _paragraph("rerun", rerun, width)
     for note in outcome.notes:

@@ -100,7 +100,7 @@ CRASHES: Final = {
     "node": "/src/n.js:1\nfunction (\n^^^^^^^^\n\nSyntaxError: MESSAGE\n"
     + "    at load (node:internal/loader:14:18)\n" * 40
     + "\nNode.js v20.20.2\n",
-    "node-value": 'throw text\n^\nMESSAGE\n(Use `node --trace-uncaught ...` to show where)\n\nNode.js v20.20.2\n',
+    "node-value": "throw text\n^\nMESSAGE\n(Use `node --trace-uncaught ...`)\n\nNode.js v20.20.2\n",
     "java": f'Exception in thread "main" Wrapper\n{JAVA_FRAMES}Caused by: Invalid: MESSAGE\n{JAVA_FRAMES}',
     "javac": "N.java:1: error: MESSAGE\nint x = }\n        ^\n1 error\nerror: compilation failed\n",
     "rust": "thread 'main' (39) panicked at n.rs:1:12:\nMESSAGE\nstack backtrace:\n" + "   0: n::main\n" * 40,

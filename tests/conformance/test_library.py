@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import subprocess
 import sys
 import threading
@@ -37,10 +38,10 @@ from conformance.library.replies import (
 from conformance.library.schedules import Schedule, leader_churn, random_faults, stale_acknowledgment
 from conformance.library.search import Failure, Search
 from conformance.library.transcript import Message
-from conformance.outcome import State
+from conformance.outcome import Outcome, State
 from conformance.report import console
 from conformance.suite.runner import run_case
-from tests.conformance.nodes import conformance_run, settings_for, suite, until
+from tests.conformance.nodes import RunResult, conformance_run, settings_for, suite, until
 
 pytestmark = pytest.mark.processes
 
@@ -233,6 +234,8 @@ def test_failure_is_shrunk_drawn_and_replayed(tmp_path: Path) -> None:
         each["name"]: each["verdict"] for each in json.loads((out / "results.json").read_text())["safety"]
     }
     assert [name for name, verdict in verdicts.items() if verdict == "FAIL"] == ["persistence"]
+    assert re.search(r"^FAIL B-01 .*\n( +\d.*\n)?  wanted persistence: .*\n  got  ", ended.out, re.MULTILINE)
+    assert re.search(r"log matching +held (for|until)", ended.out)
 
     saved = out / "cases" / "B-01"
     assert len(Plan.from_json((saved / "plan.json").read_text()).steps) <= 4
@@ -272,6 +275,32 @@ def test_broken_adapter_is_a_harness_error_with_the_request_and_stderr(
     assert "stderr: about to answer a proposal" in outcome.notes
     assert not outcome.rules
     assert Path(outcome.artifacts, "plan.json").exists()
+
+
+def test_summary_counts_the_trials_for_which_the_other_properties_held() -> None:
+    outcomes = [
+        Outcome("B-01", State.FAIL, 0.0, "1", rules=[properties.PERSISTENCE.rule], safe_trials=36),
+        Outcome("B-02", State.FAIL, 0.0, "1", rules=[properties.LIVENESS.rule], safe_trials=4),
+    ]
+    output = io.StringIO()
+    console.Console(load(), 2, verbose=False, stream=output).end(outcomes, 0.0, "", [])
+    assert "log matching          held for 40 trials" in output.getvalue()
+    assert "persistence           FAIL" in output.getvalue()
+
+
+@pytest.mark.slow
+def test_last_failed_reruns_the_failures_with_their_seed_until_they_pass(tmp_path: Path) -> None:
+    def run(command: Sequence[str], *arguments: str) -> RunResult:
+        return conformance_run(tmp_path, arguments, command, "--profile=library", "--trials=2")
+
+    assert "holds no earlier run" in run(toy(), "--last-failed").err
+    assert run(toy("omits-term"), "B-01", "B-02", "--seed=5eed").status == 3
+    assert run(["false"], "--last-failed").status == 3  # A failed start must not erase the record.
+    assert "1 case, 1 worker, seed 5eed" in run(toy(), "--last-failed", "B-02").out
+    assert run(toy("ordered"), "--last-failed").status == 0
+    assert [*json.loads((tmp_path / "results.json").read_text())["cases"]] == ["B-01"]
+    assert "<dt>declares</dt><dd>ordered</dd>" in (tmp_path / "report.html").read_text()
+    assert "no case failed" in run(toy(), "--last-failed").err
 
 
 def test_adapter_that_fails_before_its_greeting_shows_its_stderr(tmp_path: Path) -> None:
