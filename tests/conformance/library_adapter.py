@@ -39,7 +39,7 @@ class Server:
         self.match: dict[int, int] = {}
         self.next: dict[int, int] = {}
         self.applied = 0
-        self.commit = 0
+        self.commit_index = 0
         self.leader = 0
         self.effects: list[Json] = []
         self.reads: dict[int, set[int]] = {}
@@ -65,7 +65,7 @@ class Server:
         return self.log[index - 1][0] if index else 0
 
     def timeout(self) -> None:
-        if self.applied < self.commit:
+        if self.applied < self.commit_index:
             self.applied += 1
             self.effects.append({"apply": self.log[self.applied - 1][1], "index": self.applied})
             return
@@ -222,7 +222,7 @@ class Server:
 
     def apply(self, commit: int) -> None:
         if "applies-one-entry-per-tick" in VARIATIONS:
-            self.commit = max(self.commit, commit)
+            self.commit_index = max(self.commit_index, commit)
             return
         for index in range(self.applied + 1, commit + 1):
             if not ("skips-entries" in VARIATIONS and self.number == 1 and index == 1):
