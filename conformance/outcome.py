@@ -218,6 +218,8 @@ class Outcome:
     """Whether an INCOMPLETE case ran to its end, without the faults that this machine cannot inject."""
     safe_trials: int = 0
     """The number of trials of a `library` case that broke no safety property."""
+    answered_reads: int = 0
+    """The number of reads that the library answered in a `library` case."""
 
     @property
     def has_run(self) -> bool:

@@ -61,6 +61,8 @@ class CaseEnv:
         """The reason for each randomized trial that had to be rerun within this case."""
         self.safe_trials = 0
         """The number of trials of a `library` case that broke no safety property."""
+        self.answered_reads = 0
+        """The number of reads that the library answered in a `library` case."""
         self._has_peers = False
         self._step_timeouts: list[float] = []
         self._networks: list[Network] = []

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from conformance.case import Case, Harm
-from conformance.library.properties import SAFETY_PROPERTIES
+from conformance.library.properties import LINEARIZABLE_READS, SAFETY_PROPERTIES, Property
 from conformance.outcome import Outcome, State
 from conformance.report.deviations import STRICTER_CASES, Deviation, harmless_checks
 from conformance.report.text import counted
@@ -70,10 +70,13 @@ PROPERTIES: Final = (
 )
 
 
-LIBRARY_PROPERTIES: Final = tuple(
-    SafetyProperty(each.name, f"{each.statement.capitalize()}.", rules=(each.rule,), invariants=())
-    for each in SAFETY_PROPERTIES
-)
+def _for_summary(subject: Property) -> SafetyProperty:
+    return SafetyProperty(
+        subject.name, f"{subject.statement.capitalize()}.", rules=(subject.rule,), invariants=()
+    )
+
+
+LIBRARY_PROPERTIES: Final = tuple(_for_summary(each) for each in SAFETY_PROPERTIES)
 """The properties in the summary of the `library` profile, which checks each one directly."""
 
 
@@ -133,7 +136,10 @@ def assess(cases: Mapping[str, Case], outcomes: Sequence[Outcome]) -> list[Asses
     if all(cases[outcome.case].profile == "store" for outcome in outcomes):
         return []
     if all(cases[outcome.case].profile == "library" for outcome in outcomes):
-        return [_assess(subject, cases, outcomes) for subject in LIBRARY_PROPERTIES]
+        # Reads are optional, and a library may drop them. A case in which it answered none proves nothing.
+        with_reads = [each for each in outcomes if each.answered_reads or LINEARIZABLE_READS.rule in each.rules]
+        reads = _assess(_for_summary(LINEARIZABLE_READS), cases, with_reads)
+        return [*(_assess(subject, cases, outcomes) for subject in LIBRARY_PROPERTIES), reads]
     return [_assess(subject, cases, outcomes) for subject in PROPERTIES]
 
 

@@ -215,6 +215,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         outcome.notes += env.notes
         outcome.reruns += env.reruns
         outcome.safe_trials = env.safe_trials
+        outcome.answered_reads = env.answered_reads
         try:
             await env.close()
         except Exception as error:

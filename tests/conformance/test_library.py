@@ -277,6 +277,21 @@ def test_broken_adapter_is_a_harness_error_with_the_request_and_stderr(
     assert Path(outcome.artifacts, "plan.json").exists()
 
 
+@pytest.mark.parametrize(
+    ("outcome", "verdict"),
+    [
+        (Outcome("B-04", State.PASS, 0.0, "1"), "not tested"),
+        (Outcome("B-04", State.PASS, 0.0, "1", answered_reads=1), "PASS"),
+        (Outcome("B-04", State.FAIL, 0.0, "1", rules=["LIBRARY-8"]), "FAIL"),
+    ],
+)
+def test_summary_passes_reads_only_if_the_library_answered_some(outcome: Outcome, verdict: str) -> None:
+    """[LIBRARY-8]."""
+    output = io.StringIO()
+    console.Console(load(), 1, verbose=False, stream=output).end([outcome], 0.0, "", [])
+    assert f"linearizable reads    {verdict}" in output.getvalue()
+
+
 def test_summary_counts_the_trials_for_which_the_other_properties_held() -> None:
     outcomes = [
         Outcome("B-01", State.FAIL, 0.0, "1", rules=[properties.PERSISTENCE.rule], safe_trials=36),
