@@ -370,7 +370,7 @@ class Connections:
             raise ProtocolError(
                 "VERSION_MISMATCH", "CLIENT-3", f"node {hello.node_id} does not support clients"
             )
-        check_certificate(self._tls, connection, hello)
+        check_certificate(self._certificates, connection, hello)
         connection.open(hello, FRAME_BYTES_MAX)
 
     def _handle_peers(self, connection: Connection, target: _Target, view: Peers) -> None:

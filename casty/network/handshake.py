@@ -14,7 +14,7 @@ from casty.errors import HandshakeError, ProtocolError
 from casty.network.connection import Connection
 from casty.network.roles import ANY_ROLE, MEMBER
 from casty.network.routes import Routes
-from casty.network.tls import TLS, certificate_names
+from casty.network.tls import Certificates, certificate_names
 from casty.node.address import Address, parse_address
 from casty.node.endpoint import Identity
 from casty.node.node import Node
@@ -109,14 +109,16 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
     return None
 
 
-def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> None:
-    """Raise ProtocolError if a peer claims an identity or role that its certificate does not grant.
+def check_certificate(tls: Certificates | None, connection: Connection, hello: Hello) -> None:
+    """Raise ProtocolError if a peer's certificate is revoked, or does not grant the identity or role it claims.
 
-    See spec HELLO-9 and HELLO-14.
+    See spec HELLO-9, HELLO-14 and HELLO-16.
     """
     if tls is None:
         return
     caller = connection.identify()
+    if why := tls.distrust(caller):
+        raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-16", f"{hello.node_id} is not trusted: {why}")
     if hello.member and caller.role < MEMBER:
         raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", f"a member {caller.missing_role(MEMBER)}")
     if tls.check_node_id:
@@ -180,7 +182,7 @@ class Handshakes:
         node: Node,
         routes: Routes,
         cluster: ClusterView,
-        tls: TLS | None,
+        tls: Certificates | None,
         *,
         accept: Callable[[Connection, Hello], None],
         refuse: Callable[[Connection, ProtocolError], None],

@@ -168,7 +168,7 @@ class Mesh:
             self.node,
             self.routes,
             cluster,
-            self._tls,
+            self.certificates,
             accept=self._accept,
             refuse=self.close_with_error,
             found_own=self._found_own,
@@ -621,12 +621,19 @@ class Mesh:
         if connection.dial is not None and code == "SELF_CONNECTION":
             self._found_own(connection.dial.address)  # through a proxy, only the peer's ERROR shows it
         connection.close()
-        if refusal is None or (self._tls is not None and connection.identify().role < MEMBER):
+        if refusal is None or not self._may_be_member(connection):
             return  # only a member can say that this node's data is stale
         if code == "STALE_DATA" and connection.dial is not None:
             self._on_stale_data(str(connection.dial.address), refusal.text)
         else:
             self._record_refusal(connection.dial, code, refusal.text, connection.peer_host)
+
+    def _may_be_member(self, connection: Connection) -> bool:
+        """Return whether a peer that has sent no hello has a valid member certificate, or needs none."""
+        if self.certificates is None:
+            return True
+        caller = connection.identify()
+        return caller.role is MEMBER and self.certificates.distrust(caller) is None
 
     def _refusal_in(self, frame: Frame) -> ErrorFrame | None:
         """Decode an ERROR frame, or return None if it is malformed."""

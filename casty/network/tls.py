@@ -1,7 +1,8 @@
-"""Mutual TLS (mTLS): configuration, certificate reloading and expiry warnings."""
+"""Mutual TLS (mTLS): configuration, certificate reloading, revocation and expiry warnings."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import ssl
 import time
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 from casty.base import platform
 from casty.base.arguments import checked_flag
 from casty.base.platform import absolute
+from casty.network.revocations import read_revocations
 from casty.network.x509 import Caller, Certificate, read_pem
 
 
@@ -27,7 +29,7 @@ class TLS:
     Args:
         cert: Path to this process's PEM certificate, optionally followed by the rest of its chain.
         key: Path to the PEM private key, which must not be encrypted.
-        ca: Path to the PEM file of the trusted certificate authorities.
+        ca: Path to the PEM file of the trusted certificate authorities, which also lists the revoked keys.
         check_hostname: Require a dialed node's certificate to match the dialed host name. Off by default,
             because nodes are often known only by IP address.
         check_node_id: Require each peer's certificate to name its node id (spec HELLO-9).
@@ -153,6 +155,8 @@ class Certificates:
         """Whether the files are old enough that any further change will alter the fingerprint."""
         self._is_broken = False
         self._warned: str | None = None
+        self._revoked: frozenset[str] = frozenset()
+        """The hashes of the revoked keys."""
         self._in_use = self._read()
 
     def for_accepting(self) -> ssl.SSLContext:
@@ -160,6 +164,11 @@ class Certificates:
 
     def for_dialing(self) -> ssl.SSLContext:
         return self._latest().client
+
+    @property
+    def check_node_id(self) -> bool:
+        """Whether a peer's certificate must name its node id."""
+        return self._tls.check_node_id
 
     @property
     def name(self) -> str:
@@ -225,6 +234,8 @@ class Certificates:
         """Return why a peer's certificate is no longer valid, or None if it still is (spec HELLO-16)."""
         if caller is not None and caller.authority not in self._in_use.trusted:
             return f"the authority of its certificate {caller.name!r} is no longer trusted"
+        if caller is not None and not caller.key_hashes.isdisjoint(self._revoked):
+            return f"its certificate {caller.name!r} has been revoked"
         if caller is not None and caller.expires < platform.current().time():
             return f"its certificate {caller.name!r} has expired"
         return None
@@ -238,6 +249,10 @@ class Certificates:
         except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
             self._is_settled = False
             self._is_broken = True
+            # A revocation must not wait for the repair of another file, such as a half-renewed certificate.
+            with contextlib.suppress(ssl.SSLError):
+                _, revoked = self._read_ca_file()
+                self._revoked |= revoked
             self._report(
                 f"keeps its current TLS certificate, because the new one cannot be used: {error}", True
             )
@@ -252,15 +267,30 @@ class Certificates:
         fingerprint, changed = self._stat_files()
         server = self._tls.server_context()
         client = self._tls.client_context()
-        own, trusted = (read_pem(Path(path).read_bytes()) for path in (self._tls.cert, self._tls.ca))
+        own = read_pem(Path(self._tls.cert).read_bytes())
+        authorities, revoked = self._read_ca_file()
+        trusted = read_pem(authorities)
         if not own or not trusted:
             raise ssl.SSLError(
                 ssl.SSL_ERROR_SSL, f"{self._tls.ca if own else self._tls.cert} has no certificate"
             )
         contexts = _Contexts(server, client, own, {each.signed: each for each in trusted})
+        if dropped := self._revoked - revoked:
+            hashes = ", ".join(sorted(dropped))
+            self._report(f"accepts revoked keys again, because {self._tls.ca} no longer lists {hashes}", True)
+        self._revoked = revoked
         self._fingerprint = fingerprint
         self._is_settled = fingerprint is not None and abs(started - changed) >= SETTLED_AFTER
         return contexts
+
+    def _read_ca_file(self) -> tuple[bytes, frozenset[str]]:
+        """Return the contents of the CA file, and the hashes of the keys that it revokes."""
+        try:
+            data = Path(self._tls.ca).read_bytes()
+            return data, frozenset(read_revocations(data))
+        except (OSError, ValueError) as error:
+            msg = f"cannot use certificate authority {self._tls.ca}: {error}"
+            raise ssl.SSLError(ssl.SSL_ERROR_SSL, msg) from error
 
     def _stat_files(self) -> tuple[object, float]:
         """Return the files' fingerprint (None if one is missing) and the time of their latest change."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import re
 from datetime import datetime
+from hashlib import sha256
 from typing import Final, NamedTuple
 
 from casty.network.roles import CLIENT, Role
@@ -17,6 +18,7 @@ _PEM: Final = re.compile(rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)
 _COMMON_NAME = b"\x55\x04\x03"
 _UNIT = b"\x55\x04\x0b"
 # DER tags.
+_SEQUENCE = 0x30
 _VERSION = 0xA0
 _UTC_TIME = 0x17
 _BMP_STRING = 0x1E
@@ -32,6 +34,8 @@ class Certificate(NamedTuple):
     begins: float
     expires: float
     """The validity period runs from `begins` to `expires`, both Unix timestamps."""
+    key_hash: str
+    """Identifies the public key, which stays the same when the certificate is renewed. See `hash_key`."""
 
     def values(self, kind: bytes) -> list[str]:
         """Return the values of the subject attributes with the object identifier `kind`."""
@@ -59,6 +63,8 @@ class Caller(NamedTuple):
     """The earliest expiry in the certificate chain, as a Unix timestamp."""
     authority: bytes
     """`Certificate.signed` of the chain's trusted root."""
+    key_hashes: frozenset[str]
+    """`Certificate.key_hash` of every certificate in the chain."""
 
     @classmethod
     def of(cls, chain: list[Certificate]) -> Caller:
@@ -68,7 +74,9 @@ class Caller(NamedTuple):
         """
         roles = [role for role in Role if role.unit in chain[0].values(_UNIT)]
         expires = min(each.expires for each in chain)
-        return cls(chain[0].name, max(roles, default=CLIENT), bool(roles), expires, chain[-1].signed)
+        key_hashes = frozenset(each.key_hash for each in chain)
+        role = max(roles, default=CLIENT)
+        return cls(chain[0].name, role, bool(roles), expires, chain[-1].signed, key_hashes)
 
     def missing_role(self, role: Role) -> str:
         """Return the part of an error message that explains which role is missing and how to get it."""
@@ -86,11 +94,25 @@ def read_der(data: bytes) -> Certificate:
     """Parse a DER certificate (RFC 5280 section 4.1). Raise ValueError if it is malformed."""
     (_, whole), *_ = _items(data)
     (_, signed), *_ = _items(whole)
-    _, _, (_, issuer), (_, validity), (_, subject), *_ = (
+    _, _, (_, issuer), (_, validity), (_, subject), (_, key), *_ = (
         each for each in _items(signed) if each[0] != _VERSION
     )
     begins, expires = (_seconds(*each) for each in _items(validity))
-    return Certificate(signed, issuer, subject, begins, expires)
+    return Certificate(signed, issuer, subject, begins, expires, hash_key(_sequence(key)))
+
+
+def hash_key(public_key: bytes) -> str:
+    """Return the SHA-256 hash, in hexadecimal, of a DER SubjectPublicKeyInfo (RFC 7469 section 2.4)."""
+    return sha256(public_key).hexdigest()
+
+
+def _sequence(content: bytes) -> bytes:
+    """Encode a DER SEQUENCE, restoring the header that `_items` removes."""
+    size = len(content)
+    if size < 0x80:
+        return bytes([_SEQUENCE, size]) + content
+    width = (size.bit_length() + 7) // 8
+    return bytes([_SEQUENCE, 0x80 + width]) + size.to_bytes(width) + content
 
 
 def _seconds(tag: int, time: bytes) -> float:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import shutil
 import ssl
 from datetime import timedelta
 from pathlib import Path
@@ -10,9 +12,11 @@ import pytest
 
 from casty import TLS
 from casty.cli.main import main
-from casty.network.x509 import read_pem
+from casty.network.tls import Certificates
+from casty.network.x509 import Caller, read_pem
 from tests.cli.commands import casty, casty_until
 from tests.conformance.test_certificates import shake_hands
+from tests.network.test_tls import authority
 from tests.processes.nodes import ALONE, node
 
 
@@ -51,6 +55,65 @@ def test_renewal_and_a_new_authority_keep_all_keys(tmp_path: Path) -> None:
     assert keys == {path: path.read_bytes() for path in keys}
 
 
+def is_revoked(folder: Path, name: str) -> bool:
+    """Return whether the node n1 would refuse the key in `name`.pem, if the newest CA had signed it."""
+    tls = TLS(folder / "n1.pem", folder / "n1.key", folder / "ca.pem")
+    chain = [read_pem((folder / f"{name}.pem").read_bytes())[0], read_pem(Path(tls.ca).read_bytes())[-1]]
+    why = Certificates(tls, lambda text, is_problem: None).distrust(Caller.of(chain))
+    return why is not None and "revoked" in why
+
+
+@pytest.mark.extended
+def test_renewal_and_rotation_do_not_revive_a_revoked_key(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert make(tmp_path, "--member n1 --client web") == 0
+    shutil.copy(tmp_path / "web.pem", tmp_path / "stolen.pem")
+    assert make(tmp_path, "--client web") == 0
+    assert not is_revoked(tmp_path, "stolen")
+    for words in ("--revoke web", "--revoke web", "--new-authority", "--member n1", "--drop-old-authorities"):
+        assert make(tmp_path, words) == 0
+        assert is_revoked(tmp_path, "stolen"), words
+    assert (tmp_path / "ca.pem").read_text().count("casty-revoked") == 1
+
+    assert make(tmp_path, "--client other web") == 64
+    assert "revoked key; omit web" in capsys.readouterr().err
+    assert not (tmp_path / "other.pem").exists()
+    (tmp_path / "web.key").unlink()
+    assert make(tmp_path, "--client web") == 0
+    assert [is_revoked(tmp_path, name) for name in ("stolen", "web", "n1")] == [True, False, False]
+
+
+def test_revoking_a_member_needs_confirmation_and_can_spare_its_replacement(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert make(tmp_path, "--member n1 n2") == 0
+    for name in ("n1", "n2"):
+        (tmp_path / f"{name}.key").unlink()
+    assert make(tmp_path, "--member n1 n2") == 0
+    old_n1, old_n2 = sorted(path.stem for path in tmp_path.glob("*.old-*.pem"))
+    assert f"--revoke {old_n1}" in capsys.readouterr().out
+
+    monkeypatch.setattr("sys.stdin", io.StringIO("no\nyes\n"))
+    assert make(tmp_path, f"--revoke {old_n1}") == 1
+    assert "Install a replacement" in capsys.readouterr().out
+    assert not is_revoked(tmp_path, old_n1)
+    assert make(tmp_path, f"--revoke {old_n1}") == 0
+    assert make(tmp_path, "--revoke n2 --yes") == 0
+    assert [name for name in ("n1", old_n1, "n2", old_n2) if not is_revoked(tmp_path, name)] == ["n1"]
+
+
+def test_a_key_of_another_authority_can_be_revoked(tmp_path: Path) -> None:
+    ca = authority(tmp_path)
+    for name in ("n1", "web"):
+        tls = ca.issue(name, role="client")
+        shutil.copy(tls.cert, tmp_path / f"{name}.pem")
+        shutil.copy(tls.key, tmp_path / f"{name}.key")
+    assert make(tmp_path, "--revoke web") == 0
+    assert [is_revoked(tmp_path, name) for name in ("web", "n1")] == [True, False]
+    assert not (tmp_path / "authorities").exists()
+
+
 def test_usage_errors_are_explained(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,6 +124,9 @@ def test_usage_errors_are_explained(
         (tmp_path, "--member a --client a", 64, "names must be unique"),
         (tmp_path, "--member ca", 64, "not 'ca' or 'authorities'"),
         (tmp_path, "--member ../a", 64, "a name is"),
+        (tmp_path, "--revoke n2", 64, "there is no certificate in"),
+        (tmp_path, "--revoke ca", 64, "cannot revoke 'ca'"),
+        (tmp_path, "--revoke n1 --member n1", 64, "for a revoked key"),
         (tmp_path, "--days 0", 64, "--days is 0"),
         (tmp_path, "--member both", 64, "never overwritten"),
         (tmp_path, "--member other", 64, "elliptic-curve key"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import os
 import re
 import ssl
 import time
@@ -34,6 +35,7 @@ from casty.base import _protocol as p
 from casty.cluster.admin import status
 from casty.cluster.system import parts_of
 from casty.monitoring.survey import ask_with_retry
+from casty.network.revocations import format_revocation
 from casty.network.roles import ADMINISTRATOR, ANY_ROLE, CLIENT, FRAMES, MEMBER, OPEN_ACTORS, OPERATIONS, Role
 from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
@@ -115,6 +117,12 @@ async def leader(ca: Authority, **options: Any) -> AsyncIterator[DistributedActo
     async with member:
         await member.wait_ready()
         yield member
+
+
+def revoke(holder: TLS, ca_file: Path) -> None:
+    """Add the holder's key to the revocations in a CA file."""
+    [certificate] = read_pem(Path(holder.cert).read_bytes())
+    ca_file.write_text(f"{format_revocation(certificate.key_hash, certificate.name)}\n{ca_file.read_text()}")
 
 
 def tick(system: DistributedActorSystem) -> None:
@@ -528,10 +536,10 @@ async def test_a_lower_role_cannot_stand_in_for_a_disconnected_host(
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("role", ["client", "member"])
-async def test_stale_data_error_is_believed_only_from_a_member(role: str, ca: Authority) -> None:
+@pytest.mark.parametrize("sender", ["client", "member", "revoked member"])
+async def test_stale_data_error_is_believed_only_from_a_member(sender: str, tmp_path: Path) -> None:
     """HELLO-11: A node treats its data as stale only if the STALE_DATA error comes from a peer whose
-    certificate has the member role.
+    certificate has the member role and is not revoked.
     """
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -539,12 +547,16 @@ async def test_stale_data_error_is_believed_only_from_a_member(role: str, ca: Au
         await reader.read(1)
         writer.transport.abort()
 
-    tls = ca.issue("x", role=role).server_context()
+    ca = authority(tmp_path)
+    theirs = ca.issue("x", role=sender.removeprefix("revoked "))
+    if sender == "revoked member":
+        revoke(theirs, ca.file)
+    tls = theirs.server_context()
     async with await asyncio.start_server(refuse, "127.0.0.1", ssl=tls) as server, leader(ca) as n1:
         mesh = mesh_of(n1)
         mesh.learn([("x", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")])
         await until(lambda: any("delete it" in text for text in mesh.refusals.problems()))
-        assert mesh.refusals.stale == ("delete it" if role == "member" else None)
+        assert mesh.refusals.stale == ("delete it" if sender == "member" else None)
 
 
 @pytest.mark.real_time
@@ -585,6 +597,71 @@ async def test_connections_close_when_trust_is_withdrawn(
         await outdated.refused()
         assert await is_served(staying)
         assert node_of(n1).refused == {"certificate": 2}
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("hello", [{}, {"light": True, "requests": 4}], ids=["node", "client"])
+async def test_a_revoked_key_is_disconnected_and_refused(
+    hello: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """HELLO-16: Revocation applies to a key and not to a name, even while the node's own files are broken."""
+    ca = authority(tmp_path)
+    mine, stolen, replacement = ca.issue("n1"), ca.issue("a"), ca.issue("a")
+    original = ca.file.read_bytes()
+    async with (
+        node(size=1, node_id="n1", tls=mine) as n1,
+        peer_of(n1, "a", tls=context(stolen), **hello) as thief,
+        peer_of(n1, "b", tls=context(replacement)) as owner,
+    ):
+        os.rename(mine.key, tmp_path / "away")
+        revoke(stolen, ca.file)
+        tick(n1)
+        await thief.refused()
+        async with peer_of(n1, "a", greet=False, tls=context(stolen)) as thief:
+            thief.send(thief.hello(**hello))
+            assert await thief.refused() == "CERTIFICATE_MISMATCH"
+        assert await is_served(owner)
+        assert node_of(n1).refused == {"certificate": 2}
+
+        os.rename(tmp_path / "away", mine.key)
+        ca.file.write_bytes(original)
+        tick(n1)
+        assert "accepts revoked keys again" in caplog.text
+
+
+@pytest.mark.extended
+@pytest.mark.real_time
+@pytest.mark.parametrize("kind", ["node", "client"])
+async def test_a_dialer_disconnects_from_a_revoked_member_and_refuses_it(kind: str, tmp_path: Path) -> None:
+    """HELLO-16: The member's own CA file revokes nothing, as a thief's would not."""
+    ca = authority(tmp_path)
+    stolen = ca.issue("n1")
+    trusted = tmp_path / "trusted.pem"
+    trusted.write_bytes(ca.file.read_bytes())
+    tls = replace(ca.issue("web", role="client"), ca=trusted)
+    reason = "its certificate 'n1' has been revoked"
+    async with node(size=1, node_id="n1", tls=stolen) as n1:
+        if kind == "node":
+            async with client(n1, node_id="web", tls=tls) as web:
+                await meshed(n1, web)
+                revoke(stolen, trusted)
+                tick(web)
+                await until(lambda: reason in str(mesh_of(web).refusals.fatal_error()))
+                assert not web.peers
+        else:
+            async with casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
+                await light.wait_ready()
+                revoke(stolen, trusted)
+                await until(lambda: not mesh_of(n1).clients.connections)
+                with pytest.raises(casty.HandshakeError, match=reason):
+                    await within(light.wait_ready())
+
+
+def test_a_malformed_revocation_is_an_error(tmp_path: Path) -> None:
+    tls = authority(tmp_path).issue("a")
+    Path(tls.ca).write_text(f"casty-revoked: {'a' * 63} web\n{Path(tls.ca).read_text()}")
+    with pytest.raises(ssl.SSLError, match=r"ca\.pem: line 1: expected .* 64 hexadecimal digits"):
+        casty.connect(["127.0.0.1:1"], tls=tls)
 
 
 @pytest.mark.real_time

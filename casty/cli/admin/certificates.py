@@ -1,14 +1,15 @@
-"""`casty certificates`: create a certificate authority (CA) and issue certificates with roles.
+"""`casty certificates`: create a certificate authority (CA) and issue and revoke certificates.
 
-DIR/ca.pem lists the trusted CAs, and each identity gets DIR/NAME.pem and DIR/NAME.key. CA keys live in
-DIR/authorities, so copying the files in DIR does not leak them. The newest CA signs new certificates.
+DIR/ca.pem lists the trusted CAs and the revoked keys, and each identity gets DIR/NAME.pem and DIR/NAME.key.
+CA keys live in DIR/authorities, so copying the files in DIR does not leak them. The newest CA signs new
+certificates.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -17,13 +18,17 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from casty.base.node_ids import NODE_ID_FORM, is_node_id
+from casty.cli.admin import revocation
+from casty.cli.admin.members import is_confirmed
 from casty.cli.console import complain
-from casty.cli.exit_status import EXIT_DISK, EXIT_USAGE
+from casty.cli.exit_status import EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
+from casty.errors import ChangeRefusedError
 from casty.network.roles import Role
+from casty.network.x509 import hash_key
 
 AUTHORITY_DAYS: Final = 3650
 
@@ -86,6 +91,9 @@ def run_certificates(arguments: argparse.Namespace) -> int:
     try:
         for line in _make(Path(arguments.directory), arguments):
             print(line)
+    except ChangeRefusedError as error:
+        complain(f"casty certificates: {error}")
+        return EXIT_REFUSED
     except (ValueError, OSError) as error:
         complain(f"casty certificates: {error}")
         return EXIT_USAGE if isinstance(error, ValueError) else EXIT_DISK
@@ -102,6 +110,14 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     own = folder / "authorities"
     trusted = folder / "ca.pem"
     now = datetime.now(UTC)
+    revoking = revocation.keys_to_revoke(folder, arguments.revoke)
+    revoked = revocation.revocations_in(trusted).keys() | revoking.keys()
+    for name, _ in wanted:
+        _check_not_revoked(folder / f"{name}.key", revoked)
+    if revoking:
+        yield from _revoke(folder, revoking, skip_prompt=arguments.yes)
+        if not (wanted or arguments.new_authority or arguments.drop_old_authorities):
+            return  # the CA's key is not needed, and another CA's is not here
     number = max((int(path.stem) for path in own.glob("[0-9]*.pem")), default=0)
     if not number and trusted.exists() and not arguments.new_authority:
         raise ValueError(
@@ -127,12 +143,52 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
         raise ValueError("the certificate authority has expired; create a new one with --new-authority")
     for name, role in wanted:
         key = _key(folder / f"{name}.key")
+        yield from _keep_replaced(folder / f"{name}.pem", key, revoked, now)
         hosts = [host.replace("{name}", name) for host in arguments.host]
         _write(folder / f"{name}.pem", authority.issue(name, role, key, (now - BACKDATE, end), hosts))
         yield f"{folder / name}.pem, {name}.key: {role}, until {end:%Y-%m-%d}"
     if arguments.drop_old_authorities:
-        _write(trusted, pem)
+        _write(trusted, revocation.with_revocations(revocation.revocations_in(trusted).values(), pem))
         yield f"{trusted}: trusts only the newest authority"
+
+
+def _revoke(folder: Path, keys: dict[str, str], *, skip_prompt: bool) -> Iterator[str]:
+    """Add keys to the CA file's revocations. Raise ChangeRefusedError if the operator declines."""
+    trusted = folder / "ca.pem"
+    new = keys.keys() - revocation.revocations_in(trusted).keys()
+    if warning := revocation.member_warning(folder, new):
+        yield warning
+        if not skip_prompt and not is_confirmed():
+            raise ChangeRefusedError("not confirmed; nothing was changed. Pass --yes to skip the prompt")
+    _write(trusted, revocation.add_revocations(trusted, keys))
+    for key_hash, name in keys.items():
+        yield f"{trusted}: {'revokes' if key_hash in new else 'already revokes'} the key of {name}"
+    yield f"Distribute {trusted} to all nodes and clients. Those that run Casty 0.5 ignore revocations"
+
+
+def _check_not_revoked(path: Path, revoked: Collection[str]) -> None:
+    """Raise ValueError if the file holds a revoked key, for which a new certificate would be useless."""
+    if revoked and path.exists() and _hash_of(_read_key(path)) in revoked:
+        raise ValueError(
+            f"cannot issue a certificate for a revoked key; omit {path.stem}, or delete {path} to get a new key"
+        )
+
+
+def _keep_replaced(path: Path, key: Key, revoked: Collection[str], now: datetime) -> Iterator[str]:
+    """Copy a valid certificate that is about to be replaced by one for another key.
+
+    Without the copy, `--revoke` would find only the new key, and the old one would stay valid.
+    """
+    old = revocation.certificate_in(path)
+    if old is None or old.key_hash == _hash_of(key) or old.key_hash in revoked or old.expires < now.timestamp():
+        return
+    copy = revocation.path_for_replaced(path, old)
+    _write(copy, path.read_bytes())
+    yield f"{copy}: the previous key stays valid. Once the new one is installed, run --revoke {copy.stem}"
+
+
+def _hash_of(key: Key) -> str:
+    return hash_key(key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
 
 
 def _key(path: Path) -> Key:

@@ -86,11 +86,12 @@ def loss_of_tolerance(report: Report, leaving: Collection[str]) -> str | None:
 
 async def confirm(arguments: argparse.Namespace) -> None:
     """Prompt for confirmation unless --yes was given. Raises ChangeRefusedError if the operator declines."""
-    if not arguments.yes and not await run_in_thread(_is_confirmed):  # the connections must stay alive
+    if not arguments.yes and not await run_in_thread(is_confirmed):  # the connections must stay alive
         raise ChangeRefusedError("not confirmed; nothing was changed. Pass --yes to skip the prompt")
 
 
-def _is_confirmed() -> bool:
+def is_confirmed() -> bool:
+    """Prompt on the terminal, and return whether the operator agreed."""
     try:
         return input("Type yes to continue: ").strip().lower() in ("y", "yes")
     except EOFError:

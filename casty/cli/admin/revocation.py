@@ -1,0 +1,90 @@
+"""`casty certificates --revoke`: decide which keys to revoke, and what to tell the operator.
+
+Revocation reads only certificates, so it needs no private key, and works for those of any CA.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+
+from casty.network.revocations import format_revocation, read_revocations
+from casty.network.roles import MEMBER
+from casty.network.x509 import Caller, Certificate, read_pem
+
+
+def revocations_in(ca_file: Path) -> dict[str, str]:
+    """Map the hash of each key that the CA file revokes to its line. A missing file revokes nothing."""
+    if not ca_file.exists():
+        return {}
+    try:
+        return read_revocations(ca_file.read_bytes())
+    except ValueError as error:
+        raise ValueError(f"{ca_file}, {error}") from None
+
+
+def with_revocations(lines: Iterable[str], pem: bytes) -> bytes:
+    """Return the contents of a CA file that revokes the keys in `lines`.
+
+    The lines come first, so that a node that reads a half-copied file never finds a CA without them.
+    """
+    return "".join(f"{line}\n" for line in lines).encode() + pem
+
+
+def certificate_in(path: Path) -> Certificate | None:
+    """Return the first certificate in a PEM file, or None if the file is missing or has no valid one."""
+    try:
+        return next(iter(read_pem(path.read_bytes())), None)
+    except (FileNotFoundError, ValueError):
+        return None
+
+
+def path_for_replaced(path: Path, certificate: Certificate) -> Path:
+    """Return where to keep a certificate whose key is being replaced, so that the key can still be revoked."""
+    return path.with_name(f"{path.stem}.old-{certificate.key_hash[:8]}.pem")
+
+
+def keys_to_revoke(folder: Path, names: Iterable[str]) -> dict[str, str]:
+    """Map the hashes of the current and replaced keys of `names` to the names of their certificate files.
+
+    Raises:
+        ValueError: The folder has no CA file, or no certificate for a name.
+    """
+    keys: dict[str, str] = {}
+    for name in names:
+        if name.lower() == "ca" or not re.fullmatch(r"[\w.:-]+", name, re.ASCII):
+            raise ValueError(f"cannot revoke {name!r}; expected the NAME of a certificate {folder}/NAME.pem")
+        for path in (folder / f"{name}.pem", *sorted(folder.glob(f"{name}.old-*.pem"))):
+            certificate = certificate_in(path)
+            if certificate is None:
+                raise ValueError(f"cannot revoke {name!r}: there is no certificate in {path}")
+            keys[certificate.key_hash] = path.stem
+    if keys and certificate_in(folder / "ca.pem") is None:
+        raise ValueError(f"cannot revoke: there is no CA in {folder / 'ca.pem'}; copy the nodes' CA file there")
+    return keys
+
+
+def member_warning(folder: Path, key_hashes: Collection[str]) -> str | None:
+    """Return the warning to confirm if a member certificate in the folder has one of these keys."""
+    if not key_hashes:
+        return None
+    members: list[str] = []
+    for path in sorted(folder.glob("*.pem")):
+        certificate = certificate_in(path)
+        if certificate and certificate.key_hash in key_hashes and Caller.of([certificate]).role is MEMBER:
+            members.append(path.name)
+    if not members:
+        return None
+    return (
+        f"This revokes the key of a member: {', '.join(members)}.\n"
+        "Several members may share that key. All of them will be disconnected, and the cluster stops if they\n"
+        "are half of its voters or more. Install a replacement with a new key on each of them first."
+    )
+
+
+def add_revocations(ca_file: Path, keys: Mapping[str, str]) -> bytes:
+    """Return the contents of the CA file with a line for each of the `keys` that it does not revoke yet."""
+    revoked = revocations_in(ca_file)
+    lines = [format_revocation(key_hash, name) for key_hash, name in keys.items() if key_hash not in revoked]
+    return with_revocations(lines, ca_file.read_bytes())
