@@ -24,7 +24,7 @@ CastyError                    effect
 ├── MessageTooLargeError      no     the message exceeds the frame size limit
 ├── ProtocolError             maybe  the peer violated the protocol
 ├── HandshakeError            no     the seeds rejected this node, or its data is stale
-├── NotPermittedError         no     the caller's role does not allow the call, or the message is internal
+├── NotPermittedError         no     the certificate does not allow the call, or the message is internal
 ├── ChangeRefusedError        no     a membership change or leadership transfer was refused
 ├── CommitUncertainError      maybe  the command may or may not be committed
 ├── LeaseLostError            maybe  a lease could not be renewed; the block that held it was cancelled
@@ -298,7 +298,7 @@ class HandshakeError(CastyError, ConnectionError):
 
 
 class NotPermittedError(CastyError):
-    """The call was denied: the role in the caller's certificate forbids it, or the message is `Internal`."""
+    """The call was denied: the caller's certificate does not allow it, or the message is `Internal`."""
 
     effect = "no"
 

@@ -4,8 +4,8 @@ A connection passes three checks:
 
 1. `arrive` assigns it one of a limited number of handshake slots (spec HELLO-3).
 2. `open` assigns it a connection slot and a `Quota` once its hello is accepted (spec CLIENT-5).
-3. `admit` checks each frame before decoding it: the sender's role (HELLO-15), the actor name (MSG-11), the
-   decoding cost (CLIENT-6) and the quota.
+3. `admit` checks each frame before decoding it: the sender's scope (HELLO-18) and role (HELLO-15), the
+   actor name (MSG-11), the decoding cost (CLIENT-6) and the quota.
 
 Requests for replicated actors count against the same quota. Their decoding cost is checked when they run.
 
@@ -40,6 +40,7 @@ from casty.network.roles import (
     role_for,
     role_for_name,
 )
+from casty.network.scopes import SERVICES, Scope
 from casty.node.node import Node
 from casty.values.packing import CHEAP_BYTES_MAX, decoding_cost, decoding_cost_limit, too_expensive_error
 from casty.wire.frames import Frame
@@ -281,6 +282,9 @@ class AdmissionControl:
         kind, name, payload = frame
         size = len(payload)
         is_for_actor = kind in _FOR_ACTORS
+        if is_for_actor and connection.scope is not None and name not in SERVICES:
+            self._refuse_scope(connection, frame, connection.scope, f"a direct call to {shown(name)}")
+            return None
         if connection.role is not MEMBER and not self._has_role(connection, frame):
             return None
         if connection.is_limited:
@@ -342,6 +346,9 @@ class AdmissionControl:
         """Authorize a call to a built-in actor. Return the call if it is allowed, and reject it otherwise."""
         if isinstance(call.message, Undecodable):
             return call
+        if connection.scope is not None and not connection.scope.allows_call(call.actor, call.message):
+            self._refuse_scope(connection, frame, connection.scope, _call(call.actor, call.message))
+            return None
         needed = role_for(call.actor, call.message, connection.server and connection.node_id)
         if connection.role < needed:
             self._refuse_role(connection, frame, _call(call.actor, call.message), needed)
@@ -352,10 +359,16 @@ class AdmissionControl:
 
     def _refuse_role(self, connection: Connection, frame: Frame, what: str, needed: Role) -> None:
         assert connection.caller is not None, "without TLS, every peer has the highest role"
-        text = f"{what} {connection.caller.missing_role(needed)}"
+        self._deny(connection, frame, "HELLO-15", f"{what} {connection.caller.missing_role(needed)}")
+
+    def _refuse_scope(self, connection: Connection, frame: Frame, scope: Scope, what: str) -> None:
+        self._deny(connection, frame, "HELLO-18", scope.denial(what))
+
+    def _deny(self, connection: Connection, frame: Frame, rule: str, text: str) -> None:
+        """Count, log and answer a frame that the sender's certificate does not allow."""
         connection.quota.refuse("role", text)
         if not self._answer(connection, frame, "NOT_PERMITTED", text):
-            connection.send(self._node.wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", "HELLO-15", text)))
+            connection.send(self._node.wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", rule, text)))
 
     def refuse_internal(self, connection: Connection, address: str, message: object) -> NotPermittedError:
         """Count and log an `Internal` message that a peer may not send, and return the error (spec MSG-15)."""

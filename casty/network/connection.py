@@ -22,6 +22,7 @@ from casty.errors import ProtocolError
 from casty.network.address_book import Dial
 from casty.network.quotas import Quota
 from casty.network.roles import MEMBER
+from casty.network.scopes import Scope
 from casty.network.send_queue import HIGH_WATER, SendQueue
 from casty.network.x509 import Caller, read_der
 from casty.node.address import Address
@@ -276,6 +277,11 @@ class Connection(asyncio.BufferedProtocol, Subject):
         if self._transport is None:
             return None
         return cast("dict[str, Any] | None", self._transport.get_extra_info("peercert"))
+
+    @property
+    def scope(self) -> Scope | None:
+        """What the peer's certificate is limited to; None without TLS, or if it is not limited."""
+        return None if self.caller is None else self.caller.scope
 
     def identify(self) -> Caller:
         """Read the peer's identity and role from its TLS certificate. Raise ProtocolError on failure."""

@@ -12,7 +12,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import HandshakeError, ProtocolError
 from casty.network.connection import Connection
-from casty.network.roles import ANY_ROLE, MEMBER
+from casty.network.roles import ANY_ROLE, MEMBER, WORKER
 from casty.network.routes import Routes
 from casty.network.tls import Certificates, certificate_names
 from casty.node.address import Address, parse_address
@@ -128,6 +128,29 @@ def check_certificate(tls: Certificates | None, connection: Connection, hello: H
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-9", text)
 
 
+def check_scope(connection: Connection, hello: Hello) -> None:
+    """Raise ProtocolError if a limited certificate is used by anything but a light client (spec HELLO-18).
+
+    Nodes reach actors in many ways and receive other nodes' messages, so a scope could not confine one.
+    """
+    caller = connection.caller
+    if caller is None or caller.scope is None:
+        return
+    if caller.role > WORKER:
+        text = (
+            f"the certificate {caller.name!r} has both limits and the role {caller.role}, but only clients and "
+            "workers can be limited; issue it without one of them"
+        )
+        raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-18", text)
+    if not hello.light or connection.dial is not None:
+        text = (
+            f"the certificate {caller.name!r} is limited, so it works only with casty.connect, "
+            "casty.connect_blocking and `casty worker`; nodes and other commands need one without limits. It "
+            f"allows {caller.scope}"
+        )
+        raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-18", text[:FAULT_CHARS_MAX])
+
+
 def cluster_mismatch(
     node_id: NodeId, theirs: ClusterId | None, mine: ClusterId | None, rule: str
 ) -> ProtocolError | None:
@@ -230,6 +253,7 @@ class Handshakes:
         rejection = check_hello(hello, self._node.identity, self._cluster.cluster_id)
         if rejection is None or rejection.code == "NODE_ID_IN_USE":  # a client must not pass for a duplicate
             check_certificate(self._tls, connection, hello)
+            check_scope(connection, hello)
             self._check_claim(connection, hello)
         if rejection is not None:
             if rejection.code == "SELF_CONNECTION":

@@ -12,6 +12,7 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from casty.network.roles import CLIENT, Role
+from casty.network.scopes import Scope
 
 _PEM: Final = re.compile(rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.M)
 # DER-encoded object identifiers of the CN and OU attributes.
@@ -65,6 +66,8 @@ class Caller(NamedTuple):
     """`Certificate.signed` of the chain's trusted root."""
     key_hashes: frozenset[str]
     """`Certificate.key_hash` of every certificate in the chain."""
+    scope: Scope | None
+    """What the certificate is limited to, or None if only its role limits it (spec HELLO-18)."""
 
     @classmethod
     def of(cls, chain: list[Certificate]) -> Caller:
@@ -72,11 +75,18 @@ class Caller(NamedTuple):
 
         If the certificate grants several roles, the most privileged role is used.
         """
-        roles = [role for role in Role if role.unit in chain[0].values(_UNIT)]
+        units = chain[0].values(_UNIT)
+        roles = [role for role in Role if role.unit in units]
         expires = min(each.expires for each in chain)
-        key_hashes = frozenset(each.key_hash for each in chain)
-        role = max(roles, default=CLIENT)
-        return cls(chain[0].name, role, bool(roles), expires, chain[-1].signed, key_hashes)
+        return cls(
+            name=chain[0].name,
+            role=max(roles, default=CLIENT),
+            has_role=bool(roles),
+            expires=expires,
+            authority=chain[-1].signed,
+            key_hashes=frozenset(each.key_hash for each in chain),
+            scope=Scope.from_units(units),
+        )
 
     def missing_role(self, role: Role) -> str:
         """Return the part of an error message that explains which role is missing and how to get it."""

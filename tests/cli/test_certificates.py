@@ -114,6 +114,39 @@ def test_a_key_of_another_authority_can_be_revoked(tmp_path: Path) -> None:
     assert not (tmp_path / "authorities").exists()
 
 
+def test_limits_survive_renewal_and_can_only_be_widened(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """[ACTOR-134] A refused command writes nothing, even for the names that it could have issued."""
+
+    def limits(name: str) -> set[str] | None:
+        scope = Caller.of(read_pem((tmp_path / f"{name}.pem").read_bytes())).scope
+        return None if scope is None else set(scope.entries)
+
+    assert make(tmp_path, "--member n1 --client web") == 0
+    assert make(tmp_path, "--worker mail --only order job:Mail") == 0
+    assert make(tmp_path, "--new-authority") == 0
+    capsys.readouterr()
+    assert make(tmp_path, "--member n1 --client web --worker mail") == 0
+    assert "worker, limited to 'job:Mail', 'order', until" in capsys.readouterr().out
+    assert [limits(name) for name in ("n1", "web", "mail")] == [None, None, {"order", "job:Mail"}]
+
+    files = {path: path.read_bytes() for path in tmp_path.rglob("*.*")}
+    for words, text in (
+        ("--client new web --only order --new-authority", "under a new name, deploy it, and then --revoke web"),
+        ("--worker mail --only order user", "allows 'job:Mail', 'order', and would stay valid"),
+        ("--administrator mail", "the role administrator cannot be"),
+        ("--member n2 --client new --only order", "cannot limit members"),
+        ("--only order", "needs --client or --worker"),
+        *((f"--client new --only {entry}", f"has {entry!r}") for entry in ("order/7", "$lease", "job:")),
+    ):
+        assert (make(tmp_path, words), text in capsys.readouterr().err) == (64, True), words
+    assert files == {path: path.read_bytes() for path in tmp_path.rglob("*.*")}
+
+    assert make(tmp_path, "--worker mail --only order user job:Mail") == 0
+    assert limits("mail") == {"order", "user", "job:Mail"}
+
+
 def test_usage_errors_are_explained(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,13 +49,16 @@ class Authority(NamedTuple):
         until: datetime.datetime = NOW + 30 * DAY,
         common: str = "",
         role: str = "member",
+        only: tuple[str, ...] = (),
     ) -> TLS:
         """Issue a certificate and key for the DNS names, and return TLS settings that use them.
 
         The common name defaults to the first name. An empty `role` gives a certificate without a role.
+        `only` lists the actor types and job classes of a limited certificate.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"casty-{role}")] if role else []
+        units += [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"casty-only:{each}") for each in only]
         subject = x509.Name([*_name(common or names[0]), *units])
         certificate = (
             _builder(subject, self.name, key, since, until)

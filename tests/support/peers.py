@@ -87,9 +87,8 @@ class Peer:
         answer = await self.next()
         assert answer.type == p.PEER_LIST, answer
         peers = await self.next()
-        assert {"peers"} <= set(peers.payload) <= {"peers", "cluster_id", "leader", "commands", "collisions"}, (
-            peers
-        )
+        known = {"peers", "cluster_id", "leader", "commands", "collisions", "serves_reads"}
+        assert {"peers"} <= set(peers.payload) <= known, peers
         self.send(frame(p.PEER_LIST, self.node_id, {"peers": []}))
         return answer
 

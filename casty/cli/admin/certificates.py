@@ -21,14 +21,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from casty.base.addresses import has_key, is_reserved
 from casty.base.node_ids import NODE_ID_FORM, is_node_id
 from casty.cli.admin import revocation
 from casty.cli.admin.members import is_confirmed
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.errors import ChangeRefusedError
-from casty.network.roles import Role
-from casty.network.x509 import hash_key
+from casty.network.roles import WORKER, Role
+from casty.network.scopes import JOB_PREFIX, Scope
+from casty.network.x509 import Caller, hash_key, read_pem
 
 AUTHORITY_DAYS: Final = 3650
 
@@ -51,9 +53,19 @@ class Authority(NamedTuple):
         builder = _builder(subject, key, period, is_authority=True).issuer_name(subject)
         return cls(builder.sign(key, hashes.SHA256()), key)
 
-    def issue(self, name: str, role: Role, key: Key, period: Period, hosts: Iterable[str] = ()) -> bytes:
+    def issue(
+        self,
+        name: str,
+        role: Role,
+        key: Key,
+        period: Period,
+        hosts: Iterable[str] = (),
+        *,
+        scope: Scope | None = None,
+    ) -> bytes:
         """Issue a PEM certificate that is valid for both client and server authentication."""
-        fields = (NameOID.ORGANIZATIONAL_UNIT_NAME, role.unit), (NameOID.COMMON_NAME, name)
+        units = [role.unit, *(scope.units if scope else ())]
+        fields = [*((NameOID.ORGANIZATIONAL_UNIT_NAME, unit) for unit in units), (NameOID.COMMON_NAME, name)]
         subject = x509.Name([x509.NameAttribute(*field) for field in fields])
         builder = _builder(subject, key, period, is_authority=False).issuer_name(self.certificate.subject)
         for extension in (
@@ -107,6 +119,8 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
         raise ValueError(f"names must be unique and not 'ca' or 'authorities'; a name is {NODE_ID_FORM}")
     if not 1 <= arguments.days <= AUTHORITY_DAYS:
         raise ValueError(f"--days is {arguments.days}; expected 1 to {AUTHORITY_DAYS}")
+    requested = _requested_scope(arguments)
+    scopes = {name: _scope_for(folder / f"{name}.pem", role, requested) for name, role in wanted}
     own = folder / "authorities"
     trusted = folder / "ca.pem"
     now = datetime.now(UTC)
@@ -145,8 +159,11 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
         key = _key(folder / f"{name}.key")
         yield from _keep_replaced(folder / f"{name}.pem", key, revoked, now)
         hosts = [host.replace("{name}", name) for host in arguments.host]
-        _write(folder / f"{name}.pem", authority.issue(name, role, key, (now - BACKDATE, end), hosts))
-        yield f"{folder / name}.pem, {name}.key: {role}, until {end:%Y-%m-%d}"
+        scope = scopes[name]
+        certificate = authority.issue(name, role, key, (now - BACKDATE, end), hosts, scope=scope)
+        _write(folder / f"{name}.pem", certificate)
+        limits = "" if scope is None else f", limited to {scope}"
+        yield f"{folder / name}.pem, {name}.key: {role}{limits}, until {end:%Y-%m-%d}"
     if arguments.drop_old_authorities:
         _write(trusted, revocation.with_revocations(revocation.revocations_in(trusted).values(), pem))
         yield f"{trusted}: trusts only the newest authority"
@@ -189,6 +206,55 @@ def _keep_replaced(path: Path, key: Key, revoked: Collection[str], now: datetime
 
 def _hash_of(key: Key) -> str:
     return hash_key(key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
+
+
+def _requested_scope(arguments: argparse.Namespace) -> Scope | None:
+    """Return the scope that `--only` asks for, if any. Raise ValueError if it is invalid."""
+    entries: list[str] = arguments.only
+    if not entries:
+        return None
+    if arguments.member or arguments.administrator or not (arguments.client or arguments.worker):
+        raise ValueError(
+            "--only needs --client or --worker, and cannot limit members or administrators; issue their "
+            "certificates with a separate command"
+        )
+    for entry in entries:
+        name = entry.removeprefix(JOB_PREFIX)
+        is_actor_address = name == entry and has_key(name)
+        if not name or not name.isprintable() or is_reserved(name) or is_actor_address:
+            raise ValueError(
+                f"--only has {entry!r}; expected one of your actor types without a key, such as order, or a "
+                "job class, such as job:Mail"
+            )
+    return Scope(frozenset(entries))
+
+
+def _scope_for(path: Path, role: Role, requested: Scope | None) -> Scope | None:
+    """Return the scope of the certificate that is about to be written to `path`.
+
+    A renewal keeps the scope of the existing certificate, unless `requested` widens it. Raises ValueError if
+    the new certificate would allow less than the existing one, or would lose its limits.
+    """
+    if not path.exists():
+        return requested
+    try:
+        existing = Caller.of(read_pem(path.read_bytes())).scope
+    except (ValueError, IndexError):
+        raise ValueError(
+            f"{path} holds no readable certificate, so its limits are unknown and it is never overwritten; "
+            "move the file away"
+        ) from None
+    if existing is not None and role > WORKER:
+        raise ValueError(f"{path} is limited to {existing}, but the role {role} cannot be; use a new name")
+    if requested is None:
+        return existing
+    if existing is None or not existing.entries <= requested.entries:
+        allowed = "has no limits" if existing is None else f"allows {existing}"
+        raise ValueError(
+            f"{path} {allowed}, and would stay valid beside a certificate that is limited to {requested}; "
+            f"issue the limited certificate under a new name, deploy it, and then --revoke {path.stem}"
+        )
+    return requested
 
 
 def _key(path: Path) -> Key:

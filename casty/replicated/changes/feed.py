@@ -150,6 +150,8 @@ class Feeds:
             text = f"cannot read the changes of {shown(name)}; expected the name of an actor type"
             frame.caller.quota.refuse("name", text)
             return SerializationError(text)
+        if (forbidden := frame.caller.check_role(name, query)) is not None:
+            return forbidden
         data = self._store.data
         keys = (feed_state_key(name), last_change_key(name))
         switch = FeedState.find(data, name)

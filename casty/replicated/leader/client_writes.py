@@ -23,6 +23,7 @@ from casty.replicated.leader.sessions import RECORD_BYTES, Session
 from casty.replicated.leader.timers import Timers
 from casty.replicated.protocol import job_messages
 from casty.replicated.protocol.lease_messages import PREFIX, renewal
+from casty.replicated.protocol.permissions import is_in_scope
 from casty.replicated.protocol.requests import (
     DISK_FULL,
     EXPIRED,
@@ -130,6 +131,9 @@ class ClientWrites:
             raise SerializationError(f"{shown(address)} is not the address of a job queue")
         if not job_messages.has_operation(message, "heartbeat"):
             raise SerializationError(f"{shown(message)} is not a heartbeat; send it in a session")
+        if (forbidden := caller.check_role(address, message)) is not None:
+            caller.respond_soon((number, forbidden.status, forbidden.data))
+            return
         try:
             status, data, writes, *_ = self._executor.run(
                 pipeline.pending, address, message, None, caller.owner
@@ -204,7 +208,7 @@ class ClientWrites:
         arrived = min(frame.arrived, pipeline.pending.now)  # the clocks may have gone back since then
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
-        if frame.is_late(request, self._node.loop.time()) and self._may_shed(address, key):
+        if frame.is_late(request, self._node.loop.time()) and self._may_shed(caller, address, key):
             status, data = self._shed()
         else:
             status, data = self._transact(caller, address, message, context, key)
@@ -214,13 +218,15 @@ class ClientWrites:
         pipeline.answer(caller, (number, status, data))
         return True
 
-    def _may_shed(self, address: str, key: str | None) -> bool:
+    def _may_shed(self, caller: Caller, address: str, key: str | None) -> bool:
         """Return whether a message that has been queued for too long may be rejected.
 
         A retry of a message that has already run must receive the original response instead.
         """
         if not address or self._registry.is_built_in(address):
             return False
+        if not is_in_scope(caller.owner, address):
+            return False  # the choice between two refusals would reveal whether the key is recorded
         return key is None or not is_recorded(self._pipeline.pending, address, key)
 
     def _shed(self) -> Response:

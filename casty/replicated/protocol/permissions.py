@@ -1,23 +1,54 @@
-"""Decides whether a sender's role allows a request, without decoding the request (spec HELLO-15). Pure."""
+"""Decides whether a sender's role and scope allow a request, without decoding it (spec HELLO-15, HELLO-18).
+
+Pure.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
-from casty.base.addresses import actor_type_of
+from casty.base.addresses import actor_type_of, split_address
 from casty.base.text import shown
 from casty.errors import SerializationError
 from casty.replicated.protocol import job_messages, lease_messages
-from casty.replicated.protocol.requests import FORWARD, HEARTBEAT, NOT_PERMITTED, Owner, Response, failure
+from casty.replicated.protocol.requests import (
+    CLOSE,
+    FEED,
+    FORWARD,
+    HEARTBEAT,
+    MESSAGE,
+    NOT_PERMITTED,
+    OBSERVE,
+    OPEN,
+    QUERY,
+    Owner,
+    Response,
+    failure,
+)
 from casty.values.packing import leading_string
 
 _RESERVED_LEASES: Final = lease_messages.PREFIX + "$"
 
 _NOT_A_WORKER: Final = failure(NOT_PERMITTED, "a worker needs a certificate with the role worker or member")
 
+_KINDS_IN_SCOPE: Final = frozenset({OPEN, CLOSE, MESSAGE, HEARTBEAT, QUERY, OBSERVE, FEED})
+"""The kinds of requests that a limited certificate may send. Their handlers check every address."""
+
+
+def is_in_scope(sender: Owner, address: str) -> bool:
+    """Return whether the scope of `sender`, if it has one, includes a replicated actor or job queue."""
+    if sender.scope is None:
+        return True
+    actor_type, key = split_address(address)
+    if actor_type == job_messages.NAME:
+        return sender.scope.allows_job(key)
+    return sender.scope.allows_type(actor_type)
+
 
 def check_request_kind(sender: Owner, kind: str) -> Response | SerializationError | None:
-    """Return the refusal to send if the role of `sender` forbids this kind of request, and otherwise None."""
+    """Return the refusal to send if `sender` may not send this kind of request, and otherwise None."""
+    if sender.scope is not None and kind not in _KINDS_IN_SCOPE:
+        return failure(NOT_PERMITTED, sender.scope.denial(f"a request of the kind {kind}"))
     if kind == FORWARD and not sender.is_member:
         return SerializationError(f"a request of the kind {FORWARD} needs the role member")
     if kind == HEARTBEAT and not sender.may_work:
@@ -26,10 +57,12 @@ def check_request_kind(sender: Owner, kind: str) -> Response | SerializationErro
 
 
 def check_message(sender: Owner, address: str, message: bytes) -> Response | None:
-    """Return the refusal to send if the role of `sender` forbids this message or query, and otherwise None.
+    """Return the refusal to send if `sender` may not send this message or query, and otherwise None.
 
     Only the built-in actors restrict their operations (spec JOB-1, LEASE-1).
     """
+    if sender.scope is not None and not is_in_scope(sender, address):
+        return failure(NOT_PERMITTED, sender.scope.denial(shown(address)))
     if sender.is_member:
         return None
     is_for_queue = actor_type_of(address) == job_messages.NAME

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
 from casty.log.calls.log_service import ERRORS, code_of
+from casty.network.scopes import Scope
 from casty.values.packing import decoding_cost, has_form, is_array, pack, unpack_untrusted
 
 ACTOR: Final = "$replicas"
@@ -90,6 +91,8 @@ class Owner(NamedTuple):
     may_work: bool
     is_restricted: bool = False
     """Whether the sender may name only the classes that the application declared (spec CLIENT-7)."""
+    scope: Scope | None = None
+    """What the sender's certificate is limited to, if anything (spec HELLO-18)."""
 
 
 class Response(NamedTuple):

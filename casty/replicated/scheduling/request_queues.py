@@ -244,7 +244,7 @@ class Caller:
     # --------------------------------------------------------------------------------------------- the limits
 
     def check_role(self, address: str, message: bytes) -> Response | None:
-        """Return the refusal of a message that the caller's role forbids, or None. Call it before decoding."""
+        """Return the refusal of a message that the caller's role or scope forbids, or None. Call it first."""
         refused = check_message(self.owner, address, message)
         if refused is not None:
             self.quota.refuse("role", refused.data.decode())

@@ -134,7 +134,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
         quota = frame.caller.quota
         forbidden = check_request_kind(frame.caller.owner, kind)
         if forbidden is not None:
-            quota.refuse("role", f"a request of the kind {kind} needs another role")
+            quota.refuse("role", f"a request of the kind {kind} needs another certificate")
             return forbidden
         if not frame.usage.has_room(frame.size):
             return OverloadedError(quota.refuse_more(frame.usage))
@@ -165,4 +165,6 @@ def _owner_of(certified: Certified | None) -> Owner:
     if certified is None:
         return Owner("", is_member=True, may_work=True)
     role = certified.role
-    return Owner(f"{role}:{certified.name}", is_member=role is MEMBER, may_work=role.may_work)
+    return Owner(
+        f"{role}:{certified.name}", is_member=role is MEMBER, may_work=role.may_work, scope=certified.scope
+    )

@@ -69,7 +69,8 @@ class ObservedQueries:
             frame.refuse_name(number, invalid_address_error(address))
         elif (forbidden := frame.caller.check_role(address, message)) is not None:
             # Check first: the observer could otherwise be given another caller's response.
-            self._relay(frame, request, version, forbidden)
+            # The version is constant, and the request is never parked, or it would show when the actor changes.
+            frame.respond(number, self._versioned((), _DIGEST_PREFIX, forbidden).response)
         elif version == known:
             self._park(frame, request, keys)
         elif (
@@ -105,7 +106,7 @@ class ObservedQueries:
     def _relay(
         self, frame: QueuedFrame, request: ObserveRequest, revision: bytes, outcome: Response | CastyError
     ) -> None:
-        """Pass a refusal, or the outcome of a forwarded query, to the observer.
+        """Pass the outcome of a forwarded query to the observer.
 
         We don't know which actors the query read, so the response itself is hashed into the version.
         """
