@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import sys
 from collections.abc import Generator, Iterable, Iterator, Sequence
@@ -18,6 +19,8 @@ from conformance.outcome import Outcome, State
 
 WIDTH: Final = 112
 _INDENT: Final = 9
+_STEP_MARKER: Final = re.compile(r" *(\d+\.|→) ")
+"""The number or the arrow that begins a line of a library's schedule."""
 STORE_PASS: Final = (
     "A pass means that the histories observed in these runs were linearizable. It does not prove "
     "that the store follows every rule of Raft, or that it is safe under other faults."
@@ -159,7 +162,8 @@ def _result(outcome: Outcome, width: int) -> Iterator[str]:
 
 def _evidence(outcome: Outcome, width: int) -> Iterator[str]:
     for number, step in enumerate(outcome.steps):
-        yield _paragraph("" if number else "steps", step, width)
+        marker = _STEP_MARKER.match(step)
+        yield _paragraph("" if number else "steps", step, width, hanging_indent=marker.end() if marker else 0)
     for rerun in outcome.reruns:
         yield _paragraph("rerun", rerun, width)
     for note in outcome.notes:
@@ -217,13 +221,16 @@ def _location(rule: Rule) -> str:
     return f"{rule.place}, {rule.source}" if rule.source else rule.place
 
 
-def _paragraph(name: str, text: str, width: int) -> str:
-    """Format one paragraph of a console report, with `name` as its label in the left margin."""
+def _paragraph(name: str, text: str, width: int, *, hanging_indent: int = 0) -> str:
+    """Format one paragraph of a console report, with `name` as its label in the left margin.
+
+    All lines but the first are indented by `hanging_indent` more columns.
+    """
     return fill(
         printable(text),
         width,
         initial_indent=f"  {name:<{_INDENT - 3}} ",
-        subsequent_indent=" " * _INDENT,
+        subsequent_indent=" " * (_INDENT + hanging_indent),
         break_on_hyphens=False,
     )
 
