@@ -124,6 +124,15 @@ class TransferRequested(NamedTuple):
     """The target, or None to choose the voter with the highest match index."""
 
 
+class Reader(NamedTuple):
+    """A follower that requests a read index, and so can help to confirm the leader (spec READ-2)."""
+
+    server: ServerId
+    boot_id: bytes
+    term: Term
+    """The follower's term at some time after all the reads that it will serve with this index had arrived."""
+
+
 class ReadRequested(NamedTuple):
     """A request for the log index that a linearizable read must wait for.
 
@@ -131,6 +140,8 @@ class ReadRequested(NamedTuple):
     """
 
     key: object
+    reader: Reader | None = None
+    """The follower that asks, or None if the request is local or does not identify its sender."""
 
 
 class SnapshotTaken(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from conformance.case import Harm, Level, case
@@ -9,7 +10,8 @@ from conformance.cases.common.stale_directories import restart_follower
 from conformance.cases.common.steps import acknowledge_all, commit_put, expect_kv, follow_n2, start_as_leader
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
-from conformance.harness.peer.scripted_cluster import LEADER_MS, command
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_writer import is_dict
@@ -168,6 +170,95 @@ async def follower_that_lost_its_log_cannot_confirm_a_read(env: CaseEnv) -> None
     await expect_unanswered(client, read)
     n3.acks_heartbeats = True
     await client.connection.receive("ASK_RES", id=read)
+
+
+@case("Q-32", "READ-2", capabilities=CAPS)
+async def only_a_current_reader_confirms_a_read(env: CaseEnv) -> None:
+    """A request for a read index counts toward a quorum only for itself, and only from a current follower.
+
+    given: n1 is the leader, and n2 and n3 stop answering
+    when: n2 requests read indexes: without the optional field `reader`, with another term, store id or boot id
+        in that field, and finally with the correct values
+    expect: no read index for any request but the last, which n1 may answer
+    why: a server in another term may have voted for a new leader, and one with other storage or a new boot may
+        have forgotten such a vote. A correct request proves nothing about reads that arrived elsewhere
+    """
+    scripted, n2, _ = await start_as_leader(env)
+    client = await _connect_reader(scripted, n2)
+    term = scripted.term
+    other_id = env.rng.randbytes(16)
+    readers = {
+        "no reader": None,
+        "a reader in an earlier term": [n2.node_id, n2.store_id, n2.boot_id, term - 1],
+        "a reader with another store id": [n2.node_id, other_id, n2.boot_id, term],
+        "a reader with another boot id": [n2.node_id, n2.store_id, other_id, term],
+    }
+    reads = {what: _request_read_index(client, reader) for what, reader in readers.items()}
+    _request_read_index(client, [n2.node_id, n2.store_id, n2.boot_id, term])
+    await _expect_no_read_index(scripted, client, reads)
+
+    # This request comes last, because a node may step down when it hears of a later term.
+    read = _request_read_index(client, [n2.node_id, n2.store_id, n2.boot_id, term + 1])
+    for _ in range(3):
+        await client.value("$echo", None)
+    _require_no_read_index(client, {"a reader in a later term": read})
+
+
+@case("Q-33", "READ-2", capabilities=CAPS)
+async def reader_and_leader_are_not_a_quorum_of_five(env: CaseEnv) -> None:
+    """A follower's request for a read index does not confirm the leader if the two are a minority.
+
+    given: n1 leads five voters, and the other four stop answering
+    when: n2 requests a read index, and names itself and the current term in the optional field `reader`
+    expect: no read index
+    why: n3, n4 and n5 may have elected another leader
+    """
+    election = round(LEADER_MS * env.settings.scale)
+    scripted = await env.scripted(5, launch=env.launch(size=5, election_ms=election))
+    await scripted.lead()
+    n2 = scripted.peers[0]
+    client = await _connect_reader(scripted, n2)
+    read = _request_read_index(client, [n2.node_id, n2.store_id, n2.boot_id, scripted.term])
+    await _expect_no_read_index(scripted, client, {"a reader that is one of five voters": read})
+
+
+async def _connect_reader(scripted: ScriptedCluster, peer: Peer) -> Client:
+    """Open a connection for the asks of `peer`, and then make all peers stop answering the leader.
+
+    Raises:
+        Unsupported: The node has no actor `$log`.
+    """
+    client = Client(peer, await peer.dial(scripted.node.address, scripted.node.node_id, "actor"))
+    response = await client.ask("$log", {"op": "read"})
+    if response.get("code") is not None:
+        raise Unsupported("the node has no actor $log, which READ-5 only recommends")
+    for each in scripted.peers:
+        each.acks_heartbeats = False
+    return client
+
+
+def _request_read_index(client: Client, reader: object) -> int:
+    """Ask `$log` for a read index, with the field `reader` unless that is None. Return the id of the ask."""
+    return client.send_ask("$log", {"op": "read"} if reader is None else {"op": "read", "reader": reader})
+
+
+async def _expect_no_read_index(scripted: ScriptedCluster, client: Client, reads: Mapping[str, int]) -> None:
+    """Wait for the leader's next request, and require that it has given none of `reads` an index."""
+    await client.value("$echo", None)
+    requests = scripted.peers[-1].requests
+    requests.skip()
+    await requests.receive("APPEND_ENTRIES_REQ")
+    await client.value("$echo", None)
+    _require_no_read_index(client, reads)
+
+
+def _require_no_read_index(client: Client, reads: Mapping[str, int]) -> None:
+    """Require that no ask in `reads`, which maps descriptions to ids, has an index. A refusal is acceptable."""
+    responses = {each["id"]: each for each in client.connection.inbox.all if each.kind == "ASK_RES"}
+    for what, id in reads.items():
+        answer = responses[id].get("value") if id in responses else None
+        if is_dict(answer) and "index" in answer:
+            raise ExpectationFailed(f"no read index for {what} while no follower answers", repr(answer))
 
 
 @case("Q-23", "READ-4", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",), takes=3)

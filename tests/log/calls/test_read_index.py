@@ -37,3 +37,17 @@ async def test_in_flight_read_ends_when_raft_stops() -> None:
         host.end(SystemStoppedError("the end"), SystemStoppedError("the end"))
         with pytest.raises(SystemStoppedError, match="the end"):
             await within(read)
+
+
+async def test_read_barriers_on_a_follower_need_no_heartbeats() -> None:
+    """READ-2, READ-5: The follower names itself in its requests, and is a quorum together with the leader."""
+    async with cluster() as nodes:
+        leader = await append(nodes, 1)
+        follower = others(nodes, leader)[0]
+        await within(follower.read_barrier())
+        raft = raft_host_of(leader).raft
+        assert raft is not None
+        requests_before = raft._state.seq
+        for _ in range(20):
+            await within(follower.read_barrier())
+        assert raft._state.seq - requests_before < 10  # with a round per read, there would be 40

@@ -137,6 +137,8 @@ class Plan:
     """The mean time between requests for a membership change or leadership transfer, or 0 for none."""
     read_every: int = 0
     """The mean time between linearizable reads, or 0 for none."""
+    has_readers: bool = False
+    """Whether followers also request read indexes, and name themselves as readers (READ-5)."""
     load_lag: int = 0
     """The maximum time that reading old entries or a snapshot chunk from disk takes."""
     leaves_behind: bool = False
@@ -159,6 +161,7 @@ def draw_plan(seed: int) -> Plan:
     plan = _with_more(plan, Random(f"more {seed % VARIATION}"))
     plan = _with_changes(plan, Random(f"changes {seed % VARIATION}"))
     plan = _with_reads(plan, Random(f"reads {seed % VARIATION}"))
+    plan = replace(plan, has_readers=seed % 5 in (1, 2, 3))
     plan = _with_little_memory(plan, Random(f"memory {seed % VARIATION}"))
     return replace(_with_one_left_behind(plan, Random(f"left behind {seed % VARIATION}")), seed=seed)
 

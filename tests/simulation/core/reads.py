@@ -1,7 +1,7 @@
 """Clients that read with ReadIndex, and check that no read misses an earlier commit (READ-1 to READ-3).
 
 They ask every server that believes it is the leader, even if it is paused, isolated or deposed, and one random
-server as well.
+server as well. In some seeds, each leader is also asked by another server that names itself as the reader.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
 
-from casty.raft.events import ReadIndex, ReadRequested, Role
+from casty.raft.events import Reader, ReadIndex, ReadRequested, Role
 from casty.raft.types import Index
 from tests.simulation.core.violation import Violation
 
@@ -67,16 +67,38 @@ class Reads:
             leaders = [process for process in up if process.status.role is Role.LEADER]
             for process in (*leaders, self.rng.choice(up)):
                 self.ask(process)
+            for leader in leaders:
+                others = [process for process in up if process is not leader]
+                if others and self.world.plan.has_readers:
+                    self._ask_for_follower(leader, self.rng.choice(others))
         self.start()
 
     def ask(self, process: Process) -> Read:
         """Request a read index from `process`, and return the `Read` that tracks the answer."""
+        read = self._begin(process)
+        process.handle(ReadRequested(read))
+        return read
+
+    def _ask_for_follower(self, leader: Process, follower: Process) -> None:
+        """Request a read index for a read that arrives at `follower` now.
+
+        The request takes time to reach the leader, and either server may change its term meanwhile. It also
+        crosses partitions, since it does not travel on Raft's connections.
+        """
+        read = self._begin(leader)
+        reader = Reader(follower.server, follower.boot_id, follower.status.term)
+        if self.world.trace is not None:
+            self.world.trace.note(follower, f"is the reader of {read}, in term {reader.term}")
+        delay = self.rng.randint(*self.world.plan.latency)
+        self.world.schedule.after(delay, leader.handle, ReadRequested(read, reader))
+
+    def _begin(self, process: Process) -> Read:
+        """Record the start of a read whose index `process` will be asked for."""
         committed = len(process.model.committed) if process.model is not None else 0
         read = Read(len(self.reads), process, committed)
         self.reads.append(read)
         if self.world.trace is not None:
             self.world.trace.note(process, f"gets {read}; {committed} is committed")
-        process.handle(ReadRequested(read))
         return read
 
     def answered(self, process: Process, answers: Iterable[ReadIndex]) -> None:
