@@ -171,6 +171,7 @@ async def test_worker_exits_on_sigint_despite_a_hung_handler_and_on_cluster_mism
 @pytest.mark.extended
 async def test_usage_errors_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert main(["certificates", str(tmp_path), "--client", "web", "--administrator", "ops"]) == 0
+    assert main(["certificates", str(tmp_path), "--worker", "other", "--only", "job:Other"]) == 0
     monkeypatch.setattr("casty.cli.node.signals.NUMBERS", ())  # the command runs in a thread
     monkeypatch.setattr(sys, "path", sys.path.copy())
     seeds = "--seeds 127.0.0.1:1"
@@ -186,6 +187,7 @@ async def test_usage_errors_are_explained(tmp_path: Path, monkeypatch: pytest.Mo
         (f"{__name__}:setup {seeds}", 70, "setup failed, so the worker cannot start"),
         (f"{__name__}:work {seeds} {tls('web')}", 64, "has the role client"),
         (f"{__name__}:work {seeds} {tls('ops')}", 64, "has the role administrator"),
+        (f"{__name__}:work {seeds} {tls('other')}", 64, "limited to 'job:Other', so it cannot run job:"),
         (f"{__name__}:work {seeds} {tls('missing')}", 64, "missing.pem"),
     ):
         done = await casty("worker", *words.split())

@@ -21,6 +21,7 @@ from casty.client.client import Client, ClientOptions, parts_of
 from casty.cluster.probe import NodeHealth
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import HandshakeError, SystemStoppedError
+from casty.network.scopes import JOB_PREFIX
 from casty.system import ActorSystem
 
 logger = logger_of(__name__)
@@ -37,7 +38,7 @@ def run_worker(arguments: argparse.Namespace) -> int:
         process.start_logging(settings)
         app = load(settings.app, "client")
         client = _client(arguments.node_id or settings.certified_id(), settings, app.options)
-        process.run(_serve(client, app), settings, partial(_log_shutdown, client))
+        process.run(_serve(client, app, settings), settings, partial(_log_shutdown, client))
     except SetupError as error:
         return error.report("worker")
     except HandshakeError as error:
@@ -70,6 +71,23 @@ def _check_role(settings: Settings) -> None:
         )
 
 
+def _check_scope(settings: Settings, wire_names: list[str]) -> None:
+    """Fail at startup if the TLS certificate is limited, and does not list all of these job classes.
+
+    The worker would otherwise report that it is ready, while the jobs of the missing classes pile up.
+    """
+    own = settings.certificate()
+    if own is None or own.scope is None:
+        return
+    missing = [JOB_PREFIX + name for name in wire_names if not own.scope.allows_job(name)]
+    if missing:
+        raise ValueError(
+            f"the certificate {settings.tls_cert} is limited to {own.scope}, so it cannot run "
+            f"{', '.join(missing)}; register workers only for the listed job classes, or add the missing "
+            "entries with `casty certificates --only`"
+        )
+
+
 def _client(name: str | None, settings: Settings, options: Mapping[str, Any]) -> Client:
     """Create the worker's client. Raises ValueError for invalid options.
 
@@ -93,7 +111,7 @@ def _client(name: str | None, settings: Settings, options: Mapping[str, Any]) ->
         raise ValueError(f"{OPTIONS}: {error}") from None
 
 
-async def _serve(client: Client, app: Application) -> None:
+async def _serve(client: Client, app: Application, settings: Settings) -> None:
     """Set up the application's workers and run them until canceled.
 
     Raises ValueError, SetupError or HandshakeError at startup, and SystemStoppedError if the client
@@ -103,6 +121,7 @@ async def _serve(client: Client, app: Application) -> None:
         await app.prepare(client, "worker")
         if not parts_of(client).workers.by_class:
             raise ValueError(f"{app.name} registered no workers: it must call client.worker(job, handler)")
+        _check_scope(settings, parts_of(client).workers.wire_names())
         # Like a node, a worker counts as started while the cluster is down, so that it cannot delay a boot.
         reporting = asyncio.create_task(report_to_systemd(partial(_health, client), lambda seconds: False))
         try:
