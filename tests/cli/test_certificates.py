@@ -146,6 +146,12 @@ def test_limits_survive_renewal_and_can_only_be_widened(
     assert make(tmp_path, "--worker mail --only order user job:Mail") == 0
     assert limits("mail") == {"order", "user", "job:Mail"}
 
+    assert make(tmp_path, "--revoke mail web") == 0
+    for name in ("mail", "web"):
+        (tmp_path / f"{name}.key").unlink()
+    assert make(tmp_path, "--worker mail --client web --only order") == 0
+    assert limits("mail") == limits("web") == {"order"}
+
 
 def test_usage_errors_are_explained(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -120,12 +120,12 @@ def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
     if not 1 <= arguments.days <= AUTHORITY_DAYS:
         raise ValueError(f"--days is {arguments.days}; expected 1 to {AUTHORITY_DAYS}")
     requested = _requested_scope(arguments)
-    scopes = {name: _scope_for(folder / f"{name}.pem", role, requested) for name, role in wanted}
     own = folder / "authorities"
     trusted = folder / "ca.pem"
     now = datetime.now(UTC)
     revoking = revocation.keys_to_revoke(folder, arguments.revoke)
     revoked = revocation.revocations_in(trusted).keys() | revoking.keys()
+    scopes = {name: _scope_for(folder / f"{name}.pem", role, requested, revoked) for name, role in wanted}
     for name, _ in wanted:
         _check_not_revoked(folder / f"{name}.key", revoked)
     if revoking:
@@ -229,26 +229,28 @@ def _requested_scope(arguments: argparse.Namespace) -> Scope | None:
     return Scope(frozenset(entries))
 
 
-def _scope_for(path: Path, role: Role, requested: Scope | None) -> Scope | None:
+def _scope_for(path: Path, role: Role, requested: Scope | None, revoked: Collection[str]) -> Scope | None:
     """Return the scope of the certificate that is about to be written to `path`.
 
     A renewal keeps the scope of the existing certificate, unless `requested` widens it. Raises ValueError if
-    the new certificate would allow less than the existing one, or would lose its limits.
+    the new certificate would allow less than an existing one that is not revoked, or would lose its limits.
     """
     if not path.exists():
         return requested
     try:
-        existing = Caller.of(read_pem(path.read_bytes())).scope
+        holder = Caller.of(read_pem(path.read_bytes()))
     except (ValueError, IndexError):
         raise ValueError(
             f"{path} holds no readable certificate, so its limits are unknown and it is never overwritten; "
             "move the file away"
         ) from None
+    existing = holder.scope
     if existing is not None and role > WORKER:
         raise ValueError(f"{path} is limited to {existing}, but the role {role} cannot be; use a new name")
     if requested is None:
         return existing
-    if existing is None or not existing.entries <= requested.entries:
+    is_narrower = existing is None or not existing.entries <= requested.entries
+    if is_narrower and holder.key_hashes.isdisjoint(revoked):
         allowed = "has no limits" if existing is None else f"allows {existing}"
         raise ValueError(
             f"{path} {allowed}, and would stay valid beside a certificate that is limited to {requested}; "
