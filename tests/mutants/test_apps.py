@@ -20,6 +20,7 @@ QUICK = (
     "sends nothing where it cannot dial",
     "leaves the store open",
     "says done when a command is committed and not applied",
+    "a follower answers a client without a read barrier",
     "a call queue resumes while calls are in flight",
 )
 MUTANTS = {mutant.name: mutant for mutant in load(APPS)}

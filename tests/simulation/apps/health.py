@@ -211,7 +211,10 @@ def require_equal_states(world: World) -> None:
 
 
 def require_one_connection(world: World) -> None:
-    """Require that each light client has one connection, to the leader, and that members keep no stale ones."""
+    """Require that each light client has one connection to the leader, and that members keep no stale ones.
+
+    A client that reads from followers must also have exactly one connection to a follower, if there is any.
+    """
     expected = [(world.name_of(host), world.name_of(world.leader or host)) for host in world.light_clients]
     names = {host.address: world.name_of(host) for host in world.hosts}
 
@@ -220,10 +223,12 @@ def require_one_connection(world: World) -> None:
         members = [(node.name, node_parts(node.started)) for node in world.running(world.members)]
         served = [(each.node_id, name) for name, parts in members for each in parts.mesh.clients.connections]
         is_tidy = all(each.is_open for _, parts in members for each in parts.engine.dispatcher._callers)
-        return (
-            is_tidy
-            and [(names[end.here.host], names[end.there.host]) for end in ends] == sorted(served) == expected
-        )
+        connected = sorted((names[end.here.host], names[end.there.host]) for end in ends)
+        to_leader = [each for each in connected if each in expected]
+        readers = [client for client, member in connected if (client, member) not in expected]
+        has_followers = world.plan.has_follower_reads and len(members) > 1
+        expected_readers = [client for client, _ in expected] if has_followers else []
+        return is_tidy and connected == sorted(served) and (to_leader, readers) == (expected, expected_readers)
 
     world.wait_until("a light client has one connection", is_settled, expected)
 

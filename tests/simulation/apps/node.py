@@ -161,7 +161,13 @@ class Node(Program):
         return system
 
     def _new_client(self) -> Client:
-        client = connect(self.world.seeds, name=self.name, trusted_modules=[], on_dead_letter=self._record_dead)
+        client = connect(
+            self.world.seeds,
+            name=self.name,
+            trusted_modules=[],
+            on_dead_letter=self._record_dead,
+            reads="followers" if self.world.plan.has_follower_reads else "leader",
+        )
         add_accounts(client, self)
         add_crowd(client, self.world, None)
         watch_requests(self, client_parts(client).actor_client.route)

@@ -150,7 +150,7 @@ EVENTS = (
     *HOSTILE,
     *HOSTILE_WITH_DISKS,
 )
-SETUPS = ("light clients", "firewalls", "late callback", "paging", "archive")
+SETUPS = ("light clients", "follower reads", "firewalls", "late callback", "paging", "archive")
 PARTS = tuple(dict.fromkeys((*USERS, "rooms", "articles", *CALLS, *EVENTS, *FAULTS, *SETUPS)))
 """The names that `--without` and `--only-with` accept."""
 
@@ -220,6 +220,8 @@ class Plan:
     """The positions in `World.nodes` of the machines that host rooms at first."""
     room_lease_seconds: float = 2.0
     archive: Archive | None = None
+    has_follower_reads: bool = False
+    """Whether the light clients, if there are any, send their queries and observers to followers."""
 
     @property
     def has_deliveries(self) -> bool:
@@ -238,6 +240,7 @@ class Plan:
         """The names in `PARTS` that this plan includes."""
         flags = {
             "light clients": self.light_clients,
+            "follower reads": self.has_follower_reads and self.light_clients,
             "firewalls": self.has_firewalls,
             "late callback": not self.has_callback,
             "archive": self.archive,
@@ -291,6 +294,7 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
     )
     if seed % 2 == 0 and "light clients" not in without:
         plan = replace(plan, light_clients=tuple(rng.choices((0.82, 1.0, 1.2), k=rng.choice((1, 2)))))
+        plan = replace(plan, has_follower_reads=seed % 4 == 0 and "follower reads" not in without)
         rounds.insert(rng.randint(0, len(rounds)), draw_round(CLIENT_EVENTS))
     plan = replace(plan, work=plan.work + some(FREQUENT, 0.6))
     place = rng.randint(0, len(rounds))
