@@ -44,6 +44,7 @@ GROUPS: Final = {
         Operation("add", seconds=0.5),
         Operation("add_by_clients", CLIENTS, seconds=0.5),
         Operation("query", IN_FLIGHT, seconds=0.5),
+        Operation("query", seconds=0.5),
         Operation("observe", seconds=1, setup="observers"),
     ),
     "local": (Operation("send", batch=1000), Operation("ask", batch=100), Operation("spawn", batch=20)),
