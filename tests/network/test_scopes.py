@@ -40,17 +40,18 @@ from tests.support.peers import Peer, peer_of
 
 pytestmark = pytest.mark.real_time
 
-SCOPE = ("order", "room", "job:Mail")
-LIMITED_TO = "this certificate is limited to 'job:Mail', 'order', 'room'"
+SCOPE = ("order", "room", "job:ListedJob")
+LIMITED_TO = "this certificate is limited to 'job:ListedJob', 'order', 'room'"
 
 
+# No other test may use these names, because a class whose name is ambiguous is not taken for a moved one.
 @dataclass(frozen=True)
-class Mail(Job[str]):
+class ListedJob(Job[str]):
     pass
 
 
 @dataclass(frozen=True)
-class Charge(Job[str]):
+class UnlistedJob(Job[str]):
     pass
 
 
@@ -59,7 +60,7 @@ class History(Query[list[str]]):
     pass
 
 
-type LedgerMessage = str | History | Done[Mail] | Done[Charge]
+type LedgerMessage = str | History | Done[ListedJob] | Done[UnlistedJob]
 
 
 class Ledger(ReplicatedActor[LedgerMessage]):
@@ -71,8 +72,8 @@ class Ledger(ReplicatedActor[LedgerMessage]):
     async def receive(self, msg: LedgerMessage, ctx: ReplicatedContext[LedgerMessage]) -> None:
         if msg == "pay":
             await ctx.ref("payment/1", Ledger).ask("nested")
-            ctx.enqueue(Mail())
-            ctx.enqueue(Charge())
+            ctx.enqueue(ListedJob())
+            ctx.enqueue(UnlistedJob())
         if isinstance(msg, str):
             self.seen.append(msg)
         elif isinstance(msg, Done):
@@ -93,8 +94,8 @@ class Room(Actor[str]):
 
 def member(ca: Authority, name: str, *seeds: DistributedActorSystem, size: int = 1) -> DistributedActorSystem:
     system = node(*seeds, size=size, node_id=name, tls=ca.issue(name))
-    system.register_type(Mail, "shop:Mail")
-    system.register_type(Charge, "shop:Charge")
+    system.register_type(ListedJob, "shop:ListedJob")
+    system.register_type(UnlistedJob, "shop:UnlistedJob")
     for actor_type in ("order", "payment"):
         system.replicate(actor_type, Ledger, changes=True)
     return system
@@ -237,9 +238,9 @@ async def test_every_frame_type_and_built_in_operation_has_a_decision(ca: Author
         ordinary = await n1.spawn(Room, name="ordinary")
 
         for actor, op in sorted(operations):
-            message = {"op": op, "name": "order", "type": "shop:Mail", "prefix": "", "after": None}
+            message = {"op": op, "name": "order", "type": "shop:ListedJob", "prefix": "", "after": None}
             assert await crafter.is_ask_denied(actor, message) == ((actor, op) in denied_operations)
-        for name in ("payment", "order/1", "$lease", "job:Mail", ["order"], None):
+        for name in ("payment", "order/1", "$lease", "job:ListedJob", ["order"], None):
             assert await crafter.is_ask_denied("$replicas", {"op": "keys", "name": name, "prefix": ""})
         for malformed in ({"op": ["keys"], "name": "order"}, ["keys", "order"], {}):
             assert await crafter.is_ask_denied("$replicas", malformed)
@@ -259,12 +260,26 @@ async def test_every_frame_type_and_built_in_operation_has_a_decision(ca: Author
         built_in = [f"{name}/order" for name in (*DENIED_REPLICATED_TYPES, "$jobs")]
         for kind in ACTOR_KINDS:
             assert not await crafter.is_request_denied(kind, "order/1", History())
-            for address in ("payment", "payment/order", "orders/1", "Order/1", "job:Mail/1", "Mail", *built_in):
+            for address in (
+                "payment",
+                "payment/order",
+                "orders/1",
+                "Order/1",
+                "job:ListedJob/1",
+                "ListedJob",
+                *built_in,
+            ):
                 assert await crafter.is_request_denied(kind, address, History())
         for kind in QUEUE_KINDS:
             for value in [["heartbeat"]] if kind == "heartbeat" else QUEUE_OPERATIONS:
-                assert not await crafter.is_request_denied(kind, "$jobs/shop:Mail", value)
-                for name in ("shop:Charge", "Mail:Charge", "shop:Charge:Mail", "shop:Charge/Mail", "order"):
+                assert not await crafter.is_request_denied(kind, "$jobs/shop:ListedJob", value)
+                for name in (
+                    "shop:UnlistedJob",
+                    "ListedJob:UnlistedJob",
+                    "shop:UnlistedJob:ListedJob",
+                    "shop:UnlistedJob/ListedJob",
+                    "order",
+                ):
                     assert await crafter.is_request_denied(kind, f"$jobs/{name}", value)
 
         handled: list[str] = []
@@ -284,7 +299,7 @@ async def test_every_frame_type_and_built_in_operation_has_a_decision(ca: Author
 async def test_a_limited_client_uses_what_is_listed_and_nothing_else(ca: Authority) -> None:
     """[ACTOR-134] The listed actor's nested ask reaches a type that the client cannot."""
 
-    async def handle(job: Mail | Charge, ctx: JobContext) -> str:
+    async def handle(job: ListedJob | UnlistedJob, ctx: JobContext) -> str:
         return type(job).__name__
 
     async with leader(ca) as n1, connect(n1, limited(ca)) as mail, asyncio.timeout(BOUND):
@@ -317,13 +332,13 @@ async def test_a_limited_client_uses_what_is_listed_and_nothing_else(ca: Authori
             assert (caught.value.effect, refusals(n1)) == ("no", count)
         assert await n1.ref("payment/1", Ledger).ask(History()) == ["nested", "secret"]
 
-        mail.register_type(Mail, "moved:Mail")
-        mail.register_type(Charge, "shop:Charge")
-        mail.worker(Charge, handle)
-        mail.worker(Mail, handle)
+        mail.register_type(ListedJob, "moved:ListedJob")
+        mail.register_type(UnlistedJob, "shop:UnlistedJob")
+        mail.worker(UnlistedJob, handle)
+        mail.worker(ListedJob, handle)
         while len(seen := await order.ask(History())) < 2:
             pass
-        assert seen == ["pay", "Mail"]
+        assert seen == ["pay", "ListedJob"]
 
 
 async def test_a_refusal_reveals_nothing_about_the_actor(ca: Authority) -> None:
@@ -407,7 +422,7 @@ def test_a_mistyped_unit_allows_nothing(unit: str) -> None:
 
 
 def test_a_scope_cannot_list_built_in_types_and_can_name_a_job_class_exactly() -> None:
-    scope = Scope(frozenset({"$lease", "job:", "job:shop:Mail", "job:shop.Charge"}))
+    scope = Scope(frozenset({"$lease", "job:", "job:shop:ListedJob", "job:shop.UnlistedJob"}))
     assert not scope.allows_type("$lease")
-    names = ["shop:Mail", "other:Mail", "shop.Charge", "shop.Refund"]
-    assert [name for name in names if scope.allows_job(name)] == ["shop:Mail", "shop.Charge"]
+    names = ["shop:ListedJob", "other:ListedJob", "shop.UnlistedJob", "shop.Refund"]
+    assert [name for name in names if scope.allows_job(name)] == ["shop:ListedJob", "shop.UnlistedJob"]
