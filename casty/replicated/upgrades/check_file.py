@@ -154,10 +154,10 @@ class CheckFile:
         previous = self._location
         try:
             body[location] = data
-            self._disk.sync_mapped(path, memory)
+            self._disk.sync_mapped(path)
             header[_LOCATION] = location.start << 32 | len(data)
             self._location = location
-            self._disk.sync_mapped(path, memory)
+            self._disk.sync_mapped(path)
         except OSError as error:
             _log_failure_to_save(error)
             return

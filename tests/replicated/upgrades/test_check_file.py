@@ -24,7 +24,7 @@ async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
 ) -> None:
     """[ACTOR-96] Between two syncs, the header and the rest of the file may reach the disk in either order."""
     synced: list[bytes] = []
-    monkeypatch.setattr(Disk, "sync_mapped", lambda disk, path, memory: synced.append(path.read_bytes()))
+    monkeypatch.setattr(Disk, "sync_mapped", lambda disk, path: synced.append(path.read_bytes()))
     crashed = tmp_path / "crashed"
     crashed.mkdir()
     file = opened(tmp_path)
