@@ -18,6 +18,7 @@ that it does not understand, so after a rollback the file never names a version 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -149,15 +150,13 @@ class CheckFile:
 
     def _write(self, path: Path, memory: memoryview, location: slice, data: bytes) -> None:
         """Write a record next to the current one, and then switch to it. This runs in a thread."""
-        header = memory[:_HEADER_BYTES].cast("Q")
+        slot = location.start << 32 | len(data)
         body = memory[_HEADER_BYTES:]
         previous = self._location
         try:
-            body[location] = data
-            self._disk.sync_mapped(path)
-            header[_LOCATION] = location.start << 32 | len(data)
+            self._disk.write_mapped(path, _HEADER_BYTES + location.start, data)
+            self._disk.write_mapped(path, 8 * _LOCATION, slot.to_bytes(8, sys.byteorder))
             self._location = location
-            self._disk.sync_mapped(path)
         except OSError as error:
             _log_failure_to_save(error)
             return

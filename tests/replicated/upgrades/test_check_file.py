@@ -24,7 +24,13 @@ async def test_power_failure_during_a_save_leaves_the_old_or_the_new_record(
 ) -> None:
     """[ACTOR-96] Between two syncs, the header and the rest of the file may reach the disk in either order."""
     synced: list[bytes] = []
-    monkeypatch.setattr(Disk, "sync_mapped", lambda disk, path: synced.append(path.read_bytes()))
+    write_mapped = Disk.write_mapped
+
+    def write_and_copy(disk: Disk, path: Path, offset: int, data: bytes) -> None:
+        write_mapped(disk, path, offset, data)
+        synced.append(path.read_bytes())
+
+    monkeypatch.setattr(Disk, "write_mapped", write_and_copy)
     crashed = tmp_path / "crashed"
     crashed.mkdir()
     file = opened(tmp_path)
