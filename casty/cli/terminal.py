@@ -1,0 +1,44 @@
+"""Creates the rich console on which the commands draw tables, progress bars and live views.
+
+Neither the library nor `casty node` may import this module, because it imports rich.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from typing import Final, TextIO, override
+
+from rich.console import Console
+
+from casty.cli.console import is_coloured, is_live
+
+UNLIMITED_WIDTH: Final = 1_000_000
+"""The width of a file or pipe, in columns. No line is this long, so nothing is wrapped or left out."""
+
+
+class _Console(Console):
+    @override
+    def on_broken_pipe(self) -> None:
+        # rich would exit with status 1. `casty.cli.console.program` decides what a lost reader means.
+        raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+
+
+def open_console(stream: TextIO) -> Console:
+    """Return a console that writes to `stream` and never interprets strings as markup or emoji codes.
+
+    The console moves the cursor only on a terminal other than `TERM=dumb`, and uses styles only if `NO_COLOR`
+    is also unset. It does not remove escape sequences from strings, so pass untrusted text through
+    `casty.base.text.printable` first.
+    """
+    return _Console(
+        file=stream,
+        width=None if stream.isatty() else UNLIMITED_WIDTH,
+        force_terminal=is_live(stream),
+        force_interactive=is_live(stream),
+        force_jupyter=False,
+        color_system="standard" if is_coloured(stream=stream) else None,
+        markup=False,
+        emoji=False,
+        highlight=False,
+    )
