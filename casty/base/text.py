@@ -20,6 +20,14 @@ def clipped(text: str) -> str:
     return f"{text[: 2 * SHOWN_MAX]}…"
 
 
+def truncate_utf8(text: str, size: int) -> str:
+    """Return `text` as valid UTF-8 of at most `size` bytes, marking a cut with an ellipsis."""
+    data = text[: size + 1].encode(errors="backslashreplace")
+    if len(data) <= size:
+        return data.decode()
+    return data[: size - len("…".encode())].decode(errors="ignore") + "…"
+
+
 def text_of(thing: object, form: Callable[[object], str] = str) -> str:
     """Return the string `form(thing)`, or a placeholder if the conversion raises an exception."""
     try:

@@ -7,6 +7,7 @@
    of the same names to `archive`, `hosts` (distributed actors), `indexes` and `jobs`.
 3. `tables` lays out the numbers, and `diagnosis` and `member_advice` explain each problem and its remedy.
 
-`http` serves the probes, the metrics (`metrics`, `exposition`) and the web page. The page shows stored actors
-(`browse`, `values`) only if browsing is on; otherwise `redaction` removes application data from the report.
+`http` serves the probes, the metrics (`metrics`, `exposition`) and the web page, for which `traffic`
+collects every node's counters. The page shows stored actors (`browse`, `values`) only if browsing is on;
+otherwise `redaction` removes application data from the report.
 """

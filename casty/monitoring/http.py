@@ -24,12 +24,14 @@ from casty.base.text import shown
 from casty.cluster.admin import status
 from casty.cluster.parts import Parts
 from casty.cluster.probe import NodeHealth
+from casty.cluster.traffic import class_label
 from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
 from casty.monitoring.diagnosis import conclusions, several_clusters
-from casty.monitoring.metrics import class_label, collect_node_metrics, measure
+from casty.monitoring.metrics import collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
 from casty.monitoring.survey import survey
 from casty.monitoring.tables import archive_rows, host_rows, index_rows, job_rows, rows, top_rows
+from casty.monitoring.traffic import cluster_traffic
 from casty.network.quotas import Slots, identity_of_host
 from casty.node.address import Address, parse_address
 
@@ -47,7 +49,7 @@ PAUSE_SECONDS_MAX: Final = 1.0
 """An expensive path is throttled for PAUSE_FACTOR times its last response time, up to this limit."""
 EVENTS_MAX: Final = 30
 BUSY_MAX: Final = 10
-CLUSTER_PATHS: Final = ("/cluster", "/top")
+CLUSTER_PATHS: Final = ("/cluster", "/top", "/traffic")
 """Paths that are only available while the node is running."""
 POLICY: Final = (
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; "
@@ -231,7 +233,7 @@ class HttpPort:
                 if path not in self._shared or self._shared[path].done():
                     self._shared[path] = asyncio.create_task(self._throttled_answer(path))
                 return await asyncio.shield(self._shared[path])
-            case "/livez" | "/readyz" | "/cluster" | "/top":
+            case "/livez" | "/readyz" | "/cluster" | "/top" | "/traffic":
                 return _text(HTTPStatus.SERVICE_UNAVAILABLE, health.reason)
             case "/browse":
                 return await self._browse(query)
@@ -239,7 +241,7 @@ class HttpPort:
                 page = resources.files(__package__).joinpath("page.html").read_bytes()
                 return Answer(HTTPStatus.OK, page, "text/html; charset=utf-8")
             case _:
-                paths = "/ /livez /readyz /metrics /status /cluster /top /browse"
+                paths = "/ /livez /readyz /metrics /status /cluster /traffic /top /browse"
                 return _text(HTTPStatus.NOT_FOUND, f"not found; the available paths are {paths}")
 
     async def _browse(self, query: str) -> Answer:
@@ -271,6 +273,8 @@ class HttpPort:
                 return _json(top_rows(await self._parts.engine.top()))
             if path == "/status":
                 return _json(self._status())
+            if path == "/traffic":
+                return _json(await cluster_traffic(self._parts))
             return _json(await self._cluster())
         finally:
             self._paused_until[path] = now() + min(PAUSE_FACTOR * (now() - began), PAUSE_SECONDS_MAX)
@@ -292,7 +296,6 @@ class HttpPort:
 
     def _status(self) -> dict[str, object]:
         parts = self._parts
-        sample = collect_node_metrics(self._parts)
         own: dict[str, Any] = {}
         if parts.node.is_running:
             own = status(parts.raft_host, parts.engine, parts.archiver) | {"hosting": parts.hosting()}
@@ -311,7 +314,6 @@ class HttpPort:
             "browse": self._browser is not None,
             "time": platform.current().time(),
             "events": list(self._events),
-            "actors": {name: value for name, value in sample.items() if name.startswith("actor")},
             "mailboxes": mailboxes,
         }
 

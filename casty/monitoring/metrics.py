@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 from casty.base.histogram import Histogram
 from casty.cluster.admin import members_of, status
 from casty.cluster.parts import Parts
+from casty.cluster.traffic import class_label, class_statistics
 from casty.monitoring.hosts import summarize_hosts
 from casty.monitoring.indexes import BuildState, parse_indexes
 from casty.raft.events import Role
@@ -32,7 +33,6 @@ _CLASS: Final = ("actor_class",)
 _JOB: Final = ("job_class",)
 _NAME: Final = ("name",)
 _INDEX: Final = ("index",)
-_OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.replicated.")
 
 METRICS: Final = {
     "node_info": Metric("gauge", "Always 1; the labels identify this node.", ("node", "cluster", "version")),
@@ -139,6 +139,17 @@ REFUSALS: Final = (
 _JOB_STATES: Final = {"waiting": "waiting", "running": "running", "retrying": "paused", "dead": "dead"}
 """Maps each `state` label of the `jobs` metric to its field in a status response."""
 
+_CLASS_METRICS: Final = {
+    "actors": "actors",
+    "queued": "actor_mailbox_messages",
+    "messages": "actor_messages_total",
+    "failures": "actor_failures_total",
+    "application_errors": "actor_application_errors_total",
+    "restarts": "actor_restarts_total",
+    "seconds": "actor_receive_seconds_total",
+}
+"""Maps each statistic of an actor class to its metric."""
+
 type Value = float | Histogram | Mapping[str, float] | Mapping[tuple[str, ...], float]
 """A metric's value. Labeled metrics map label values to numbers."""
 
@@ -153,35 +164,12 @@ def measure(registry: Registry, parts: Parts | None) -> None:
         parts.raft_host.proposals.measure()
 
 
-def class_label(kind: type) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
-
-
 def collect_actor_metrics(registry: Registry, stored: Mapping[type, int]) -> Sample:
     """Collect per-class actor metrics. `stored` counts the replicated actors. Call `measure` first."""
-    assert registry.meter is not None, "`measure` was called"
-    cells = registry.cells()
-    busy = [cell for cell in cells if cell.task is not None or cell.inbox is not None]
-    counts = Counter([cell.kind for cell in cells]) + Counter(stored)
-    queued = Counter[type]()
-    for cell in busy:
-        queued[cell.kind] += cell.queued
-    totals = registry.meter.read(busy)
     by_class = defaultdict[str, dict[str, float]](dict)
-    for kind in {*counts, *totals, *stored}:
-        if not kind.__module__.startswith(_OWN_PACKAGES):
-            label = class_label(kind)
-            total = totals[kind]
-            for name, value in {
-                "actors": counts[kind],
-                "actor_messages_total": total.messages,
-                "actor_failures_total": total.failures,
-                "actor_application_errors_total": total.application_errors,
-                "actor_restarts_total": total.restarts,
-                "actor_mailbox_messages": queued[kind],
-                "actor_receive_seconds_total": total.seconds,
-            }.items():
-                by_class[name][label] = by_class[name].get(label, 0) + value
+    for label, statistics in class_statistics(registry, stored).items():
+        for field, value in statistics.items():
+            by_class[_CLASS_METRICS[field]][label] = value
     refusals = dict.fromkeys(REFUSALS, 0) | registry.refused
     return {**by_class, "dead_letters_total": registry.dead_letters.count, "refusals_total": refusals}
 
@@ -189,7 +177,7 @@ def collect_actor_metrics(registry: Registry, stored: Mapping[type, int]) -> Sam
 def collect_node_metrics(parts: Parts) -> Sample:
     """Collect all of a node's metrics. Call this in the node's event loop, after `measure`."""
     node = parts.node
-    stored = _count_stored_actors(parts)
+    stored = count_stored_actors(parts)
     sample = collect_actor_metrics(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
     if not node.is_running:
         return sample
@@ -212,7 +200,8 @@ def collect_node_metrics(parts: Parts) -> Sample:
     return sample | _collect_member(parts, now) | _collect_jobs(now.get("jobs", {})) | _collect_disk(parts, now)
 
 
-def _count_stored_actors(parts: Parts) -> Counter[type]:
+def count_stored_actors(parts: Parts) -> Counter[type]:
+    """Count the replicated actors in this node's store, by class."""
     data = parts.engine.store.data
     stored = Counter[type]()
     if data.is_paged and parts.raft_host.raft is None:

@@ -71,6 +71,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$actors": {"watch": CLIENT, "group": CLIENT, "hosting": CLIENT},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot", "chains"), ADMINISTRATOR) | {"status": CLIENT},
     "$log": {"read": CLIENT},
+    "$monitor": {"traffic": MEMBER},
     "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
     "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
@@ -85,7 +86,7 @@ RELAY: Final = "$relay"
 OPEN_ACTORS: Final = frozenset({RELAY, "$counter", "$echo", "$kv", "$sleep"})
 """The built-in actors that every role may call: the relay, and the sample actors of `casty node`."""
 
-OF_MEMBERS: Final = frozenset(OPERATIONS) - {"$actors", "$probes"}
+OF_MEMBERS: Final = frozenset(OPERATIONS) - {"$actors", "$monitor", "$probes"}
 """Built-in actors whose replies are trusted only if they come from a member."""
 
 

@@ -23,11 +23,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from casty import Actor, Context, SystemStoppedError
 from casty.cli.node import notify
-from casty.cluster.parts import Parts
 from casty.metrics import Collector
 from casty.monitoring import exposition, http
-from casty.monitoring.metrics import Sample, collect_node_metrics
 from casty.node.address import Address, parse_address
+from casty.runtime.registry import Registry
 from casty.types import NodeHealth
 from tests.cli.test_jobs import Ship, enqueue, setup
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within
@@ -152,24 +151,26 @@ async def test_bad_requests_and_idle_connections_do_not_block_health_probes(
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize("path", ["/status", "/metrics"])
+@pytest.mark.parametrize("path", ["/status", "/metrics", "/traffic"])
 async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node keeps running under a flood of HTTP requests, even if collecting each sample takes 50 ms."""
+    """The node keeps running under a flood of HTTP requests, even if visiting all actors takes 50 ms."""
     loop = asyncio.get_running_loop()
     began: list[float] = []
     real = loop.time
+    cells = Registry.cells
 
-    def slowly(parts: Parts) -> Sample:
+    def slowly(registry: Registry) -> object:
         began.append(loop.time())
-        return collect_node_metrics(parts)
+        return cells(registry)
 
     async with node(size=1) as system:
         port = await system.serve_http(0)
-        monkeypatch.setattr(http, "collect_node_metrics", slowly)
+        monkeypatch.setattr(Registry, "cells", slowly)
         monkeypatch.setattr(loop, "time", lambda: real() + 0.05 * len(began))
         for _ in range(2):
             answers = await asyncio.gather(*(get(port, path) for _ in range(30)))
             assert {status for status, _ in answers} == {200}
+        monkeypatch.setattr(Registry, "cells", cells)
     assert 2 <= len(began) < 10
     assert min(later - earlier for earlier, later in pairwise(began)) > 0.24
 

@@ -23,6 +23,7 @@ from tests.support.browser import page_at
 
 KEY = "ann@example.com"
 PATHS = ("/", "/livez", "/readyz", "/metrics", "/status", "/cluster", "/top", "/browse?view=type&name=user")
+PATHS += ("/traffic",)
 
 
 class User(ReplicatedActor[str]):

@@ -59,6 +59,7 @@ SERVICES = {
     "$actors": ("remote/service.py", "ActorService"),
     "$cluster": ("cluster/admin.py", ""),
     "$log": ("log/calls/read_barriers.py", "LogService"),
+    "$monitor": ("cluster/monitor.py", "MonitorService"),
     "$probes": ("cli/node/services.py", "Probes"),
     "$raft": ("cli/node/services.py", "Introspection"),
 }

@@ -201,6 +201,7 @@ DENIED_OPERATIONS = {
     "$actors": "watch group hosting",
     "$cluster": "status change transfer snapshot chains",
     "$log": "read",
+    "$monitor": "traffic",
     "$probes": "spawn",
     "$raft": "status log digest snapshot",
     "$replicas": """

@@ -1,0 +1,99 @@
+"""MONITOR-1: any member's web page shows the traffic of the whole cluster."""
+
+from __future__ import annotations
+
+import json
+import math
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from casty import Actor, ActorFailedError, Context, DistributedActorSystem
+from casty.cluster import monitor
+from casty.cluster.system import parts_of
+from casty.cluster.traffic import CLASS_FIELDS, CLASSES_MAX, LABEL_MAX
+from casty.monitoring.traffic import cluster_traffic, parse_traffic
+from tests.cli.test_jobs import Ship, enqueue, setup
+from tests.cluster.harness import client, cluster, leader_of, meshed, others
+from tests.monitoring.test_failures import FAIL, IT
+from tests.replicated import scripts
+
+VALID = {"boot": bytes(16), "time": 1.0, "messages": 1, "failures": 0, "commits": 0, "commit_seconds": 0.0}
+
+
+class Room(Actor[str]):
+    def __init__(self, key: str, lease: object) -> None:
+        pass
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        if msg != "hello":
+            raise ValueError(msg)
+        ctx.reply(msg)
+
+
+async def traffic_at(system: DistributedActorSystem) -> dict[str, Any]:
+    return await cluster_traffic(parts_of(system))
+
+
+@pytest.mark.extended
+async def test_a_follower_counts_the_traffic_of_members_and_hosts_that_have_no_http_port() -> None:
+    """MONITOR-1."""
+    async with cluster() as systems, client(systems[0], node_id="host") as host:
+        for system in systems:
+            setup(system)
+            scripts.setup(system)
+        host.distribute("room", Room)
+        await meshed(host, *systems)
+        leader = await leader_of(systems)
+        follower, other = others(systems, leader)
+        await host.ref("room/1", Room).ask("hello")
+        before = await traffic_at(follower)
+
+        await host.ref("room/1", Room).ask("hello")
+        for message in (scripts.ADD, scripts.ADD, FAIL):
+            with suppress(ActorFailedError):
+                await follower.ref("it/ann", scripts.Scripted).ask(message)
+        await enqueue(follower, 1, Ship(), Ship())
+        await other.shutdown()
+        traffic = await traffic_at(follower)
+
+        nodes = traffic["nodes"]
+        counted = nodes[leader.node_id]
+        assert (counted["classes"][IT]["messages"], counted["failures"]) == (3, 1)
+        assert counted["commits"] > 0
+        assert counted["boot"] == before["nodes"][leader.node_id]["boot"]
+        assert nodes["host"]["messages"] == 1
+        assert sum(node["classes"].get(IT, {}).get("actors", 0) for node in nodes.values()) == 1
+        assert (traffic["waiting_jobs"], traffic["missing"]) == (2, [other.node_id])
+        assert "it/ann" not in repr(traffic)
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        None,
+        [VALID],
+        VALID | {"boot": "text"},
+        VALID | {"messages": math.nan},
+        VALID | {"time": math.inf},
+        VALID | {"failures": -1},
+        VALID | {"commits": "many"},
+        VALID | {"classes": {1: {}}},
+        VALID | {"classes": {"Room": []}},
+    ],
+)
+async def test_a_malformed_reply_counts_as_no_answer(reply: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    """MONITOR-1."""
+    monkeypatch.setattr(monitor, "read_traffic", lambda host, stored: reply)
+    async with cluster(2) as (n1, _):
+        assert (await traffic_at(n1))["missing"] == ["n2"]
+
+
+def test_an_oversized_reply_is_truncated() -> None:
+    statistics = dict.fromkeys(CLASS_FIELDS, 1) | {"unknown": "text"}
+    classes = {f"{number}{'x' * 1000}": statistics for number in range(1000)}
+    parsed = parse_traffic(VALID | {"classes": classes, "unknown": "text"})
+    assert len(parsed["classes"]) == CLASSES_MAX
+    assert max(len(label.encode()) for label in parsed["classes"]) == LABEL_MAX
+    assert "unknown" not in json.dumps(parsed, default=bytes.hex)
