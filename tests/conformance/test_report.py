@@ -13,6 +13,7 @@ import xml.etree.ElementTree as ET
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import pytest
 
 from conformance.cases import load
@@ -27,7 +28,6 @@ from conformance.report.results import badge, read_results
 from conformance.report.text import failure, printable
 from tests.conformance.nodes import casty, conformance_run, fake_node, suite
 from tests.conformance.pages import Outline
-from tests.conformance.schemas import validation_errors
 from tests.support.needs import browser
 
 pytestmark = pytest.mark.processes
@@ -54,7 +54,7 @@ def found(folder: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_results_file_matches_its_schema(found: dict[str, Any]) -> None:
-    assert validation_errors(found, SCHEMA) == []
+    jsonschema.validate(found, SCHEMA)
     assert [each["verdict"] for each in found["safety"]] == ["not tested", "FAIL", *["not tested"] * 3]
     assert found["summary"] == {"PASS": 1, "FAIL": 1, "UNSUPPORTED": 1}
     assert (found["verdict"], found["impl"], found["seed"]) == (
@@ -67,17 +67,20 @@ def test_results_file_matches_its_schema(found: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "path", "keyword"),
     [
-        ({"status": 7}, "$.status is 7"),
-        ({"seed": 5}, "$.seed is 5, not of type string"),
-        ({"scale": 0}, "$.scale is 0, not more than 0"),
-        ({"mood": 1}, "$ has mood"),
-        ({"outcomes": [{}]}, "$.outcomes[0] lacks case"),
+        ({"status": 7}, "$.status", "enum"),
+        ({"seed": 5}, "$.seed", "type"),
+        ({"scale": 0}, "$.scale", "exclusiveMinimum"),
+        ({"mood": 1}, "$", "additionalProperties"),
+        ({"outcomes": [{}]}, "$.outcomes[0]", "required"),
     ],
 )
-def test_schema_rejects_invalid_results(found: dict[str, Any], changed: dict[str, Any], said: str) -> None:
-    assert any(each.startswith(said) for each in validation_errors(found | changed, SCHEMA))
+def test_schema_rejects_invalid_results(
+    found: dict[str, Any], changed: dict[str, Any], path: str, keyword: str
+) -> None:
+    errors = jsonschema.Draft202012Validator(SCHEMA).iter_errors(found | changed)
+    assert {(error.json_path, error.validator) for error in errors} == {(path, keyword)}
 
 
 def test_junit_holds_each_case_and_the_text_of_each_failure(folder: Path) -> None:
@@ -113,7 +116,7 @@ def test_a_missing_tool_makes_every_report_incomplete(
     assert "conforms" not in ended.out
 
     found = read_results(out)
-    assert validation_errors(found, SCHEMA) == []
+    jsonschema.validate(found, SCHEMA)
     assert (found["verdict"], found["safety"][-1]["verdict"]) == ("incomplete", "incomplete")
     made = json.loads((out / "badge.json").read_text(encoding="utf-8"))
     assert (made["message"], made["color"]) == ("1 of 2 selected, incomplete", "yellow")
