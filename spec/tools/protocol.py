@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+from pydantic_core import to_json
 
 SCALARS = ("u63", "u64", "bool", "str", "bin", "bin16", "value")
 FRAME_NAMES = ("actor", "node", "empty", "any")
@@ -181,49 +184,59 @@ class Protocol:
         return tuple(shape for type in self.types for shape in type.shapes)
 
 
+_PROTOCOL = TypeAdapter(Protocol)
+
+
 def load(path: Path) -> Protocol:
-    """Parse `protocol.toml`. Raise `ValueError` if a key is missing or unknown."""
+    """Parse `protocol.toml`.
+
+    Raises:
+        ValueError: The file is not valid TOML, or a key is missing, unknown or has a value of the wrong type.
+    """
     try:
-        return _protocol(tomllib.loads(path.read_text(encoding="utf-8")))
-    except (KeyError, TypeError) as error:
+        document = _rearrange(tomllib.loads(path.read_text(encoding="utf-8")))
+    except KeyError as error:
+        raise ValueError(f"{path.name}: the key {error} is missing") from error
+    except (TypeError, ValueError) as error:
         raise ValueError(f"{path.name}: {error}") from error
+    try:
+        # Strict mode builds dataclasses and tuples only from JSON. Lax mode would accept `true` as a number.
+        return _PROTOCOL.validate_json(to_json(document), strict=True, extra="forbid")
+    except ValidationError as error:
+        problems = [f"{path.name}: {_locate(document, each['loc'])}: {each['msg']}" for each in error.errors()]
+        raise ValueError("\n".join(problems)) from error
 
 
-def _protocol(raw: Mapping[str, Any]) -> Protocol:
-    return Protocol(
-        version=raw["protocol"]["version"],
-        frame=tuple(FramePart(**part) for part in raw["frame"]["fields"]),
-        limits=tuple(Limit(name=name, **limit) for name, limit in raw["limits"].items()),
-        types=tuple(_type(entry) for entry in raw["types"]),
-        reserved=tuple((int(id), why) for id, why in raw["reserved_types"].items()),
-        structs=tuple(Struct(**_with_fields(entry)) for entry in raw["structs"]),
-        extensions=tuple(Extension(**entry) for entry in raw["extensions"]),
-        errors=tuple(Error(**entry) for entry in raw["errors"]),
-        ask_errors=tuple(AskError(**entry) for entry in raw["ask_errors"]),
-        rules=tuple(_rule(entry) for entry in raw["rules"]),
-    )
+def _rearrange(tables: dict[str, Any]) -> dict[str, Any]:
+    """Give the tables of `protocol.toml` the layout of `Protocol`, in place, and return them."""
+    tables["version"] = tables.pop("protocol")["version"]
+    tables["frame"] = tables["frame"]["fields"]
+    tables["limits"] = [{"name": name, **limit} for name, limit in tables["limits"].items()]
+    tables["reserved"] = [(int(id), why) for id, why in tables.pop("reserved_types").items()]
+    for entry in tables["types"]:
+        names = entry.get("forms", [])
+        entry["forms"] = entry.pop("form", [])
+        if names != [form["name"] for form in entry["forms"]]:
+            raise ValueError(f"type {entry['name']}: forms = {names} does not match the forms below it")
+    return tables
 
 
-def _type(entry: Mapping[str, Any]) -> Type:
-    forms = tuple(Form(**_with_fields(form)) for form in entry.get("form", ()))
-    if tuple(entry.get("forms", ())) != tuple(form.name for form in forms):
-        raise KeyError(f"type {entry['name']}: forms = {entry.get('forms')} does not match the forms below it")
-    known = {"id", "name", "frame_name", "about", "reply", "payload"}
-    plain = {key: value for key, value in entry.items() if key not in ("form", "forms", "fields")}
-    if unknown := plain.keys() - known:
-        raise KeyError(f"type {entry['name']}: unknown keys {sorted(unknown)}")
-    return Type(**plain, fields=_fields(entry), forms=forms)
+def _locate(document: dict[str, Any], location: Sequence[int | str]) -> str:
+    """Format the location of a validation error so that it can be searched for, as in ``rules[VOTE-2].level``.
 
-
-def _rule(entry: Mapping[str, Any]) -> Rule:
-    plain: dict[str, Any] = {**entry, "clauses": tuple(entry.get("clauses", ()))}
-    return Rule(**plain)
-
-
-def _with_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
-    return {**entry, "fields": _fields(entry)}
-
-
-def _fields(entry: Mapping[str, Any]) -> tuple[Field, ...]:
-    fields: Iterable[dict[str, Any]] = entry.get("fields", ())
-    return tuple(Field(**{**field, "enum": tuple(field.get("enum", ()))}) for field in fields)
+    An entry without a name, id or code is identified by its position, counted from 0.
+    """
+    text = ""
+    value: Any = document
+    for step in location:
+        if isinstance(step, str):
+            text += f".{step}"
+            value = value.get(step)
+            continue
+        value = value[step]
+        match value:
+            case {"name": label} | {"id": label} | {"code": label}:
+                text += f"[{label}]"
+            case _:
+                text += f"[{step}]"
+    return text.removeprefix(".")

@@ -13,6 +13,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import msgpack
 import pytest
 
@@ -151,9 +152,11 @@ def ensured(folder: Path) -> Path:
             'forms = ["hello"]',
             "type PEER_LIST: forms = ['hello'] does not match the forms below it",
         ),
-        ('name = "found", type', 'nam = "found", type', "unexpected keyword argument 'nam'"),
+        ('name = "found", type', 'nam = "found", type', ".nam: Unexpected keyword argument"),
+        ('id = "VOTE-2"\nlevel = "MUST"', 'id = "VOTE-2"', "rules[VOTE-2].level: Field required"),
+        ("value = 1024\n", "value = true\n", "limits[peers_max].value: Input should be a valid integer"),
         ("clauses 1 to 3 do", "FORM-99 does", "rule HELLO-11: expected no rule FORM-99"),
-        ("reserved_types", "reserved_tipes", "protocol.toml: 'reserved_types'"),
+        ("reserved_types", "reserved_tipes", "protocol.toml: the key 'reserved_types' is missing"),
     ],
 )
 def test_a_source_that_contradicts_itself_is_refused(old: str, new: str, problem: str, tmp_path: Path) -> None:
@@ -252,51 +255,13 @@ def test_the_cddl_defines_each_name_once() -> None:
     )
 
 
-def invalid_by(schema: dict[str, Any], value: Any, root: dict[str, Any], place: str = "$") -> list[str]:
-    """Validate `value` against the subset of JSON Schema that the vectors use, and return the violations."""
-    if "$ref" in schema:
-        return invalid_by(root["$defs"][schema["$ref"].removeprefix("#/$defs/")], value, root, place)
-    if "oneOf" in schema:
-        fits = [one for one in schema["oneOf"] if not invalid_by(one, value, root, place)]
-        return [] if len(fits) == 1 else [f"{place}: {value!r:.60} fits {len(fits)} of the alternatives"]
-    wrong: list[str] = []
-    kinds = {"object": dict, "array": list, "string": str, "integer": int, "boolean": bool, "null": type(None)}
-    expected = schema.get("type", [])
-    types = [kinds[kind] for kind in ([expected] if isinstance(expected, str) else expected)]
-    if types and type(value) not in types:
-        return [f"{place}: {value!r:.60} is no {expected}"]
-    if "const" in schema and value != schema["const"]:
-        wrong.append(f"{place}: {value!r:.60} is not {schema['const']!r}")
-    if "enum" in schema and value not in schema["enum"]:
-        wrong.append(f"{place}: {value!r:.60} is none of the choices")
-    if "pattern" in schema and not re.search(schema["pattern"], value):
-        wrong.append(f"{place}: {value!r:.60} is not like {schema['pattern']}")
-    if isinstance(value, list):
-        if len(value) < schema.get("minItems", 0) or len(value) > schema.get("maxItems", len(value)):
-            wrong.append(f"{place}: {len(value)} items")
-        for at, item in enumerate(value):
-            wrong += invalid_by(schema.get("items", {}), item, root, f"{place}[{at}]")
-    if isinstance(value, dict):
-        properties = schema.get("properties", {})
-        wrong += [f"{place}.{name} is missing" for name in schema.get("required", []) if name not in value]
-        for name, item in value.items():
-            other = schema.get("additionalProperties", {})
-            if name not in properties and other is False:
-                wrong.append(f"{place}.{name} is not expected")
-            elif not re.search(schema.get("propertyNames", {}).get("pattern", ""), name):
-                wrong.append(f"{place}.{name} cannot be called that")
-            else:
-                wrong += invalid_by(properties.get(name, other), item, root, f"{place}.{name}")
-    return wrong
-
-
 @pytest.mark.parametrize(
     "path", sorted((SPEC / "vectors").glob("*/*.json")), ids=lambda path: f"{path.parent.name}-{path.stem}"
 )
 def test_the_vector_files_match_their_schema(path: Path) -> None:
     """Test suites in other languages can rely on the JSON schema of the vector files."""
     schema = json.loads((SPEC / "schemas" / "vectors.json").read_text())
-    assert invalid_by(schema, json.loads(path.read_text()), schema) == []
+    jsonschema.validate(json.loads(path.read_text()), schema)
 
 
 # Vectors.
