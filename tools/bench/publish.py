@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.chart import Bar, Section, chart_of, rounded
+from bench.chart import Bar, Section, rounded, write_chart
 from bench.results import Figure, Result
 from bench.systems import BASELINE, CASTY, ROOT
 from bench.table import format_duration, title_of
@@ -53,7 +53,7 @@ def publish(measured: Mapping[str, Section], root: Path = ROOT) -> None:
         )
         page.write_text(text, encoding="utf-8")
     (root / RESULTS).write_text(json.dumps(sections, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
-    (root / CHART).write_text(chart_of(sections), encoding="utf-8")
+    write_chart(sections, root / CHART)
 
 
 def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
@@ -65,14 +65,20 @@ def block_of(marker: str, sections: Mapping[str, Section]) -> Iterator[str]:
 
 
 def _rates(sections: Sequence[Section]) -> Iterator[str]:
-    yield "| workload | throughput (ops/s) | median latency | p99 latency | leader CPU per op |"
-    yield "|---|---|---|---|---|"
+    """Yield a table of Casty's results beside those of the other systems, and the notes on how they ran."""
+    yield "| workload | ops/s | median latency | p99 latency | leader CPU per op | other systems (ops/s) |"
+    yield "|---|---|---|---|---|---|"
     for section in sections:
         for title, bars in section["panels"].items():
-            bar = bars[CASTY.name]
-            yield f"| {title} | {rounded(bar['rate'])} | {bar['median']} | {bar['p99']} | {bar['leader']} |"
+            ours = bars[CASTY.name]
+            others = [f"{name} {rounded(bar['rate'])}" for name, bar in bars.items() if name != CASTY.name]
+            cells = (title, rounded(ours["rate"]), ours["median"], ours["p99"], ours["leader"])
+            yield f"| {' | '.join(cells)} | {'<br>'.join(others)} |"
+    setup, *peer_notes = dict.fromkeys(note for section in sections for note in section["notes"])
     yield ""
-    yield f"{sections[0]['notes'][0]}."
+    yield f"{setup}."
+    yield ""
+    yield from (f"- {note}." for note in peer_notes)
 
 
 def _figures(sections: Sequence[Section]) -> Iterator[str]:
