@@ -1,4 +1,4 @@
-"""Tests that run the README's three programs as scripts, the way a reader would."""
+"""Tests that run the programs of the README and the manual's home page as scripts, the way a reader would."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 
 from tests.examples.terminal import FREE_PORTS, KILLED, output_of, running
 from tests.project.test_docs import BLOCK, README, blocks
+from tests.support import DOCS
 
 pytestmark = pytest.mark.processes
 
@@ -43,6 +44,15 @@ async def test_durable_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> N
         await crashing.wait_for_exit(-9)
         assert crashing.output == "50\n"
     assert await output_of("python bank.py", tmp_path) == "100"
+
+
+async def test_home_page_example_prints_what_the_page_shows(tmp_path: Path) -> None:
+    page = (DOCS / "index.md").read_text()
+    ((_, code, _),) = BLOCK.findall(page)
+    (tmp_path / "bank.py").write_text(code)
+    first, second = re.findall(r"^\$ (python .*)\n(.*)", page, re.MULTILINE)
+    for command, output in (first, second):
+        assert await output_of(command, tmp_path) == output
 
 
 async def test_cluster_keeps_its_state_when_the_leader_is_killed(tmp_path: Path) -> None:

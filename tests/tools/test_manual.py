@@ -36,7 +36,7 @@ def test_the_glossary_is_sorted_and_each_term_is_used_where_it_points() -> None:
 def test_lists_make_the_contents_and_links_lead_to_pages_of_the_site(tmp_path: Path) -> None:
     root, site = tmp_path.resolve() / "repository", tmp_path / "site"
     files = {
-        "casty/docs/index.md": "- [Tasks](guides/index.md): …\n- [Rules](../../spec/README.md): …",
+        "casty/docs/index.md": "## Use\n- [Tasks](guides/index.md)\n## Build\n- [Rules](../../spec/README.md)",
         "casty/docs/guides/index.md": "- [Z](z.md): first\n- [B](b.md): second",
         "casty/docs/guides/a.md": "[x](../../../spec/README.md#x) [y](../deploy) [z](gone.md) `f[T](x)`",
         "casty/docs/guides/b.md": "```python\nf[T](x)\n```",
@@ -50,7 +50,10 @@ def test_lists_make_the_contents_and_links_lead_to_pages_of_the_site(tmp_path: P
     pages = Site(root)
     pages.write(site)
     assert pages.problems == ["casty/docs/guides/a.md: gone.md does not exist"]
-    assert "Tasks </guides/index.md>\nRules </spec/README.md>\n```" in (site / "index.md").read_text()
+    assert re.findall(r":caption: (.*)\n\n(.*)\n```", (site / "index.md").read_text()) == [
+        ("Use", "Tasks </guides/index.md>"),
+        ("Build", "Rules </spec/README.md>"),
+    ]
     assert "Z </guides/z.md>\nB </guides/b.md>\n/guides/a.md\n```" in (site / "guides/index.md").read_text()
     assert "(../spec/README.md#x) [y](../source/casty/docs/deploy.md)" in (site / "guides/a.md").read_text()
     assert "(deploy/node.service.md)" in (site / "source/casty/docs/deploy.md").read_text()

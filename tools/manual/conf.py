@@ -16,6 +16,7 @@ extensions = [
     "sphinx.ext.intersphinx",
     "sphinx.ext.napoleon",
     "sphinx.ext.viewcode",
+    "sphinx_copybutton",
 ]
 source_suffix = {".md": "markdown"}
 
@@ -42,6 +43,13 @@ else:
 add_module_names = False
 maximum_signature_line_length = 80
 toc_object_entries_show_parents = "hide"
+
+# In a block with prompts, such as "$ " or "n1# ", only the commands are copied. Pygments does not recognize
+# the second kind, so its markup cannot tell commands from output.
+copybutton_prompt_text = r"\w*\$ |\w+# "
+copybutton_prompt_is_regexp = True
+copybutton_line_continuation_character = "\\"
+copybutton_selector = "div.highlight:not(.source) pre"  # a source file has a download link instead
 
 html_theme = "furo"
 html_title = f"Casty {release}"

@@ -3,7 +3,7 @@
 The pages have no directives, so that they read well without the site. This module adds what Sphinx needs:
 
 - The table of contents. In an index page, each list item that starts with a link makes its target a child.
-  Unlisted pages come last under the nearest index page.
+  Unlisted pages come last under the nearest index page. The headings of the home page group the sidebar.
 - A page for each source file and folder that is linked to.
 - autodoc directives, in place of each block of the language `api`.
 """
@@ -15,6 +15,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from pygments import highlight
 from pygments.formatters import HtmlFormatter
@@ -30,6 +31,18 @@ IMAGES = (".svg", ".png")
 CODE = r"(?P<code>^ *(?P<fence>`{3,}).*?^ *(?P=fence)$|(?P<ticks>`+)[^`]+(?P=ticks))"
 LINK = re.compile(rf"{CODE}|\]\((?![a-z]+:|#)(?P<path>[^)#\s]+)(?P<anchor>#[^)\s]*)?\)", re.S | re.M)
 LISTED = re.compile(r"^(?:-|\d+\.) \[([^]]+)\]\(([^)#:]+\.md)\)", re.M)
+HEADING = re.compile(r"^## (.+)$", re.M)
+
+
+class Entry(NamedTuple):
+    """A page's position in the table of contents."""
+
+    parent: Path
+    """The index page that lists the page."""
+    title: str | None = None
+    """The page's title in the sidebar, or None to use its own."""
+    group: str | None = None
+    """The caption above the page in the sidebar. Only the children of the home page can have one."""
 
 
 class Site:
@@ -54,23 +67,32 @@ class Site:
         docs = self.home.parent
         return path.relative_to(docs if path.is_relative_to(docs) else self.root)
 
-    def contents(self) -> dict[Path, tuple[Path, str | None]]:
-        """Map each page, in reading order, to the index page that lists it and its title there."""
-        found: dict[Path, tuple[Path, str | None]] = {}
+    def contents(self) -> dict[Path, Entry]:
+        """Map each page, in reading order, to its position in the table of contents."""
+        found: dict[Path, Entry] = {}
         indexes = [page for page in self.pages if page.name in INDEXES and page != self.home]
         for index in (*sorted(indexes, key=lambda page: -len(page.parts)), self.home):
-            for title, link in LISTED.findall(index.read_text(encoding="utf-8")):
-                page = (index.parent / link).resolve()
-                is_below = index == self.home or page.is_relative_to(index.parent)
-                if is_below and page in self.pages and page != index:
-                    found.setdefault(page, (index, None if title.endswith(".md") else title.replace("`", "")))
+            for page, entry in self._listed(index):
+                found.setdefault(page, entry)
         for page in self.pages:
             above = (folder / name for folder in page.parents for name in INDEXES)
             if page != self.home:
-                found.setdefault(
-                    page, (next((i for i in above if i in indexes and i != page), self.home), None)
-                )
+                nearest = next((index for index in above if index in indexes and index != page), self.home)
+                found.setdefault(page, Entry(nearest))
         return found
+
+    def _listed(self, index: Path) -> Iterator[tuple[Path, Entry]]:
+        """Yield the pages that `index` lists. Only the home page can list a page outside its own folder."""
+        text = index.read_text(encoding="utf-8")
+        is_home = index == self.home
+        for item in LISTED.finditer(text):
+            label, link = item.groups()
+            page = (index.parent / link).resolve()
+            is_below = is_home or page.is_relative_to(index.parent)
+            if is_below and page in self.pages and page != index:
+                title = None if label.endswith(".md") else label.replace("`", "")
+                headings = HEADING.findall(text, 0, item.start())
+                yield page, Entry(index, title, headings[-1] if is_home and headings else None)
 
     def write(self, folder: Path) -> None:
         """Write the Sphinx sources to `folder`: every page, plus the images and source files that
@@ -86,16 +108,22 @@ class Site:
             if path.is_file() and path.suffix != ".md":
                 shutil.copy(path, target.with_suffix(""))  # for the download link
             text = self._page(path) if path.suffix == ".md" else "\n".join(self._source(path))
-            children = [
-                f"{title} </{self.place(page)}>" if title else f"/{self.place(page)}"
-                for page, (index, title) in contents.items()
-                if index == path
-            ]
-            if children:
-                text += "\n".join(["\n\n```{toctree}", ":hidden:", "", *children, "```\n"])
+            text += "".join(self._toctrees(path, contents))
             if path not in self.pages:
                 text = f"---\norphan: true\nnosearch: true\n---\n{text}"
             target.write_text(text, encoding="utf-8")
+
+    def _toctrees(self, index: Path, contents: dict[Path, Entry]) -> Iterator[str]:
+        """Yield a hidden `toctree` directive for each group of the pages that `index` lists."""
+        groups: dict[str | None, list[str]] = {}
+        for page, entry in contents.items():
+            if entry.parent == index:
+                target = f"/{self.place(page)}"
+                line = f"{entry.title} <{target}>" if entry.title else target
+                groups.setdefault(entry.group, []).append(line)
+        for group, lines in groups.items():
+            caption = [f":caption: {group}"] if group else []
+            yield "\n".join(["\n\n```{toctree}", ":hidden:", *caption, "", *lines, "```\n"])
 
     def _link(self, page: Path, path: Path) -> str:
         if path not in self._wanted:
