@@ -34,8 +34,9 @@ SUITE_DATA = (
 IMPORTS = """
 from importlib import metadata
 from casty import *
-installed = {distribution.name for distribution in metadata.distributions()}
-assert installed == {"casty", "msgpack", "pip"}, installed
+installed = {distribution.name.lower() for distribution in metadata.distributions()}
+needed_by_rich = {"markdown-it-py", "mdurl", "pygments"}
+assert installed == {"casty", "msgpack", "pip", "rich", *needed_by_rich}, installed
 """
 
 

@@ -1,7 +1,7 @@
 """A reader for pcap files, and the types that it shares with the pcapng reader.
 
-No library is used because msgpack is the only runtime dependency, both formats are simple, and no pure-Python
-library reassembles TCP streams, which is most of the work. The tests compare the results with tshark's.
+No library is used because scapy is licensed under the GPL, both formats are simple, and most of the work is
+reassembling TCP streams. The tests compare the results with tshark's.
 """
 
 from __future__ import annotations
