@@ -32,11 +32,15 @@ SUITE_DATA = (
 )
 
 IMPORTS = """
+import sys
 from importlib import metadata
 from casty import *
 installed = {distribution.name.lower() for distribution in metadata.distributions()}
 needed_by_rich = {"markdown-it-py", "mdurl", "pygments"}
 assert installed == {"casty", "msgpack", "pip", "rich", *needed_by_rich}, installed
+providers = metadata.packages_distributions()
+loaded = {name for module in list(sys.modules) for name in providers.get(module, ())}
+assert loaded == {"casty", "msgpack"}, loaded
 """
 
 
@@ -181,6 +185,8 @@ def check_library(python: Path, folder: Path) -> None:
     """Run the installed library: its public names, a node, the README and the tutorial."""
     run(python, "-c", IMPORTS, cwd=folder)
     run(python.with_name("casty"), "--version", cwd=folder, prints=__version__)
+    # This command imports rich before it finds that the file is missing.
+    run(python.with_name("casty"), "backup", "--verify", "missing", cwd=folder, status=78, prints="missing")
     check_missing_extra(python, folder)
     for name in ("node", "readme", "tutorial"):
         (folder / name).mkdir()

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import Final, TextIO, override
+from typing import TextIO, override
 
 from rich.console import Console
 
 from casty.cli.console import is_coloured, is_live
-
-UNLIMITED_WIDTH: Final = 1_000_000
-"""The width of a file or pipe, in columns. No line is this long, so nothing is wrapped or left out."""
+from casty.cli.output import width_of
 
 
 class _Console(Console):
@@ -33,7 +31,7 @@ def open_console(stream: TextIO) -> Console:
     """
     return _Console(
         file=stream,
-        width=None if stream.isatty() else UNLIMITED_WIDTH,
+        width=width_of(stream),
         force_terminal=is_live(stream),
         force_interactive=is_live(stream),
         force_jupyter=False,

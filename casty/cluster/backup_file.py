@@ -140,7 +140,7 @@ def _with_progress(chunks: Iterable[bytes], total: int, on_progress: coverage.On
     for chunk in chunks:
         yield chunk
         done += len(chunk)
-        on_progress(f"indexing: {in_units(done)} of {in_units(total)}")
+        on_progress(f"indexing: {in_units(done)} of {in_units(total)}", done, total)
 
 
 def _merge_to_file(store: Store, scratch: Path | None, on_progress: coverage.OnProgress) -> OrderedMap:

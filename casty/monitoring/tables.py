@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from casty.base.text import in_units, printable
@@ -27,24 +27,16 @@ JOB_NUMBERS = {
 HOST_NUMBERS = ("SHARDS", "ACTORS")
 INDEX_NUMBERS = ("BUILT", "ACTORS")
 TOP_NUMBERS = ("MESSAGES", "SIZE")
-RED = "\x1b[31m"
-END = "\x1b[0m"
+NUMERIC_COLUMNS = frozenset(
+    (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *HOST_NUMBERS, *INDEX_NUMBERS, *TOP_NUMBERS)
+)
+"""The headings of the columns that are aligned to the right."""
 INDEXES = ("commit", "applied", "snapshot")
 
 
 def rows(report: Report) -> list[tuple[str, ...]]:
     """Return the status table: a header row, then one row per node."""
     return [HEADER, *(_row(report, node_id) for node_id in sorted([*report.members, *report.others]))]
-
-
-def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
-    """Yield the lines of the status table, optionally showing unhealthy members in red."""
-    cells = rows(report)
-    for row, line in zip(cells, aligned(cells), strict=True):
-        if is_coloured and row[0] in report.problems:
-            yield f"{RED}{line}{END}"
-        else:
-            yield line
 
 
 def _row(report: Report, node_id: str) -> tuple[str, ...]:
@@ -88,18 +80,6 @@ def _index(report: Report, index: int | None) -> str:
     if index is None or index < RESTORED_INDEX_MIN or len(starts) > 1:
         return _number(index)
     return f"…{index % 10**9:011,}"
-
-
-def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield the lines of a table with aligned columns. The first row is the header."""
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    for row in cells:
-        yield "  ".join(
-            cell.rjust(width)
-            if name in (*NUMBERS, *JOB_NUMBERS, *BACKLOG_NUMBERS, *HOST_NUMBERS, *INDEX_NUMBERS, *TOP_NUMBERS)
-            else cell.ljust(width)
-            for name, cell, width in zip(cells[0], row, widths, strict=True)
-        ).rstrip()
 
 
 def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:

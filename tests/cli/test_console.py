@@ -12,7 +12,6 @@ from typing import TextIO
 
 import pytest
 
-from casty.cli.admin import progress
 from casty.cli.console import EXIT_IO, argument, complain, is_coloured, json_text, program
 from casty.cli.demo.view import LiveView, PlainView, Row, open_view
 
@@ -70,18 +69,6 @@ def test_the_live_view_restores_the_cursor() -> None:
     terminal = Terminal()
     LiveView(terminal).close()
     assert terminal.getvalue() == "\x1b[?25l\x1b[?25h"
-
-
-def test_progress_is_redrawn_in_place_and_finally_cleared(monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal = Terminal()
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr(sys, "stderr", terminal)
-    monkeypatch.setattr(progress, "REDRAW_SECONDS", 0)
-    with progress.ProgressLine() as line:
-        for applied in (3, 8, 10):
-            line.show(progress.snapshot_progress({"node": "a", "applied": applied}, 10))
-    drawn = terminal.getvalue().split("\r\x1b[K")
-    assert drawn == ["", "a has 7 entries left to apply", "a has 2 entries left to apply", ""]
 
 
 def broken_pipe() -> TextIO:

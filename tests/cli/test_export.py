@@ -100,7 +100,7 @@ def file_names(folder: Path) -> list[str]:
 def during_export(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
     """Call `action` each time that the export reports an inserted actor or row."""
 
-    def show(_: object, text: str) -> None:
+    def show(_: object, text: str, *counts: int) -> None:
         if text.startswith("exporting"):
             action()
 

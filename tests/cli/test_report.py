@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from casty.cli.admin.status import format_report
 from casty.monitoring.diagnosis import conclusions
 from casty.monitoring.report import Report, State
-from casty.monitoring.tables import table
 
 NUMBERS = {"term": 3, "commit": 9, "applied": 9, "snapshot": 0}
 
@@ -162,12 +162,16 @@ def test_a_cluster_that_has_not_formed_says_what_is_missing() -> None:
     assert text(Report({})) == "No node answers."
 
 
-def test_the_table_shows_a_member_without_answer_in_red() -> None:
-    lines = [*table(Report(cluster("n1", n2=None)), is_coloured=True)]
+def table(report: Report) -> list[str]:
+    return format_report(report, "").partition("\n\n")[0].splitlines()
+
+
+def test_the_table_shows_a_member_without_answer() -> None:
+    lines = table(Report(cluster("n1", n2=None)))
     assert [line.split() for line in lines] == [
         ["NODE", "ROLE", "STATE", "TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT", "DISK", "VERSION", "ADDRESS"],
         ["n1", "leader", "ok", "3", "9", "9", "0", "0", "yes", "-", "n1:1"],
-        ["\x1b[31mn2", "voter", "does", "not", "answer", "-", "-", "-", "-", "-", "-", "-", "n2:1\x1b[0m"],
+        ["n2", "voter", "does", "not", "answer", "-", "-", "-", "-", "-", "-", "-", "n2:1"],
     ]
 
 
@@ -255,15 +259,15 @@ def test_the_table_leaves_out_the_digits_that_all_long_indexes_share() -> None:
     nodes = cluster("n1", "n2")
     nodes["n1"] |= {"commit": start + 4, "applied": start + 4, "snapshot": start}
     nodes["n2"] |= {"commit": 0, "applied": 0}
-    assert [line.split()[-7:-3] for line in table(Report(nodes, start + 4), is_coloured=False)][1:] == [
+    assert [line.split()[-7:-3] for line in table(Report(nodes, start + 4))][1:] == [
         ["…061,000,127", "…061,000,127", "0", "…061,000,123"],
         ["0", "0", "all", "0"],
     ]
     nodes["n1"] |= {"snapshot": start - 10**9}
-    assert "1,798,270,061,000,123" in [*table(Report(nodes), is_coloured=False)][1]
+    assert "1,798,270,061,000,123" in table(Report(nodes))[1]
 
 
 def test_report_omits_an_unreachable_node_known_only_from_a_stale_configuration() -> None:
     report = Report({**cluster("n1", "n2"), "n3": answer("n3", rows("n3", "n4"), None, term=2), "n4": None})
-    assert [line.split()[0] for line in table(report, is_coloured=False)] == ["NODE", "n1", "n2", "n3"]
+    assert [line.split()[0] for line in table(report)] == ["NODE", "n1", "n2", "n3"]
     assert "n4" not in text(report)

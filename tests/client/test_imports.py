@@ -1,4 +1,4 @@
-"""A client process does not load the server. import-linter cannot see the lazy imports of `casty` itself."""
+"""A client does not load the server, and a node does not load rich. import-linter cannot see lazy imports."""
 
 from __future__ import annotations
 
@@ -16,6 +16,14 @@ from casty import TLS, Client, Query, ReplicatedActor, Table, connect, connect_b
 print(*sys.modules)
 """
 
+NODE_PROGRAM = """
+import sys
+from casty import *
+from casty.cli.main import main
+assert main(["node", "--expected-cluster-size=1", "--exit-on-eof"]) == 0
+print(*sys.modules)
+"""
+
 
 @pytest.mark.extended
 def test_importing_the_client_does_not_load_the_server() -> None:
@@ -25,4 +33,14 @@ def test_importing_the_client_does_not_load_the_server() -> None:
     output = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=ROOT, text=True, timeout=60)
     loaded = set(output.split())
     assert "casty.client.blocking" in loaded
-    assert not loaded & server
+    assert not loaded & {*server, "rich"}
+
+
+@pytest.mark.extended
+def test_the_library_and_a_node_do_not_load_rich() -> None:
+    output = subprocess.check_output(
+        [sys.executable, "-c", NODE_PROGRAM], cwd=ROOT, stdin=subprocess.DEVNULL, text=True, timeout=60
+    )
+    loaded = set(output.split())
+    assert "casty.cli.node.run" in loaded
+    assert "rich" not in loaded

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from casty.base.text import clipped, printable
 from casty.cli.admin.progress import run_scan
 from casty.cli.admin.repairs import ask, change_one, repair_for
-from casty.cli.console import complain
+from casty.cli.admin.tables import Block, TextTable, format_blocks
+from casty.cli.output import warn
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, ChangeRefusedError
 from casty.monitoring.diagnosis import outbox_summary
 from casty.monitoring.formatting import counted, duration
 from casty.monitoring.jobs import job_warnings
-from casty.monitoring.tables import aligned, backlog_rows, job_rows, top_rows
+from casty.monitoring.tables import backlog_rows, job_rows, top_rows
 from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX
 from casty.replicated.protocol.replies import display_error
@@ -94,11 +96,11 @@ async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -
         )
 
 
-def _print(answer: Message, lines: Callable[[Message], Iterator[str]], arguments: argparse.Namespace) -> None:
+def _print(answer: Message, lines: Callable[[Message], Iterator[Block]], arguments: argparse.Namespace) -> None:
     if arguments.json:
         print(json.dumps(answer))
     else:
-        print("\n".join(map(printable, lines(answer))))
+        print(format_blocks(lines(answer), sys.stdout))
 
 
 async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
@@ -112,7 +114,7 @@ async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -
         else:
             print(printable(address))
     if not count:
-        complain(f"casty actors: no stored actor has the prefix {f'{arguments.name}/{arguments.prefix}'!r}")
+        warn(f"casty actors: no stored actor has the prefix {f'{arguments.name}/{arguments.prefix}'!r}")
 
 
 # ------------------------------------------------------------------------------------- the answers as JSON
@@ -184,16 +186,16 @@ def _state_lines(actor: Message) -> Iterator[str]:
     yield from _more("  ", actor["timer_count"] - len(actor["timers"]))
 
 
-def _top_lines(top: Message) -> Iterator[str]:
+def _top_lines(top: Message) -> Iterator[Block]:
     tables = top_rows(top)
     yield f"The busiest actors on {top['node']}, in the last minute:"
     if top["busiest"]:
-        yield from aligned(tables["busiest"])
+        yield TextTable(tables["busiest"])
     else:
         yield "None."
     yield from ("", "The largest actors, with their rows and timers:")
     if top["largest"]:
-        yield from aligned(tables["largest"])
+        yield TextTable(tables["largest"])
     else:
         yield "None."
 
@@ -232,7 +234,7 @@ def _letter_lines(letters: list[Message], count: int, action: str, options: str)
     yield from (f"  casty actors {action} --{op} ID{options}" for op in ("retry", "drop"))
 
 
-def _class_lines(classes: Message, options: str) -> Iterator[str]:
+def _class_lines(classes: Message, options: str) -> Iterator[Block]:
     if not classes:
         yield "No jobs have been enqueued yet."
         return
@@ -244,21 +246,21 @@ def _class_lines(classes: Message, options: str) -> Iterator[str]:
     )
 
 
-def _statistics_lines(classes: Message) -> Iterator[str]:
-    yield from aligned(job_rows(classes))
+def _statistics_lines(classes: Message) -> Iterator[Block]:
+    yield TextTable(job_rows(classes))
     findings = [text for name, stats in classes.items() for text in job_warnings(name, stats)]
     findings += [f"{name} is at its rate limit." for name, stats in classes.items() if stats.get("throttled")]
     if findings:
         yield from ("", *findings)
 
 
-def _job_lines(answer: Message, name: str, options: str) -> Iterator[str]:
+def _job_lines(answer: Message, name: str, options: str) -> Iterator[Block]:
     stats = answer["classes"][name]
     jobs = answer["jobs"]
     yield from _statistics_lines(answer["classes"])
     if answer["backlogs"]:
         yield from ("", "Largest backlogs:")
-        yield from (f"  {line}" for line in aligned(backlog_rows(answer["backlogs"])))
+        yield TextTable(backlog_rows(answer["backlogs"]), indent=2)
     if jobs:
         yield from ("", "Unfinished jobs, oldest first:")
     for item in jobs:

@@ -25,8 +25,8 @@ from casty.base.addresses import has_key, is_reserved
 from casty.base.node_ids import NODE_ID_FORM, is_node_id
 from casty.cli.admin import revocation
 from casty.cli.admin.members import is_confirmed
-from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
+from casty.cli.output import say, warn
 from casty.errors import ChangeRefusedError
 from casty.network.roles import WORKER, Role
 from casty.network.scopes import JOB_PREFIX, Scope
@@ -102,12 +102,12 @@ def run_certificates(arguments: argparse.Namespace) -> int:
     """Run `casty certificates` and return its exit status."""
     try:
         for line in _make(Path(arguments.directory), arguments):
-            print(line)
+            say(line)
     except ChangeRefusedError as error:
-        complain(f"casty certificates: {error}")
+        warn(f"casty certificates: {error}")
         return EXIT_REFUSED
     except (ValueError, OSError) as error:
-        complain(f"casty certificates: {error}")
+        warn(f"casty certificates: {error}")
         return EXIT_USAGE if isinstance(error, ValueError) else EXIT_DISK
     return 0
 

@@ -14,12 +14,12 @@ from typing import Final
 from casty.archive.bucket import open_bucket
 from casty.base.disk import Disk
 from casty.base.platform import absolute
-from casty.cli.admin.archives import describe_position, parse_target, printable_lines
+from casty.cli.admin.archives import describe_position, parse_target
 from casty.cli.admin.export_tables import export_store
 from casty.cli.admin.interrupts import interrupt_on_sigterm
 from casty.cli.admin.progress import ProgressLine
-from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_USAGE
+from casty.cli.output import say, warn
 from casty.cluster.backup_file import open_archive, open_backup
 from casty.monitoring.formatting import counted
 
@@ -42,7 +42,7 @@ def run_export(arguments: argparse.Namespace) -> int:
         source = absolute(arguments.backup, "the backup") if target is None else open_bucket(arguments.backup)
         database_path = absolute(arguments.database, "the database")
     except ValueError as error:
-        complain(f"casty export: {error}")
+        warn(f"casty export: {error}")
         return EXIT_USAGE
     try:
         with (
@@ -64,17 +64,17 @@ def run_export(arguments: argparse.Namespace) -> int:
                 details.append(describe_position(position, target))
             summary = export_store(backup.data, database, line.show)
     except _ExportError as error:
-        complain(printable_lines(f"casty export: {error}"))
+        warn(f"casty export: {error}")
         return error.status
     contents = f"{counted(summary.actors, 'actor')} and {counted(summary.rows, 'table row')}"
-    print(f"{arguments.database}: exported {contents}, as of entry {backup.snapshot.last_included_index:,}")
-    print(*details, "Values are as stored: `migrate` has not been run.", sep="\n")
+    say(f"{arguments.database}: exported {contents}, as of entry {backup.snapshot.last_included_index:,}")
+    say(*details, "Values are as stored: `migrate` has not been run.")
     for column, exact_column in summary.exact_columns.items():
-        print(f"{column} cannot hold every value exactly; the exact text is in {exact_column}.")
+        say(f"{column} cannot hold every value exactly; the exact text is in {exact_column}.")
     for column in summary.mixed_columns:
-        print(f"{column} mixes numbers with other values, which SQLite ranks above every number.")
+        say(f"{column} mixes numbers with other values, which SQLite ranks above every number.")
     if backup.callback is not None:
-        print("The state of the apply callback is not exported, because only your application can decode it.")
+        say("The state of the apply callback is not exported, because only your application can decode it.")
     return 0
 
 

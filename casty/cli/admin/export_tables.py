@@ -9,11 +9,12 @@ from __future__ import annotations
 import sqlite3
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, count
 from typing import Final, NamedTuple
 
+from casty.archive.coverage import OnProgress
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable, text_of
 from casty.cli.admin.export_columns import Column
@@ -51,13 +52,13 @@ class Summary(NamedTuple):
     """The columns that hold both numbers and other values."""
 
 
-def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Callable[[str], None]) -> Summary:
+def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: OnProgress) -> Summary:
     """Create and fill the tables of an export. The caller commits.
 
     Args:
         data: The items of a verified store. Only the application's actors and their rows are read.
         database: An empty database.
-        on_progress: Called with a line of text for each actor and row.
+        on_progress: Called for each actor and row.
 
     Raises:
         ValueError: The store contains an actor or row that cannot be decoded.
@@ -66,10 +67,12 @@ def export_store(data: OrderedMap, database: sqlite3.Connection, on_progress: Ca
     actor_types = [_find_attributes(data, name, on_progress) for name in inspection.actor_types(data)]
     summary = Summary(sum(each.actors for each in actor_types), sum(each.rows for each in actor_types), {}, [])
     statements = _create_tables(database, actor_types, summary)
-    done = count(1)
+    total = summary.actors + summary.rows
+    numbers = count(1)
 
     def advance() -> None:
-        on_progress(f"exporting: {next(done):,} of {summary.actors + summary.rows:,} actors and rows")
+        done = next(numbers)
+        on_progress(f"exporting: {done:,} of {total:,} actors and rows", done, total)
 
     for actor_type in actor_types:
         inserts = statements[actor_type.name]
@@ -116,7 +119,7 @@ class _ActorType:
     rows: int = 0
 
 
-def _find_attributes(data: OrderedMap, name: str, on_progress: Callable[[str], None]) -> _ActorType:
+def _find_attributes(data: OrderedMap, name: str, on_progress: OnProgress) -> _ActorType:
     """Scan the actors of the type `name` and their rows, to count them and summarize their values."""
     found = _ActorType(name)
 

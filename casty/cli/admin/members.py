@@ -5,12 +5,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
 from casty.base.stalls import POLL_SECONDS_MAX
 from casty.base.threads import run_in_thread
 from casty.cli.admin.progress import ProgressLine
 from casty.cli.admin.status import fetch_cluster_report, fetch_report, format_report
+from casty.cli.output import say
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError, CommitUncertainError
 from casty.log.calls.leader_route import PAUSE_SECONDS
@@ -23,7 +25,7 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
     report = await _require_reachable_leader(system)
     change = _requested(arguments, report.members)
     if arguments.change in ("remove", "demote") and (warning := loss_of_tolerance(report, arguments.node)):
-        print(warning)
+        say(warning)
         await confirm(arguments)
     try:
         await _change_with_progress(system, change, arguments.timeout)
@@ -42,12 +44,18 @@ async def _change_with_progress(
     system: DistributedActorSystem, change: Mapping[str, list[str]], seconds: float
 ) -> None:
     async def show(line: ProgressLine) -> None:
+        # The leader reports only what is left, so the most that has been left stands in for the total.
+        totals = Counter[str]()
         while True:
             await asyncio.sleep(POLL_SECONDS_MAX)
             texts: list[str] = []
+            remaining = Counter[str]()
             for node_id, lacking in (await parts_of(system).leader_calls.catch_up()).items():
                 texts += [f"{node_id} has {left:,} {unit} left to copy" for unit, left in lacking.items()]
-            line.show("; ".join(texts))
+                remaining.update(lacking)
+            totals |= remaining
+            unit = "bytes" if remaining["bytes"] else "entries"  # a snapshot is copied before the log
+            line.show("; ".join(texts), totals[unit] - remaining[unit], totals[unit])
 
     with ProgressLine() as line:
         showing = asyncio.create_task(show(line))
@@ -145,5 +153,5 @@ async def transfer(system: DistributedActorSystem, arguments: argparse.Namespace
         if time.monotonic() > end:
             raise CommitUncertainError("no new leader has been elected yet; check `casty status`")
         await asyncio.sleep(PAUSE_SECONDS)  # the next leader has been asked to campaign
-    print(f"{leader} is now the leader")
+    say(f"{leader} is now the leader")
     return 0

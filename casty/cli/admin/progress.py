@@ -8,9 +8,21 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Self
 
+from rich.progress import (
+    BarColumn,
+    Progress,
+    ProgressColumn,
+    TaskProgressColumn,
+    TextColumn,
+    TimeRemainingColumn,
+)
+from rich.table import Column
+
 from casty.base.stalls import stall_timeout
 from casty.base.text import in_units, printable
-from casty.cli.console import complain, is_live
+from casty.cli.console import is_live
+from casty.cli.output import escape, warn
+from casty.cli.terminal import open_console
 from casty.cluster.admin import status_of
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, NotExecutedError
@@ -26,34 +38,52 @@ LINE_SECONDS = 5.0
 SCAN_RESTARTS_MAX = 3
 """A scan that fails and starts over more often than this is not making progress."""
 
+_BAR_WIDTH = 20
+
 
 class ProgressLine:
-    """A context manager for a line that a terminal redraws and finally clears. Quick commands print nothing."""
+    """A context manager for a line that a terminal redraws and finally clears. Quick commands print nothing.
+
+    On a terminal, work whose total is known also gets a bar and an estimate of the remaining time.
+    """
 
     def __init__(self) -> None:
         self._is_live = is_live(sys.stderr)
         self._interval = REDRAW_SECONDS if self._is_live else LINE_SECONDS
         self._shown_at = time.monotonic()
+        self._done = 0
+        self._total: int | None = None
+        self._is_new_phase = False
+        self._display: Progress | None = None
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._is_live:
-            self._draw("")
+        with contextlib.suppress(OSError):
+            self._clear()
 
-    def show(self, text: str) -> None:
-        """Display `text`, unless it is empty or the previous update was too recent."""
+    def show(self, text: str, done: int = 0, total: int | None = None) -> None:
+        """Display `text`, unless it is empty or the previous update was too recent.
+
+        `done` and `total` count the work of the current phase in any unit. When `total` changes or `done`
+        decreases, a new phase has begun, and the remaining time is estimated afresh.
+        """
+        if total != self._total or done < self._done:
+            self._is_new_phase = True
+        self._done = done
+        self._total = total
         if not text or time.monotonic() < self._shown_at + self._interval:
             return
         self._shown_at = time.monotonic()
         if self._is_live:
-            self._draw(printable(text))
+            with contextlib.suppress(OSError):  # a closed terminal must not abort the command
+                self._draw(escape(text, sys.stderr))
         else:
-            complain(printable(text))
+            warn(printable(text))
 
     def show_bytes(self, activity: str, done: int, total: int) -> None:
-        self.show(f"{activity}: {in_units(done)} of {in_units(total)}")
+        self.show(f"{activity}: {in_units(done)} of {in_units(total)}", done, total)
 
     def track(self, activity: str, chunks: Iterable[bytes], total: int) -> Iterator[bytes]:
         """Yield `chunks`, showing how many of the `total` bytes have been consumed."""
@@ -64,8 +94,41 @@ class ProgressLine:
             self.show_bytes(activity, done, total)
 
     def _draw(self, text: str) -> None:
-        with contextlib.suppress(OSError):  # a closed terminal must not abort the command
-            print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+        if self._is_new_phase:
+            self._is_new_phase = False
+            self._clear()
+        if self._display is not None:
+            self._display.update(
+                self._display.task_ids[0], description=text, completed=self._done, refresh=True
+            )
+            return
+        self._display = _new_display(has_bar=bool(self._total))
+        self._display.add_task(text, completed=self._done, total=self._total)
+        self._display.start()
+        self._display.console.show_cursor()  # SIGTERM would leave it hidden
+
+    def _clear(self) -> None:
+        if self._display is not None:
+            self._display.stop()
+            self._display = None
+
+
+def _new_display(*, has_bar: bool) -> Progress:
+    text = TextColumn("{task.description}", markup=False, table_column=Column(overflow="fold"))
+    columns: list[str | ProgressColumn] = [text]
+    if has_bar:
+        bar = BarColumn(_BAR_WIDTH, table_column=Column(no_wrap=True))
+        remaining = TimeRemainingColumn(compact=True, table_column=Column(no_wrap=True))
+        columns += [bar, TaskProgressColumn(), remaining, "left"]
+    return Progress(
+        *columns,
+        console=open_console(sys.stderr),
+        auto_refresh=False,
+        transient=True,
+        get_time=time.monotonic,
+        redirect_stdout=False,
+        redirect_stderr=False,
+    )
 
 
 def snapshot_progress(status: dict[str, Any], index: int) -> str:

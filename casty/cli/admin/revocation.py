@@ -78,7 +78,7 @@ def member_warning(folder: Path, key_hashes: Collection[str]) -> str | None:
         return None
     return (
         f"This revokes the key of a member: {', '.join(members)}.\n"
-        "Several members may share that key. All of them will be disconnected, and the cluster stops if they\n"
+        "Several members may share that key. All of them will be disconnected, and the cluster stops if they "
         "are half of its voters or more. Install a replacement with a new key on each of them first."
     )
 

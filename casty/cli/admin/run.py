@@ -16,9 +16,9 @@ from casty.cli.admin.backup import back_up
 from casty.cli.admin.erase import erase
 from casty.cli.admin.members import change_members, transfer
 from casty.cli.admin.status import fetch_report, render_status, show_status
-from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
+from casty.cli.output import warn
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.events import CLI_ADDRESS
 from casty.cluster.system import DistributedActorSystem, parts_of
@@ -58,7 +58,7 @@ def run_operation(arguments: argparse.Namespace) -> int:
     except (ValueError, OSError) as error:
         status = EXIT_USAGE
         text = str(error)
-    complain(f"casty {arguments.command}: {text}")
+    warn(f"casty {arguments.command}: {text}")
     return status
 
 
@@ -91,9 +91,7 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
     async with _client(arguments, settings, settings.seeds) as system:
         why_not = await _find(system, len(settings.seeds))
         if why_not is not None:
-            complain(
-                f"casty {arguments.command}: no node of cluster {settings.cluster!r} is reachable: {why_not}"
-            )
+            warn(f"casty {arguments.command}: no node of cluster {settings.cluster!r} is reachable: {why_not}")
             return EXIT_UNREACHABLE
         parts = parts_of(system)
         end = time.monotonic() + ANSWER_SECONDS

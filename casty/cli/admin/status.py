@@ -8,18 +8,28 @@ import json
 import math
 import sys
 import time
+from typing import NoReturn, TextIO
 
-from casty.cli.console import is_coloured, is_live
+from rich.live import Live
+from rich.text import Text
+
+from casty.cli.admin.tables import TextTable
+from casty.cli.console import is_live
+from casty.cli.output import format_text, width_of
+from casty.cli.terminal import open_console
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError
 from casty.monitoring.diagnosis import archive_summary, conclusions, several_clusters
 from casty.monitoring.indexes import BuildState
 from casty.monitoring.report import Report
 from casty.monitoring.survey import survey
-from casty.monitoring.tables import aligned, host_rows, index_rows, table
+from casty.monitoring.tables import host_rows, index_rows, rows
 
 WATCH_SECONDS = 2.0
 """Refresh interval of `--watch`."""
+
+OPTIONAL_COLUMNS = ("SNAPSHOT", "APPLIED", "TERM")
+"""The columns that a narrow terminal omits, in this order. No diagnosis or remedy refers to them."""
 
 POLL_SECONDS = 0.25
 """Polling interval of `--restarted`."""
@@ -48,19 +58,22 @@ async def fetch_cluster_report(system: DistributedActorSystem) -> Report:
     return report
 
 
-def format_report(report: Report, options: str) -> str:
-    """Format a status report as text, appending `options` to the commands it suggests."""
+def format_report(report: Report, options: str, stream: TextIO | None = None) -> str:
+    """Format a status report for `stream` (stdout by default), appending `options` to suggested commands."""
+    stream = stream or sys.stdout
     text = several_clusters(report)
     if text is not None:
-        return text
-    lines = [*table(report, is_coloured=is_coloured()), ""]
+        return format_text(text, stream)
+    tables = [TextTable(rows(report), optional=OPTIONAL_COLUMNS, failing=report.problems)]
     if types := report.distributed:
-        lines += [*aligned(host_rows(types)), ""]
+        tables.append(TextTable(host_rows(types), key_columns=2))
     if builds := {name: each for name, each in report.indexes.items() if each.state is not BuildState.COMPLETE}:
-        lines += [*aligned(index_rows(builds)), ""]
+        tables.append(TextTable(index_rows(builds)))
+    sections = [table.format(stream) for table in tables]
     if archive := report.archive:
-        lines += [archive_summary(archive), ""]
-    return "\n".join([*lines, *conclusions(report, options)])
+        sections.append(format_text(archive_summary(archive), stream))
+    sections.append(format_text("\n".join(conclusions(report, options)), stream))
+    return "\n\n".join(sections)
 
 
 def render_status(report: Report, arguments: argparse.Namespace) -> str:
@@ -76,16 +89,32 @@ async def show_status(system: DistributedActorSystem, arguments: argparse.Namesp
         report = await wait_for_restart(system, arguments.restarted, arguments.options)
         print(render_status(report, arguments))
         return 0 if report.can_continue_deploy(arguments.restarted) else 1
-    while True:
-        report = await fetch_report(system)
-        text = render_status(report, arguments)
-        if arguments.watch and not arguments.json:
-            print(_page(text), flush=True)
-        else:
-            print(text, flush=True)
-        if not arguments.watch:
-            return report.exit_status
-        await asyncio.sleep(WATCH_SECONDS)
+    if arguments.watch:
+        await _watch(system, arguments)
+    report = await fetch_report(system)
+    print(render_status(report, arguments), flush=True)
+    return report.exit_status
+
+
+async def _watch(system: DistributedActorSystem, arguments: argparse.Namespace) -> NoReturn:
+    """Show a new report at regular intervals. On a terminal, each one replaces the previous one."""
+
+    async def next_page() -> str:
+        text = render_status(await fetch_report(system), arguments)
+        if arguments.json:
+            return text
+        return f"{time.strftime('%H:%M:%S')}, every {WATCH_SECONDS:g} s; press Ctrl-C to stop\n\n{text}\n"
+
+    if arguments.json or not is_live():
+        while True:
+            print(await next_page(), flush=True)
+            await asyncio.sleep(WATCH_SECONDS)
+    with Live(console=open_console(sys.stdout), auto_refresh=False, redirect_stdout=False) as live:
+        live.console.show_cursor()  # SIGTERM would leave it hidden
+        while True:
+            live.console.width = width_of(sys.stdout)  # the window may have been resized
+            live.update(Text.from_ansi(await next_page()), refresh=True)
+            await asyncio.sleep(WATCH_SECONDS)
 
 
 async def wait_for_restart(system: DistributedActorSystem, node_id: str, options: str) -> Report:
@@ -110,13 +139,6 @@ async def wait_for_restart(system: DistributedActorSystem, node_id: str, options
             return report
         if clock() >= shown_at + PROGRESS_SECONDS:
             shown_at = clock()
-            print(f"{format_report(report, options)}\n\nWaiting; press Ctrl-C to stop.\n", file=sys.stderr)
+            text = format_report(report, options, sys.stderr)
+            print(f"{text}\n\nWaiting; press Ctrl-C to stop.\n", file=sys.stderr)
         await asyncio.sleep(POLL_SECONDS)
-
-
-def _page(text: str) -> str:
-    """Add a timestamp to a `--watch` report and, on a terminal, escape codes to redraw without flicker."""
-    text = f"{time.strftime('%H:%M:%S')}, every {WATCH_SECONDS:g} s; press Ctrl-C to stop\n\n{text}\n"
-    if is_live():
-        return "\x1b[H" + text.replace("\n", "\x1b[K\n") + "\x1b[J"
-    return text

@@ -11,6 +11,7 @@ from casty.base.addresses import actor_type_of
 from casty.base.sorted_map import OrderedMap, end_of
 from casty.base.text import in_units, printable
 from casty.cli.admin.progress import ProgressLine
+from casty.cli.output import say
 from casty.cluster.backup_file import open_backup
 from casty.errors import UnusableStorageError
 from casty.monitoring.formatting import counted
@@ -57,20 +58,21 @@ def verify(path: Path) -> int:
         *stored,
         f"leases: {data.count(actor_key(PREFIX)):,}, sessions: {data.count(SESSIONS):,}",
     ]
-    print("\n".join(map(printable, lines)))
+    say(*map(printable, lines))
     return 0
 
 
 def _actor_lines(data: OrderedMap, line: ProgressLine) -> Iterator[str]:
     """Summarize the stored actors. Raises ValueError, TypeError or LookupError for a malformed record."""
     checked = 0
+    total = sum(map(data.count, (ACTORS, INDEX_ENTRIES, TIMERS, OUTBOX, DEAD, IDEMPOTENCY)))
 
     def records(space: bytes) -> Iterator[tuple[bytes, bytes]]:
         nonlocal checked
         for keys, values in data.parts(space, end_of(space)):
             yield from zip(keys, values, strict=True)
             checked += len(keys)
-            line.show(f"decoding: {checked:,} records")
+            line.show(f"decoding: {checked:,} of {total:,} records", checked, total)
 
     names = Counter(actor_type_of(key[1:].decode()) for key, _ in records(ACTORS))
     for name, count in names.items():

@@ -26,7 +26,7 @@ from casty import (
 from casty.cluster.admin import status
 from casty.monitoring.diagnosis import conclusions
 from casty.monitoring.report import Report, State
-from casty.monitoring.tables import table
+from casty.monitoring.tables import rows
 from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from casty.testing import Cluster
@@ -312,7 +312,7 @@ async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
     found = report(cluster)
     assert (found.exit_status, found.problems) == (1, {"n1": State.SLOW, "n2": State.LOW})
     assert "A recent write took" in "".join(conclusions(found, ""))
-    assert "39%" in list(table(found, is_coloured=False))[2]
+    assert "39%" in rows(found)[2]
     assert "the disk of n1 is slow" in caplog.text
     assert "the disk of n2 is nearly full" in caplog.text
     await asyncio.sleep(20)
