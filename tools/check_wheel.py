@@ -40,7 +40,7 @@ needed_by_rich = {"markdown-it-py", "mdurl", "pygments"}
 assert installed == {"casty", "msgpack", "pip", "rich", *needed_by_rich}, installed
 providers = metadata.packages_distributions()
 loaded = {name for module in list(sys.modules) for name in providers.get(module, ())}
-assert loaded == {"casty", "msgpack"}, loaded
+assert loaded - {"casty"} == {"msgpack"}, loaded
 """
 
 

@@ -38,7 +38,7 @@ LINE_SECONDS = 5.0
 SCAN_RESTARTS_MAX = 3
 """A scan that fails and starts over more often than this is not making progress."""
 
-_BAR_WIDTH = 20
+_BAR_WIDTH = 15
 
 
 class ProgressLine:

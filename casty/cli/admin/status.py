@@ -60,19 +60,19 @@ async def fetch_cluster_report(system: DistributedActorSystem) -> Report:
 
 def format_report(report: Report, options: str, stream: TextIO | None = None) -> str:
     """Format a status report for `stream` (stdout by default), appending `options` to suggested commands."""
-    stream = stream or sys.stdout
+    output: TextIO = sys.stdout if stream is None else stream
     text = several_clusters(report)
     if text is not None:
-        return format_text(text, stream)
+        return format_text(text, output)
     tables = [TextTable(rows(report), optional=OPTIONAL_COLUMNS, failing=report.problems)]
     if types := report.distributed:
         tables.append(TextTable(host_rows(types), key_columns=2))
     if builds := {name: each for name, each in report.indexes.items() if each.state is not BuildState.COMPLETE}:
         tables.append(TextTable(index_rows(builds)))
-    sections = [table.format(stream) for table in tables]
+    sections = [table.format(output) for table in tables]
     if archive := report.archive:
-        sections.append(format_text(archive_summary(archive), stream))
-    sections.append(format_text("\n".join(conclusions(report, options)), stream))
+        sections.append(format_text(archive_summary(archive), output))
+    sections.append(format_text("\n".join(conclusions(report, options)), output))
     return "\n\n".join(sections)
 
 

@@ -17,13 +17,13 @@ from casty import __version__
 from casty.base import _protocol as p
 from casty.base.logs import logger_of
 from casty.base.platform import seeded
-from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.node import process
 from casty.cli.node.application import OPTIONS, Application, SetupError, load
 from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
+from casty.cli.output import warn
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import StorageError, UnusableStorageError
 
@@ -62,11 +62,11 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     except SetupError as error:
         return error.report("node")
     except (ValueError, OSError) as error:
-        complain(f"casty node: {error}")
+        warn(f"casty node: {error}")
         return EXIT_USAGE
     unsupported = [cap for cap in settings.caps if cap not in CAPABILITIES]
     if unsupported:
-        complain(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
+        warn(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
         return EXIT_UNSUPPORTED
     try:
         process.run(
@@ -75,13 +75,13 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     except SetupError as error:
         return error.report("node")
     except UnusableStorageError as error:
-        complain(f"casty node: {error}")
+        warn(f"casty node: {error}")
         return EXIT_CONFIG
     except StorageError as error:
-        complain(f"casty node: {error}")
+        warn(f"casty node: {error}")
         return EXIT_DISK
     except OSError as error:
-        complain(f"casty node: {error}")
+        warn(f"casty node: {error}")
         return EXIT_USAGE
     return 0
 

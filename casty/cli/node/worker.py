@@ -11,12 +11,12 @@ from typing import Any
 
 from casty.base.annotations import signature_of
 from casty.base.logs import logger_of
-from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_APPLICATION, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node import process
 from casty.cli.node.application import OPTIONS, Application, SetupError, load
 from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.settings import Settings, settings_from
+from casty.cli.output import warn
 from casty.client.client import Client, ClientOptions, parts_of
 from casty.cluster.probe import NodeHealth
 from casty.cluster.system import DistributedActorSystem
@@ -42,13 +42,13 @@ def run_worker(arguments: argparse.Namespace) -> int:
     except SetupError as error:
         return error.report("worker")
     except HandshakeError as error:
-        complain(f"casty worker: {error}")
+        warn(f"casty worker: {error}")
         return EXIT_UNREACHABLE
     except SystemStoppedError as error:
-        complain(f"casty worker: {error}")
+        warn(f"casty worker: {error}")
         return EXIT_APPLICATION
     except (ValueError, OSError) as error:
-        complain(f"casty worker: {error}")
+        warn(f"casty worker: {error}")
         return EXIT_USAGE
     return 0
 
