@@ -5,9 +5,9 @@ Stored text is untrusted: any key or name may contain terminal escape sequences.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from casty.base import _protocol as p
 from casty.base.text import printable
@@ -21,6 +21,8 @@ from casty.values.records import LOOSE, UNSET
 
 LAST_MILLIS: Final = 253_402_300_799_000
 """The end of the year 9999. Later times are clamped to it for display."""
+
+INDENT: Final = "    "
 
 OUTSIDE_QUEUE: Final = {"dead": "failed, see its dead letter", "outbox": "waiting in the outbox"}
 """Descriptions of the phases in which an actor's job is not in its queue (spec REPLICA-12)."""
@@ -50,31 +52,76 @@ def time_text(millis: int) -> str:
     return f"{time:%Y-%m-%dT%H:%M:%SZ}"
 
 
+class _Group(NamedTuple):
+    """The text of a collection or record, which can be broken into lines between its items."""
+
+    opening: str
+    items: Sequence[_Text]
+    closing: str
+    one_line: str
+
+    def __str__(self) -> str:
+        return self.one_line
+
+
+type _Text = str | _Group
+
+
 def value_text(stored: bytes | int) -> str:
     """Format an encoded value like a Python repr, such as `Hold(who='ann', seats=2)`. Never raises.
 
     An int stands for the size in bytes of a value that was too large to include in a response.
     """
+    return printable(str(_decode(stored)))
+
+
+def value_lines(stored: bytes | int, width: int) -> Iterator[str]:
+    """Format an encoded value like `value_text`, but indent the items of what exceeds `width` characters."""
+    pending = [(_decode(stored), "", "")]
+    while pending:
+        text, indent, comma = pending.pop()
+        line = f"{indent}{text}{comma}"
+        if isinstance(text, str) or not text.items or len(line) <= width:
+            yield printable(line)
+        else:
+            yield printable(indent + text.opening)
+            pending.append((text.closing.removeprefix(","), indent, comma))
+            pending.extend((item, indent + INDENT, ",") for item in reversed(text.items))
+
+
+def _decode(stored: bytes | int) -> _Text:
     if isinstance(stored, int):
         return f"<{stored:,} bytes>"
     try:
-        return printable(_text(unpack(stored)))
+        return _text(unpack(stored))
     except Exception:  # another implementation may have stored any bytes
         return f"<{len(stored):,} undecodable bytes>"
 
 
-def _text(value: Any) -> str:
+def _group(opening: str, items: Iterable[_Text], closing: str) -> _Group:
+    texts = list(items)
+    return _Group(opening, texts, closing, f"{opening}{', '.join(map(str, texts))}{closing}")
+
+
+def _surround(prefix: str, text: _Text, suffix: str = "") -> _Text:
+    one_line = f"{prefix}{text}{suffix}"
+    if isinstance(text, str):
+        return one_line
+    return _Group(prefix + text.opening, text.items, text.closing + suffix, one_line)
+
+
+def _text(value: Any) -> _Text:
     if is_map(value):
-        return "{" + ", ".join(f"{_text(key)}: {_text(item)}" for key, item in value.items()) + "}"
+        return _group("{", (_surround(f"{_text(key)}: ", _text(item)) for key, item in value.items()), "}")
     if is_array(value):
-        return f"[{', '.join(map(_text, value))}]"
+        return _group("[", map(_text, value), "]")
     if isinstance(value, tuple):
         code, body = cast("tuple[int, bytes]", value)
         return _extension(code, body if code in p.EXT_RAW else unpack(body))
     return repr(value)
 
 
-def _extension(code: int, body: Any) -> str:
+def _extension(code: int, body: Any) -> _Text:
     match code:
         case p.EXT_DATACLASS:
             return _record(*body)
@@ -88,21 +135,17 @@ def _extension(code: int, body: Any) -> str:
         case p.EXT_REF:
             return f"<ref {body[1]}>"
         case p.EXT_TUPLE:
-            trailing_comma = "," if len(body) == 1 else ""
-            return f"({_text(body)[1:-1]}{trailing_comma})"
-        case p.EXT_SET | p.EXT_FROZENSET:
-            items = "{" + _text(body)[1:-1] + "}" if body else ""
-            if code == p.EXT_FROZENSET:
-                return f"frozenset({items})"
-            return items or "set()"
+            return _group("(", map(_text, body), ",)" if len(body) == 1 else ")")
+        case p.EXT_SET:
+            return _group("{", map(_text, body), "}") if body else "set()"
+        case p.EXT_FROZENSET:
+            return _group("frozenset({", map(_text, body), "})") if body else "frozenset()"
         case p.EXT_DEQUE:
-            if body[1] is None:
-                return f"deque({_text(body[0])})"
-            return f"deque({_text(body[0])}, maxlen={body[1]})"
+            return _surround("deque(", _text(body[0]), ")" if body[1] is None else f", maxlen={body[1]})")
         case p.EXT_DEFAULTDICT:
-            return f"defaultdict({body[0]}, {_text(body[1])})"
+            return _surround(f"defaultdict({body[0]}, ", _text(body[1]), ")")
         case p.EXT_COUNTER:
-            return f"Counter({_text(body)})"
+            return _surround("Counter(", _text(body), ")")
         case p.EXT_DATETIME | p.EXT_DATE | p.EXT_TIME:
             text, _, zone = (body, 0, None) if code == p.EXT_DATE else body
             return f"{text.replace('.000000', '', 1)}{f'[{zone}]' if zone else ''}"
@@ -110,7 +153,7 @@ def _extension(code: int, body: Any) -> str:
             return repr(DECODERS[code](body)).removeprefix("datetime.")
 
 
-def _record(name: str, fields: dict[str, Any]) -> str:
+def _record(name: str, fields: dict[str, Any]) -> _Text:
     if name == TIMER_TYPE:
         return f"<timer {id_of(fields['key'])}>"
     if name == HANDLE_TYPE:
@@ -118,11 +161,11 @@ def _record(name: str, fields: dict[str, Any]) -> str:
     if name == ERROR_TYPE:
         return f"{_class_name(fields['value'][0])}({fields['value'][1]!r})"
     texts = (
-        f"{key.removesuffix(OPTIONAL)}={_text(unpack(value) if key.endswith(OPTIONAL) else value)}"
+        _surround(f"{key.removesuffix(OPTIONAL)}=", _text(unpack(value) if key.endswith(OPTIONAL) else value))
         for key, value in fields.items()
         if key not in (UNSET, LOOSE)
     )
-    return f"{_class_name(name)}({', '.join(texts)})"
+    return _group(f"{_class_name(name)}(", texts, ")")
 
 
 def _class_name(name: str) -> str:

@@ -24,7 +24,7 @@ from casty.cli.admin.status import fetch_report, format_report
 from casty.cli.arguments import parse
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
 from casty.monitoring.report import OUTBOX_SECONDS
-from casty.monitoring.values import value_text
+from casty.monitoring.values import value_lines, value_text
 from casty.replicated.admin.inspection import ITEMS_MAX
 from casty.replicated.server.admin_service import AdminService
 from casty.testing import Cluster
@@ -177,6 +177,25 @@ async def test_the_commands_print_what_the_page_says(system: DistributedActorSys
 )
 def test_a_built_in_value_is_shown_as_python_shows_it(value: object) -> None:
     assert value_text(ValueCodec(TypeRegistry(), CodecMode.STATE).encode(value)) == repr(value)
+
+
+def test_a_long_value_is_indented_where_it_does_not_fit() -> None:
+    value = {"holds": ([Hold("ann"), Hold("a, [b")],), "queue": deque([1], 2), "none": []}
+    assert list(value_lines(ValueCodec(TypeRegistry(), CodecMode.STATE).encode(value), 37)) == [
+        "{",
+        "    'holds': (",
+        "        [",
+        "            Hold(who='ann', seats=1),",
+        "            Hold(",
+        "                who='a, [b',",
+        "                seats=1,",
+        "            ),",
+        "        ],",
+        "    ),",
+        "    'queue': deque([1], maxlen=2),",
+        "    'none': [],",
+        "}",
+    ]
 
 
 def test_other_values_are_shown_without_their_classes() -> None:
