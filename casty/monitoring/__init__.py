@@ -5,7 +5,8 @@
 1. `survey` asks every node for its status.
 2. `report` combines the responses into a `Report`, which decides what needs attention. It leaves the features
    of the same names to `archive`, `hosts` (distributed actors), `indexes` and `jobs`.
-3. `tables` lays out the numbers, and `diagnosis` and `member_advice` explain each problem and its remedy.
+3. `tables` lays out the numbers, and `diagnosis` and `member_advice` explain each problem and its remedy as
+   one of the `alerts`.
 
 `http` serves the probes, the metrics (`metrics`, `exposition`) and the web page, for which `traffic`
 collects every node's counters. The page shows stored actors (`browse`, `values`) only if browsing is on;

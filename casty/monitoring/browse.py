@@ -17,8 +17,8 @@ from casty.base.addresses import split_address
 from casty.base.sorted_map import OrderedMap
 from casty.base.text import printable, shown
 from casty.monitoring.formatting import counted, duration
-from casty.monitoring.tables import backlog_rows, job_rows
-from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_text
+from casty.monitoring.tables import backlog_rows, job_rows, top_rows
+from casty.monitoring.values import OUTSIDE_QUEUE, job_status, time_text, value_lines, value_text
 from casty.raft.types import Millis
 from casty.replicated.admin import inspection
 from casty.replicated.admin.inspection import DEAD_LETTER_PREFIX, Item, Listing
@@ -32,6 +32,8 @@ from casty.replicated.store.index_keys import IndexKeys, stored_indexes
 
 PAGE_ROWS: Final = 25
 CELL_CHARACTERS_MAX: Final = 4000
+LINE_CHARACTERS_MAX: Final = 72
+"""A value that is longer than this is shown with each of its items on an indented line."""
 PREVIEW_CHARACTERS_MAX: Final = 40
 """How much of a job's progress is shown in a list. The job's own view shows more."""
 SLICE_SECONDS: Final = 0.005
@@ -53,7 +55,13 @@ class Link(NamedTuple):
     query: str
 
 
-type Row = Sequence[str | Link]
+class Code(NamedTuple):
+    """Text whose line breaks and indentation the page preserves."""
+
+    lines: Iterable[str]
+
+
+type Row = Sequence[str | Link | Code]
 
 
 class Section(NamedTuple):
@@ -95,11 +103,11 @@ class StoreBrowser:
                 await self._throttle(0)
 
     async def _render_section(self, section: Section) -> dict[str, Any]:
-        rows: list[Row] = []
+        rows: list[object] = []
         for row in section.rows:
             rows.append([_display(cell) for cell in row])
             await self._throttle(SLICE_SECONDS)
-        return section._replace(rows=rows)._asdict()
+        return section._asdict() | {"rows": rows}
 
     async def _throttle(self, after_seconds: float) -> None:
         """Pause rendering once it has run for `after_seconds`, sleeping for as long as it ran."""
@@ -219,7 +227,7 @@ class _View:
         if name.endswith(store_keys.UNKNOWN_SUFFIX):
             name = f"{name.removesuffix(store_keys.UNKNOWN_SUFFIX)} (kept for another version of the class)"
         if isinstance(stored, bytes):
-            return [name, value_text(inspection.value_or_size(stored))]
+            return [name, _indented(inspection.value_or_size(stored))]
         size = inspection.table_rows(self._data, address, stored).count()
         return [name, f"Table with {counted(size, 'row')}"]
 
@@ -273,7 +281,7 @@ class _View:
         else:
             raise NotStoredError(f"Job {shown(job_id)} is not in its queue. Finished jobs are not kept.")
         rows += [
-            ["job", value_text(item["message"])],
+            ["job", _indented(item["message"])],
             ["actor", _actor_link(item["sender"])],
             ["ctx.id", item.get("job_id", "-")],
             ["last error", item["error"] or "-"],
@@ -288,20 +296,46 @@ class _View:
         return self._paginated("Dead letters", header, listing, _letter_row)
 
 
+def linked_top_rows(top: Mapping[str, Any]) -> dict[str, list[Row]]:
+    """Return the tables of `top_rows`, with each actor as a link to its view."""
+    tables: dict[str, list[Row]] = {}
+    for title, (header, *rows) in top_rows(top).items():
+        tables[title] = [header]
+        for (address, _), (text, number) in zip(top[title], rows, strict=True):
+            tables[title].append([_actor_link(address)._replace(text=text), number])
+    return tables
+
+
 def _checked_address(text: str) -> str:
     if not store_keys.is_address(text):
         raise BadQueryError(f"{shown(text)} is not an actor address; expected TYPE or TYPE/KEY.")
     return text
 
 
-def _display(cell: str | Link) -> str | Link:
+def _display(cell: str | Link | Code) -> str | Link | dict[str, str]:
     """Truncate long text, and escape invisible characters such as bidirectional overrides."""
     if isinstance(cell, Link):
         return cell._replace(text=printable(cell.text))
+    if isinstance(cell, Code):
+        return {"code": _leading_lines(cell.lines)}
     text = printable(cell[:CELL_CHARACTERS_MAX])
     if len(cell) > CELL_CHARACTERS_MAX:
         text += f"… ({len(cell):,} characters)"
     return text
+
+
+def _leading_lines(lines: Iterable[str]) -> str:
+    """Join lines up to the size limit of a cell, without generating the rest."""
+    text = ""
+    for line in lines:
+        text += f"{printable(line)}\n"
+        if len(text) > CELL_CHARACTERS_MAX:
+            return f"{text[:CELL_CHARACTERS_MAX]}… (truncated)"
+    return text.removesuffix("\n")
+
+
+def _indented(stored: bytes | int) -> Code:
+    return Code(value_lines(stored, LINE_CHARACTERS_MAX))
 
 
 def _link(text: str, **query: str) -> Link:
@@ -327,7 +361,8 @@ def _progress_text(job: Item) -> str:
 
 
 def _table_row(row: list[bytes | int]) -> Row:
-    return [value_text(part) for part in row]
+    key, value = row
+    return [value_text(key), _indented(value)]
 
 
 def _timer_row(timer: Item) -> Row:

@@ -1,25 +1,36 @@
-"""Writes the text below the table of `casty status`: what is wrong with the cluster, and what to do. Pure."""
+"""Explains what is wrong with a cluster and what to do, for `casty status` and the web page. Pure.
+
+One cause raises one alert. Members that have the same problem share an alert, and the delays that follow from
+an outage are not reported until it is over.
+"""
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from casty.base.text import printable
+from casty.monitoring.alerts import Alert, Severity, command_line
 from casty.monitoring.archive import ArchiveReport
 from casty.monitoring.formatting import counted, duration, sentence
 from casty.monitoring.indexes import BuildState, IndexReport
 from casty.monitoring.jobs import job_warnings
-from casty.monitoring.member_advice import advice_for, check_progress
-from casty.monitoring.report import GONE, HIDDEN, SKEW_SECONDS, Report, State
+from casty.monitoring.member_advice import check_progress, member_alerts
+from casty.monitoring.report import HIDDEN, OUTBOX_SECONDS, SKEW_SECONDS, Report
 from casty.replicated.protocol.shard_table import SHARDS
 from casty.replicated.store.pauses import BY_RESTORE
 from casty.wire import store_formats
 
 
 def conclusions(report: Report, options: str) -> Iterator[str]:
-    """Yield the diagnosis and remedies as paragraphs. `options` is appended to each suggested command."""
+    """Yield the cluster's health and its alerts as paragraphs. `options` is added to each suggested command."""
+    yield from health_summary(report)
+    for alert in alerts(report, options):
+        yield f"\n{alert}"
+
+
+def health_summary(report: Report) -> Iterator[str]:
+    """Yield the lines that say whether the cluster accepts writes, and how many failures it can tolerate."""
     if not report.members:
         # A node on which Raft has stopped has no outlook.
         statuses = [status for status in report.nodes.values() if status]
@@ -32,34 +43,52 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     working, total, needed = report.voters
     conclusion = report.unavailable_reason or f"{report.spare or 'none'} may fail"
     yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
+
+
+def alerts(report: Report, options: str) -> Iterator[Alert]:
+    """Yield the cluster's problems, and notes that need no action. `options` is added to each command."""
+    if not report.members:
+        return
     others = iter(report.others)
-    for node_id, member in report.members.items():
-        for state in report.problems_of(member):
-            advice = advice_for(report, node_id, state, others, options)
-            yield f"\n{node_id} {state}. {advice}"
+    yield from member_alerts(report, others, options)
     if archive := report.archive:
-        yield from (f"\n{text}" for text in _archive_warnings(archive, report.leader))
-    yield from (f"\n{note}" for note in _notes(report))
-    yield from (f"\n{text}" for text in pause_warnings(report.paused, options))
-    outbox = report.outbox
-    if outbox is not None and outbox["needs_attention"]:
-        yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
-    elif outbox is not None and outbox["waiting"]:
-        yield f"\n{outbox_summary(outbox)}"
-    for name, statistics in report.jobs.items():
-        if findings := " ".join(job_warnings(name, statistics)):
-            yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
-    yield from (f"\n{text}" for text in _index_warnings(report.indexes, options))
-    yield from (f"\n{text}" for text in _unhosted_warnings(report))
+        yield from map(Alert, _archive_warnings(archive, report.leader))
+    yield from (Alert(note, severity=Severity.NOTE) for note in _notes(report))
+    yield from pause_alerts(report.paused, options)
+    yield from _outbox_alerts(report, options)
+    yield from _job_alerts(report, options)
+    yield from _index_alerts(report.indexes, options)
+    if report.unavailable_reason is None:
+        yield from map(Alert, _unhosted_warnings(report))
     if report.spare >= 0:
         for node_id in others:
-            yield f"\n{node_id} is not a member. Stop it, or add it:\n  casty members add {node_id}{options}"
+            add = command_line("members add", node_id, options=options)
+            yield Alert(f"{node_id} is not a member. Stop it, or add it:", (add,))
+
+
+def _outbox_alerts(report: Report, options: str) -> Iterator[Alert]:
+    """Describe the outbox if it is not empty. Failed jobs are left to the alerts of their classes."""
+    outbox = report.outbox
+    if outbox is None:
         return
-    states = [report.state(member) for member in report.listed if member.role not in ("learner", "newcomer")]
-    if states.count(State.UNREACHABLE) >= needed:
-        yield "\nIf those nodes are running, check the network: they may be accepting commands in a partition."
-    if sum(state not in GONE for state in states) < needed:
-        yield "\nIf a majority of the disks is permanently lost, see: casty recover --help"
+    dead = max(0, outbox["dead"] - sum(statistics["dead"] for statistics in report.jobs.values()))
+    summary = outbox_summary(outbox | {"dead": dead})
+    is_late = max(outbox["age"], outbox.get("overdue", 0)) >= OUTBOX_SECONDS
+    if dead or (is_late and report.unavailable_reason is None):
+        command = command_line("actors outbox", options=options)
+        yield Alert(f"{summary} It needs attention:", (command,), {"view": "actors"} if dead else None)
+    elif outbox["waiting"]:
+        yield Alert(summary, severity=Severity.NOTE)
+
+
+def _job_alerts(report: Report, options: str) -> Iterator[Alert]:
+    """Yield one alert for each job class that needs attention."""
+    # No worker can take or finish a job during an outage, so starting one would not help.
+    excused = {"unattended": 0, "failing": 0} if report.unavailable_reason else {}
+    for name, statistics in report.jobs.items():
+        if findings := " ".join(job_warnings(printable(name), statistics | excused)):
+            command = command_line("actors jobs", name, options=options)
+            yield Alert(findings, (command,), {"view": "class", "name": name})
 
 
 def _notes(report: Report) -> Iterator[str]:
@@ -126,29 +155,29 @@ def _archive_warnings(archive: ArchiveReport, leader: str | None) -> Iterator[st
         )
 
 
-def pause_warnings(paused: Mapping[str, str], options: str) -> Iterator[str]:
+def pause_alerts(paused: Mapping[str, str], options: str) -> Iterator[Alert]:
     """Describe each paused actor type and the command that resumes it."""
     for name, cause in paused.items():
         if name:
             what = f"Actors of type {name!r} are"
+            command = command_line("actors resume", name, options=options)
+            view = {"view": "type", "name": name}
         else:
             what = "All replicated actors are"
+            command = command_line("actors resume", options=options)
+            view = {"view": "actors"}
         why = ""
         if cause == BY_RESTORE:
             why = ", because the cluster was restored from a backup"
-        if name:
-            command = f"casty actors resume {shlex.quote(name)}"
-        else:
-            command = "casty actors resume"
         effect = "Their timers, outgoing messages and jobs wait until you run"
-        yield f"{what} paused{why}. {effect}:\n  {command}{options}"
+        yield Alert(f"{what} paused{why}. {effect}:", (command,), view)
 
 
-def _index_warnings(indexes: Mapping[str, IndexReport], options: str) -> Iterator[str]:
+def _index_alerts(indexes: Mapping[str, IndexReport], options: str) -> Iterator[Alert]:
     """Describe each index that is stuck or that the leader lacks, and what to do about it."""
     for name, index in indexes.items():
         if index.state is BuildState.NEEDS_LEADER:
-            yield (
+            yield Alert(
                 f"The leader's version does not declare the index {printable(name)}. Its build starts once a "
                 "member that declares it becomes the leader."
             )
@@ -156,14 +185,15 @@ def _index_warnings(indexes: Mapping[str, IndexReport], options: str) -> Iterato
             yield _stuck_build(name, index, options)
 
 
-def _stuck_build(name: str, index: IndexReport, options: str) -> str:
+def _stuck_build(name: str, index: IndexReport, options: str) -> Alert:
     stuck = f"The build of the index {printable(name)} is stuck"
     if index.actor == HIDDEN:
-        return f"{stuck}. Run `casty status` to see the actor and the remedy."
-    actor = printable(index.actor)
-    return (
-        f"{stuck} at {actor}: {printable(index.reason)}. The build then continues by itself. To see the actor:"
-        f"\n  casty actors show {shlex.quote(actor)}{options}"
+        return Alert(f"{stuck}. To see the actor and the remedy:", (command_line("status", options=options),))
+    return Alert(
+        f"{stuck} at {printable(index.actor)}: {printable(index.reason)}. The build then continues by itself. "
+        "To see the actor:",
+        (command_line("actors show", index.actor, options=options),),
+        {"view": "actor", "name": index.actor},
     )
 
 

@@ -25,12 +25,14 @@ from casty.cluster.admin import status
 from casty.cluster.parts import Parts
 from casty.cluster.probe import NodeHealth
 from casty.cluster.traffic import class_label
-from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser
-from casty.monitoring.diagnosis import conclusions, several_clusters
+from casty.monitoring.alerts import Alert, connection_options
+from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser, linked_top_rows
+from casty.monitoring.diagnosis import alerts, health_summary, several_clusters
 from casty.monitoring.metrics import collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
+from casty.monitoring.report import Report
 from casty.monitoring.survey import survey
-from casty.monitoring.tables import archive_rows, host_rows, index_rows, job_rows, rows, top_rows
+from casty.monitoring.tables import archive_rows, host_rows, index_rows, job_rows, rows
 from casty.monitoring.traffic import cluster_traffic
 from casty.network.quotas import Slots, identity_of_host
 from casty.node.address import Address, parse_address
@@ -270,7 +272,7 @@ class HttpPort:
             if path == "/metrics":
                 return await self._metrics()
             if path == "/top":
-                return _json(top_rows(await self._parts.engine.top()))
+                return _json(linked_top_rows(await self._parts.engine.top()))
             if path == "/status":
                 return _json(self._status())
             if path == "/traffic":
@@ -334,5 +336,17 @@ class HttpPort:
             "troubled_jobs": [
                 name for name, statistics in report.jobs.items() if statistics["needs_attention"]
             ],
-            "conclusions": [several] if several else [text.strip() for text in conclusions(report, "")],
+            "summary": several or "\n".join(health_summary(report)),
+            "alerts": [] if several else [alert._asdict() for alert in self._alerts(report)],
         }
+
+    def _alerts(self, report: Report) -> list[Alert]:
+        """Return the report's alerts, with commands that connect to the cluster from this node's machine."""
+        node = self._parts.node
+        seed = str(node.advertise)
+        if not node.options.member and report.newest is not None:
+            seed = report.newest["address"]
+        found = alerts(report, connection_options(seed, node.options.cluster, self._parts.mesh.tls))
+        if self._browser is None:
+            return [alert._replace(view=None) for alert in found]
+        return list(found)

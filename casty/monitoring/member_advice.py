@@ -1,28 +1,144 @@
-"""Explains each problem that a single member can have, and its remedy. Pure."""
+"""Explains each problem that a member can have, and its remedy. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
 
 from casty.base.text import in_units, printable
+from casty.monitoring.alerts import Alert, Severity, command_line
 from casty.monitoring.formatting import sentence
-from casty.monitoring.report import RESTORED_INDEX_MIN, Report, State
+from casty.monitoring.report import GONE, RESTORED_INDEX_MIN, Report, State
 from casty.replicated.upgrades.scan import describe_unreadable
 
+_SYMPTOMS: Final = {State.FULL: (State.UNSAVED, State.BEHIND)}
+"""The problems that another problem of the same member explains. They raise no alert of their own."""
 
-def advice_for(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
-    """Explain one of a member's problems, and say how to fix it.
+_OUTAGE_CAUSES: Final = GONE | {
+    State.CUT_OFF,
+    State.HANGS,
+    State.FULL,
+    State.STORE_FULL,
+    State.APPLY_BLOCKED,
+    State.STUCK,
+}
+"""The problems that can keep a cluster from accepting writes."""
+
+_PLURAL_VERBS: Final = {
+    "is": "are",
+    "has": "have",
+    "does": "do",
+    "lacks": "lack",
+    "fails": "fail",
+    "needs": "need",
+}
+
+
+def member_alerts(report: Report, others: Iterator[str], options: str) -> Iterator[Alert]:
+    """Yield one alert for each problem that one or more members have.
 
     Args:
         report: The status of the cluster.
-        node_id: The member that has the problem.
-        state: The problem, as returned by `Report.problems_of`.
-        others: The ids of running non-members. One is consumed if it is suggested as a replacement.
-        options: The connection options to append to each suggested command.
+        others: The ids of running non-members. One is consumed whenever it is suggested as a replacement.
+        options: The connection options to add to each suggested command.
     """
-    description = _describe_problem(report, node_id, state)
-    return description or _recovery_advice(report, node_id, state, others, options)
+    affected = _members_by_problem(report)
+    last_loss = next((state for state in reversed(affected) if state in GONE), None)
+    for state, node_ids in affected.items():
+        if state is State.UNREACHABLE:
+            alert = _unreachable_alert(report, node_ids, others, options)
+        else:
+            advice = {node_id: _advice_for(report, node_id, state, others, options) for node_id in node_ids}
+            alert = _shared_alert(state, advice)
+        if state is last_loss and _may_have_lost_majority(report):
+            text = f"{alert.text}\n  If a majority of the disks is permanently lost, see:"
+            alert = Alert(text, ("casty recover --help",))
+        if report.unavailable_reason is not None and state in _OUTAGE_CAUSES:
+            alert = alert._replace(severity=Severity.CRITICAL)
+        yield alert
+
+
+def _members_by_problem(report: Report) -> dict[State, list[str]]:
+    affected = defaultdict[State, list[str]](list)
+    for node_id, member in report.members.items():
+        problems = report.problems_of(member)
+        symptoms = {symptom for state in problems for symptom in _SYMPTOMS.get(state, ())}
+        for state in problems:
+            if state not in symptoms:
+                affected[state].append(node_id)
+    return affected
+
+
+def _voter_states(report: Report) -> list[State]:
+    return [report.state(member) for member in report.listed if member.role not in ("learner", "newcomer")]
+
+
+def _may_have_lost_majority(report: Report) -> bool:
+    _, _, needed = report.voters
+    return report.spare < 0 and sum(state not in GONE for state in _voter_states(report)) < needed
+
+
+def _headline(node_ids: Sequence[str], state: State) -> str:
+    """Say which members have a problem, such as "n2 and n3 do not answer"."""
+    *first, last = node_ids
+    if not first:
+        return f"{last} {state}."
+    verb, _, rest = state.partition(" ")
+    return f"{', '.join(first)} and {last} {_PLURAL_VERBS.get(verb, verb)} {rest.replace('its ', 'their ')}."
+
+
+def _shared_alert(state: State, advice: Mapping[str, Alert]) -> Alert:
+    """Combine the advice for the members that have the same problem, given by node id."""
+    headline = _headline(list(advice), state)
+    commands = tuple(command for each in advice.values() for command in each.commands)
+    if len(advice) == 1:
+        (only,) = advice.values()
+        return Alert(f"{headline} {only.text}", commands)
+    members_by_text = defaultdict[str, list[str]](list)
+    for node_id, each in advice.items():
+        members_by_text[each.text].append(node_id)
+    lines = [f"{', '.join(node_ids)}: {text}" for text, node_ids in members_by_text.items()]
+    return Alert("\n  ".join([headline, *lines]), commands)
+
+
+def _unreachable_alert(report: Report, node_ids: Sequence[str], others: Iterator[str], options: str) -> Alert:
+    """Suggest how to recover the members that do not answer."""
+    remedy = _restart_or_replace(report, node_ids, others, options)
+    text = f"{_headline(node_ids, State.UNREACHABLE)} {remedy.text}"
+    _, _, needed = report.voters
+    if report.spare < 0 and _voter_states(report).count(State.UNREACHABLE) >= needed:
+        text += "\n  If they are running, check the network: they may be accepting commands in a partition."
+    return Alert(text, remedy.commands)
+
+
+def _restart_or_replace(report: Report, node_ids: Sequence[str], others: Iterator[str], options: str) -> Alert:
+    """Suggest restarting members that are down, or replacing them with the running non-members in `others`."""
+    restart = "Start it again" if len(node_ids) == 1 else "Start them again"
+    if report.spare < 0:
+        return Alert(f"{restart}.")  # A replacement needs a quorum.
+    replacements = list(zip(node_ids, others, strict=False))
+    if not replacements:
+        return Alert(f"{restart}, or start a new node, and this report will show how to swap it in.")
+    how = " and ".join(f"{new} in the place of {old}" for old, new in replacements)
+    commands = tuple(command_line("members replace", old, new, options=options) for old, new in replacements)
+    return Alert(f"{restart}, or put {how}:", commands)
+
+
+def _advice_for(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> Alert:
+    """Explain a problem of a member that answers, and say how to fix it."""
+    if description := _describe_problem(report, node_id, state):
+        return Alert(description)
+    status = report.nodes[node_id] or {}
+    if state is State.FAILED:
+        remedy = _restart_or_replace(report, [node_id], others, options)
+        return Alert(f"{status['failure']}. {remedy.text}", remedy.commands)
+    if status["replaces"]:
+        return Alert("It is copying the data from the other members and will regain its vote automatically.")
+    if report.spare < 0:
+        return Alert("It can copy the data from the other members once they elect a leader.")
+    replace = command_line("members replace", node_id, options=options)
+    return Alert("It is copying the data from the other members. Restore its vote:", (replace,))
 
 
 def _describe_problem(report: Report, node_id: str, state: State) -> str | None:
@@ -114,26 +230,6 @@ def _unreadable(check: Mapping[str, Any]) -> str:
             "It is not ready, so stop the deploy. For an urgent rollback, give it --accept-unreadable."
         )
     return "\n  ".join(lines)
-
-
-def _recovery_advice(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
-    """Suggest how to recover a lost member. `others` supplies spare nodes that could replace the member."""
-    status = report.nodes[node_id] or {}
-    replace = f"casty members replace {node_id}"
-    why = f"{status['failure']}. " if state is State.FAILED else ""
-    match state:
-        case State.LOST if status["replaces"]:
-            return "It is copying the data from the other members and will regain its vote automatically."
-        case State.LOST if report.spare >= 0:
-            return f"It is copying the data from the other members. Restore its vote:\n  {replace}{options}"
-        case State.LOST:
-            return "It can copy the data from the other members once they elect a leader."
-        case _ if report.spare < 0:
-            return f"{why}Start it again."
-        case _:
-            new = next(others, None)
-            how = f"{why}Start it again, or put {new or 'a new node'} in its place"
-            return f"{how}:\n  {replace} {new or 'NEW'}{options}"
 
 
 def _memory_advice(memory: dict[str, Any]) -> str:

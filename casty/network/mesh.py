@@ -120,7 +120,7 @@ class Mesh:
             p.ERROR: self._on_error,
         }
         """The function that handles each frame type, once the peer's hello is accepted."""
-        self._tls = tls
+        self.tls = tls
         self.certificates: Certificates | None = None
         self._dialer = Dialer()
         self._dial_timer = Timer(self._dial_due)
@@ -144,8 +144,8 @@ class Mesh:
 
     async def listen(self, address: Address) -> Address:
         """Bind to `address`, and return the bound address with its actual port. Raise OSError on failure."""
-        if self._tls is not None:
-            self.certificates = Certificates(self._tls, self._on_certificates_changed)
+        if self.tls is not None:
+            self.certificates = Certificates(self.tls, self._on_certificates_changed)
         elif not is_loopback(address.host):
             logger.warning(
                 "listening on %s without TLS: anyone who can reach it can join the cluster", address.host

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from casty.cli.admin.status import format_report
-from casty.monitoring.diagnosis import conclusions
+from casty.monitoring.alerts import Severity
+from casty.monitoring.diagnosis import alerts, conclusions
 from casty.monitoring.report import Report, State
 
 NUMBERS = {"term": 3, "commit": 9, "applied": 9, "snapshot": 0}
@@ -62,8 +63,7 @@ def test_a_lost_node_is_named_with_the_command_that_replaces_it() -> None:
     assert report.exit_status == 1
     assert text(report) == (
         "The cluster has 2 of 3 voters and needs 2: none may fail.\n\n"
-        "n3 does not answer. Start it again, or put a new node in its place:\n"
-        "  casty members replace n3 NEW --seeds n1:1"
+        "n3 does not answer. Start it again, or start a new node, and this report will show how to swap it in."
     )
     waiting = Report({**report.nodes, "n4": answer("n4", [], None)})
     assert text(waiting).endswith("  casty members replace n3 n4 --seeds n1:1")
@@ -213,7 +213,7 @@ def test_voters_that_store_the_log_count_for_a_majority(more: dict[str, Any], st
     assert (report.exit_status, report.problems_of(report.members["n3"])) == (1, [state])
     spare = "none" if state in (State.APPLY_BLOCKED, State.STUCK) else 1  # Only n1 can apply commands.
     assert text(report).startswith(f"The cluster has 3 of 3 voters and needs 2: {spare} may fail.")
-    assert f"n3 {state}. {words}" in text(report)
+    assert f"\n  n2, n3: {words}" in text(report)
 
 
 def test_a_voter_without_the_committed_entries_does_not_count() -> None:
@@ -234,6 +234,44 @@ def test_every_problem_of_a_member_is_reported() -> None:
     nodes["n3"] |= {"skew": 60.0, "snapshot_failure": "OSError(28)"}
     assert Report(nodes).problems_of(Report(nodes).members["n3"]) == [State.UNSAVED, State.SKEWED]
     assert text(Report(nodes)).count("\nn3 ") == 2
+
+
+JOBS = {"waiting": 0, "running": 0, "paused": 0, "dead": 0, "unattended": 0, "failing": 0}
+DELAYS = {
+    "outbox": {"waiting": 5, "dead": 0, "age": 900, "overdue": 900},
+    "jobs": {"shop:Ship": JOBS | {"waiting": 3, "unattended": 900, "failing": 900}},
+    "shards": {"room": {}},
+}
+FULL_DISK = {"space": {"is_full": True, "is_low": True, "free": 0, "reserve": 9}, "snapshot_failure": "ENOSPC"}
+DEAD_JOBS = {"outbox": {"waiting": 0, "dead": 2, "age": 0}, "jobs": {"shop:Ship": JOBS | {"dead": 2}}}
+
+
+@pytest.mark.parametrize(
+    ("down", "fields", "headline", "severity"),
+    [
+        (["n3"], {}, "n3 does not answer.", Severity.WARNING),
+        (["n1"], DELAYS, "n1 does not answer.", Severity.CRITICAL),
+        (["n2", "n3"], DELAYS, "n2 and n3 do not answer.", Severity.CRITICAL),
+        ([], DELAYS | FULL_DISK | {"refusing": "full"}, "n1, n2 and n3 have a full disk.", Severity.CRITICAL),
+        ([], DEAD_JOBS, "shop:Ship has 2 failed jobs", Severity.WARNING),
+    ],
+    ids=["follower", "leader", "quorum", "disks", "jobs"],
+)
+def test_one_cause_raises_one_alert(
+    down: list[str], fields: dict[str, Any], headline: str, severity: Severity
+) -> None:
+    nodes = {name: status | fields for name, status in cluster("n1", "n2", "n3").items()}
+    report = Report(nodes | dict.fromkeys(down))
+    (alert,) = (each for each in alerts(report, "") if each.severity is not Severity.NOTE)
+    assert alert.text.startswith(headline)
+    assert alert.severity is severity
+
+
+def test_a_dead_letter_is_reported_beside_dead_jobs_even_during_an_outage() -> None:
+    nodes = cluster("n1", n2=None, n3=None)
+    nodes["n1"] |= DEAD_JOBS | {"outbox": {"waiting": 0, "dead": 3, "age": 0}}
+    assert "and 1 dead letter. It needs attention" in text(Report(nodes))
+    assert "2 failed jobs" in text(Report(nodes))
 
 
 def test_a_log_that_is_ahead_of_the_clocks_is_only_mentioned() -> None:

@@ -194,7 +194,7 @@ async def test_the_page_shows_the_archive_failing_and_recovering(tmp_path: Path)
         page_at(f"http://{await system.serve_http(0)}/") as page,
     ):
         await expect(page.locator("#archive tr.bad")).to_contain_text("needs attention")
-        await expect(page.locator("#conclusions")).to_contain_text("The archive is failing")
+        await expect(page.locator("#alerts")).to_contain_text("The archive is failing")
         await page.screenshot(path=tmp_path / "failing.png")
         (tmp_path / "archive").mkdir()
         await until(lambda: status_of(system).chain)

@@ -100,8 +100,8 @@ async def test_large_values_are_truncated_and_invisible_characters_escaped() -> 
         text, query = row[0]
         assert text == "event/\\u202e"
         holds = dict((await view(port, query))["Table holds"]["rows"])
-        assert holds["1"].endswith(" bytes>")
-        assert holds["2"][browse.CELL_CHARACTERS_MAX :] == "… (10,021 characters)"
+        assert holds["1"]["code"].endswith(" bytes>")
+        assert holds["2"]["code"][browse.CELL_CHARACTERS_MAX :] == "… (truncated)"
 
 
 @pytest.mark.real_time
@@ -164,7 +164,8 @@ async def test_links_lead_to_actors_and_jobs() -> None:
             await expect(page.get_by_label("Dead letters")).to_contain_text("ValueError")
             holds = page.get_by_label("Table holds")
             await holds.get_by_role("link", name="next").click()
-            await expect(holds.locator("td")).to_have_text(["26", repr(Hold(HOSTILE))])
+            await expect(holds.locator("td")).to_have_text(["26", f"Hold( who={HOSTILE!r}, seats=1, )"])
+            assert "Hold(\n    who=" in await holds.locator("pre").inner_text()
             await page.go_back()
             await expect(holds).to_contain_text("1 to 25 of 26")
             await tell(system, f"event/{HOSTILE}", Hold("bob"))
@@ -181,4 +182,11 @@ async def test_links_lead_to_actors_and_jobs() -> None:
             await page.set_viewport_size({"width": 380, "height": 700})
             assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
             await page.get_by_label("Dead letters").get_by_role("link").first.click()
-            await expect(job).to_contain_text(repr(shop.Mail(HOSTILE)))
+            await expect(job).to_contain_text(f"to={HOSTILE!r}")
+
+            await follow("overview")
+            await page.locator("#largest").get_by_role("link", name=f"event/{HOSTILE}").click()
+            await expect(holds).to_contain_text("1 to 25 of 27")
+            await follow("overview")
+            await page.locator(".alert", has_text="shop:Mail has 1 failed job").get_by_role("link").click()
+            await expect(page.locator("#trail")).to_have_text("Jobs › shop:Mail")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import signal
 import socket
 import sys
@@ -235,13 +236,18 @@ async def test_status_page_shows_live_cluster_state(tmp_path: Path) -> None:
         await leader.ref(f"it/{name}", scripts.Scripted).ask(scripts.note(bytes(5000)))
         async with page_at(f"http://{await system.serve_http(0, browse=True)}/") as page:
             await expect(page.locator("#health")).to_have_text("ready")
-            await expect(page.locator("#conclusions")).to_contain_text("3 of 3 voters")
+            await expect(page.locator("#summary")).to_contain_text("3 of 3 voters")
+            await expect(page.locator("#attention")).to_be_hidden()
+            await expect(page.locator("#waiting-graph .value")).to_have_text("2")
             stuck = await system.spawn(Stuck, name=name)
             for _ in range(5):
                 await stuck.send(release)
             await leader.shutdown()
             await expect(page.locator("#members tr.bad")).to_contain_text(
                 f"{leader.node_id}voterdoes not answer"
+            )
+            await expect(page.locator(".alert")).to_have_text(
+                [re.compile(f"^{leader.node_id} does not answer")]
             )
             await expect(page.locator("#events")).to_contain_text(f"{leader.node_id} disconnected")
             await expect(page.locator("#mailboxes")).to_contain_text(name)

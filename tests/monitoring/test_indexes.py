@@ -264,7 +264,7 @@ async def test_the_http_port_names_the_actor_only_with_browsing_on_and_never_a_v
         await assert_key_needs_browsing(system, {"/status", "/cluster"})
         _, body = await get(await system.serve_http(0), "/cluster")
         assert json.loads(body)["exit_status"] == 1
-        assert "The build of the index user.by_email is stuck. Run `casty status`" in body
+        assert "The build of the index user.by_email is stuck. To see the actor and the remedy" in body
         port = await system.serve_http(0, browse=True)
         for path in (*PATHS, "/browse?view=actors"):
             _, body = await get(port, path)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from playwright.async_api import Route, expect
 
 from casty import Actor, ActorFailedError, Context, DistributedActorSystem
 from casty.cluster import monitor
@@ -18,6 +21,7 @@ from tests.cli.test_jobs import Ship, enqueue, setup
 from tests.cluster.harness import client, cluster, leader_of, meshed, others
 from tests.monitoring.test_failures import FAIL, IT
 from tests.replicated import scripts
+from tests.support.browser import page_at
 
 VALID = {"boot": bytes(16), "time": 1.0, "messages": 1, "failures": 0, "commits": 0, "commit_seconds": 0.0}
 
@@ -97,3 +101,42 @@ def test_an_oversized_reply_is_truncated() -> None:
     assert len(parsed["classes"]) == CLASSES_MAX
     assert max(len(label.encode()) for label in parsed["classes"]) == LABEL_MAX
     assert "unknown" not in json.dumps(parsed, default=bytes.hex)
+
+
+def reading(boot: str, time: float, messages: int) -> dict[str, Any]:
+    """Return the traffic of a node on which every tenth message fails, and every commit takes 4 ms."""
+    counters = {"messages": messages, "failures": messages / 10, "commits": messages}
+    return {"boot": boot, "time": time, **counters, "commit_seconds": messages * 0.004, "classes": {}}
+
+
+@pytest.mark.real_time
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_graphs_have_no_spike_and_forget_old_points() -> None:
+    """n1 leads at first. It restarts, and n2 takes over with counters from an earlier term."""
+    responses = asyncio.Queue[dict[str, Any]]()
+
+    async def respond(route: Route) -> None:
+        await route.fulfill(json=await responses.get())
+
+    async with cluster(1) as (system,), page_at(f"http://{await system.serve_http(0)}/") as page:
+
+        async def report(waiting_jobs: int, **nodes: dict[str, Any]) -> None:
+            responses.put_nowait({"nodes": nodes, "missing": [], "waiting_jobs": waiting_jobs})
+            await expect(page.locator("#waiting-graph .value")).to_have_text(str(waiting_jobs))
+
+        await page.route("**/traffic", respond)
+        await page.reload()
+        await report(4, n1=reading("a", 10, 5000))
+        await report(3, n1=reading("a", 12, 5100))
+        await expect(page.locator("#graphs .value")).to_have_text(["50", "5", "4 ms", "3"])
+        await report(2, n1=reading("b", 13, 7000), n2=reading("c", 90, 80_000))
+        await report(1, n1=reading("b", 14, 0), n2=reading("c", 91, 80_020))
+        await expect(page.locator("#graphs .value")).to_have_text(["20", "2", "4 ms", "1"])
+        await expect(page.locator("#graphs .peak")).to_have_text(["peak 50", "peak 5", "peak 4 ms", "peak 4"])
+
+        await page.clock.set_fixed_time(datetime.now(UTC) + timedelta(minutes=6))
+        await report(0, n2=reading("c", 92, 80_030))
+        await expect(page.locator("#graphs .peak")).to_have_text(["peak 10", "peak 1", "peak 4 ms", "peak 0"])
+        responses.put_nowait({"nodes": {}, "missing": [], "waiting_jobs": 0})
+        await page.unroute_all(behavior="ignoreErrors")

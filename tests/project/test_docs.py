@@ -259,7 +259,7 @@ async def guide_skip() -> None:
 async def guide_tls() -> None:
     names = namespace(blocks(GUIDE)["tls"][0])
     system = names["secured"]("127.0.0.1", [])
-    tls = mesh_of(system)._tls
+    tls = mesh_of(system).tls
     assert tls is not None
     assert Path(tls.cert).name == "n1.pem"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
@@ -189,7 +190,7 @@ class _Shop(Deployment):
         except TimeoutError:
             _, output = await self._site.status()
             raise CheckError(f"casty status still waits for {node}:\n{output}") from None
-        if status != 0 and f"{node} cannot read the store" not in output:
+        if status != 0 and not re.search(rf"\b{node}\b.* cannot read the store", output):
             raise CheckError(f"casty status exited with {status}:\n{output}")
         if not self.orders_may_wait:
             await self._traffic.progress()

@@ -1,0 +1,58 @@
+"""The commands that alerts suggest work when they are pasted into a shell."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from casty import TLS
+from casty.cli.arguments import parse
+from casty.cli.main import main
+from casty.monitoring.alerts import command_line, connection_options
+from tests.cli import test_jobs as shop
+from tests.cli.test_actors import casty
+from tests.cluster.harness import cluster
+from tests.monitoring.test_browse import wait_for_text
+from tests.monitoring.test_http import get
+
+HOSTILE = ["a b", "it's", "$(exit 1)`exit 1`;*", "-a", "--help", "é\u202e7'\\!$HOME", "\x1b[2J\n", "~", "#"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("text", HOSTILE, ids=ascii)
+def test_untrusted_text_reaches_the_command_unchanged(text: str) -> None:
+    command = command_line("actors show", text, options=connection_options("[::1]:8001", text, None))
+    assert command.isprintable()
+    script = f"casty() {{ printf '%s\\0' \"$@\"; }}; {command}"
+    words = subprocess.check_output(["bash", "-c", script]).decode().split("\0")[:-1]
+    arguments = parse(words)
+    assert (arguments.actor, arguments.cluster, arguments.seeds) == (text, text, "[::1]:8001")
+
+
+@pytest.mark.real_time
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_the_commands_on_the_page_reach_a_named_cluster_over_tls(tmp_path: Path) -> None:
+    folder = tmp_path / "n1's files"
+    assert main(["certificates", str(folder), "--member", "n1"]) == 0
+    tls = TLS(folder / "n1.pem", folder / "n1.key", folder / "ca.pem", check_node_id=True)
+    async with cluster(1, tls=tls) as (system,):
+        shop.setup(system)
+        system.worker(shop.Mail, shop.mail)
+        await shop.enqueue(system, 1, shop.Mail("ann"))
+        port = await system.serve_http(0)
+        await wait_for_text(port, "/cluster", "1 failed job")
+        await casty(system, "casty actors pause order")
+        pause, jobs = json.loads((await get(port, "/cluster"))[1])["alerts"]
+        assert jobs["view"] is None, "the link would lead nowhere, because browsing is off"
+
+        commands = " && ".join(pause["commands"] + jobs["commands"])
+        script = f'casty() {{ "$0" -m casty "$@"; }}; {commands}'
+        output = await asyncio.to_thread(subprocess.check_output, ["bash", "-c", script, sys.executable])
+        assert b"Mail(to='ann')" in output
+        assert json.loads((await get(port, "/cluster"))[1])["alerts"] == [jobs]
