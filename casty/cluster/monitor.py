@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final, cast
 
-from casty.actor import Context
+from casty.actor import Asker, Context
 from casty.base.text import shown
 from casty.cluster.traffic import read_traffic
-from casty.errors import CastyError
+from casty.errors import CastyError, NotPermittedError
 from casty.log.host import RaftHost
+from casty.remote.messaging import RemoteAsker
 from casty.remote.service import Service
 from casty.runtime.context import MessageContext
 
@@ -19,7 +20,7 @@ REUSE_FACTOR: Final = 20
 
 
 class MonitorService(Service):
-    """Serves this node's traffic (spec MONITOR-1)."""
+    """Serves this node's traffic (spec MONITOR-1) and its recent failures (MONITOR-2)."""
 
     def __init__(self, host: RaftHost) -> None:
         super().__init__()
@@ -32,8 +33,30 @@ class MonitorService(Service):
         match msg:
             case {"op": "traffic"}:
                 ctx.reply(self._recent_traffic())
+            case {"op": "failures", "id": None | str() as failure_id}:
+                self._reply_with_failures(context, failure_id)
             case _:
-                context.fail(CastyError(f"{ACTOR} accepts only 'traffic' requests, not {shown(msg)}"))
+                text = f"{ACTOR} accepts only 'traffic' and 'failures' requests with their required fields"
+                context.fail(CastyError(f"{text}, not {shown(msg)}"))
+
+    def _reply_with_failures(self, ctx: MessageContext, failure_id: str | None) -> None:
+        failure_log = self._host.node.failure_log
+        if not self._is_member(ctx.asker):
+            ctx.fail(NotPermittedError("only the members of the cluster may list a node's failures"))
+        elif not failure_log.is_enabled:
+            ctx.fail(NotPermittedError("this node records no failures, because browsing is off"))
+        else:
+            ctx.reply([failure._asdict() for failure in failure_log.select(failure_id)])
+
+    def _is_member(self, asker: Asker | None) -> bool:
+        """Return whether the caller is in the cluster's configuration.
+
+        The role `member` is not enough. Hosts of distributed actors have it, as does any peer without TLS.
+        """
+        configuration = self._host.cluster.configuration
+        if configuration is None or not isinstance(asker, RemoteAsker):
+            return False
+        return not asker.connection.is_restricted and asker.connection.server in configuration.servers
 
     def _recent_traffic(self) -> dict[str, Any]:
         now = self._host.node.loop.time

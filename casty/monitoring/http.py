@@ -17,6 +17,7 @@ from http import HTTPStatus
 from importlib import resources
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import parse_qsl
 
 from casty.base import platform
 from casty.base.logs import logger_of
@@ -28,6 +29,7 @@ from casty.cluster.traffic import class_label
 from casty.monitoring.alerts import Alert, connection_options
 from casty.monitoring.browse import BadQueryError, NotStoredError, StoreBrowser, linked_top_rows
 from casty.monitoring.diagnosis import alerts, health_summary, several_clusters
+from casty.monitoring.failures import failure_details, failure_list
 from casty.monitoring.metrics import collect_node_metrics, measure
 from casty.monitoring.redaction import redact_health, redact_report, redact_status
 from casty.monitoring.report import Report
@@ -53,6 +55,7 @@ EVENTS_MAX: Final = 30
 BUSY_MAX: Final = 10
 CLUSTER_PATHS: Final = ("/cluster", "/top", "/traffic")
 """Paths that are only available while the node is running."""
+FAILURE_LIST: Final = "/browse?view=failures"
 POLICY: Final = (
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; "
     "frame-ancestors 'none'"
@@ -149,6 +152,8 @@ class HttpPort:
         except OSError as error:
             raise OSError(error.errno, f"cannot serve HTTP on {address}: {error.strerror}") from error
         measure(self._parts.node.registry, self._parts)
+        if self._browser is not None and self._parts.node.options.member:
+            self._parts.node.failure_log.is_enabled = True
         self._tasks.append(asyncio.create_task(self._record_events()))
         return address._replace(port=self._server.sockets[0].getsockname()[1])
 
@@ -232,9 +237,7 @@ class HttpPort:
             case _ if path in ("/metrics", "/status") or (
                 path in CLUSTER_PATHS and self._parts.node.is_running
             ):
-                if path not in self._shared or self._shared[path].done():
-                    self._shared[path] = asyncio.create_task(self._throttled_answer(path))
-                return await asyncio.shield(self._shared[path])
+                return await self._shared_answer(path)
             case "/livez" | "/readyz" | "/cluster" | "/top" | "/traffic":
                 return _text(HTTPStatus.SERVICE_UNAVAILABLE, health.reason)
             case "/browse":
@@ -254,16 +257,27 @@ class HttpPort:
         if not self._parts.node.is_running:
             return _text(HTTPStatus.SERVICE_UNAVAILABLE, self._health().reason)
         try:
-            return _json(await self._browser.render(query))
+            match dict(parse_qsl(query)):
+                case {"view": "failures"}:
+                    return await self._shared_answer(FAILURE_LIST)
+                case {"view": "failure", "node": node_id, "id": failure_id}:
+                    return _json(await failure_details(self._parts, node_id, failure_id))
+                case _:
+                    return _json(await self._browser.render(query))
         except BadQueryError as error:
             return _text(HTTPStatus.BAD_REQUEST, str(error))
         except NotStoredError as error:
             return _text(HTTPStatus.NOT_FOUND, str(error))
 
+    async def _shared_answer(self, path: str) -> Answer:
+        if path not in self._shared:
+            self._shared[path] = asyncio.create_task(self._throttled_answer(path))
+        return await asyncio.shield(self._shared[path])
+
     async def _throttled_answer(self, path: str) -> Answer:
         """Compute one throttled response for all the requests that are waiting on an expensive path.
 
-        These paths visit every actor, so a flood of requests could otherwise delay heartbeats.
+        These paths visit every actor or member, so a flood of requests could otherwise delay heartbeats.
         """
         now = asyncio.get_running_loop().time
         await asyncio.sleep(self._paused_until.get(path, 0) - now())
@@ -275,10 +289,13 @@ class HttpPort:
                 return _json(linked_top_rows(await self._parts.engine.top()))
             if path == "/status":
                 return _json(self._status())
+            if path == FAILURE_LIST:
+                return _json(await failure_list(self._parts))
             if path == "/traffic":
                 return _json(await cluster_traffic(self._parts))
             return _json(await self._cluster())
         finally:
+            del self._shared[path]
             self._paused_until[path] = now() + min(PAUSE_FACTOR * (now() - began), PAUSE_SECONDS_MAX)
 
     async def _metrics(self) -> Answer:

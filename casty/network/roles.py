@@ -71,7 +71,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$actors": {"watch": CLIENT, "group": CLIENT, "hosting": CLIENT},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot", "chains"), ADMINISTRATOR) | {"status": CLIENT},
     "$log": {"read": CLIENT},
-    "$monitor": {"traffic": MEMBER},
+    "$monitor": {"traffic": MEMBER, "failures": MEMBER},
     "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
     "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)

@@ -16,6 +16,7 @@ from casty.base.logs import current_node, logger_of
 from casty.base.timer import Timer
 from casty.dead_letters import DeadLetters
 from casty.raft.types import Boot, NodeId, StoreId
+from casty.runtime.failure_log import FailureLog
 from casty.runtime.tracing import Tracing
 from casty.wire.messages import MessageCodec
 
@@ -50,6 +51,8 @@ class Endpoint(ABC):
         self.wire = wire
         self.dead_letters = dead_letters
         self.tracing = tracing
+        self.failure_log = FailureLog()
+        """Only a member enables it, when it serves its web page with browsing on."""
         self.deadlines = Deadlines()
         self.log_limiter = LogLimiter(self.log_name)
         self.is_started = False

@@ -120,6 +120,7 @@ class Node(Endpoint):
         self.listen = options.listen
         """The listening address, which includes the actual port once the node has started."""
         self.registry = registry
+        self.failure_log = registry.failure_log
         self.refused = registry.refused
         self.known_as = None if options.node_id is None else NodeId(options.node_id)
         """The node id. Before startup, this is None unless the user specified an id."""

@@ -48,6 +48,11 @@ class MessageContext(Context[Any]):
         self.has_replied = False
 
     @property
+    def asker(self) -> Asker | None:
+        """The caller, or None if the message was sent with `send`."""
+        return self._asker
+
+    @property
     def is_awaited(self) -> bool:
         """Whether a caller is still waiting for the reply."""
         return self._asker is not None and not self._asker.done()

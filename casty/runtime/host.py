@@ -16,6 +16,7 @@ from casty.actor import Actor, ActorRef, Envelope, Mailbox, Operation, Supervisi
 from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import ApplicationError, CastyError
+from casty.runtime.failure_log import FailureLog
 from casty.runtime.mailbox import ASKS_MAX, Queue, mailbox_factory
 from casty.runtime.meter import Meter
 from casty.runtime.no_await import refuse_await
@@ -54,6 +55,7 @@ class Host[C]:
         """How many requests were refused, by reason."""
         self.meter: Meter | None = None
         """Actor statistics, or None until a metrics collector enables them."""
+        self.failure_log = FailureLog()
         self.mailbox = mailbox
         """The default mailbox settings, for actor classes that define none."""
         self.new_mailbox: Callable[[], Queue] = mailbox_factory(mailbox)

@@ -140,6 +140,7 @@ class SupervisedCell(Cell):
             if self._ends_task(error):
                 self._record_interruption(error, "on_start")
                 raise
+            self._record_exception(error, "on_start")
             await self._restart_or_stop(Fault(error, "on_start"))
         else:
             self._stop_report = None
@@ -156,6 +157,7 @@ class SupervisedCell(Cell):
         except BaseException as error:
             if self._ends_task(error):
                 raise
+            self._record_exception(error, "on_stop")
             self._log(Fault(error, "on_stop"), "will still restart")
         self._end_timers_and_watches()  # `on_stop` may have made new ones
         await self._stop_children()

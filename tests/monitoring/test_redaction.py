@@ -22,8 +22,10 @@ from tests.replicated.inside import engine_of
 from tests.support.browser import page_at
 
 KEY = "ann@example.com"
-PATHS = ("/", "/livez", "/readyz", "/metrics", "/status", "/cluster", "/top", "/browse?view=type&name=user")
-PATHS += ("/traffic",)
+PATHS = (
+    *("/", "/livez", "/readyz", "/metrics", "/status", "/cluster", "/top", "/traffic"),
+    *("/browse?view=type&name=user", "/browse?view=failures"),
+)
 
 
 class User(ReplicatedActor[str]):

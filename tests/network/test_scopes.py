@@ -201,7 +201,7 @@ DENIED_OPERATIONS = {
     "$actors": "watch group hosting",
     "$cluster": "status change transfer snapshot chains",
     "$log": "read",
-    "$monitor": "traffic",
+    "$monitor": "traffic failures",
     "$probes": "spawn",
     "$raft": "status log digest snapshot",
     "$replicas": """

@@ -301,6 +301,8 @@ class Executor:
     def _fail(self, invocation: Invocation, message: object, error: BaseException) -> Response:
         """Convert an exception to a response, and let a running test capture its traceback."""
         response = self._response_for(invocation, message, error)
+        if response.status == FAILED or not invocation.has_caller:  # a rejection that nobody receives fails
+            self._telemetry.keep_traceback(invocation.address, message, error, response)
         observer = platform.current().failure_observer
         if observer is not None:
             observer.transaction_raised(invocation.address, error_text(response), error)

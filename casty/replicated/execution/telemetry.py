@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from time import perf_counter
-from typing import Final
+from typing import Final, NamedTuple
 
 from casty.base.addresses import actor_type_of
 from casty.base.exceptions import for_log, line_of
@@ -24,12 +24,13 @@ from casty.replicated.execution.actor_stats import Busiest
 from casty.replicated.execution.invocation import Invocation
 from casty.replicated.execution.slow_state_warning import SlowStates
 from casty.replicated.protocol.context import restore_context
-from casty.replicated.protocol.replies import error_text
+from casty.replicated.protocol.replies import display_error, error_text
 from casty.replicated.protocol.requests import (
     FAILED,
     REJECTED,
     Response,
 )
+from casty.runtime.failure_log import format_traceback
 from casty.values.application_errors import text_only_warning
 from casty.values.value_codec import ValueCodec
 
@@ -56,6 +57,15 @@ CAUSES: Final[Mapping[str, str]] = {
 OTHER_CAUSE: Final = "exception"
 
 
+class _Raised(NamedTuple):
+    """An exception from `receive` whose failure has not been reported yet."""
+
+    address: str
+    error: str
+    message_type: str
+    traceback: str
+
+
 class Telemetry:
     """The metrics, failure traces and error logs of the replicated actors on one node."""
 
@@ -71,6 +81,7 @@ class Telemetry:
         self._tracing = node.tracing
         self._measured_seconds = 0.0
         """The total time of all invocations so far, used to exclude nested asks from an actor's own time."""
+        self._raised: _Raised | None = None
         self._log = LimitedLogger(logger, node.log_limiter)
 
     def measure(
@@ -101,14 +112,22 @@ class Telemetry:
             self.report_failure(address, error_text(response), context)
         return response
 
-    def report_failure(self, address: str, error: str, context: bytes | None) -> None:
-        """Count and trace a failure in its message's context. `error` has the form "Type: message"."""
+    def report_failure(self, address: str, error: str, context: bytes | None, job_class: str = "") -> None:
+        """Count and trace a failure in its message's context.
+
+        `error` has the form "Type: message". `job_class` is given if a job has become a dead letter.
+        """
+        self._record_failure(address, error, job_class)
         variables = Context()
         restore_context(variables, self._tracing, self._replies, context)
-        variables.run(self.report_failure_here, address, error)
+        variables.run(self._count_and_trace, address, error)
 
     def report_failure_here(self, address: str, error: str) -> None:
         """Count and trace a failure in the current context."""
+        self._record_failure(address, error, "")
+        self._count_and_trace(address, error)
+
+    def _count_and_trace(self, address: str, error: str) -> None:
         actor_class = self._classes.get(actor_type_of(address))
         kind, _, text = error.partition(": ")
         actor_kind = None
@@ -125,6 +144,30 @@ class Telemetry:
                 tracing.failed(address, kind, text, is_declared=actor_class is not None)
             except Exception as problem:  # a tracing problem must not fail the message
                 self._log.error(f"a failure was not traced: {line_of(problem)}", key=("trace",), actor=address)
+
+    def keep_traceback(self, address: str, message: object, error: BaseException, response: Response) -> None:
+        """If browsing is on, keep the traceback of an exception until its failure is reported."""
+        if self._node.failure_log.is_enabled:
+            message_type = type(message).__qualname__
+            self._raised = _Raised(address, error_text(response), message_type, format_traceback(error))
+
+    def clear_failure_log(self) -> None:
+        """Discard the details of all failures so far, which may quote data that has since been deleted."""
+        self._raised = None
+        self._node.failure_log.clear()
+
+    def _record_failure(self, address: str, error: str, job_class: str) -> None:
+        failure_log = self._node.failure_log
+        if not failure_log.is_enabled or actor_type_of(address) not in self._classes:
+            return
+        raised = self._raised
+        self._raised = None
+        if job_class:
+            failure_log.record("job", address, f"{job_class} (dead)", error, "")
+        elif raised is not None and (raised.address, raised.error) == (address, error):
+            failure_log.record("replicated", address, raised.message_type, error, raised.traceback)
+        else:
+            failure_log.record("replicated", address, "", display_error(error), "")
 
     def log_error(self, address: str, message: object, error: BaseException) -> None:
         """Log an exception from `receive`, rate-limited per actor and error type because clients retry."""

@@ -1,0 +1,122 @@
+"""`FailureLog` keeps a node's most recent failures in memory, for the dashboard (spec MONITOR-2).
+
+Keys, error messages and tracebacks are application data, so nothing is recorded unless browsing is on.
+"""
+
+from __future__ import annotations
+
+import traceback
+from typing import Final, Literal, NamedTuple
+
+from casty.base import platform
+from casty.base.exceptions import for_log
+from casty.base.text import text_of, truncate_utf8
+
+FAILURES_MAX: Final = 50
+TOTAL_BYTES_MAX: Final = 256 << 10
+"""The oldest failures are discarded once the log exceeds either limit."""
+
+ACTOR_BYTES_MAX: Final = 300
+MESSAGE_BYTES_MAX: Final = 100
+ERROR_BYTES_MAX: Final = 300
+TRACEBACK_BYTES_MAX: Final = 16 << 10
+"""With these limits, a list of all failures, or one failure with its traceback, fits in the smallest frame."""
+
+FRAMES_MAX: Final = 30
+"""A traceback shows only this many of its innermost frames."""
+
+type Source = Literal["actor", "replicated", "job"]
+"""What failed: an ordinary or distributed actor, a replicated actor, or an attempt of a job."""
+
+
+class Failure(NamedTuple):
+    """A failure, or a series of identical ones."""
+
+    id: str
+    time: float
+    """The Unix time of the latest occurrence."""
+    occurrences: int
+    source: Source
+    actor: str
+    """The address of the actor that failed, or that enqueued the job."""
+    message: str
+    """The class name of the message or job, or the name of a hook. Empty if it is unknown."""
+    error: str
+    """The error as "Type: message"."""
+    traceback: str
+    """Empty if Casty itself failed the message, for example because of the time limit."""
+
+    @property
+    def size(self) -> int:
+        return sum(len(text.encode()) for text in (self.actor, self.message, self.error, self.traceback))
+
+
+class FailureLog:
+    """A bounded list of recent failures. Identical failures share one entry, so retries evict nothing."""
+
+    def __init__(self) -> None:
+        self.is_enabled = False
+        self._failures: dict[tuple[str, ...], Failure] = {}
+        """Oldest first, keyed by the fields that identical failures have in common."""
+        self._bytes = 0
+
+    def record_exception(self, source: Source, actor: str, message: str, error: BaseException) -> None:
+        """Record an exception from the application's code, if the log is enabled."""
+        if self.is_enabled:
+            text = text_of(error)
+            summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
+            self.record(source, actor, message, summary, format_traceback(error))
+
+    def record(self, source: Source, actor: str, message: str, error: str, trace: str) -> None:
+        """Record a failure, if the log is enabled. The arguments are the fields of `Failure`."""
+        if not self.is_enabled:
+            return
+        texts = (
+            truncate_utf8(actor, ACTOR_BYTES_MAX),
+            truncate_utf8(message, MESSAGE_BYTES_MAX),
+            truncate_utf8(error, ERROR_BYTES_MAX),
+            truncate_utf8(trace, TRACEBACK_BYTES_MAX),
+        )
+        key = (source, *texts)
+        now = platform.current().time()
+        earlier = self._failures.pop(key, None)
+        if earlier is None:
+            # A random id keeps a link from leading to another failure after a restart.
+            failure = Failure(platform.current().random.randbytes(8).hex(), now, 1, source, *texts)
+            self._bytes += failure.size
+        else:
+            failure = earlier._replace(time=now, occurrences=earlier.occurrences + 1)
+        self._failures[key] = failure
+        while len(self._failures) > FAILURES_MAX or self._bytes > TOTAL_BYTES_MAX:
+            self._bytes -= self._failures.pop(next(iter(self._failures))).size
+
+    def select(self, failure_id: str | None) -> list[Failure]:
+        """Return the failure with this id, or else all failures, newest first and without tracebacks."""
+        if failure_id is None:
+            return [failure._replace(traceback="") for failure in reversed(self._failures.values())]
+        return [failure for failure in self._failures.values() if failure.id == failure_id]
+
+    def clear(self) -> None:
+        self._failures.clear()
+        self._bytes = 0
+
+
+def format_traceback(error: BaseException) -> str:
+    """Format an exception's traceback from the application's first frame, in at most `TRACEBACK_BYTES_MAX`."""
+    exc_info = for_log(error)
+    assert exc_info is not None, "there is an exception"
+    kind, printable_error, outermost = exc_info
+    first = outermost
+    while first is not None and _is_own_module(first.tb_frame.f_globals.get("__name__")):
+        first = first.tb_next
+    parts = traceback.format_exception(kind, printable_error, first or outermost, limit=-FRAMES_MAX)
+    # A huge error message must not displace the frames.
+    data = "".join(truncate_utf8(part, TRACEBACK_BYTES_MAX // 4) for part in parts).encode()
+    if len(data) <= TRACEBACK_BYTES_MAX:
+        return data.decode()
+    # Keep the end, because a chain of exceptions ends with the one that the actor raised.
+    return "…" + data[len("…".encode()) - TRACEBACK_BYTES_MAX :].decode(errors="ignore")
+
+
+def _is_own_module(name: object) -> bool:
+    return type(name) is str and name.startswith("casty.") and not name.startswith("casty.docs.")
