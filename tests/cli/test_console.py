@@ -7,7 +7,7 @@ import io
 import os
 import re
 import sys
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import closing, redirect_stderr, redirect_stdout
 from typing import TextIO
 
 import pytest
@@ -48,9 +48,10 @@ def test_the_demonstration_draws_as_the_terminal_can(
     view.event("something " * 30, "good")
     view.update([Row("n1", "leader", 1, 2, 3, 4), Row("n2", "killed")], "transfers: 1")
     assert ("\x1b[1;32m" in out.getvalue()) is (live and coloured)
-    if live:
-        shown = re.sub(r"\x1b\[[0-9?;]*[A-Za-z]|\r", "", out.getvalue()).splitlines()
-        assert max(map(len, shown)) < int(variables["COLUMNS"])
+    view.close()
+    shown = re.sub(r"\x1b\[[0-9?;]*[A-Za-z]", "", out.getvalue())
+    assert max(map(len, shown.splitlines())) <= int(variables["COLUMNS"])
+    assert shown.count("something") == 30
 
 
 def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,10 +66,14 @@ def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyP
     assert argument("\udcff é") == "\\xff é"
 
 
-def test_the_live_view_restores_the_cursor() -> None:
+def test_the_live_view_leaves_the_cursor_visible_even_if_it_is_never_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("TERM", "xterm")
     terminal = Terminal()
-    LiveView(terminal).close()
-    assert terminal.getvalue() == "\x1b[?25l\x1b[?25h"
+    with closing(LiveView(terminal)) as view:
+        view.update([Row("n1", "leader")], "transfers: 1")
+        assert terminal.getvalue().rfind("\x1b[?25h") > terminal.getvalue().rfind("\x1b[?25l")
 
 
 def broken_pipe() -> TextIO:

@@ -9,6 +9,7 @@ import hashlib
 import logging
 import shutil
 import signal
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -23,6 +24,7 @@ from casty.cli.demo.load import MAIL_FAILURES, Load
 from casty.cli.demo.view import LiveView, Row, View, open_view
 from casty.cli.dev.cluster import CommandError, LocalCluster, LocalNode
 from casty.cli.exit_status import EXIT_USAGE
+from casty.cli.wrapping import wrap
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import CastyError
 
@@ -51,7 +53,6 @@ class DemoFailedError(Exception):
 def run_demo(arguments: argparse.Namespace) -> int:
     """Run the demonstration. Returns 0 only if every check succeeded."""
     logging.disable(logging.WARNING)  # the view shows what happens
-    view = open_view(plain=arguments.plain)
     with contextlib.ExitStack() as stack:
         if arguments.keep is None:
             folder = stack.enter_context(temporary_folder("casty-demo-"))
@@ -60,21 +61,24 @@ def run_demo(arguments: argparse.Namespace) -> int:
                 folder = absolute(arguments.keep, "--keep")
                 folder.mkdir(parents=True, exist_ok=True)
             except (OSError, ValueError) as error:
-                view.close()
                 complain(f"casty demo: {error}")
                 return EXIT_USAGE
         try:
-            summary = asyncio.run(_run(folder, view))
+            with contextlib.closing(open_view(plain=arguments.plain)) as view:
+                summary = asyncio.run(_run(folder, view))
+        except asyncio.CancelledError:  # by SIGTERM; Ctrl-C raises KeyboardInterrupt instead
+            return 128 + signal.SIGTERM
         except (DemoFailedError, CastyError, CommandError, TimeoutError) as error:
-            view.close()
             complain(f"\nThe demonstration failed: {error}")
             return 1
-        view.close()
-        print(summary)
+        print(*wrap(summary, sys.stdout), sep="\n")
         return 0
 
 
 async def _run(folder: Path, view: View) -> str:
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     cluster = LocalCluster(APP, folder, partial(_log, folder), flags=FLAGS)
     try:
         first, *others = cluster.nodes

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TextIO
+from typing import Final, Protocol, TextIO
 
-from casty.cli.console import is_coloured, is_live
+from rich.console import Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from casty.cli.console import is_live
+from casty.cli.terminal import open_console
+from casty.cli.wrapping import wrap
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +55,8 @@ class PlainView:
         self._shown: list[str] = []
 
     def event(self, text: str, kind: str = "") -> None:
-        self._out.write(f"{time.monotonic() - self._began:6.2f} s  {text}\n")
+        for prefix, line in _event_lines(text, self._began, self._out):
+            self._out.write(f"{prefix}{line}\n")
         self._out.flush()
 
     def update(self, rows: Sequence[Row], progress: str) -> None:
@@ -62,6 +69,14 @@ class PlainView:
         self._out.flush()
 
 
+def _event_lines(text: str, began: float, out: TextIO) -> Iterator[tuple[str, str]]:
+    """Yield each line of an event with its prefix: the time since `began` at first, and then spaces."""
+    prefix = f"{time.monotonic() - began:6.2f} s  "
+    for line in wrap(text, out, margin=len(prefix)):
+        yield prefix, line
+        prefix = " " * len(prefix)
+
+
 def _describe(row: Row) -> str:
     term = f" (term {row.term})" if row.term is not None else ""
     return f"{row.node_id} {row.state}{term}"
@@ -71,75 +86,52 @@ def _format_number(number: int | None) -> str:
     return "–" if number is None else str(number)
 
 
-_COLORS = {
-    "leader": "\x1b[1;32m",
-    "follower": "\x1b[36m",
-    "candidate": "\x1b[33m",
-    "pre-candidate": "\x1b[33m",
-    "killed": "\x1b[1;31m",
-    "starting": "\x1b[33m",
-    "waiting": "\x1b[33m",
-    "good": "\x1b[32m",
-    "bad": "\x1b[1;31m",
-    "step": "\x1b[1m",
-}
-_OFF = "\x1b[0m"
-_COLOR = re.compile(r"\x1b\[[0-9;]*m")
-_EVENTS_SHOWN = 14
-_WIDTH_MIN = 60
-"""Minimum width for the table. A wrapped line could not be redrawn."""
+_ROLE_STYLES: Final = {"leader": "bold green", "follower": "cyan", "killed": "bold red"}
+_ROLE_MARKS: Final = {"leader": "●", "killed": "✗"}
+_EVENT_STYLES: Final = {"good": "green", "bad": "bold red"}
+_WIDTH_MIN: Final = 60
+"""The width that the status table needs, in columns."""
 
 
 class LiveView:
-    """A terminal view that redraws the status table in place, with recent events below it."""
+    """A terminal view that redraws the status table in place, while events scroll by above it."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
         self._began = time.monotonic()
-        self._events: list[tuple[float, str, str]] = []
-        self._rows: Sequence[Row] = ()
-        self._progress = ""
-        self._drawn = 0
-        self._is_coloured = is_coloured(stream=out)
-        out.write("\x1b[?25l")
+        self._console = open_console(out)
+        self._live = Live(console=self._console, auto_refresh=False, redirect_stdout=False)
+        self._live.start()
+        # rich hides the cursor, but nothing could show it again after Ctrl-Z or SIGKILL.
+        self._console.show_cursor()
 
     def event(self, text: str, kind: str = "") -> None:
-        self._events.append((time.monotonic() - self._began, text, kind))
-        self._draw()
+        style = _EVENT_STYLES.get(kind, "")
+        for prefix, line in _event_lines(text, self._began, self._out):
+            self._console.print(Text.assemble((prefix, "dim"), (line, style)))
 
     def update(self, rows: Sequence[Row], progress: str) -> None:
-        self._rows = rows
-        self._progress = progress
-        self._draw()
+        # The last line is empty, so that the cursor and an echoed ^C stay clear of the text.
+        self._live.update(Group("", _status_table(rows), "", f" {progress}", ""), refresh=True)
 
     def close(self) -> None:
-        self._out.write("\x1b[?25h")
-        self._out.flush()
+        self._live.stop()
 
-    def _draw(self) -> None:
-        width = shutil.get_terminal_size((100, 30)).columns
-        lines = self._lines(width)
-        if not self._is_coloured:
-            lines = [_COLOR.sub("", line) for line in lines]
-        up = f"\x1b[{self._drawn}A" if self._drawn else ""
-        self._out.write(up + "".join(f"\r{line}\x1b[K\n" for line in lines) + "\x1b[J")
-        self._out.flush()
-        self._drawn = len(lines)
 
-    def _lines(self, width: int) -> list[str]:
-        head = f"  {'node':<6}{'role':<15}{'term':>6}{'commit':>9}{'applied':>9}{'snapshot':>10}"
-        lines = ["", f"\x1b[1m{head[:width]}{_OFF}"]
-        for row in self._rows:
-            color = _COLORS.get(row.state, "")
-            mark = {"leader": "●", "killed": "✗"}.get(row.state, "○")
-            stats = f"{_format_number(row.term):>6}{_format_number(row.commit):>9}"
-            stats += f"{_format_number(row.applied):>9}{_format_number(row.snapshot):>10}"
-            lines.append(f"  {row.node_id:<6}{color}{mark} {row.state:<13}{_OFF}{stats}")
-        lines += ["", f"  {self._progress}"[:width], ""]
-        for at, text, kind in self._events[-_EVENTS_SHOWN:]:
-            room = max(1, width - 13)
-            lines.append(f"  \x1b[2m{at:6.2f} s{_OFF}  {_COLORS.get(kind, '')}{text[:room]}{_OFF}")
-        return lines
+def _status_table(rows: Sequence[Row]) -> Table:
+    # Minimum widths keep the columns from shifting as the values change.
+    table = Table(box=None)
+    table.add_column("node")
+    table.add_column("role", min_width=len("○ pre-candidate"))
+    table.add_column("term", justify="right")
+    for heading in ("commit", "applied", "snapshot"):
+        table.add_column(heading, justify="right", min_width=7)
+    for row in rows:
+        mark = _ROLE_MARKS.get(row.state, "○")
+        role = Text(f"{mark} {row.state}", _ROLE_STYLES.get(row.state, "yellow"))
+        numbers = (row.term, row.commit, row.applied, row.snapshot)
+        table.add_row(row.node_id, role, *map(_format_number, numbers))
+    return table
 
 
 def open_view(*, plain: bool) -> View:
