@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, line_of, raise_from_loop
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_user_log, line_of, raise_from_loop
 from casty.base.logs import logger_of
 
 logger = logger_of(__name__)
@@ -64,7 +64,9 @@ class DeadLetters:
                 text = "on_dead_letter raised %s for a %s to %s"
                 kind = _kind(letter.message)
                 fields = {"actor": letter.address}
-                logger.error(text, line_of(error), kind, letter.location, exc_info=for_log(error), extra=fields)
+                logger.error(
+                    text, line_of(error), kind, letter.location, exc_info=for_user_log(error), extra=fields
+                )
 
 
 def _kind(message: object) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from traceback import TracebackException
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any, NoReturn
 
 from casty.base.text import text_of as text_of
@@ -40,6 +41,26 @@ def for_log(exc: BaseException | None) -> ExcInfo | None:
     except BaseException:
         exc = RuntimeError(line_of(exc))
     return type(exc), exc, trace  # a tuple, because `logging` ignores a falsy exception
+
+
+def for_user_log(exc: BaseException | None) -> ExcInfo | None:
+    """Like `for_log`, for an exception from the application: the traceback begins in the application's code.
+
+    The leading frames of Casty and the standard library are left out, unless there are no others.
+    """
+    info = for_log(exc)
+    if info is None:
+        return None
+    kind, error, whole = info
+    trace = whole
+    while trace is not None and _is_framework_frame(trace.tb_frame):
+        trace = trace.tb_next
+    return kind, error, trace or whole
+
+
+def _is_framework_frame(frame: FrameType) -> bool:
+    package = text_of(frame.f_globals.get("__name__")).partition(".")[0]
+    return package == "casty" or package in sys.stdlib_module_names
 
 
 def is_cancelled(exc: BaseException) -> bool:

@@ -20,7 +20,14 @@ from typing import Any
 
 from casty.actor import Actor, Escalate, Restart, Resume, Stop, Supervision
 from casty.base import platform
-from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, is_cancelled, is_torn_down, line_of, safe_exception
+from casty.base.exceptions import (
+    EXIT_EXCEPTIONS,
+    for_user_log,
+    is_cancelled,
+    is_torn_down,
+    line_of,
+    safe_exception,
+)
 from casty.base.logs import logger_of
 from casty.runtime.cell import Cell, stop_gracefully
 from casty.runtime.construction import set_context
@@ -83,7 +90,9 @@ class SupervisedCell(Cell):
 
     def _log(self, fault: Fault, outcome: str) -> None:
         text = "actor %s failed in %s and %s: %s"
-        logger.error(text, self.ref, fault.where, outcome, line_of(fault.error), exc_info=for_log(fault.error))
+        logger.error(
+            text, self.ref, fault.where, outcome, line_of(fault.error), exc_info=for_user_log(fault.error)
+        )
 
     def restart_with(self, fault: Fault) -> None:
         """Restart the actor after its current message, because a sibling has failed."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from casty.base.exceptions import EXIT_EXCEPTIONS, for_log, line_of, safe_exception, text_of
+from casty.base.exceptions import EXIT_EXCEPTIONS, for_user_log, line_of, safe_exception, text_of
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.errors import ApplyError, CastyError, CommitUncertainError, OverloadedError, StorageError
@@ -276,7 +276,7 @@ class CallbackApplier:
     ) -> ApplyError | CommitUncertainError:
         """Log an exception from the apply callback, and return the error to give the proposer."""
         text = "the apply callback raised %s on entry %d, which is committed"
-        logger.error(text, line_of(error), index, exc_info=for_log(error))
+        logger.error(text, line_of(error), index, exc_info=for_user_log(error))
         what = text_of(error, repr)
         # In the first two cases this node may have diverged from the others, so it must stop.
         if isinstance(error, EXIT_EXCEPTIONS):

@@ -14,7 +14,7 @@ from time import perf_counter
 from typing import Final, NamedTuple
 
 from casty.base.addresses import actor_type_of
-from casty.base.exceptions import for_log, line_of
+from casty.base.exceptions import for_user_log, line_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import ApplicationError, MessageTooLargeError, SerializationError
@@ -179,7 +179,14 @@ class Telemetry:
             kind = type(message).__qualname__
             fields = {"node": self._node.known_as, "actor": address}
             logger.log(
-                level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
+                level,
+                text,
+                address,
+                kind,
+                line_of(error),
+                suffix or "",
+                exc_info=for_user_log(error),
+                extra=fields,
             )
 
     def log_unsendable(
