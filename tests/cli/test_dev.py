@@ -140,12 +140,13 @@ class Dev:
         print(line, file=self.keys, flush=True)
         self.expect(*expected)
 
-    def expect(self, *expected: str) -> None:
-        """Read the output until each of the expected texts has appeared."""
+    def expect(self, *expected: str) -> str:
+        """Read the output until each of the expected texts has appeared, and return what was read."""
         seen = ""
         while not all(text in seen for text in expected):
             seen += (got := self.screen.read(1))
             assert got, seen
+        return seen
 
 
 @contextmanager

@@ -23,7 +23,7 @@ def skip(*_args: object, **_kwargs: object) -> None:
     if location not in _reported:
         _reported.add(location)
         print(
-            f"skipped breakpoint() at {location}: this node has no terminal; "
-            "to debug, run casty dev with --nodes 1",
+            f"skipped breakpoint() at {location}\n"
+            "this node has no terminal; to debug, run casty dev with --nodes 1",
             file=sys.stderr,
         )

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import http.client
 import json
+import re
 import signal
+import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -21,16 +23,22 @@ from casty.cli.dev import breakpoints
 
 SIZE: Final = 3
 """The smallest cluster that survives the loss of a node."""
-HELP: Final = "type: kill [NODE], stop [NODE], start [NODE], restart [NODE], status or quit"
+HELP: Final = "commands: kill, stop, start or restart [NODE]; status; quit"
 READY_SECONDS: Final = 30.0
 """How long a command waits for a node to catch up or for a leader to be elected."""
 SLOW_START_SECONDS: Final = 10.0
 """Delay before warning about a slow start. A node prints nothing while its setup function hangs."""
 POLL_SECONDS: Final = 0.1
+_UNREADABLE_WARNING: Final = re.compile(r" WARNING n\d+ (?:is not ready: this version )?(cannot read .*)")
+"""Matches the compatibility check's log line about unreadable records, which is the same on every node."""
 
 
 class CommandError(Exception):
     """An operation on the local cluster failed. The message is shown to the user."""
+
+
+class IncompatibleCodeError(CommandError):
+    """The compatibility check keeps a node from becoming ready, because its code cannot read stored data."""
 
 
 def check_size(stored: int, requested: int) -> None:
@@ -70,6 +78,9 @@ class LocalNode:
         """Fetch the node's status over HTTP, or return an empty dict if it does not respond."""
         return await run_in_thread(self._status) if self.runs else {}
 
+    async def is_ready(self) -> bool:
+        return _is_ready(await self.status())
+
     def _status(self) -> dict[str, Any]:
         try:
             with contextlib.closing(
@@ -106,6 +117,7 @@ class LocalCluster:
         self._folder = folder
         self._show = show
         self._flags = flags
+        self._shown_warnings: set[str] = set()
 
     @property
     def seeds(self) -> str:
@@ -122,20 +134,45 @@ class LocalCluster:
                         await self.end(node, signal.SIGTERM)
             case ["start", *names]:
                 await self.start(self._named(names) or [node for node in self.nodes if not node.runs])
+            case ["restart"]:
+                await self.restart_all()
             case ["restart", *names]:
-                for node in self._named(names) or sorted(self.nodes, key=lambda node: node.runs):
-                    if node.runs:
-                        await self.end(node, signal.SIGTERM)
-                    await self.start([node])
+                for node in self._named(names):
+                    await self._restart([node])
             case ["status"]:
-                command = [sys.executable, "-m", "casty", "status", "--seeds", self.seeds]
-                child = await Child.start(command, {}, partial(self._show, "dev"))
-                try:
-                    await asyncio.wait([child.ended])
-                finally:
-                    await child.end()
+                await self._print_status()
             case _:
                 raise CommandError(f"{' '.join(words)!r} is not a command; {HELP}")
+
+    async def _print_status(self) -> None:
+        """Run `casty status` directly on standard output, so that it can fit its tables to the terminal."""
+        command = [sys.executable, "-m", "casty", "status", "--seeds", self.seeds]
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT
+        )
+        try:
+            await process.wait()
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+
+    async def restart_all(self) -> None:
+        """Load the current code on every node by a rolling restart. Raise CommandError at the first failure.
+
+        Nodes that are down or not ready go first, so that broken code never costs a second working node.
+        The leader goes last, so that leadership moves only once.
+        """
+        ready = [node for node in self.nodes if await node.is_ready()]
+        leader = await self._leading()
+        if len(ready) < len(self.nodes):
+            await self._restart([node for node in self.nodes if node not in ready])
+        for node in sorted(ready, key=lambda node: node is leader):
+            await self._restart([node])
+
+    async def _restart(self, nodes: list[LocalNode]) -> None:
+        await asyncio.gather(*(node.child.end() for node in nodes if node.child is not None))
+        await self.start(nodes)
 
     def _named(self, names: list[str]) -> list[LocalNode]:
         known = {node.name: node for node in self.nodes}
@@ -148,6 +185,7 @@ class LocalCluster:
         """Start the nodes in order and, if a majority is running, wait until they are ready."""
         if not nodes or any(node.runs for node in nodes):
             raise CommandError("already running; use `restart` to load new code")
+        self._shown_warnings.clear()
         for node in nodes:
             await self.launch(node)
             status = await node.status()
@@ -157,11 +195,12 @@ class LocalCluster:
             return
         end = asyncio.get_running_loop().time() + READY_SECONDS
         for node in nodes:
-            while not (health := (await node.status()).get("health", {})).get("is_ready"):
+            while not _is_ready(status := await node.status()):
+                if _has_failed_check(status):
+                    raise IncompatibleCodeError("the compatibility check has refused this code")
                 if not node.runs or asyncio.get_running_loop().time() > end:
-                    raise CommandError(
-                        f"{node.name} is not ready: {health.get('reason', 'it is not responding')}"
-                    )
+                    reason = status.get("health", {}).get("reason", "it is not responding")
+                    raise CommandError(f"{node.name} is not ready: {reason}")
                 await asyncio.sleep(POLL_SECONDS)
             self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")
 
@@ -180,7 +219,7 @@ class LocalCluster:
         command = [sys.executable, "-X", CHECKS, "-m", "casty", *self.arguments_for(node)]
         if node.child is not None:
             await node.child.end()  # a node that has crashed may have left descendants
-        child = await Child.start(command, breakpoints.environment(), partial(self._show, node.name))
+        child = await Child.start(command, breakpoints.environment(), partial(self._show_output, node))
         node.child = child
         await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)
         if not child.ready.done():
@@ -192,6 +231,15 @@ class LocalCluster:
         child.ended.add_done_callback(
             lambda ended: self._show("dev", f"{node.name} {_describe_exit(ended.result())}")
         )
+
+    def _show_output(self, node: LocalNode, line: str) -> None:
+        """Show a line of a node's output. A warning about unreadable records is shown once for all nodes."""
+        warning = _UNREADABLE_WARNING.search(line)
+        if warning is None:
+            self._show(node.name, line)
+        elif warning[1] not in self._shown_warnings:
+            self._shown_warnings.add(warning[1])
+            self._show("dev", f"this code {warning[1]}")
 
     async def leader(self) -> LocalNode:
         """Return the leader, waiting for an election if a majority of the nodes is running.
@@ -232,6 +280,15 @@ class LocalCluster:
 
     async def stop(self) -> None:
         await asyncio.gather(*(node.child.end() for node in self.nodes if node.child is not None))
+
+
+def _is_ready(status: dict[str, Any]) -> bool:
+    return bool(status.get("health", {}).get("is_ready"))
+
+
+def _has_failed_check(status: dict[str, Any]) -> bool:
+    check = status.get("check", {})
+    return bool(check.get("unreadable")) and not check["is_ready"]
 
 
 def _describe_exit(status: int) -> str:

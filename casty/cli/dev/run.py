@@ -10,21 +10,31 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, override
+from typing import Any, Final, override
 
 from casty.base.platform import absolute
+from casty.base.text import printable
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child, temporary_folder
 from casty.cli.console import complain, is_coloured
 from casty.cli.dev import debugger
-from casty.cli.dev.cluster import HELP, POLL_SECONDS, CommandError, LocalCluster
+from casty.cli.dev.cluster import (
+    HELP,
+    POLL_SECONDS,
+    CommandError,
+    IncompatibleCodeError,
+    LocalCluster,
+    LocalNode,
+)
 from casty.cli.dev.in_process import InProcessNode
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node.application import SetupError, checked_name
 from casty.cli.node.settings import SETTINGS
+from casty.cli.wrapping import wrap
 from casty.storage.directory import is_data_directory
 
 COLORS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
@@ -54,6 +64,8 @@ def run_dev(arguments: argparse.Namespace) -> int:
     try:
         checked_name(arguments.app)
         commands = [_split_command(text) for text in arguments.run]
+        if arguments.reload:
+            _check_reload(arguments.nodes)
         given = None
         if arguments.persistence_dir is not None:
             given = absolute(arguments.persistence_dir, "--persistence-dir")
@@ -62,18 +74,31 @@ def run_dev(arguments: argparse.Namespace) -> int:
             if not 0 <= port <= 65533:
                 raise ValueError(f"{flag} must be from 0 to 65533, not {port}")
     except ValueError as error:
-        complain(f"casty dev: {error}")
+        _report(error)
         return EXIT_USAGE
     for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a background job
         signal.signal(number, signal.SIG_IGN)
     with temporary_folder("casty-dev-") as folder:
-        kind = _InProcessRun if arguments.nodes == 1 else _Run
+        kind: type[_Run] = _Run
+        if arguments.nodes == 1:
+            kind = _InProcessRun
+        elif arguments.reload:
+            kind = _ReloadingRun
         try:
             run = kind(arguments, given or folder)
         except (SetupError, ValueError, OSError) as error:
             _report(error)
             return EXIT_REFUSED
         return asyncio.run(run.main(commands))
+
+
+def _check_reload(nodes: int) -> None:
+    if nodes == 1:
+        raise ValueError(
+            "--reload cannot restart the node of --nodes 1, which runs inside this process; omit one of the two"
+        )
+    if find_spec("watchfiles") is None:
+        raise ValueError("--reload needs the package watchfiles:\npip install 'casty[reload]'")
 
 
 def _check_layout(directory: Path) -> None:
@@ -90,7 +115,7 @@ def _report(error: BaseException) -> None:
     if isinstance(error, SetupError):
         error.report("dev")
     else:
-        complain(f"casty dev: {error}")
+        complain("\n".join(wrap(f"casty dev: {error}", sys.stderr)))
 
 
 def _split_command(text: str) -> list[str]:
@@ -122,7 +147,6 @@ class _Run:
             http=arguments.http,
             size=arguments.nodes,
         )
-        """A new cluster gets the newest format at once, before its user can kill a node or append a command."""
         self._children: list[Child] = []
         self._status: asyncio.Future[int] | None = None
         self._is_stopping = False
@@ -135,8 +159,13 @@ class _Run:
             label = f"\x1b[{COLORS.get(name, 32)}m{name} |\x1b[0m"
         else:
             label = f"{name} |"
+        if name == "dev":
+            lines = wrap(line, sys.stdout, margin=len("dev | "))
+        else:
+            lines = [_DATE.sub("", line)]
         try:
-            print(label, _DATE.sub("", line), flush=True)
+            for each in lines:
+                print(label, each, flush=True)
         except OSError:  # the reader has gone
             self._abort(signal.SIGPIPE)
 
@@ -204,31 +233,50 @@ class _Run:
             child.ended.add_done_callback(partial(self._on_exit, number, number == len(commands)))
 
     async def _work(self, commands: list[list[str]]) -> None:
-        cluster = self._cluster
-        # With `--run`, a pipe or a file may be the rest of the script that has started this process.
-        takes_input = not commands or os.isatty(0)
         try:
-            await cluster.start(cluster.nodes)
-            leader = await cluster.leader()
-            self._show("dev", f"the cluster is ready, and {leader.name} leads. CASTY_SEEDS={cluster.seeds}")
-            if takes_input:
-                self._show("dev", HELP)
-            await self._start_commands(commands, cluster.seeds)
+            await self._cluster.start(self._cluster.nodes)
+            leader = await self._cluster.leader()
         except (CommandError, OSError) as error:
             self._show("dev", str(error))
             return
+        if not await self._begin_session(leader, commands):
+            return
         async with asyncio.TaskGroup() as group:
-            group.create_task(cluster.announce_leaders(leader))
-            if not takes_input:
-                return
-            async for words in _read_commands():
-                if words in (["quit"], ["exit"]):
-                    self._abort(signal.SIGINT)
-                    break
-                try:
-                    await cluster.execute(words)
-                except CommandError as error:
-                    self._show("dev", str(error))
+            group.create_task(self._cluster.announce_leaders(leader))
+            group.create_task(self._handle_input())
+
+    async def _begin_session(self, leader: LocalNode, commands: list[list[str]]) -> bool:
+        """Announce that the cluster is ready, and start the `--run` commands. Return False if one fails to."""
+        self._show("dev", f"the cluster is ready, and {leader.name} leads")
+        self._show("dev", f"CASTY_SEEDS={self._cluster.seeds}")
+        if self._takes_input:
+            self._show("dev", HELP)
+        try:
+            await self._start_commands(commands, self._cluster.seeds)
+        except OSError as error:
+            self._show("dev", str(error))
+            return False
+        return True
+
+    @property
+    def _takes_input(self) -> bool:
+        # With `--run`, a pipe or a file may be the rest of the script that has started this process.
+        return not self._has_commands or os.isatty(0)
+
+    async def _handle_input(self) -> None:
+        if not self._takes_input:
+            return
+        async for words in _read_commands():
+            if words in (["quit"], ["exit"]):
+                self._abort(signal.SIGINT)
+                break
+            await self._execute(words)
+
+    async def _execute(self, words: list[str]) -> None:
+        try:
+            await self._cluster.execute(words)
+        except CommandError as error:
+            self._show("dev", str(error))
 
     def _on_exit(self, number: int, is_last: bool, ended: asyncio.Future[int]) -> None:
         status = ended.result()
@@ -237,6 +285,98 @@ class _Run:
         self._show("dev", f"run{number} exited with status {status}")
         if is_last or status:
             self._finish(status)
+
+
+class _ReloadingRun(_Run):
+    """A `casty dev --reload` session, which restarts the nodes after each edit and outlives broken code.
+
+    One operation on the cluster runs at a time: a reload or a typed command. An edit cancels it, because it
+    may be waiting for the very code that the edit fixes, such as a setup function that never returns.
+    """
+
+    def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
+        from casty.cli.dev.watcher import SourceWatcher  # it imports an optional package
+
+        super().__init__(arguments, folder)
+        self._watcher = SourceWatcher(arguments.app, folder)
+        self._needs_reload = asyncio.Event()
+        self._operation_lock = asyncio.Lock()
+        self._operation: asyncio.Task[None] | None = None
+        self._has_started = asyncio.Event()
+
+    @override
+    async def _work(self, commands: list[list[str]]) -> None:
+        self._needs_reload.set()  # the first start
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch())  # first, so that no edit after the first import is missed
+            group.create_task(self._reload_when_needed())
+            group.create_task(self._handle_input())
+            leader = await self._wait_for_first_leader()
+            if not await self._begin_session(leader, commands):
+                self._finish(EXIT_REFUSED)
+            await self._cluster.announce_leaders(leader)
+
+    async def _wait_for_first_leader(self) -> LocalNode:
+        while True:
+            await self._has_started.wait()
+            try:
+                return await self._cluster.leader()
+            except CommandError:  # another edit has already taken the nodes down
+                self._has_started.clear()
+
+    async def _watch(self) -> None:
+        try:
+            await self._watcher.watch(self._on_edit)
+        except OSError as error:
+            self._show("dev", f"--reload cannot watch {Path.cwd()}: {error}")
+            self._show("dev", "start in a directory with fewer files, or set WATCHFILES_FORCE_POLLING=1")
+            self._finish(EXIT_REFUSED)
+
+    def _on_edit(self, paths: list[Path]) -> None:
+        changed = printable(paths[0].name) if len(paths) == 1 else f"{len(paths)} files"
+        self._show("dev", f"{changed} changed; reloading")
+        self._needs_reload.set()
+        if self._operation is not None:
+            self._operation.cancel()
+
+    async def _reload_when_needed(self) -> None:
+        while True:
+            await self._needs_reload.wait()
+            await self._perform(self._reload)
+
+    @override
+    async def _execute(self, words: list[str]) -> None:
+        await self._perform(partial(self._execute_and_check, words))
+
+    async def _perform(self, operation: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Wait for the previous operation, and then run this one until it finishes or an edit cancels it."""
+        async with self._operation_lock, asyncio.TaskGroup() as group:
+            self._operation = group.create_task(operation())
+
+    async def _execute_and_check(self, words: list[str]) -> None:
+        """Run a typed command. It may be what starts the cluster, for example once a port has become free."""
+        await super()._execute(words)
+        if all([await node.is_ready() for node in self._cluster.nodes]):
+            self._has_started.set()
+
+    async def _reload(self) -> None:
+        self._needs_reload.clear()
+        nodes = self._cluster.nodes
+        previous = {node.pid for node in nodes}
+        try:
+            await self._cluster.restart_all()
+        except (CommandError, OSError) as error:
+            self._show("dev", str(error))
+            if isinstance(error, IncompatibleCodeError):
+                self._show("dev", "undo the change, add a `migrate` method, or start over with empty data")
+            unchanged = [node.name for node in nodes if node.runs and node.pid in previous]
+            if unchanged:
+                self._show("dev", f"the previous code still runs on {' and '.join(unchanged)}")
+            self._show("dev", "waiting for the next edit")
+            return
+        if self._has_started.is_set():
+            self._show("dev", "all nodes run the new code")
+        self._has_started.set()
 
 
 class _InProcessRun(_Run):
@@ -265,8 +405,10 @@ class _InProcessRun(_Run):
     @override
     async def _work(self, commands: list[list[str]]) -> None:
         ready = await self._node.start(self._fail)
-        self._show("dev", f"n1 runs in this process with no time limit; its page is http://{ready['http']}/")
-        self._show("dev", f"the cluster is ready; press Ctrl-C to stop it. CASTY_SEEDS={ready['listen']}")
+        self._show("dev", "n1 runs in this process with no time limit")
+        self._show("dev", f"n1 is ready; its page is http://{ready['http']}/")
+        self._show("dev", "the cluster is ready; press Ctrl-C to stop it")
+        self._show("dev", f"CASTY_SEEDS={ready['listen']}")
         try:
             await self._start_commands(commands, ready["listen"])
         except OSError as error:
