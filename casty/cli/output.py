@@ -44,9 +44,12 @@ def warn(message: str) -> None:
     complain(format_text(message, sys.stderr))
 
 
-def format_text(text: str, stream: TextIO) -> str:
-    """Escape everything unprintable in `text` except line breaks, and wrap it if `stream` is a terminal."""
-    width = width_of(stream)
+def format_text(text: str, stream: TextIO, *, margin: int = 0) -> str:
+    """Escape everything unprintable in `text` except line breaks, and wrap it if `stream` is a terminal.
+
+    Each line leaves `margin` columns free, for a prefix that the caller adds.
+    """
+    width = width_of(stream) - margin
     return "\n".join(part for line in text.split("\n") for part in _wrap(escape(line, stream), width))
 
 

@@ -42,7 +42,8 @@ def test_the_demonstration_loses_nothing() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(60)
-def test_interrupted_demo_exits_with_130_and_no_error_output() -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_interrupted_demo_exits_without_error_output(number: signal.Signals) -> None:
     with subprocess.Popen(
         [sys.executable, "-m", "casty", "demo", "--plain"],
         stdin=subprocess.DEVNULL,
@@ -52,6 +53,6 @@ def test_interrupted_demo_exits_with_130_and_no_error_output() -> None:
     ) as demo:
         assert demo.stdout is not None
         assert any("killed (SIGKILL" in line for line in demo.stdout)  # transfers are under way
-        demo.send_signal(signal.SIGINT)
+        demo.send_signal(number)
         _, errors = demo.communicate(timeout=30)
-        assert (demo.returncode, errors) == (130, "")
+        assert (demo.returncode, errors) == (128 + number, "")

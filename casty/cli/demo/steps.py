@@ -9,7 +9,6 @@ import hashlib
 import logging
 import shutil
 import signal
-import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -24,7 +23,7 @@ from casty.cli.demo.load import MAIL_FAILURES, Load
 from casty.cli.demo.view import LiveView, Row, View, open_view
 from casty.cli.dev.cluster import CommandError, LocalCluster, LocalNode
 from casty.cli.exit_status import EXIT_USAGE
-from casty.cli.wrapping import wrap
+from casty.cli.output import say
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import CastyError
 
@@ -71,7 +70,7 @@ def run_demo(arguments: argparse.Namespace) -> int:
         except (DemoFailedError, CastyError, CommandError, TimeoutError) as error:
             complain(f"\nThe demonstration failed: {error}")
             return 1
-        print(*wrap(summary, sys.stdout), sep="\n")
+        say(summary)
         return 0
 
 

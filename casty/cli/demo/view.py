@@ -15,8 +15,8 @@ from rich.table import Table
 from rich.text import Text
 
 from casty.cli.console import is_live
+from casty.cli.output import format_text
 from casty.cli.terminal import open_console
-from casty.cli.wrapping import wrap
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class PlainView:
 def _event_lines(text: str, began: float, out: TextIO) -> Iterator[tuple[str, str]]:
     """Yield each line of an event with its prefix: the time since `began` at first, and then spaces."""
     prefix = f"{time.monotonic() - began:6.2f} s  "
-    for line in wrap(text, out, margin=len(prefix)):
+    for line in format_text(text, out, margin=len(prefix)).split("\n"):
         yield prefix, line
         prefix = " " * len(prefix)
 

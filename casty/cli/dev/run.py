@@ -20,7 +20,7 @@ from casty.base.platform import absolute
 from casty.base.text import printable
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child, temporary_folder
-from casty.cli.console import complain, is_coloured
+from casty.cli.console import is_coloured
 from casty.cli.dev import debugger
 from casty.cli.dev.cluster import (
     HELP,
@@ -34,7 +34,7 @@ from casty.cli.dev.in_process import InProcessNode
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node.application import SetupError, checked_name
 from casty.cli.node.settings import SETTINGS
-from casty.cli.wrapping import wrap
+from casty.cli.output import format_text, warn
 from casty.storage.directory import is_data_directory
 
 COLORS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
@@ -115,7 +115,7 @@ def _report(error: BaseException) -> None:
     if isinstance(error, SetupError):
         error.report("dev")
     else:
-        complain("\n".join(wrap(f"casty dev: {error}", sys.stderr)))
+        warn(f"casty dev: {error}")
 
 
 def _split_command(text: str) -> list[str]:
@@ -160,7 +160,7 @@ class _Run:
         else:
             label = f"{name} |"
         if name == "dev":
-            lines = wrap(line, sys.stdout, margin=len("dev | "))
+            lines = format_text(line, sys.stdout, margin=len("dev | ")).split("\n")
         else:
             lines = [_DATE.sub("", line)]
         try:

@@ -56,7 +56,7 @@ class SourceWatcher:
         Raises:
             OSError: The operating system cannot watch the directories.
         """
-        batches = watchfiles.awatch(
+        batches = watchfiles.awatch(  # pyright: ignore[reportUnknownMemberType] (its types name trio)
             *self._roots,
             watch_filter=lambda _, path: self.is_source(Path(path)),
             debounce=BATCH_MILLISECONDS,
