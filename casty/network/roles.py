@@ -77,7 +77,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
     | dict.fromkeys(("count", "delete", "set", "retry_all", "drop_all"), ADMINISTRATOR)
     | dict.fromkeys(("pause", "resume", "leases", "break", "erase", "migrate", "activate"), ADMINISTRATOR)
-    | {"keys": CLIENT, "namesakes": CLIENT, "reads": MEMBER},
+    | {"keys": CLIENT, "types": CLIENT, "namesakes": CLIENT, "reads": MEMBER},
 }
 
 RELAY: Final = "$relay"

@@ -104,6 +104,11 @@ def actor_types(data: OrderedMap) -> list[str]:
     return sorted(names.difference(store_keys.BUILT_IN))
 
 
+def actor_counts(data: OrderedMap) -> dict[str, int]:
+    """Return the number of stored actors of each of the application's actor types."""
+    return {name: actors(data, name).count() for name in actor_types(data)}
+
+
 def actors(data: OrderedMap, name: str, prefix: str = "") -> Listing[tuple[str, bytes]]:
     """List the address and record of each actor that has the type `name` and a key starting with `prefix`."""
     ranges = store_keys.ranges_with(ACTORS, name, prefix)
