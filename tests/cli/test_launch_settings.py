@@ -81,6 +81,14 @@ BAD: dict[str, tuple[list[str], str]] = {
         ["--skip-entries", "5:1:9a0b1c2d", "--skip-entries", "5:2:9a0b1c2d"],
         "skip_entries lists two entries with the same index: 5:1:9a0b1c2d and 5:2:9a0b1c2d",
     ),
+    "log format": (
+        ["--log-format", "xml"],
+        "--log-format: the log format must be one of text, json, not 'xml'",
+    ),
+    "a near miss": (
+        ["CASTY_ARCHIVE_URL=s3://a/b"],
+        "CASTY_ARCHIVE_URL is not a setting; did you mean CASTY_ARCHIVE?",
+    ),
     "event loop": (
         ["CASTY_EVENT_LOOP=trio"],
         "CASTY_EVENT_LOOP: the event loop must be one of auto, uvloop, asyncio",

@@ -14,7 +14,13 @@ from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.admin.tables import Block, TextTable, format_blocks
 from casty.cli.output import warn
 from casty.cluster.system import DistributedActorSystem
-from casty.errors import ActorNotFoundError, ChangeRefusedError
+from casty.errors import (
+    ActorNotFoundError,
+    CastyError,
+    ChangeRefusedError,
+    NotPermittedError,
+    SerializationError,
+)
 from casty.monitoring.diagnosis import outbox_summary
 from casty.monitoring.formatting import counted, duration
 from casty.monitoring.jobs import job_warnings
@@ -59,6 +65,8 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
         missing = f"no {CHANGES[op].target} has the id {name!r}"
         await change_one(system, {"op": op, "id": name}, missing, arguments.timeout)
         _print({"op": op, "id": name}, lambda _: iter([f"{name} {CHANGES[op].done}"]), arguments)
+    elif arguments.action == "list" and arguments.name is None:
+        await _list_types(system, arguments)
     elif arguments.action == "list":
         await _list(system, arguments)
     elif arguments.action == "show":
@@ -103,6 +111,19 @@ def _print(answer: Message, lines: Callable[[Message], Iterator[Block]], argumen
         print(format_blocks(lines(answer), sys.stdout))
 
 
+async def _list_types(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    if arguments.prefix:
+        raise ValueError("--prefix needs an actor type; run `casty actors list` without it to see the types")
+    try:
+        answer = await ask(system, {"op": "types"}, arguments.timeout)
+    except (SerializationError, NotPermittedError):  # how a leader refuses an operation that it does not know
+        raise CastyError(
+            "the leader does not list actor types, which needs Casty 0.6 and a certificate that is not "
+            "limited; name a type instead: casty actors list NAME"
+        ) from None
+    _print(answer, _type_lines, arguments)
+
+
 async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
     """Print actor addresses as they arrive, so that long listings use constant memory."""
     count = 0
@@ -143,6 +164,14 @@ def _decoded_attribute(stored: Any) -> str | Message:
 
 
 # ------------------------------------------------------------------------------------- the answers as lines
+
+
+def _type_lines(answer: Message) -> Iterator[Block]:
+    rows = [(name, f"{count:,}") for name, count in answer["types"].items()]
+    if rows:
+        yield TextTable([("TYPE", "ACTORS"), *rows])
+    else:
+        yield "No replicated actors are stored yet."
 
 
 def _actor_lines(actor: Message, options: str) -> Iterator[str]:

@@ -7,8 +7,10 @@ import asyncio
 import logging
 import os
 import shlex
+import sys
 import time
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from casty.base import platform
 from casty.cli.admin.actors import run_actors
@@ -16,6 +18,7 @@ from casty.cli.admin.backup import back_up
 from casty.cli.admin.erase import erase
 from casty.cli.admin.members import change_members, transfer
 from casty.cli.admin.status import fetch_report, render_status, show_status
+from casty.cli.arguments import DEV_PORTS
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cli.output import warn
@@ -44,10 +47,15 @@ def run_operation(arguments: argparse.Namespace) -> int:
     """Run an operator command against a live cluster and return its exit status."""
     logging.basicConfig(handlers=[logging.NullHandler()])  # the command itself says what matters
     arguments.seeds = ",".join(getattr(arguments, "address", ())) or arguments.seeds
-    arguments.options = _options(arguments)
     try:
         settings = settings_from(arguments, os.environ)
+        arguments.tries_dev_cluster = _may_try_dev_cluster(arguments, settings)
+        if arguments.tries_dev_cluster:
+            settings = replace(settings, seeds=tuple(f"127.0.0.1:{port}" for port in DEV_PORTS))
+            arguments.seeds = ",".join(settings.seeds)  # suggested commands have no default address
+            warn(f"No address given; trying `casty dev` on 127.0.0.1, ports {DEV_PORTS[0]} to {DEV_PORTS[-1]}.")
         settings.require_seeds()
+        arguments.options = _options(arguments)
         return asyncio.run(_run(arguments, settings))
     except CommitUncertainError as error:
         status = EXIT_UNCERTAIN
@@ -60,6 +68,22 @@ def run_operation(arguments: argparse.Namespace) -> int:
         text = str(error)
     warn(f"casty {arguments.command}: {text}")
     return status
+
+
+def _may_try_dev_cluster(arguments: argparse.Namespace, settings: Settings) -> bool:
+    """Return whether a command may fall back to the default addresses of `casty dev`.
+
+    Only a person who looks at a cluster gets the fallback. A script that has lost its address must fail, and
+    not act on the health of whichever cluster runs on its machine.
+    """
+    if arguments.command == "status":
+        only_looks = arguments.restarted is None and not arguments.address
+    else:
+        only_looks = arguments.command == "actors" and arguments.action in ("list", "show")
+    # An empty address is most likely an unset shell variable.
+    has_address = bool(settings.seeds) or arguments.seeds is not None or "CASTY_SEEDS" in os.environ
+    means_other_cluster = settings.tls or settings.config or settings.cluster != Settings().cluster
+    return only_looks and not has_address and not means_other_cluster and sys.stdout.isatty()
 
 
 def _options(arguments: argparse.Namespace) -> str:
@@ -90,6 +114,9 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
     """Connect to the cluster for the duration of the command."""
     async with _client(arguments, settings, settings.seeds) as system:
         why_not = await _find(system, len(settings.seeds))
+        if why_not is not None and arguments.tries_dev_cluster:
+            warn(f"casty {arguments.command}: no node is reachable; run `casty dev`, or pass --seeds HOST:PORT")
+            return EXIT_UNREACHABLE
         if why_not is not None:
             warn(f"casty {arguments.command}: no node of cluster {settings.cluster!r} is reachable: {why_not}")
             return EXIT_UNREACHABLE

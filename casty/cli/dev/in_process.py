@@ -35,7 +35,7 @@ class InProcessNode:
     def __init__(self, arguments: Sequence[str]) -> None:
         settings = settings_from(parse(arguments), os.environ)
         assert settings.app is not None
-        self._settings = replace(settings, seeds=(), transaction_timeout=0)
+        self._settings = replace(settings, seeds=(), transaction_timeout=0, log_format="text")
         # Subprocess nodes get these two from options of their interpreter.
         Platform.checks_states = True
         stdout: Any = sys.stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _thread
+import argparse
 import asyncio
 import contextlib
 import itertools
@@ -16,7 +17,7 @@ from typing import Any
 from casty.base.logs import logger_of
 from casty.cli.node import event_loop, signals
 from casty.cli.node.application import is_inside_setup
-from casty.cli.node.settings import Settings
+from casty.cli.node.settings import Settings, Sources
 from casty.cluster.loop_watchdog import end_process
 
 logger = logger_of(__name__)
@@ -25,9 +26,21 @@ SIGNAL_GRACE_SECONDS = 3.0
 """How long a blocked event loop has to react to a signal before the process is forced to exit."""
 
 
+def configure(arguments: argparse.Namespace) -> Settings:
+    """Start logging, and return the process's settings. Raises ValueError if they are invalid."""
+    sources = Sources(arguments, os.environ)
+    start_logging(sources.log_settings())
+    return sources.resolve(logger.warning)
+
+
 def start_logging(settings: Settings) -> None:
-    """Send log output to standard error, unless a logging handler is already configured."""
-    if not logging.root.handlers:
+    """Send log output to standard error, as JSON if requested, or else as text unless a handler exists."""
+    if settings.log_format == "json":
+        from casty.cli.node import json_logs
+
+        json_logs.install()
+        logging.getLogger("casty").setLevel(settings.log_level.upper())
+    elif not logging.root.handlers:
         logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
         logging.getLogger("casty").setLevel(settings.log_level.upper())
 

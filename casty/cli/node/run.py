@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
@@ -22,7 +21,7 @@ from casty.cli.node import process
 from casty.cli.node.application import OPTIONS, Application, SetupError, load
 from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
-from casty.cli.node.settings import Settings, settings_from
+from casty.cli.node.settings import Settings
 from casty.cli.output import warn
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import StorageError, UnusableStorageError
@@ -52,8 +51,7 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         print(json.dumps(description()), flush=True)
         return 0
     try:
-        settings = settings_from(arguments, dict(os.environ))
-        process.start_logging(settings)
+        settings = process.configure(arguments)
         if settings.app is not None:
             app = load(settings.app, "system")
         else:

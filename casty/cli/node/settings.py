@@ -13,7 +13,9 @@ import argparse
 import json
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
@@ -22,8 +24,9 @@ from casty.base._protocol import MEMBERS_MAX
 from casty.base.arguments import SECONDS_MAX
 from casty.base.node_ids import is_node_id
 from casty.base.platform import absolute
-from casty.cli.node import application
+from casty.cli.node import application, unknown_settings
 from casty.cli.node.event_loop import checked_choice
+from casty.cli.output import warn
 from casty.log.apply.skips import checked_name
 from casty.log.apply.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import http_address
@@ -44,6 +47,7 @@ from casty.node.options import (
 )
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+LOG_FORMATS: Final = ("text", "json")
 TLS_FILES: Final = ("tls_cert", "tls_key", "tls_ca")
 
 COUNT_MAX: Final = 1 << 62
@@ -138,6 +142,13 @@ def _boolean(given: SourcedValue) -> bool:
 def _log_level(text: str) -> None:
     if text not in LOG_LEVELS:
         raise ValueError(f"the log level must be one of {', '.join(LOG_LEVELS)}, not {text!r:.80}")
+
+
+def _log_format(text: str) -> None:
+    if text not in LOG_FORMATS:
+        raise ValueError(f"the log format must be one of {', '.join(LOG_FORMATS)}, not {text!r:.80}")
+    if text == "json" and find_spec("pythonjsonlogger") is None:
+        raise ValueError("JSON logs need the package python-json-logger: pip install python-json-logger")
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,6 +326,9 @@ class Settings:
         "auto", _text(checked_choice), "LOOP", "uvloop or asyncio; auto uses uvloop if it is installed"
     )
     log_level: str = _row("info", _text(_log_level), "LEVEL", f"Casty's log level: {', '.join(LOG_LEVELS)}")
+    log_format: str = _row(
+        "text", _text(_log_format), "FORMAT", "text, or json for one JSON object per line of standard error"
+    )
     exit_on_eof: bool = _row(False, _boolean, "", "shut down when standard input is closed")
     caps: tuple[str, ...] = _row(
         (), _texts(), "NAME,…", "exit with status 127 unless the node has these capabilities"
@@ -360,21 +374,74 @@ class Settings:
 
 SETTINGS: Final = {each.name: Setting(each.name, each.default, **each.metadata) for each in fields(Settings)}
 
+FILE_KEYS: Final = {key: name for name, setting in SETTINGS.items() for key in (name, setting.suite) if key}
+"""Maps each key that the configuration file accepts to the name of its setting."""
+
 
 def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str]) -> Settings:
-    """Resolve a command's settings. Flags override the environment, which overrides the config file.
+    """Resolve a command's settings as `Sources.resolve` does, and print any warnings on standard error."""
+    return Sources(arguments, environment).resolve(lambda text: warn(f"casty {arguments.command}: {text}"))
 
-    Raises ValueError naming the invalid value, its source and what was expected.
-    """
-    config = _find(SETTINGS["config"], arguments, environment, {})
-    file = _keys_in(absolute(str(config.value), "the configuration file")) if config is not None else {}
-    found = {
-        name: given
-        for name, setting in SETTINGS.items()
-        if name in arguments and (given := _find(setting, arguments, environment, file)) is not None
-    }
-    values: dict[str, Any] = {name: given.value for name, given in found.items()}
-    settings = Settings(**values)
+
+class Sources:
+    """The flags, environment and configuration file of a command, in descending order of priority."""
+
+    def __init__(self, arguments: argparse.Namespace, environment: Mapping[str, str]) -> None:
+        self._arguments = arguments
+        self._environment = {
+            variable: value
+            for variable, value in environment.items()
+            if not (variable.startswith("CASTY_") and unknown_settings.is_service_link(variable, value))
+        }
+        self._file: dict[str, SourcedValue] = {}
+        self._file_error: ValueError | None = None
+        self._unknown = list(unknown_settings.unknown_variables(self._environment, FILE_KEYS))
+        try:
+            self._read_file()
+        except ValueError as error:
+            self._file_error = error  # for `resolve` to raise, once logging has been set up
+
+    def _read_file(self) -> None:
+        config = self._given("config")
+        if config is None:
+            return
+        path = absolute(str(config.value), "the configuration file")
+        content = _object_in(path)
+        self._file = {key: SourcedValue(value, f"{path}: {key}") for key, value in content.items()}
+        self._unknown.extend(unknown_settings.unknown_keys(str(path), content, FILE_KEYS))
+
+    def _given(self, name: str) -> SourcedValue | None:
+        return _find(SETTINGS[name], self._arguments, self._environment, self._file)
+
+    def log_settings(self) -> Settings:
+        """Return only the valid settings for logging, so that errors in the others can be logged."""
+        values: dict[str, Any] = {}
+        for name in ("log_level", "log_format"):
+            with suppress(ValueError):
+                if given := self._given(name):
+                    values[name] = given.value
+        return Settings(**values)
+
+    def resolve(self, on_warning: Callable[[str], None]) -> Settings:
+        """Return the settings that the command has flags for, and call `on_warning` about unknown ones.
+
+        Raises ValueError naming the invalid value, its source and what was expected, or naming a near miss of
+        a critical setting.
+        """
+        if self._file_error is not None:
+            raise self._file_error
+        read = [name for name in SETTINGS if name in self._arguments]
+        found = {name: given for name in read if (given := self._given(name)) is not None}
+        for warning in unknown_settings.check(self._unknown, read, found):
+            on_warning(warning)
+        values: dict[str, Any] = {name: given.value for name, given in found.items()}
+        settings = Settings(**values)
+        _check_combination(settings, found)
+        return settings
+
+
+def _check_combination(settings: Settings, found: Mapping[str, SourcedValue]) -> None:
+    """Raise ValueError if settings that are valid by themselves contradict each other."""
     missing = [name for name in TLS_FILES if name not in found]
     if missing and (settings.tls_check_node_id or len(missing) < len(TLS_FILES)):  # it would start without TLS
         raise ValueError(f"{', '.join(TLS_FILES)} must be set together: {', '.join(missing)} missing")
@@ -392,7 +459,6 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
         )
         times = f"{settings.heartbeat_interval:g} s and {settings.election_timeout:g} s"
         raise ValueError(f"{heartbeat} must be less than {election}, not {times}")
-    return settings
 
 
 def _find(
@@ -420,7 +486,7 @@ def _find(
     return None
 
 
-def _keys_in(path: Path) -> dict[str, SourcedValue]:
+def _object_in(path: Path) -> dict[str, object]:
     try:
         content: object = json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
@@ -432,6 +498,4 @@ def _keys_in(path: Path) -> dict[str, SourcedValue]:
     if not isinstance(content, dict):
         msg = f"{path} must hold a JSON object, not {type(content).__name__}"
         raise ValueError(msg)
-    return {
-        key: SourcedValue(value, f"{path}: {key}") for key, value in cast("dict[str, object]", content).items()
-    }
+    return cast("dict[str, object]", content)

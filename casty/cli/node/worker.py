@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -15,7 +14,7 @@ from casty.cli.exit_status import EXIT_APPLICATION, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node import process
 from casty.cli.node.application import OPTIONS, Application, SetupError, load
 from casty.cli.node.notify import report_to_systemd
-from casty.cli.node.settings import Settings, settings_from
+from casty.cli.node.settings import Settings
 from casty.cli.output import warn
 from casty.client.client import Client, ClientOptions, parts_of
 from casty.cluster.probe import NodeHealth
@@ -30,12 +29,11 @@ logger = logger_of(__name__)
 def run_worker(arguments: argparse.Namespace) -> int:
     """Run jobs until asked to shut down, and return the exit status."""
     try:
-        settings = settings_from(arguments, os.environ)
+        settings = process.configure(arguments)
         if settings.app is None:
             raise ValueError("no application given; run casty worker module:function")
         settings.require_seeds()
         _check_role(settings)
-        process.start_logging(settings)
         app = load(settings.app, "client")
         client = _client(arguments.node_id or settings.certified_id(), settings, app.options)
         process.run(_serve(client, app, settings), settings, partial(_log_shutdown, client))

@@ -1,0 +1,50 @@
+"""The commands that try the address of `casty dev` when they are given none."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from casty.cli.exit_status import EXIT_USAGE
+from casty.cli.main import main
+from tests.processes.nodes import ALONE, node
+
+
+@pytest.mark.parametrize(
+    ("line", "is_terminal"),
+    [
+        ("status", False),
+        ("actors list", False),
+        ("status ''", True),
+        ("status --seeds ''", True),
+        ("status --cluster shop", True),
+        ("status --restarted n1", True),
+        ("actors delete cart/a", True),
+        ("members remove n1", True),
+    ],
+)
+def test_scripts_and_changes_need_an_address(
+    line: str, is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    assert main(shlex.split(line)) == EXIT_USAGE
+    assert "no cluster address given" in capsys.readouterr().err
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+async def test_a_terminal_gets_the_development_cluster_and_is_told_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with node(tmp_path, *ALONE) as n1:
+        await n1.ready()
+        monkeypatch.setattr("casty.cli.admin.run.DEV_PORTS", (int(n1.listen.rpartition(":")[2]),))
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+        assert await asyncio.to_thread(main, ["actors", "list"]) == 0
+    out, err = capsys.readouterr()
+    assert out == "No replicated actors are stored yet.\n"
+    assert "trying `casty dev`" in err
