@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import re
-from typing import Any, Final, cast
+from typing import Any, Final, cast, get_args
 from urllib.parse import urlencode
 
 from casty.base.text import printable, truncate_utf8
@@ -31,6 +31,7 @@ from casty.runtime.failure_log import (
 NO_TRACEBACK: Final = "None. Casty itself failed the message, or the exception was raised in a job's worker."
 
 _ID: Final = re.compile("[0-9a-f]{1,32}")
+_SOURCES: Final[frozenset[str]] = frozenset(get_args(Source.__value__))
 _INSTANCE_ADDRESS: Final = re.compile("@(.+/.+)#[0-9]+")
 """Matches the local address of an instance of a distributed actor, such as `@room/42#7`."""
 
@@ -103,16 +104,16 @@ def _parse_failure(value: object) -> Failure:
             "id": str(failure_id),
             "time": int(time) | float(time),
             "occurrences": int(occurrences),
-            "source": "actor" | "replicated" | "job" as source,
+            "source": str(source),
             "actor": str(actor),
             "message": str(message),
             "error": str(error),
             "traceback": str(trace),
-        } if _ID.fullmatch(failure_id) and 0 <= time <= NUMBER_MAX and 1 <= occurrences <= NUMBER_MAX:
+        } if source in _SOURCES and _ID.fullmatch(failure_id) and 0 <= time <= NUMBER_MAX and occurrences >= 1:
             return Failure(
                 failure_id,
                 time,
-                occurrences,
+                min(occurrences, NUMBER_MAX),
                 cast("Source", source),
                 truncate_utf8(actor, ACTOR_BYTES_MAX),
                 truncate_utf8(message, MESSAGE_BYTES_MAX),
