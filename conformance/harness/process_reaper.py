@@ -1,8 +1,7 @@
 """Kills every process that a run started, even if the suite itself is killed.
 
 Normally the suite kills each node's process group. Processes that left their group or outlived the suite
-are found by searching `/proc` for the environment variable `CONFORMANCE_RUN`. Without `/proc`, they only
-see EOF on standard input.
+are found by their environment variable `CONFORMANCE_RUN`.
 
 `python process_reaper.py MARK` runs alongside the suite. It waits for EOF on a pipe
 that the suite holds open, then kills whatever is left.
@@ -18,6 +17,8 @@ import sys
 import time
 from collections.abc import Iterator
 from typing import Final, NamedTuple, Self
+
+import psutil
 
 MARK: Final = "CONFORMANCE_RUN"
 """The environment variable that all processes of a run inherit."""
@@ -36,15 +37,20 @@ def marked(*marks: str, but: int | None = None) -> Iterator[LeftoverProcess]:
 
     The calling process and the process with the id `but` are excluded.
     """
-    wanted = [f"\0{MARK}={mark}{end}".encode() for mark in marks for end in ("\0", "/")]
-    for pid in filter(str.isdecimal, _proc_entries()):
-        if int(pid) in (os.getpid(), but):
+    prefixes = tuple(f"{mark}/" for mark in marks)
+    for process in psutil.process_iter():
+        if process.pid in (os.getpid(), but):
             continue
-        with contextlib.suppress(OSError):
-            environment = b"\0" + _read(pid, "environ") + b"\0"
-            if any(each in environment for each in wanted):
-                words = _read(pid, "cmdline").replace(b"\0", b" ").decode(errors="replace")
-                yield LeftoverProcess(int(pid), words.strip())
+        with contextlib.suppress(psutil.Error, OSError):  # It has exited, or we may not inspect it.
+            mark = process.environ().get(MARK)
+            if mark is not None and f"{mark}/".startswith(prefixes):
+                yield LeftoverProcess(process.pid, command_line(process))
+
+
+def command_line(process: psutil.Process) -> str:
+    """Return a process's command line as one string, replacing any bytes that are not UTF-8."""
+    words = " ".join(process.cmdline())
+    return os.fsencode(words).decode(errors="replace").strip()
 
 
 def end(*marks: str, but: int | None = None) -> list[LeftoverProcess]:
@@ -74,8 +80,8 @@ class ProcessReaper:
     def start(cls) -> Self:
         """Start the reaper, and tag all later child processes with an environment variable."""
         mark = os.urandom(8).hex()
-        # In isolated mode, no module in the user's working directory can shadow the standard library.
-        command = [sys.executable, "-IS", __file__, mark]
+        # With -P, no module beside this file can shadow the standard library. -I could hide psutil.
+        command = [sys.executable, "-P", __file__, mark]
         unmarked = {name: value for name, value in os.environ.items() if name != MARK}
         process = subprocess.Popen(command, stdin=subprocess.PIPE, env=unmarked, start_new_session=True)
         outer = os.environ.get(MARK)
@@ -93,15 +99,6 @@ class ProcessReaper:
         self._process.stdin.close()
         self._process.wait()
         return strays
-
-
-def _proc_entries() -> list[str]:
-    return os.listdir("/proc") if sys.platform.startswith("linux") else []
-
-
-def _read(pid: str, name: str) -> bytes:
-    with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
-        return file.read()
 
 
 if __name__ == "__main__":

@@ -146,6 +146,7 @@ class Disk:
             os.close(listener)
 
     def _record_call(self, call: seccomp.Call) -> None:
+        # psutil can neither read a thread's memory nor reopen its descriptors.
         process = f"/proc/{call.thread}"
         (first, second, third, *_) = call.arguments
         self._find_opened()  # rename and unlink are intercepted only so that this runs before them

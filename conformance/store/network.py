@@ -68,6 +68,7 @@ class Network:
         """Return the ids of all live processes in the namespace of node `number`, including daemonized ones."""
         wanted = os.fstat(self._namespaces[number]).st_ino
         found = set[int]()
+        # psutil knows nothing of namespaces.
         for process in filter(str.isdecimal, os.listdir("/proc")):
             with contextlib.suppress(OSError):
                 for thread in os.listdir(f"/proc/{process}/task"):

@@ -16,6 +16,8 @@ from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from conformance.harness.env import CaseEnv
 from conformance.store import seccomp
 from conformance.store.adapter import AdapterError, environment_of
@@ -178,10 +180,9 @@ def _send(process: int, number: signal.Signals) -> None:
 def _wait_until_stopped(process: int) -> None:
     """Block until SIGSTOP has taken effect on a process or it has exited, for at most `_STOP_SECONDS`."""
     deadline = time.monotonic() + _STOP_SECONDS
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(psutil.Error):
         while time.monotonic() < deadline:
-            state = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()[0]
-            if state in (b"T", b"Z"):
+            if psutil.Process(process).status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE):
                 return
             time.sleep(0.001)
 

@@ -15,6 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
+from conformance.harness.process_reaper import command_line
+
 _PROC: Final = Path("/proc")
 _TCP_LISTEN: Final = "0A"
 """The state of a listening socket in `/proc/net/tcp`."""
@@ -61,22 +65,24 @@ def find_other_listener(pid: int, port: int) -> Listener | None:
     """Return the process that listens on a TCP port in place of the process `pid`.
 
     Returns:
-        None if `pid` holds the listening socket itself, if nothing listens, or if `/proc` does not tell.
+        None if `pid` holds the listening socket itself, if nothing listens, or if the system does not tell.
     """
     try:
+        # psutil does not notice if /proc shows another PID namespace, in which `pid` means something else.
         if os.readlink(_PROC / "self") != str(os.getpid()):
-            return None  # This /proc shows another PID namespace, in which `pid` means something else.
-        owners = _listening_sockets(port)
-        if not owners or not owners.keys().isdisjoint(_open_files(pid)):
             return None
-        processes = sorted(int(name) for name in os.listdir(_PROC) if name.isdecimal())
-    except OSError:
-        return None
-    for other in processes:
-        with contextlib.suppress(OSError):
-            if not owners.keys().isdisjoint(_open_files(other)):
-                return Listener(_command_line(other), _ancestor_programs(other))
-    if os.geteuid() not in owners.values():
+        owners = _socket_owners(port)
+        if not owners or _is_listening(pid, port):
+            return None
+        sockets = psutil.net_connections("tcp")
+    except (psutil.Error, OSError):
+        return None  # For example, a node that is not dumpable hides its descriptors.
+    for each in sockets:
+        if each.pid and each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port:
+            with contextlib.suppress(psutil.Error):
+                process = psutil.Process(each.pid)
+                return Listener(command_line(process), _ancestor_programs(process))
+    if os.geteuid() not in owners:
         return Listener()  # The descriptors of another user's process, as in a container, are hidden.
     return None
 
@@ -96,45 +102,35 @@ def advice_for(programs: Iterable[str]) -> str | None:
     return None
 
 
-def _listening_sockets(port: int) -> dict[str, int]:
-    """Return the owner's user id for each socket that listens on `port`, by its name in `/proc/PID/fd`."""
-    owners: dict[str, int] = {}
+def _is_listening(pid: int, port: int) -> bool:
+    """Return whether a process holds a socket that listens on a TCP port. One that has exited holds none."""
+    try:
+        sockets = psutil.Process(pid).net_connections("tcp")
+    except psutil.NoSuchProcess:
+        return False
+    return any(each.status == psutil.CONN_LISTEN and each.laddr.port == port for each in sockets)
+
+
+def _socket_owners(port: int) -> set[int]:
+    """Return the ids of the users whose sockets listen on a TCP port. psutil does not report them."""
+    owners: set[int] = set()
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError):  # IPv6 may be disabled.
             _, *rows = (_PROC / "net" / table).read_text(encoding="ascii").splitlines()
             for row in rows:
-                _, address, _, state, _, _, _, user, _, inode, *_ = row.split()
+                _, address, _, state, _, _, _, user, *_ = row.split()
                 if state == _TCP_LISTEN and address.endswith(f":{port:04X}"):
-                    owners[f"socket:[{inode}]"] = int(user)
+                    owners.add(int(user))
     return owners
 
 
-def _open_files(pid: int) -> set[str]:
-    """Return the names of a process's open files and sockets. A process that has exited has none."""
-    names: set[str] = set()
-    with contextlib.suppress(FileNotFoundError):
-        for descriptor in (_PROC / str(pid) / "fd").iterdir():
-            with contextlib.suppress(FileNotFoundError):  # It was closed just now.
-                names.add(os.readlink(descriptor))
-    return names
-
-
-def _command_line(pid: int) -> str:
-    words = (_PROC / str(pid) / "cmdline").read_bytes()
-    return words.replace(b"\0", b" ").decode(errors="replace").strip()
-
-
-def _ancestor_programs(pid: int) -> tuple[str, ...]:
-    """Return the programs between the suite and the process `pid`, or nothing if it is not a descendant."""
+def _ancestor_programs(process: psutil.Process) -> tuple[str, ...]:
+    """Return the programs between the suite and a process, or nothing if it is not a descendant."""
     programs: list[str] = []
-    with contextlib.suppress(OSError):  # The walk ends at process 0, which has no entry.
-        while (pid := _parent_of(pid)) != os.getpid():
-            programs.append(_command_line(pid).partition(" ")[0])
-        return tuple(reversed(programs))
+    with contextlib.suppress(psutil.Error):
+        for ancestor in process.parents():
+            if ancestor.pid == os.getpid():
+                return tuple(reversed(programs))
+            # Some programs, such as npm, replace their arguments with a title that has spaces.
+            programs.append(command_line(ancestor).partition(" ")[0])
     return ()
-
-
-def _parent_of(pid: int) -> int:
-    after_name = (_PROC / str(pid) / "stat").read_bytes().rpartition(b")")[2]
-    _, parent, *_ = after_name.split()
-    return int(parent)

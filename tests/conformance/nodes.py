@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
 
+import psutil
 import pytest
 
 from conformance.case import Case
@@ -128,15 +129,11 @@ def leaked_processes(mark: Mark) -> list[str]:
 
 
 def _marked(mark: Mark) -> list[tuple[int, str]]:
-    wanted = f"{VARIABLE}={mark.value}".encode()
     found: list[tuple[int, str]] = []
-    for pid in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc/self") else []):
-        with suppress(OSError):
-            with open(f"/proc/{pid}/environ", "rb") as file:
-                environment = file.read().split(b"\0")
-            if wanted in environment:
-                with open(f"/proc/{pid}/cmdline", "rb") as file:
-                    found.append((int(pid), file.read().replace(b"\0", b" ").decode(errors="replace")))
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            if process.environ().get(VARIABLE) == mark.value:
+                found.append((process.pid, " ".join(process.cmdline())))
     return found
 
 

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, override
 
+import psutil
 from child import Child, spawn
 
 from tests.cluster.harness import REAL_ELECTION_SECONDS
@@ -51,8 +52,7 @@ class NodeProcess(Child):
         """The process id of the node itself, even if it runs as a child of strace."""
         if not self._is_traced:
             return self.process.pid
-        strace = self.process.pid
-        return int(Path(f"/proc/{strace}/task/{strace}/children").read_text().split()[0])
+        return psutil.Process(self.process.pid).children()[0].pid
 
     @property
     def log(self) -> str:

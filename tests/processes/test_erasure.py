@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(180)]
 def open_files(pid: int, directory: Path) -> list[Path]:
     """Return links to the files that a process has open in `directory`, even removed ones. Needs Linux."""
     links = []
+    # psutil leaves out the files that were removed.
     for link in Path(f"/proc/{pid}/fd").glob("*"):
         with suppress(FileNotFoundError):
             if link.readlink().parent == directory.resolve():

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import signal
 import socket
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from casty.raft.types import NodeId
@@ -25,13 +25,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
 def is_running(process: int) -> bool:
     """Return whether a process id belongs to a live process rather than a zombie."""
-    system = Path("/proc")
     try:
-        os.kill(process, 0)
-        if not system.exists():
-            return True
-        return (system / f"{process}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (ProcessLookupError, FileNotFoundError):
+        return psutil.Process(process).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return False
 
 
@@ -148,6 +144,7 @@ thread.start()
 opened.wait()
 child = os.fork()
 if child == 0:
+    # The file is a directory, which psutil would not list.
     paths = [f"/proc/self/fd/{fd}" for fd in os.listdir("/proc/self/fd")]
     os._exit(any(os.path.exists(path) and os.path.samefile(path, sys.argv[1]) for path in paths))
 forks.set()

@@ -100,7 +100,7 @@ def _loopback() -> str:
 
 
 def _proc() -> str:
-    return "" if os.path.isdir("/proc/self") else "there is no /proc here, through which processes are found"
+    return "" if os.path.isdir("/proc/self") else "there is no /proc here, which shows the details of processes"
 
 
 def _apt(*packages: str, brew: str = "") -> str:

@@ -90,6 +90,7 @@ def _another_thread_works() -> bool:
     for thread in threading.enumerate():
         if thread is not threading.current_thread():
             with contextlib.suppress(OSError):  # the thread has just ended, or there is no /proc
+                # psutil does not report the state of a thread.
                 stat = os.open(f"/proc/self/task/{thread.native_id}/stat", os.O_RDONLY)
                 try:
                     if os.read(stat, 256).rpartition(b") ")[2][:1] in (b"R", b"D"):

@@ -9,10 +9,12 @@ import re
 import shlex
 import signal
 import tempfile
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Final, Self
+
+import psutil
 
 from conformance.harness.node.node import Node
 from conformance.harness.node.power_cut import WRITES, paths_in
@@ -105,7 +107,7 @@ async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
         Unsupported: No call was affected, and the node may be syncing in a way that strace cannot intercept.
             That is io_uring, or msync combined with synchronous writes, where calls are selected by file.
     """
-    options = _options(_open_files(node.process.pid), Path(node.launch.data_dir), fault)
+    options = _options(node.process.pid, Path(node.launch.data_dir), fault)
     # Some event loops have a ring, but do not use it for files.
     may_be_hidden = has_io_uring(node) or ("-P" in options and has_mapped(node))
     with tempfile.NamedTemporaryFile() as log:
@@ -120,21 +122,30 @@ async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
 
 def has_io_uring(node: Node) -> bool:
     """Return whether the running node has an io_uring instance open, which it may or may not use for files."""
-    return _IO_URING in _open_files(node.process.pid).values()
+    # psutil lists only regular files and sockets.
+    for descriptor in Path(f"/proc/{node.process.pid}/fd").iterdir():
+        with contextlib.suppress(OSError):  # It was closed just now.
+            if os.readlink(descriptor) == _IO_URING:
+                return True
+    return False
 
 
 def has_mapped(node: Node, part: str = "") -> bool:
     """Return whether the node has memory-mapped a file whose path contains `part` (by default, a data file)."""
     part = part or f"{Path(node.launch.data_dir).resolve()}/"
-    return os.fsencode(part) in Path(f"/proc/{node.process.pid}/maps").read_bytes()
+    try:
+        return any(part in mapping.path for mapping in psutil.Process(node.process.pid).memory_maps())
+    except psutil.ZombieProcess:
+        return False
 
 
-def _options(files: Mapping[Path, str], data_dir: Path, fault: str) -> list[str]:
+def _options(pid: int, data_dir: Path, fault: str) -> list[str]:
     """Return strace options that inject `fault` into syncs, and into writes if a data file uses O_DSYNC."""
     calls = SYNCS
     places = list[Path]()
     folder = data_dir.resolve()
-    if any(_is_synchronous(fd) for fd, path in files.items() if Path(path).is_relative_to(folder)):
+    files = psutil.Process(pid).open_files()
+    if any(file.flags & os.O_DSYNC for file in files if Path(file.path).is_relative_to(folder)):
         calls = f"{SYNCS},{WRITES}"
         places = [folder, *folder.rglob("*")]
     options = ["-e", f"trace={calls}", "-e", f"inject={calls}:{fault}"]
@@ -155,24 +166,6 @@ async def _require_injected(log: Path) -> None:
 def _has_fault(log: Path) -> bool:
     """Return whether strace's log shows any call, which implies a fault because only those calls are traced."""
     return _CALL.search(log.read_bytes()) is not None
-
-
-def _open_files(pid: int) -> dict[Path, str]:
-    """Return a mapping from each of a process's `/proc/PID/fd` entries to the file that it has open."""
-    links: dict[Path, str] = {}
-    for fd in Path(f"/proc/{pid}/fd").iterdir():
-        with contextlib.suppress(OSError):  # it was closed just now
-            links[fd] = os.readlink(fd)
-    return links
-
-
-def _is_synchronous(fd: Path) -> bool:
-    """Return whether the descriptor at this `/proc` path has O_DSYNC set, so that each write is also a sync."""
-    with contextlib.suppress(OSError):
-        info = (fd.parent.with_name("fdinfo") / fd.name).read_text(encoding="ascii")
-        flags = next(line.split()[1] for line in info.splitlines() if line.startswith("flags:"))
-        return bool(int(flags, 8) & os.O_DSYNC)
-    return False
 
 
 def renamed(log: Path, folder: Path) -> list[tuple[Path, Path]]:

@@ -6,11 +6,12 @@ import asyncio
 import contextlib
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, Final, Self
+
+import psutil
 
 from conformance.harness.node.contract import Description, read_ready
 from conformance.harness.node.fork_server import ForkedProcess, ForkServer
@@ -22,6 +23,7 @@ from conformance.outcome import ExpectationFailed, HarnessError
 type Process = asyncio.subprocess.Process | ForkedProcess
 
 _UNKNOWN_STATUS: Final = 255
+_EXITED: Final = (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
 STDOUT_MAX: Final = 65536
 """The maximum number of bytes of a node's standard output that the suite keeps."""
 STRAY_SECONDS: Final = 1.0
@@ -210,7 +212,7 @@ async def _real_exit_status(pid: int, status: int) -> int:
         try:
             ended, raw = os.waitpid(pid, os.WNOHANG)  # noqa: ASYNC222 -- it does not wait
         except ChildProcessError:
-            if not _is_alive_or_zombie(pid):
+            if not psutil.pid_exists(pid):
                 break
         else:
             if ended:
@@ -249,65 +251,41 @@ def _is_group_alive(leader: int) -> bool:
         return False
     except PermissionError:
         return True
-    return not sys.platform.startswith("linux") or any(map(_is_alive, _members(leader)))
-
-
-def _members(group: int) -> list[str]:
-    found: list[str] = []
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with contextlib.suppress(OSError):
-            fields = _stat(pid)
-            if int(fields[2]) == group:
-                found.append(pid)
-    return found
-
-
-def _is_alive_or_zombie(pid: int) -> bool:
-    try:
-        _stat(str(pid))
-    except OSError:
-        return False
-    return True
-
-
-def _is_alive(pid: str) -> bool:
-    try:
-        return _stat(pid)[0] not in ("Z", "X")
-    except OSError:
-        return False
-
-
-def _stat(pid: str) -> list[str]:
-    """Return the fields of `/proc/PID/stat` that follow the name, starting with state, parent and group."""
-    with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
-        return file.read().rpartition(")")[2].split()
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error, OSError):  # It has exited just now.
+            if os.getpgid(pid) == leader and psutil.Process(pid).status() not in _EXITED:
+                return True
+    return False
 
 
 def memory(pid: int) -> int:
     """Return a process's current resident memory in bytes."""
-    return _memory_field(pid, "VmRSS")
+    try:
+        resident = psutil.Process(pid).memory_info().rss
+    except psutil.Error as error:
+        raise HarnessError(f"cannot measure the memory of process {pid}: {error}") from None
+    if resident == 0:  # A zombie would otherwise stay within every limit.
+        raise HarnessError(f"cannot measure the memory of process {pid}: it has exited")
+    return resident
 
 
 def peak(pid: int) -> int:
     """Return a process's peak resident memory in bytes."""
-    return _memory_field(pid, "VmHWM")
-
-
-def descriptors(pid: int) -> int:
-    """Return the number of file descriptors that a process has open."""
     try:
-        return len(os.listdir(f"/proc/{pid}/fd"))
-    except OSError as error:
-        raise HarnessError(f"cannot read /proc/{pid}/fd: {error.strerror}") from None
-
-
-def _memory_field(pid: int, wanted: str) -> int:
-    try:
+        # psutil does not report the peak on Linux.
         lines = Path(f"/proc/{pid}/status").read_text(encoding="utf-8").splitlines()
     except OSError as error:
         raise HarnessError(f"cannot read /proc/{pid}/status: {error.strerror}") from None
     for line in lines:
         name, _, rest = line.partition(":")
-        if name == wanted:
+        if name == "VmHWM":
             return int(rest.split()[0]) << 10
-    raise HarnessError(f"/proc/{pid}/status has no field {wanted}")
+    raise HarnessError(f"/proc/{pid}/status has no field VmHWM")
+
+
+def descriptors(pid: int) -> int:
+    """Return the number of file descriptors that a process has open."""
+    try:
+        return psutil.Process(pid).num_fds()
+    except psutil.Error as error:
+        raise HarnessError(f"cannot count the descriptors of process {pid}: {error}") from None

@@ -117,6 +117,7 @@ def node() -> None:
     if "pid-file" in FAULTS:
         if os.fork():  # Behave like a wrapper script that does not use exec.
             sys.exit(os.wait()[1] != 0)
+        # This script runs without site-packages, and so without psutil.
         if (name := Path(DATA, "pid")).exists() and Path("/proc", name.read_text()).exists():
             sys.exit("it runs already")
         name.write_text(str(os.getpid()))

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import asyncpg
+import psutil
 
 from bench.counters import IN_FLIGHT, KEYS, Counters
 from bench.shop import BALANCE, Transfers
@@ -220,10 +221,9 @@ class Servers:
 
 
 def process_tree(parent: int) -> tuple[int, ...]:
-    """Return the ids of a process and its direct children. Children are found only on systems with `/proc`."""
-    family = [parent]
-    for status in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if int((status / "stat").read_bytes().rpartition(b")")[2].split()[1]) == parent:
-                family.append(int(status.name))
-    return tuple(family)
+    """Return the ids of a process and its direct children."""
+    try:
+        children = psutil.Process(parent).children()
+    except psutil.NoSuchProcess:
+        children = []
+    return (parent, *(child.pid for child in children))

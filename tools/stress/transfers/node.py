@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import struct
 import time
 from collections.abc import AsyncIterator, Callable
@@ -15,6 +14,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 from zlib import crc32
+
+import psutil
 
 from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
 from casty.cli.node.kv import KeyValue
@@ -168,12 +169,6 @@ def _choose_key(rng: Random) -> tuple[str, str]:
     return kind, f"{kind}-{time.monotonic() // KEY_SECONDS:.0f}"
 
 
-def _resident_bytes() -> int:
-    """Return this process's resident memory in bytes, or 0 on a system other than Linux."""
-    path = Path("/proc/self/statm")
-    return int(path.read_text(encoding="ascii").split()[1]) * os.sysconf("SC_PAGE_SIZE") if path.exists() else 0
-
-
 @asynccontextmanager
 async def serve(
     system: DistributedActorSystem, files: str, first_client: int, version: int
@@ -210,7 +205,7 @@ async def serve(
             "members": [[each.node_id, each.role, each.storage_id.hex()] for each in members],
             "commands": journal.count,
             "tasks": len(asyncio.all_tasks()),
-            "memory": _resident_bytes(),
+            "memory": psutil.Process().memory_info().rss,
         }
 
     async with system:
