@@ -14,7 +14,6 @@ from conformance.harness.workload.generator import Load, run_workload
 from conformance.harness.workload.session_client import is_replicated
 from conformance.history import Result, Verdict, check, write_history
 from conformance.history.operation import Operation
-from conformance.history.page import page
 from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.trace.store import Trace
 
@@ -123,6 +122,9 @@ def check_history(history: list[Operation], trace: Trace, folder: Path, scale: f
     """
     verdict = check(history, seconds=CHECK_SECONDS * scale, states=STATES_MAX)
     if verdict.result is not Result.LINEARIZABLE:
+        # Only a failure needs Jinja, which would slow the start of every worker.
+        from conformance.history.page import page
+
         write_history(history, folder / "history.json")
         (folder / "timeline.html").write_text(page(history, trace, verdict), encoding="utf-8")
     return verdict

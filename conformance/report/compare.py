@@ -5,40 +5,71 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from textwrap import wrap
+from typing import Any, NamedTuple
 
 from conformance.case import GROUPS
 from conformance.outcome import State
-from conformance.report.html import SIGNS, TONES, document, text, worst
-from conformance.report.text import printable, shortened
+from conformance.report.html import render, worst
+from conformance.report.text import WIDTH, printable
 
 type Json = Mapping[str, Any]
 
 _ABSENT = "·"
+_TITLE_WIDTH_MIN = 20
 
 
-def table(runs: Sequence[Json], *, is_whole: bool = False) -> str:
+class _Row(NamedTuple):
+    """A case with its state in each run, which is None where it did not run."""
+
+    id: str
+    title: str
+    states: list[str | None]
+
+    @property
+    def differs(self) -> bool:
+        """Whether the runs that include the case disagree."""
+        return len(set(self.states) - {None}) > 1
+
+
+class _Group(NamedTuple):
+    """A group of cases, with the number that passed in each run."""
+
+    name: str
+    passed: list[str]
+    rows: list[_Row]
+
+
+def table(runs: Sequence[Json], *, is_whole: bool = False, width: int = WIDTH) -> str:
     """Format a text table with a column per run and a row per case.
 
     Args:
         runs: The contents of each run's `results.json`.
         is_whole: Whether to include the cases that passed in every run.
+        width: The number of columns to fit, by wrapping the titles. Many runs may need more.
     """
-    columns = [_column(run) for run in runs]
-    names = _names(runs)
-    width = max(14, *(len(name) + 2 for name in names))
-    lines = [f"{'':<60}" + "".join(f"{printable(name):>{width}}" for name in names)]
-    for group, ids in _by_group(runs):
-        rows = [
-            f"  {id:<6} {shortened(_title(runs, id), 50):<51}"
-            + "".join(f"{column.get(id, _ABSENT):>{width}}" for column in columns)
-            for id in ids
-            if is_whole or {column.get(id, State.PASS) for column in columns} != {State.PASS}
-        ]
-        passed = (_passed(column, ids) or _ABSENT for column in columns)
-        lines += [f"{group:<60}" + "".join(f"{cell:>{width}}" for cell in passed), *rows]
-    verdicts = "".join(f"{run['verdict']:>{width}}" for run in runs)
-    lines.append(f"{'all':<60}{verdicts}")
+    names = [printable(name) for name in _names(runs)]
+    verdicts = [str(run["verdict"]) for run in runs]
+    cell_widths = [
+        max(len(State.HARNESS_ERROR), len(name), len(verdict)) + 2
+        for name, verdict in zip(names, verdicts, strict=True)
+    ]
+    indent = " " * 9
+    left_width = max(width - sum(cell_widths), len(indent) + _TITLE_WIDTH_MIN)
+
+    def line(left: str, cells: Sequence[str | None]) -> str:
+        padded = ((cell or _ABSENT).rjust(size) for cell, size in zip(cells, cell_widths, strict=True))
+        return left.ljust(left_width) + "".join(padded)
+
+    lines = [line("", names)]
+    for group in _groups(runs):
+        lines.append(line(group.name, group.passed))
+        for row in group.rows:
+            if is_whole or set(row.states) - {State.PASS, None}:
+                label = f"  {row.id:<6} "
+                first, *rest = wrap(row.title, left_width, initial_indent=label, subsequent_indent=indent)
+                lines += [line(first, row.states), *rest]
+    lines.append(line("all", verdicts))
     if len({run["impl"] for run in runs}) < len(runs):
         lines += ["", *(f"{name}: {shlex.join(run['command'])}" for name, run in zip(names, runs, strict=True))]
     return printable("\n".join(lines))
@@ -46,47 +77,16 @@ def table(runs: Sequence[Json], *, is_whole: bool = False) -> str:
 
 def page(runs: Sequence[Json]) -> str:
     """Render an HTML page that compares several runs, given the contents of their `results.json`."""
-    return document(f"Conformance of {', '.join(_names(runs))}", "\n".join(_parts(runs)))
+    return render("compare.html", runs=runs, names=_names(runs), groups=_groups(runs))
 
 
-def _parts(runs: Sequence[Json]) -> Iterator[str]:
+def _groups(runs: Sequence[Json]) -> list[_Group]:
     columns = [_column(run) for run in runs]
-    yield '<header><p class="kicker">Conformance, side by side</p>'
-    yield f"<h1>{text(' and '.join(_names(runs)))}</h1></header>"
-    yield '<div class="scrolls" tabindex="0"><table class="versions"><thead><tr><th></th><th></th>'
-    yield "".join(f"<th>{text(name)}</th>" for name in _names(runs)) + "</tr></thead><tbody>"
-    yield from _facts(runs)
-    for group, ids in _by_group(runs):
-        yield f'<tr class="group"><th colspan="2">{group}</th>'
-        for column in columns:
-            yield f"<th>{_passed(column, ids)}</th>"
-        yield "</tr>"
-        for id in ids:
-            states = [column.get(id) for column in columns]
-            differs = ' class="differs"' if len(set(filter(None, states))) > 1 else ""
-            yield f'<tr{differs}><td class="mono">{id}</td><td>{text(_title(runs, id))}</td>'
-            yield "".join(map(_cell, states)) + "</tr>"
-    yield "</tbody></table></div>"
-    yield "<footer><p>A bar at the left marks the cases on which the runs differ.</p></footer>"
-
-
-def _facts(runs: Sequence[Json]) -> Iterator[str]:
-    rows = {
-        "command": [shlex.join(run["command"]) for run in runs],
-        "verdict": [run["verdict"] for run in runs],
-        "declares": [", ".join(run["capabilities"]) or "nothing" for run in runs],
-        "states": [", ".join(f"{count} {state}" for state, count in run["summary"].items()) for run in runs],
-        "seed": [run["seed"] for run in runs],
-        "ended": [run["ended"] for run in runs],
-    }
-    for name, cells in rows.items():
-        yield f'<tr><td colspan="2">{name}</td>' + "".join(f"<td>{text(cell)}</td>" for cell in cells) + "</tr>"
-
-
-def _cell(state: str | None) -> str:
-    if state is None:
-        return '<td class="none">not run</td>'
-    return f'<td class="{TONES[state]}">{SIGNS[state]} {state}</td>'
+    groups: list[_Group] = []
+    for name, ids in _by_group(runs):
+        rows = [_Row(id, _title(runs, id), [column.get(id) for column in columns]) for id in ids]
+        groups.append(_Group(name, [_passed(column, ids) for column in columns], rows))
+    return groups
 
 
 def _passed(column: Mapping[str, str], ids: Sequence[str]) -> str:

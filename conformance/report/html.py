@@ -1,13 +1,16 @@
-"""The template for self-contained HTML reports, and the color and symbol of each result state."""
+"""Renders the Jinja templates in `templates/`, and defines the color and symbol of each result state."""
 
 from __future__ import annotations
 
-from html import escape
-from pathlib import Path
-from typing import Final
+import shlex
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, Final
+
+import jinja2
 
 from conformance.outcome import State
-from conformance.report.text import printable
+from conformance.report.text import counted, printable, shortened
 
 TONES: Final[dict[str, str]] = {
     State.PASS: "good", State.FAIL: "bad", State.XPASS: "bad", State.NONSTRICT: "warn", State.XFAIL: "warn",
@@ -26,30 +29,34 @@ WORST: Final = (
     State.INCOMPLETE, State.PASS, State.SKIP, State.UNSUPPORTED,
 )  # fmt: skip
 """All states, from worst to best. A repeated case is shown with its worst state."""
-_FOLDER: Final = Path(__file__).parent
 
 
-def document(title: str, body: str, *, script: bool = False) -> str:
-    """Wrap `body` in a complete HTML page with the report's style sheet and, optionally, its script."""
-    style = (_FOLDER / "page.css").read_text(encoding="utf-8")
-    code = f"\n<script>\n{(_FOLDER / 'page.js').read_text(encoding='utf-8')}</script>" if script else ""
-    return (
-        '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{text(title)}</title>\n<style>\n{style}</style>\n</head>\n<body>\n{body}{code}\n</body>\n</html>\n"
-    )
+def render(template: str, **values: object) -> str:
+    """Render a page from a template, escaping the markup and control characters in all values."""
+    return _environment().get_template(template).render(values, TONES=TONES, SIGNS=SIGNS)
 
 
-def text(value: object) -> str:
-    """Convert a value to a string that is safe in HTML, escaping markup and control characters."""
-    return escape(printable(str(value)))
-
-
-def pill(state: str) -> str:
-    """Render a result state, such as PASS, as a colored HTML label."""
-    return f'<span class="pill {TONES[state]}">{state}</span>'
-
-
-def worst(states: list[str]) -> str:
+def worst(states: Sequence[str]) -> str:
     """Return the most severe of the given result states, in the order of `WORST`."""
     return next(state for state in WORST if state in states)
+
+
+@cache
+def _environment() -> jinja2.Environment:
+    environment = jinja2.Environment(
+        loader=jinja2.PackageLoader("conformance.report"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        finalize=_escape_control_characters,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        keep_trailing_newline=True,
+    )
+    filters: dict[str, Any] = {"counted": counted, "shell": shlex.join, "shortened": shortened}
+    environment.filters.update(filters)
+    return environment
+
+
+def _escape_control_characters(value: object) -> object:
+    """Make a string's control characters visible, unless it is already markup, such as a macro's result."""
+    return printable(value) if isinstance(value, str) and not hasattr(value, "__html__") else value

@@ -23,7 +23,9 @@ from conformance.model.plan import draw
 from conformance.model.trial import TrialAbandoned
 from conformance.outcome import ExpectationFailed, State
 from conformance.report.console import Console
-from conformance.report.evidence import Evidence
+from conformance.report.page import page
+from conformance.report.results import results
+from conformance.run_result import Exit, Run
 from conformance.suite.runner import run_case
 from tests.conformance.nodes import casty, play, settings_for
 from tests.conformance.test_cluster import did
@@ -99,8 +101,9 @@ def test_a_failure_after_a_stall_is_rerun_once(
 
     console = io.StringIO()
     Console(load(), 1, verbose=False, stream=console).show(outcome)
-    page = "".join(Evidence(tmp_path).of(replace(outcome, artifacts="").as_dict(), {}))
-    for report in (console.getvalue(), page):
+    finished = Run([replace(outcome, artifacts="")])
+    html = page(results(settings_for(["node"], tmp_path), finished, Exit.FAILED, load(), 1), tmp_path)
+    for report in (console.getvalue(), html):
         assert (", the suite stalled for 60.00 s" in report) is bool(outcome.reruns)
 
 

@@ -190,7 +190,7 @@ def test_report_page_shows_the_case_selection_and_the_rerun_command(
     some = found | {"status": 0, "selection": ["E-*", "--layer", "disk"]}
     text = page(some, tmp_path)
     assert "Conforms in the cases that ran: 1 cases passed" in text
-    assert "conformance run &#x27;E-*&#x27; --layer disk --seed 5eed -- " in text
+    assert "conformance run &#39;E-*&#39; --layer disk --seed 5eed -- " in text
     assert badge(some)["message"] == "1 of 2 selected"
     text = page(some | {"selection": []}, tmp_path)
     assert "Conforms: 1 cases passed" in text and "conformance run --seed 5eed -- " in text
@@ -250,7 +250,7 @@ def test_runs_are_compared(folder: Path, found: dict[str, Any], tmp_path: Path, 
     assert "E-01" not in rows and "E-01" in table([found, better], is_whole=True)
     text = output.read_text(encoding="utf-8")
     Outline(text)
-    assert '<tr class="differs"><td class="mono">E-06</td>' in text
+    assert re.search(r'<tr class="differs">\s*<td class="mono">E-06</td>', text)
     assert "fake-node/always_grants and theirs/2" in text
     assert "theirs/2 (2)" in comparison([better, better])
     fixed = better | {"command": ["./fixed"], "cases": {}, "outcomes": []}

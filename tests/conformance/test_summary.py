@@ -111,7 +111,7 @@ def test_an_incomplete_case_outweighs_a_pass_but_not_a_failure(
 ) -> None:
     console, html = reports(tmp_path, other, ended("P-06", State.INCOMPLETE, reason="strace is not installed"))
     assert re.search(rf"persistence +{verdict} ", console)
-    assert re.search(rf'Figure 2\)\.</small></th>\n<td><span class="pill \w+">{verdict}<', html)
+    assert re.search(rf'Figure 2\)\.</small>\s*</th>\s*<td><span class="pill \w+">{verdict}<', html)
     assert '<td>strace is not installed</td><td><a href="#P-06">' in html
 
 

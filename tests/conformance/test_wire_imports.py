@@ -75,6 +75,14 @@ def test_the_codec_loads_without_the_library() -> None:
 
 
 @pytest.mark.extended
+def test_wire_dump_needs_the_standard_library_only() -> None:
+    """`tools/wire-dump` runs from a bare checkout, although the suite needs psutil and Jinja."""
+    commands = [f"wire_dump.commands.{path.stem}" for path in ROOT.glob("tools/wire_dump/commands/[a-z]*.py")]
+    code = f"import sys; sys.path.append('tools'); import wire_dump.cli, {', '.join(commands)}"
+    subprocess.run([sys.executable, "-S", "-c", code], check=True, cwd=ROOT)
+
+
+@pytest.mark.extended
 @for_each("rule", RULES.values(), ids=lambda rule: rule.id)
 def test_rule_gives_its_location_in_the_specification(rule: Rule) -> None:
     """A location such as `spec/raft.md#vote-3` leads to a heading that is followed by the rule's text."""
