@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
+from itertools import batched
+from textwrap import fill
 from typing import Final, NoReturn
 
 from conformance.console import argument
@@ -21,22 +23,35 @@ EXIT_INTERRUPTED: Final = 130
 
 COMMANDS: Final = ("show", "live", "decode", "encode", "check", "stats", "follow", "replay", "graph")
 
-_EPILOG: Final = f"""\
-Commands: {", ".join(COMMANDS)}. The default is show. wire-dump COMMAND --help lists the options.
+_FILTER_HELP: Final = (
+    'Filters (-f) use the field names of the specification: type==AE and term>=3 and src=="n1". '
+    f"They also accept {', '.join(METADATA_FIELDS)}."
+)
+_OPERATORS: Final = "== != < <= > >= ~ (regular expression) contains in (…) and or not ( )"
+_EXIT_HELP: Final = {
+    0: "success; skipped input is reported on standard error",
+    EXIT_FOUND: "a frame violates a rule (check, decode, encode) or a response differs (replay --diff)",
+    EXIT_UNREADABLE: "some bytes are not frames (check, decode; others with --strict), "
+    "or no frame was readable",
+    EXIT_USAGE: "invalid command line",
+    EXIT_NO_INPUT: "the input cannot be opened",
+    EXIT_UNAVAILABLE: "cannot connect or listen (live, replay)",
+    EXIT_IO: "reading or writing failed",
+    EXIT_INTERRUPTED: "Ctrl-C stopped the reading of the input",
+}
+_HELP_WIDTH: Final = 78
 
-Filters (-f) use the field names of the specification: type==AE and term>=3 and src=="n1".
-They also accept {", ".join(METADATA_FIELDS)}.
-Operators: == != < <= > >= ~ (regular expression) contains in (…), and or not ( ).
-Type aliases: {", ".join(f"{alias} {name}" for alias, name in ALIASES.items())}.
 
-Exit status: 0 success;
-{EXIT_FOUND} a frame violates a rule (check, decode, encode) or a response differs (replay --diff);
-{EXIT_UNREADABLE} some bytes are not frames (check, decode; others with --strict), or no frame was readable;
-skipped input is reported on standard error;
-{EXIT_USAGE} invalid command line; {EXIT_NO_INPUT} the input cannot be opened;
-{EXIT_UNAVAILABLE} cannot connect or listen (live, replay);
-{EXIT_IO} reading or writing failed; {EXIT_INTERRUPTED} Ctrl-C stopped the reading of the input.
-"""
+def _epilog() -> str:
+    """Return the text that follows the list of commands in the help."""
+    lines = ["wire-dump COMMAND --help lists the options.", "", fill(_FILTER_HELP, _HELP_WIDTH)]
+    lines += ["", "operators:", f"  {_OPERATORS}", "", "type aliases:"]
+    for row in batched(ALIASES.items(), 3):
+        lines.append("  " + "".join(f"{alias} {name}".ljust(25) for alias, name in row).rstrip())
+    lines += ["", "exit status:"]
+    for status, meaning in _EXIT_HELP.items():
+        lines.append(fill(meaning, _HELP_WIDTH, initial_indent=f"  {status:<5}", subsequent_indent=" " * 7))
+    return "\n".join(lines)
 
 
 class _Parser(argparse.ArgumentParser):
@@ -65,8 +80,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 def _parser() -> _Parser:
     parser = _Parser(
         prog="wire-dump",
-        description="Decode the frames in a capture, a trace, hex text or live traffic between nodes.",
-        epilog=_EPILOG,
+        description="Decode the frames in a capture, a trace, hex text or live traffic.",
+        epilog=_epilog(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")

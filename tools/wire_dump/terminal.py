@@ -5,7 +5,10 @@ Commands print through this module, through an `output.Writer`, or as JSON. All 
 
 from __future__ import annotations
 
+import shutil
+import sys
 from collections.abc import Iterable
+from textwrap import fill
 
 from conformance import console
 
@@ -16,9 +19,16 @@ def printable(text: str) -> str:
 
 
 def print_lines(lines: Iterable[str]) -> None:
-    """Print lines to standard output. A line break within a line is escaped, too."""
-    for line in lines:
-        print(printable(line))
+    """Print lines to standard output, wrapping long ones between words if it is a terminal.
+
+    A line break within a line is escaped, too.
+    """
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    for line in map(printable, lines):
+        if len(line) <= width:
+            print(line)
+        else:
+            print(fill(line, width, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False))
 
 
 def complain(text: str) -> None:

@@ -285,7 +285,7 @@ def test_a_wrong_command_line_gives_a_message_and_a_status(line: str, tool: Tool
 def test_the_help_describes_filters_and_exit_statuses(tool: Tool) -> None:
     result = tool("--help")
     assert result.status == 0
-    assert "AE APPEND_ENTRIES_REQ" in result.out and "Exit status" in result.out
+    assert "AE APPEND_ENTRIES_REQ" in result.out and "exit status" in result.out
 
 
 def test_the_tool_ends_quietly_when_its_reader_ends() -> None:

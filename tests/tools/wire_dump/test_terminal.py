@@ -58,3 +58,9 @@ def test_control_characters_from_a_trace_are_shown_escaped(command: str, tool: T
     if "--color always" in command:
         output = OWN_COLOUR.sub("", output)
     assert {c for c in output if not c.isprintable()} <= {"\n", "\t"}
+
+
+@pytest.mark.parametrize("command", ["--help", "stats", "follow", "check"])
+def test_help_and_summaries_fit_80_columns(command: str, tool: Tool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    assert max(map(len, tool(command, TRACE).lines)) <= 80

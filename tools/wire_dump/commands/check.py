@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from conformance.console import is_coloured, json_text
 from conformance.trace.invariants import Checker, Violation
@@ -16,7 +16,7 @@ from wire_dump.arguments import EXIT_FOUND, EXIT_UNREADABLE
 from wire_dump.read.events import BadBytes, Event, FrameEvent, records
 from wire_dump.read.sources import Kind, Source
 from wire_dump.select.selection import opened
-from wire_dump.terminal import complain, printable
+from wire_dump.terminal import complain, print_lines
 from wire_dump.text import Style, TextWriter
 
 _RECORD = re.compile(r"\brecord (\d+)\b")
@@ -40,11 +40,12 @@ def check(parsed: argparse.Namespace) -> int:
         lines = TextWriter(Style(is_coloured(parsed.color)), source.clock)
         checker = _FrameChecker(source, complete=parsed.complete)
         as_json = parsed.output == "json"
+        print_report = _print_json_lines if as_json else print_lines
         trusts_timing = source.kind is Kind.TRACE or parsed.complete
         # Frames that follow a gap may have been held back, so they cannot be compared with other streams.
         connections_with_gaps: set[int] = set()
         # Only the end of a capture shows whether it was merged from hosts whose clocks may differ.
-        deferred: list[tuple[Violation, str]] = []
+        deferred: list[tuple[Violation, list[str]]] = []
         unproven: list[Violation] = []
         for event in source.events:
             if isinstance(event, BadBytes):
@@ -53,18 +54,18 @@ def check(parsed: argparse.Namespace) -> int:
                     print(*lines.lines(event), sep="\n")
             for violation in checker.feed(event):
                 if as_json:
-                    report = json_text(checker.as_object(violation))
+                    report = [json_text(checker.as_object(violation))]
                 else:
-                    report = "\n".join(map(printable, checker.as_lines(violation, event)))
+                    report = list(checker.as_lines(violation, event))
                 if trusts_timing or not violation.relies_on_timing:
-                    print(report)
+                    print_report(report)
                 elif isinstance(event, FrameEvent) and event.connection in connections_with_gaps:
                     unproven.append(violation)
                 else:
                     deferred.append((violation, report))
         for violation, report in deferred:
             if source.clock.is_ordered:
-                print(report)
+                print_report(report)
             else:
                 unproven.append(violation)
         if unproven:
@@ -73,10 +74,15 @@ def check(parsed: argparse.Namespace) -> int:
                 "wire-dump: W3 was not fully checked: a term seems to fall, but packets are missing or out of "
                 "order; check the capture of a single host that lost no packets"
             )
-        print(*checker.summary(counter.frames, counter.unreadable, as_json=as_json), sep="\n")
+        print_report(checker.summary(counter.frames, counter.unreadable, as_json=as_json))
         if checker.found:
             return EXIT_FOUND
         return EXIT_UNREADABLE if counter.unreadable or not counter.frames else 0
+
+
+def _print_json_lines(lines: Iterable[str]) -> None:
+    """Print lines of JSON, which are already escaped and must not be wrapped."""
+    print(*lines, sep="\n")
 
 
 class _FrameChecker:
@@ -137,7 +143,7 @@ class _FrameChecker:
         if violation.invariant == "W12" and isinstance(event, FrameEvent):
             for problem in problems_of(event.frame)[:1]:
                 shown = hexdump(event.frame.encode(), problem.start, problem.end, problem.path)
-                yield from (f"            {line}" for line in shown.splitlines())
+                yield from (f"    {line}" for line in shown.splitlines())
 
     def as_object(self, violation: Violation) -> dict[str, object]:
         """Return a violation as a JSON object."""

@@ -96,9 +96,10 @@ async def _replay(steps: list[Step], parsed: argparse.Namespace) -> int:
             for source, target, frame in ways:
                 print(*lines.lines(FrameEvent(0.0, 0, source, target, frame, 0, step.number)), sep="\n")
     left = sum(bool(step.data) for step in steps) - sent
-    print(
+    summary = (
         f"{sent:,} frames sent, {answered:,} responses"
         + (f", {found:,} differences" if parsed.diff else "")
         + (f"; {left:,} frames not sent, because the node closed the connection" if left else "")
     )
+    print_lines([summary])
     return EXIT_FOUND if found else 0

@@ -119,10 +119,13 @@ def _connection_table(events: Iterable[Event]) -> Iterator[str]:
                 entry.bad_regions += 1
             case Closed(_, _, _, how):
                 entry.ended = how
-    yield f"{'conn':>5} {'began':>11}  {'dialler':>21} → {'listener':<21} {'frames':>9} {'bytes':>12}  ended"
+    dialler_width = max([len("dialler"), *(len(entry.dialler) for entry in found.values())])
+    listener_width = max([len("listener"), *(len(entry.listener) for entry in found.values())])
+    ends = f"{'dialler':>{dialler_width}} → {'listener':<{listener_width}}"
+    yield f"{'conn':>5} {'began':>11}  {ends} {'frames':>7} {'bytes':>11}  ended"
     for number, entry in sorted(found.items()):
-        ends = f"{entry.dialler:>21} → {entry.listener:<21}"
+        ends = f"{entry.dialler:>{dialler_width}} → {entry.listener:<{listener_width}}"
         regions = "region" if entry.bad_regions == 1 else "regions"
         suffix = f", {entry.bad_regions} unreadable {regions}" if entry.bad_regions else ""
-        totals = f"{entry.frames:>9,} {entry.bytes:>12,}"
+        totals = f"{entry.frames:>7,} {entry.bytes:>11,}"
         yield f"{number:>5} {entry.began:11.6f}  {ends} {totals}  {entry.ended}{suffix}"

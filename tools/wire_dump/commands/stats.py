@@ -172,18 +172,18 @@ class Totals:
         size = sum(sizes.bytes for sizes in self.types.values())
         yield f"{frames:,} frames, {size:,} bytes, {self.connections:,} connections in {self.seconds:,.3f} s"
         yield ""
-        yield f"{'type':<22}{'frames':>11}{'bytes':>15}{'min':>12}{'mean':>12}{'max':>12}"
+        yield f"{'type':<22}{'frames':>10}{'bytes':>15}{'min':>11}{'mean':>11}{'max':>11}"
         for name, sizes in sorted(self.types.items(), key=lambda item: (-item[1].count, item[0])):
             mean = sizes.bytes / sizes.count
-            totals = f"{sizes.count:>11,}{sizes.bytes:>15,}"
-            yield f"{name:<22}{totals}{sizes.minimum:>12,}{mean:>12,.0f}{sizes.maximum:>12,}"
+            totals = f"{sizes.count:>10,}{sizes.bytes:>15,}"
+            yield f"{name:<22}{totals}{sizes.minimum:>11,}{mean:>11,.0f}{sizes.maximum:>11,}"
         if self.latencies:
             yield ""
-            yield f"{'response latency (ms)':<46}{'count':>9}{'p50':>9}{'p99':>9}{'max':>10}"
+            yield f"{'response latency (ms)':<43}{'count':>9}{'p50':>9}{'p99':>9}{'max':>10}"
             for name, times in sorted(self.latencies.items(), key=lambda item: -item[1].count):
                 p50 = times.percentile(0.5) * 1000
                 p99 = times.percentile(0.99) * 1000
-                yield f"{name:<46}{times.count:>9,}{p50:>9.2f}{p99:>9.2f}{times.maximum * 1000:>10.2f}"
+                yield f"{name:<43}{times.count:>9,}{p50:>9.2f}{p99:>9.2f}{times.maximum * 1000:>10.2f}"
         yield ""
         yield f"{'from → to':<32}{'frames':>11}{'bytes':>15}"
         for (source, target), sizes in sorted(self.pairs.items()):
