@@ -14,6 +14,7 @@ from conformance.case import GROUPS, Case
 from conformance.console import is_coloured, is_live
 from conformance.outcome import Outcome, State
 from conformance.report.deviations import EXPLANATION, SOURCE, Deviation
+from conformance.report.estimate import RunEstimate
 from conformance.report.safety import (
     HELD,
     INCOMPLETE,
@@ -24,13 +25,14 @@ from conformance.report.safety import (
     find_deviations,
 )
 from conformance.report.text import (
-    WIDTH,
     counted,
     failure,
+    fit_terminal,
     group_setup_failures,
     is_setup_failure,
     printable,
     setup_failure,
+    width_of,
 )
 
 _COLORS: Final = {
@@ -47,7 +49,8 @@ _SEARCHES: Final = ("model", "library")
 """The groups whose passed cases report how much they explored."""
 _QUIET_PROGRESS_SECONDS: Final = 10.0
 """The interval between lines about long cases if the output is not a terminal."""
-_WIDTH_MIN: Final = 60
+_BAR_WIDTH: Final = 12
+_ERASE_LINE: Final = "\r\x1b[K"
 _LISTED_CASES_MAX: Final = 6
 _CASES_PER_PROGRESS_LINE: Final = 25
 """The number of cases between progress lines when the output is not a terminal."""
@@ -56,22 +59,30 @@ _CASES_PER_PROGRESS_LINE: Final = 25
 class Console:
     """The console reporter, which prints outcomes as they arrive.
 
-    On a terminal, it rewrites one progress line and uses colors unless `NO_COLOR` is set. Otherwise it prints a
-    progress line periodically. If the output is closed, the run continues silently.
+    On a terminal, it wraps lines, redraws one progress line and uses colors unless `NO_COLOR` is set. Otherwise
+    it prints a progress line periodically. If the output is closed, the run continues silently.
 
     Args:
         cases: All known cases, by id.
         selected: The number of outcomes that the run will produce.
         verbose: Whether to print a line for every case, including those that pass.
+        estimate: The source of the progress line's bar and remaining time, or None to leave them out.
         stream: Where to write. The default is standard output.
     """
 
     def __init__(
-        self, cases: Mapping[str, Case], selected: int, *, verbose: bool, stream: TextIO | None = None
+        self,
+        cases: Mapping[str, Case],
+        selected: int,
+        *,
+        verbose: bool,
+        estimate: RunEstimate | None = None,
+        stream: TextIO | None = None,
     ) -> None:
         self._cases = cases
         self._selected = selected
         self._verbose = verbose
+        self._estimate = estimate
         self._out = stream if stream is not None else sys.stdout
         self._live = is_live(self._out)
         self._colored = is_coloured(stream=self._out)
@@ -88,7 +99,7 @@ class Console:
     ) -> None:
         """Print the run's header: the implementation, its command, the number of cases and the seed."""
         cases = counted(self._selected, "case")
-        self._print(f"{printable(impl)}: {cases}, {counted(workers, 'worker')}, seed {seed}")
+        self._print_wrapped(f"{printable(impl)}: {cases}, {counted(workers, 'worker')}, seed {seed}")
         forked = f"  (--preload {','.join(preload)})" if preload else ""
         self._print(f"  {printable(' '.join(command) + forked)}\n")
 
@@ -98,7 +109,7 @@ class Console:
             return
         cases = counted(len({id for ids in missing.values() for id in ids}), "case")
         heading = f"This run will be incomplete, because this machine cannot run {cases} in full:"
-        self._print(self._colorize(heading, _COLORS[State.INCOMPLETE]))
+        self._print_wrapped(heading, color=_COLORS[State.INCOMPLETE])
         for reason, ids in missing.items():
             # The reason is not wrapped, because it may contain a command to paste.
             self._print(f"  {printable(reason)}")
@@ -107,19 +118,22 @@ class Console:
             self._print(
                 fill(
                     needed_by,
-                    self._width(),
+                    width_of(self._out),
                     initial_indent=indent,
                     subsequent_indent=indent,
                     break_on_hyphens=False,
                 )
             )
-        self._print(
-            "Such a case gives exit status 2, unless the baseline (--expect FILE) lists it under [skip].\n"
+        self._print_wrapped(
+            "Such a case gives exit status 2, unless the baseline (--expect FILE) lists it under [skip]."
         )
+        self._print("")
 
     def started(self, case_id: str) -> None:
         """Add a case that has just started to the progress line."""
         self._running.append(case_id)
+        if self._estimate is not None:
+            self._estimate.start(case_id, time.monotonic())
         self._progress()
 
     def show(self, outcome: Outcome) -> None:
@@ -127,21 +141,26 @@ class Console:
         self._states[outcome.state] += 1
         if outcome.case in self._running:
             self._running.remove(outcome.case)
+        if self._estimate is not None:
+            self._estimate.finish(outcome)
         case = self._cases[outcome.case]
         if is_setup_failure(outcome):
             self._announce_setup_failure(outcome)
         elif outcome.state in _SHOWN_IN_FULL:
-            self._clear()
-            self._print(self._colorize_failure(failure(case, outcome, self._width()), outcome.state) + "\n")
+            self._print(
+                self._colorize_failure(failure(case, outcome, width_of(self._out)), outcome.state) + "\n"
+            )
         elif self._verbose:
-            self._clear()
             reason = f"  ({printable(outcome.reason)})" if outcome.reason else ""
-            state = self._colorize(f"{outcome.state:<11}", _COLORS[outcome.state])
-            self._print(f"{state} {case.id:<5} {case.title}  {outcome.seconds:.2f}s{reason}")
+            label = f"{outcome.state:<11} {case.id:<5} "
+            line = fit_terminal(f"{label}{case.title}  {outcome.seconds:.2f}s{reason}", self._out, len(label))
+            self._print(
+                self._colorize(outcome.state, _COLORS[outcome.state]) + line.removeprefix(outcome.state)
+            )
         if outcome.state not in _SHOWN_IN_FULL:
             for rerun in outcome.reruns:
-                self._clear()
-                self._print(f"{case.id} was rerun ({outcome.state}): {printable(rerun)}\n")
+                self._print_wrapped(f"{case.id} was rerun ({outcome.state}): {printable(rerun)}")
+                self._print("")
         self._progress()
         seen = self._states.total()
         if (
@@ -173,9 +192,10 @@ class Console:
 
     def end(self, outcomes: Sequence[Outcome], seconds: float, verdict: str, reports: Iterable[str]) -> None:
         """Print the setup failures, then the safety properties, deviations, totals and report paths."""
-        self._clear()
         for group in group_setup_failures(outcomes):
-            self._print(self._colorize_failure(setup_failure(group, self._width()), group[0].state) + "\n")
+            self._print(
+                self._colorize_failure(setup_failure(group, width_of(self._out)), group[0].state) + "\n"
+            )
         self._print_safety(assess(self._cases, outcomes))
         self._print_deviations(find_deviations(outcomes))
         if outcomes:
@@ -183,13 +203,17 @@ class Console:
         for outcome in sorted(outcomes, key=lambda outcome: outcome.case):
             has_finished = outcome.state is State.PASS or outcome.partial
             if self._cases[outcome.case].group in _SEARCHES and has_finished and outcome.notes:
-                self._print(f"{outcome.case}: {outcome.notes[0]}")
+                self._print_wrapped(f"{outcome.case}: {outcome.notes[0]}")
         ran = sum(outcome.has_run for outcome in outcomes)
         self._print(f"\n{ran} ran of {self._selected} selected, {len(self._cases)} in all, in {seconds:.1f} s")
         reasons = Counter(f"{o.state}: {o.reason}" for o in outcomes if o.partial or not o.has_run)
         for reason, count in reasons.most_common():
-            self._print(f"  {count} × {printable(reason)}")
-        self._print(self._colorize(printable(verdict), "1"))
+            line = f"  {count} × {printable(reason)}"
+            if reason.startswith(State.INCOMPLETE):
+                self._print(line)  # It may contain a command to paste.
+            else:
+                self._print_wrapped(line, indent=4)
+        self._print_wrapped(printable(verdict), color="1")
         for line in reports:
             self._print(f"  {line}")
 
@@ -197,9 +221,8 @@ class Console:
         """Print one line about a failed setup step. Its full report is deferred until the end of the run."""
         if self._verbose or outcome.setup_step not in self._failed_steps:
             self._failed_steps.add(outcome.setup_step)
-            self._clear()
             line = f"{outcome.case} failed while {outcome.setup_step}; details follow at the end of the run."
-            self._print(fill(line, self._width()) + "\n")
+            self._print(fill(line, width_of(self._out)) + "\n")
 
     def _print_safety(self, assessments: Sequence[Assessment]) -> None:
         if not assessments:
@@ -211,7 +234,7 @@ class Console:
                 self._print(name + self._colorize(NOT_TESTED, "2"))
                 continue
             if assessment.verdict == HELD:
-                self._print(f"{name}{HELD} {describe_held(assessment.held_trials)}")
+                self._print_wrapped(f"{name}{HELD} {describe_held(assessment.held_trials)}", indent=len(name))
                 continue
             details = counted(assessment.tested, "case")
             if assessment.broken:
@@ -225,7 +248,7 @@ class Console:
             state = State.INCOMPLETE if assessment.verdict == INCOMPLETE else State(assessment.verdict)
             verdict = f"{assessment.verdict:<14}"
             indent = len(name + verdict)
-            details = fill(details, self._width() - indent, break_on_hyphens=False)
+            details = fill(details, width_of(self._out) - indent, break_on_hyphens=False)
             details = details.replace("\n", "\n" + " " * indent)
             self._print(name + self._colorize(verdict, _COLORS[state]) + details)
         self._print("")
@@ -233,7 +256,7 @@ class Console:
     def _print_deviations(self, deviations: Sequence[Deviation]) -> None:
         if not deviations:
             return
-        width = self._width()
+        width = width_of(self._out)
         self._print(self._colorize("Deviations", "1"))
         self._print(fill(EXPLANATION, width, initial_indent="  ", subsequent_indent="  "))
         for deviation in deviations:
@@ -252,6 +275,13 @@ class Console:
             groups[self._cases[outcome.case].group][outcome.state] += 1
             times[self._cases[outcome.case].group] += round(outcome.seconds * 1000)
         states = [state for state in State if any(counts[state] for counts in groups.values())]
+        if self._out.isatty() and 12 + sum(map(_cell_width, states)) + 10 > width_of(self._out):
+            # Each state needs a column, so a narrow terminal gets a list instead of a table.
+            for group, counts in groups.items():
+                if counts:
+                    listed = ", ".join(f"{counts[state]} {state}" for state in states if counts[state])
+                    self._print_wrapped(f"{group:<12}{times[group] / 1000:>8.1f} s  {listed}", indent=24)
+            return
         self._print(f"{'':<12}" + "".join(self._cell(state, state) for state in states) + f"{'time':>10}")
         for group, counts in groups.items():
             if counts:
@@ -264,28 +294,28 @@ class Console:
             self._print(f"{'all':<12}{''.join(sums)}{times.total() / 1000:>8.1f} s")
 
     def _cell(self, what: object, state: State, *, is_quiet: bool = False) -> str:
-        text = f"{what!s:>{max(6, len(state) + 2)}}"
+        text = f"{what!s:>{_cell_width(state)}}"
         return self._colorize(text, "2" if is_quiet else _COLORS[state])
 
     def _progress(self) -> None:
         """Redraw the progress line if the output is a terminal."""
-        if self._live:
-            passed = round(time.monotonic() - self._start_time)
-            running = self._running_cases()
-            seen = f"{self._states.total()}/{self._selected}"
-            text = "  ".join(
-                filter(None, (seen, self._format_counts(), f"{passed // 60}:{passed % 60:02d}", running))
-            )
-            self._write(f"\r\x1b[K{text[: max(1, shutil.get_terminal_size().columns - 1)]}")
+        if not self._live:
+            return
+        now = time.monotonic()
+        bar = ""
+        times = _format_duration(now - self._start_time)
+        if self._estimate is not None:
+            filled = int(self._estimate.fraction_done * _BAR_WIDTH)
+            bar = "█" * filled + "░" * (_BAR_WIDTH - filled)
+            if (remaining := self._estimate.remaining_seconds(now)) is not None:
+                times += f", about {_format_duration(remaining)} left"
+        seen = f"{self._states.total()}/{self._selected}"
+        text = "  ".join(filter(None, (bar, seen, times, self._format_counts(), self._running_cases())))
+        self._write(_ERASE_LINE + text[: max(1, shutil.get_terminal_size().columns - 1)])
 
     def _format_counts(self) -> str:
         """Format the counts of the states that need attention, as in "2 FAIL, 1 INCONCLUSIVE"."""
         return ", ".join(f"{self._states[state]} {state}" for state in _SHOWN_IN_FULL if self._states[state])
-
-    def _width(self) -> int:
-        if not self._out.isatty():
-            return WIDTH
-        return max(_WIDTH_MIN, min(WIDTH, shutil.get_terminal_size().columns))
 
     def _colorize_failure(self, text: str, state: State) -> str:
         """Color a failure report: the first line by state, and the labels in gray."""
@@ -301,12 +331,13 @@ class Console:
     def _colorize(self, text: str, color: str) -> str:
         return f"\x1b[{color}m{text}\x1b[0m" if self._colored else text
 
-    def _clear(self) -> None:
-        if self._live:
-            self._write("\r\x1b[K")
+    def _print_wrapped(self, line: str, *, indent: int = 2, color: str = "") -> None:
+        text = fit_terminal(line, self._out, indent)
+        self._print(self._colorize(text, color) if color else text)
 
     def _print(self, text: str) -> None:
-        self._write(f"{text}\n")
+        # Another thread may redraw the progress line at any time, so one write both erases it and prints.
+        self._write(f"{_ERASE_LINE if self._live else ''}{text}\n")
 
     def _write(self, text: str) -> None:
         if not self._is_output_open:
@@ -316,6 +347,15 @@ class Console:
             self._out.flush()
         except BrokenPipeError:
             self._is_output_open = False
+
+
+def _cell_width(state: State) -> int:
+    return max(6, len(state) + 2)
+
+
+def _format_duration(seconds: float) -> str:
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes}:{rest:02d}"
 
 
 def _format_case_ids(ids: Sequence[str]) -> str:

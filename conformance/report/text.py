@@ -5,19 +5,22 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import sys
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from textwrap import fill
-from typing import Final
+from typing import Final, TextIO
 
 from conformance._rules import RULES, Rule
 from conformance.case import Case, Layer
 from conformance.outcome import Outcome, State
 
 WIDTH: Final = 112
+"""The width of paragraphs in a pipe or on a wide terminal."""
+_WIDTH_MIN: Final = 60
 _INDENT: Final = 9
 _STEP_MARKER: Final = re.compile(r" *(\d+\.|→) ")
 """The number or the arrow that begins a line of a library's schedule."""
@@ -29,9 +32,34 @@ STORE_PASS: Final = (
 _user_directory: Final = ContextVar("user_directory", default=Path())
 
 
+def width_of(stream: TextIO) -> int:
+    """Return the number of columns to which paragraphs are wrapped on a stream."""
+    if not stream.isatty():
+        return WIDTH
+    return max(_WIDTH_MIN, min(WIDTH, shutil.get_terminal_size().columns))
+
+
+def fit_terminal(line: str, stream: TextIO, indent: int = 2) -> str:
+    """Wrap a line between words if `stream` is a terminal. In a pipe, it stays one line, for tools like grep.
+
+    Args:
+        line: The text, without escape sequences. A word, such as a path, is never split.
+        stream: The stream on which the line will be printed.
+        indent: The number of spaces before each continuation line.
+    """
+    if not stream.isatty():
+        return line
+    width = max(_WIDTH_MIN, shutil.get_terminal_size().columns)
+    return fill(line, width, subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False)
+
+
 def explanation(case: Case, width: int = WIDTH) -> str:
     """Format a case's documentation and the text of its rules, for `conformance explain`."""
-    lines = [f"{case.id}  {case.title}", f"  {case.level}, {case.layer}, {case.harm}{_requirements(case)}", ""]
+    lines = [
+        fill(f"{case.id}  {case.title}", width, subsequent_indent=" " * (len(case.id) + 2)),
+        fill(f"  {case.level}, {case.layer}, {case.harm}{_requirements(case)}", width, subsequent_indent="  "),
+        "",
+    ]
     lines += [
         _paragraph(name, getattr(case, name), width)
         for name in ("given", "when", "expect", "why", "hint")
@@ -46,7 +74,7 @@ def rule_text(rule: Rule, width: int = WIDTH) -> str:
     """Format a rule of the specification with its level, location, clauses and rationale."""
     indent = " " * 4
     lines = [
-        f"  {rule.id} ({rule.level}, {_location(rule)})",
+        fill(f"  {rule.id} ({rule.level}, {_location(rule)})", width, subsequent_indent=indent),
         fill(rule.text, width, initial_indent=indent, subsequent_indent=indent),
         *_clauses(rule, indent, width),
     ]
@@ -155,9 +183,17 @@ def _result(outcome: Outcome, width: int) -> Iterator[str]:
         yield _paragraph("got", outcome.got, width)
     if outcome.frame:
         yield _paragraph("", f"{outcome.frame}{':' if outcome.hexdump else ''}", width)
-    yield from (f"{' ' * _INDENT}{line}" for line in outcome.hexdump.splitlines())
+    yield from _hexdump(outcome.hexdump, width)
     if outcome.reason:
         yield _paragraph("reason", outcome.reason, width)
+
+
+def _hexdump(dump: str, width: int) -> list[str]:
+    """Indent the lines of a hex dump like a paragraph, or by less if they would not fit in `width` columns."""
+    lines = dump.splitlines()
+    longest = max(map(len, lines), default=0)
+    indent = " " * min(_INDENT, max(0, width - longest))
+    return [indent + line for line in lines]
 
 
 def _evidence(outcome: Outcome, width: int) -> Iterator[str]:

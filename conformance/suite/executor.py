@@ -86,7 +86,7 @@ def run_cases(
         with _interruptible(), _plain_environment(junit):
             plugin = _Listener(run, work, listener, stop_at)
             arguments = _arguments(work, workers, junit)
-            if any(case.profile == "library" for case in cases):
+            if any(case.profile != "protocol" for case in cases):
                 arguments.append("--capture=no")  # The console shows progress while such a case runs.
             status = pytest.main(arguments, plugins=[plugin])
         run.interrupted = status == pytest.ExitCode.INTERRUPTED and not run.is_stopped

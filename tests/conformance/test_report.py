@@ -10,6 +10,8 @@ import shlex
 import subprocess
 import sys
 import xml.etree.ElementTree as ET
+from contextlib import redirect_stdout, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,10 +25,12 @@ from conformance.report import results as results_module
 from conformance.report.compare import page as comparison
 from conformance.report.compare import table
 from conformance.report.console import Console
+from conformance.report.estimate import RunEstimate
 from conformance.report.page import page
 from conformance.report.results import badge, read_results
 from conformance.report.text import failure, printable
-from tests.conformance.nodes import casty, conformance_run, fake_node, suite
+from conformance.wire.hexdump import hexdump
+from tests.conformance.nodes import casty, conformance_run, fake_node, settings_for, suite
 from tests.conformance.pages import Outline
 from tests.support.needs import browser
 
@@ -390,6 +394,55 @@ def test_failures_fit_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
     text = re.sub(r"\r\x1b\[K[^\n\r]*", "", shown(_Terminal(), State.FAIL))
     assert max(map(len, text.splitlines())) <= 70
+
+
+def test_run_with_every_state_fits_80_columns(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("NO_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    cases = sorted(load().values(), key=lambda case: -len(case.title))[: len(State)]
+    dump = hexdump(bytes(32), 3, 5, "term")
+    outcomes = [
+        Outcome(case.id, state, 1.5, "5eed/x/0", got="no", hexdump=dump)
+        for case, state in zip(cases, State, strict=True)
+    ]
+    terminal = _Terminal()
+    estimate = RunEstimate(cases, settings_for(["node"], tmp_path), workers=1)
+    console = Console(load(), len(cases), verbose=True, estimate=estimate, stream=terminal)
+    for outcome in outcomes:
+        console.started(outcome.case)
+        console.show(outcome)
+    console.end(outcomes, 3.0, "a long verdict " * 10, [])
+    lines = re.split(r"\r\x1b\[K|\n", terminal.getvalue())
+    assert [line for line in lines if len(line) > 80] == []
+    assert any(re.match(r"█+░+  5/10  0:\d\d, about \d+:\d\d left", line) for line in lines)
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["run", "--help"], ["list"], ["explain", "VOTE-3"]], ids=str)
+def test_command_fits_80_columns_and_prints_the_same_words_to_a_pipe(
+    arguments: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("NO_COLOR", "1")
+    terminal, pipe = _Terminal(), io.StringIO()
+    for stream in (terminal, pipe):
+        with redirect_stdout(stream), suppress(SystemExit):
+            main(arguments)
+    assert max(map(len, terminal.getvalue().splitlines())) <= 80
+    # A paragraph may be wrapped after a hyphen, so only the characters are compared.
+    assert "".join(terminal.getvalue().split()) == "".join(pipe.getvalue().split())
+
+
+def test_remaining_time_weighs_long_cases_and_follows_the_measured_speed(tmp_path: Path) -> None:
+    long_case, short_case = replace(load()["E-01"], takes=100), replace(load()["E-02"], takes=10)
+    estimate = RunEstimate([long_case, short_case], settings_for(["node"], tmp_path), workers=1)
+    estimate.start("E-01", now=0)
+    assert estimate.remaining_seconds(now=40) == 70
+    estimate.finish(Outcome("E-01", State.PASS, 200, "5eed"))
+    assert estimate.fraction_done == 100 / 110
+    assert estimate.remaining_seconds(now=200) == pytest.approx(20, rel=0.1)
+    estimate.start("E-02", now=200)
+    assert estimate.remaining_seconds(now=300), "a case that is overdue still needs some time"
 
 
 def test_closed_output_pipe_is_not_an_error() -> None:
