@@ -73,7 +73,7 @@ def describe(command: Sequence[str], scale: float) -> Description:
         ExpectationFailed: The output is invalid, or the node accepts an invented capability (LAUNCH-5).
     """
     check_program(command[0])
-    answer = _run([*_with_placeholders_filled(command), "--describe"], (), scale)
+    answer = _run([*command, "--describe"], (), scale)
     if answer.status != 0:
         raise ExpectationFailed(
             "--describe to exit with status 0 (LAUNCH-5)", f"{answer.ending}{answer.last_output}"
@@ -82,7 +82,7 @@ def describe(command: Sequence[str], scale: float) -> Description:
         described = read_description(answer.out)
     except ExpectationFailed as failure:
         raise ExpectationFailed(f"--describe to print {failure.expected} (LAUNCH-5)", failure.got) from None
-    answer = _run(_with_placeholders_filled(command), (INVENTED_CAPABILITY,), scale)
+    answer = _run(command, (INVENTED_CAPABILITY,), scale)
     if answer.status != UNSUPPORTED_STATUS:
         expected = f"status 127 when asked for the capability {INVENTED_CAPABILITY!r} (LAUNCH-5)"
         raise ExpectationFailed(
@@ -208,12 +208,6 @@ class _ProcessResult(NamedTuple):
         return last_output_clause(excerpt(self.err.strip(), ERROR_LINES))
 
 
-def _with_placeholders_filled(command: Sequence[str]) -> list[str]:
-    return Launch(node_id="n1", data_dir=str(Path(tempfile.gettempdir()) / "conformance-none")).command(
-        command, Path(os.devnull)
-    )
-
-
 def _run(command: Sequence[str], caps: tuple[str, ...], scale: float) -> _ProcessResult:
     """Run a node's command with the required capabilities `caps`, and return its exit status and output.
 
@@ -225,7 +219,7 @@ def _run(command: Sequence[str], caps: tuple[str, ...], scale: float) -> _Proces
         launch.write(config)
         try:
             process = subprocess.Popen(
-                list(command),
+                launch.command(command, config),
                 env=launch.environment(config, {}),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

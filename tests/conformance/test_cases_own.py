@@ -18,6 +18,7 @@ from conformance.cases import load
 from conformance.harness.vectors import vectors
 from conformance.outcome import State
 from conformance.report.text import failure
+from conformance.suite.probe import describe
 from conformance.suite.runner import run_case
 from tests.conformance.nodes import settings_for
 
@@ -93,6 +94,13 @@ CLEAN = ("env", "-i", f"PATH={os.defpath}")
 def test_node_can_be_configured_in_three_ways(command: tuple[str, ...], tmp_path: Path) -> None:
     """Casty's node accepts its configuration from a file, the command line or the environment (LAUNCH-1)."""
     play("L-10", command, tmp_path)
+
+
+@pytest.mark.extended
+def test_probe_accepts_a_node_that_reads_only_its_configuration_file() -> None:
+    """`{config}` names the real file in the probe too, so the node sees the invented capability (LAUNCH-5)."""
+    description = describe((*CLEAN, *NODE, "--config", "{config}"), scale=8)
+    assert description.impl.startswith("casty/")
 
 
 @pytest.mark.extended
