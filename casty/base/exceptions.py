@@ -59,7 +59,10 @@ def for_user_log(exc: BaseException | None) -> ExcInfo | None:
 
 
 def _is_framework_frame(frame: FrameType) -> bool:
-    package = text_of(frame.f_globals.get("__name__")).partition(".")[0]
+    module = text_of(frame.f_globals.get("__name__"))
+    if module.startswith("casty.docs."):  # the manual's examples are applications
+        return False
+    package = module.partition(".")[0]
     return package == "casty" or package in sys.stdlib_module_names
 
 

@@ -86,7 +86,7 @@ def _escape(record: logging.LogRecord) -> bool:
         if not message.isprintable():
             record.msg = printable(message)
             record.args = ()
-        parts = format_exception(record.exc_info[1]) if record.exc_info else []
+        parts = format_exception(*record.exc_info) if record.exc_info else []
         if any(CONTROL.search(part.strip("\n")) for part in parts if not part.startswith("  File ")):
             record.exc_text = "\n".join(f"  {printable(line)}" for line in "".join(parts).splitlines())
     return True

@@ -9,7 +9,7 @@ import traceback
 from typing import Final, Literal, NamedTuple
 
 from casty.base import platform
-from casty.base.exceptions import for_log
+from casty.base.exceptions import for_user_log
 from casty.base.text import text_of, truncate_utf8
 
 FAILURES_MAX: Final = 50
@@ -103,20 +103,12 @@ class FailureLog:
 
 def format_traceback(error: BaseException) -> str:
     """Format an exception's traceback from the application's first frame, in at most `TRACEBACK_BYTES_MAX`."""
-    exc_info = for_log(error)
+    exc_info = for_user_log(error)
     assert exc_info is not None, "there is an exception"
-    kind, printable_error, outermost = exc_info
-    first = outermost
-    while first is not None and _is_own_module(first.tb_frame.f_globals.get("__name__")):
-        first = first.tb_next
-    parts = traceback.format_exception(kind, printable_error, first or outermost, limit=-FRAMES_MAX)
+    parts = traceback.format_exception(*exc_info, limit=-FRAMES_MAX)
     # A huge error message must not displace the frames.
     data = "".join(truncate_utf8(part, TRACEBACK_BYTES_MAX // 4) for part in parts).encode()
     if len(data) <= TRACEBACK_BYTES_MAX:
         return data.decode()
     # Keep the end, because a chain of exceptions ends with the one that the actor raised.
     return "…" + data[len("…".encode()) - TRACEBACK_BYTES_MAX :].decode(errors="ignore")
-
-
-def _is_own_module(name: object) -> bool:
-    return type(name) is str and name.startswith("casty.") and not name.startswith("casty.docs.")

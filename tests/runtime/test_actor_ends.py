@@ -86,6 +86,17 @@ async def test_failure_in_receive_stops_the_actor_and_logs_one_line(caplog: pyte
     assert "in receive" in record.exc_text
 
 
+@pytest.mark.usefixtures("failing_actors")
+@pytest.mark.parametrize("text", ["plain", "two\nlines", "\x1b[2J"])
+async def test_a_logged_traceback_begins_in_the_actor(text: str, caplog: pytest.LogCaptureFixture) -> None:
+    """An error with control characters has its traceback formatted separately, in order to escape them."""
+    async with ActorSystem() as system:
+        ref = await system.spawn(Noted, name="a", notes=[])
+        await ref.send(ValueError(text))
+    first_frame = (caplog.records[-1].exc_text or "").splitlines()[1]
+    assert first_frame.endswith("in receive")
+
+
 class Deciding(Noted):
     """An actor whose `on_error` calls the given function."""
 
