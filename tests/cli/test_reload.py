@@ -125,4 +125,4 @@ def test_reload_is_refused_where_it_cannot_work(
     assert "omit one of the two" in capsys.readouterr().err
     monkeypatch.setitem(sys.modules, "watchfiles", None)
     assert main(["dev", "shop:setup", "--reload"]) == 64
-    assert "pip install 'casty[reload]'" in capsys.readouterr().err
+    assert "pip install watchfiles" in capsys.readouterr().err

@@ -98,7 +98,7 @@ def _check_reload(nodes: int) -> None:
             "--reload cannot restart the node of --nodes 1, which runs inside this process; omit one of the two"
         )
     if find_spec("watchfiles") is None:
-        raise ValueError("--reload needs the package watchfiles:\npip install 'casty[reload]'")
+        raise ValueError("--reload needs the package watchfiles: pip install watchfiles")
 
 
 def _check_layout(directory: Path) -> None:
