@@ -53,6 +53,7 @@ def test_every_typo_of_a_critical_setting_is_recognized(setting: str) -> None:
         ("achive_dir", "archive"),
         ("archive_data", "archive"),
         ("s3Archive", "archive"),
+        ("backup_url", "archive"),
         ("persistence", "persistence_dir"),
         ("persistent-path", "persistence_dir"),
         ("datadir", "persistence_dir"),
@@ -92,6 +93,7 @@ def test_a_nested_critical_setting_is_refused(file: dict[str, object], text: str
 def test_other_unknown_settings_warn_without_their_values(tmp_path: Path) -> None:
     file = {
         "archive_day": 3,
+        "cluster_size": 3,
         "tls": False,
         "active": True,
         "tokens": {SECRET: SECRET},
@@ -102,6 +104,7 @@ def test_other_unknown_settings_warn_without_their_values(tmp_path: Path) -> Non
     assert warnings == [
         "CASTY_SEED is not a setting, and is ignored; did you mean CASTY_SEEDS?",
         "archive_day is not a setting, and is ignored; did you mean archive_days?",
+        "cluster_size is not a setting, and is ignored; did you mean expected_cluster_size?",
         "tls is not a setting, and is ignored; did you mean tls_cert?",
         "ignoring unknown settings: CASTY_NEWER, active, tokens, \\x1b[2J",
     ]

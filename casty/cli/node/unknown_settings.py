@@ -30,6 +30,9 @@ _TYPO_SIMILARITY: Final = 0.85
 _CRITICAL_SIMILARITY: Final = 0.8
 _HINT_SIMILARITY: Final = 0.75
 
+_SYNONYMS: Final = {"seed": "seeds", "clustersize": "expected_cluster_size"}
+"""Names whose closest spelling is the wrong setting: the suite's name for `random_seed`, and `cluster`."""
+
 _SERVICE_LINK: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_.+)?)")
 
 _TOOL_VARIABLES: Final = frozenset(
@@ -129,8 +132,8 @@ def intended_setting(name: str, names: Mapping[str, str]) -> str | None:
     """
     words = [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|[0-9]+", name)]
     letters = "".join(words)
-    if letters == "seed":  # the conformance suite's name for `random_seed`, but a user means addresses
-        return "seeds"
+    if letters in _SYNONYMS:
+        return _SYNONYMS[letters]
     spellings = {known.replace("_", ""): setting for known, setting in names.items()}
     if close := get_close_matches(letters, spellings, 1, _TYPO_SIMILARITY):
         return spellings[close[0]]
@@ -147,7 +150,7 @@ def intended_setting(name: str, names: Mapping[str, str]) -> str | None:
 def _mentioned_setting(words: Sequence[str]) -> str | None:
     """Return the critical setting whose subject is among these lower-case words, or None."""
     text = " ".join(words)
-    if "archiv" in text or get_close_matches("archive", words, 1, _TYPO_SIMILARITY):
+    if re.search("archiv|backup", text) or get_close_matches("archive", words, 1, _TYPO_SIMILARITY):
         return "archive"
     names_directory = re.search(r"persist|\b(data|state|storage) ?(dir|path|folder)", text)
     if names_directory or get_close_matches("persistence", words, 1, _TYPO_SIMILARITY):
