@@ -6,6 +6,8 @@ Keys, error messages and tracebacks are application data, so nothing is recorded
 from __future__ import annotations
 
 import traceback
+from collections.abc import Hashable
+from types import TracebackType
 from typing import Final, Literal, NamedTuple
 
 from casty.base import platform
@@ -24,6 +26,10 @@ TRACEBACK_BYTES_MAX: Final = 16 << 10
 
 FRAMES_MAX: Final = 30
 """A traceback shows only this many of its innermost frames."""
+
+CACHED_TRACEBACKS_MAX: Final = 8
+CACHED_CHAIN_MAX: Final = 5
+"""The traceback of a longer chain of exceptions is not cached."""
 
 type Source = Literal["actor", "replicated", "job"]
 """What failed: an ordinary or distributed actor, a replicated actor, or an attempt of a job."""
@@ -59,13 +65,30 @@ class FailureLog:
         self._failures: dict[tuple[str, ...], Failure] = {}
         """Oldest first, keyed by the fields that identical failures have in common."""
         self._bytes = 0
+        self._tracebacks: dict[Hashable, str] = {}
+        """Formatted tracebacks by fingerprint, least recently used first."""
+
+    def traceback_of(self, error: BaseException) -> str:
+        """Return `format_traceback(error)`, reusing the text of a recent identical exception.
+
+        Formatting can take milliseconds, for example to suggest a name for a NameError. A bug that fails every
+        message would otherwise block the event loop for long enough to cause an election.
+        """
+        fingerprint = _fingerprint(error)
+        if fingerprint is None:
+            return format_traceback(error)
+        text = self._tracebacks.pop(fingerprint, None) or format_traceback(error)
+        self._tracebacks[fingerprint] = text
+        if len(self._tracebacks) > CACHED_TRACEBACKS_MAX:
+            del self._tracebacks[next(iter(self._tracebacks))]
+        return text
 
     def record_exception(self, source: Source, actor: str, message: str, error: BaseException) -> None:
         """Record an exception from the application's code, if the log is enabled."""
         if self.is_enabled:
             text = text_of(error)
             summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
-            self.record(source, actor, message, summary, format_traceback(error))
+            self.record(source, actor, message, summary, self.traceback_of(error))
 
     def record(self, source: Source, actor: str, message: str, error: str, trace: str) -> None:
         """Record a failure, if the log is enabled. The arguments are the fields of `Failure`."""
@@ -98,6 +121,7 @@ class FailureLog:
 
     def clear(self) -> None:
         self._failures.clear()
+        self._tracebacks.clear()
         self._bytes = 0
 
 
@@ -112,3 +136,31 @@ def format_traceback(error: BaseException) -> str:
         return data.decode()
     # Keep the end, because a chain of exceptions ends with the one that the actor raised.
     return "…" + data[len("…".encode()) - TRACEBACK_BYTES_MAX :].decode(errors="ignore")
+
+
+def _fingerprint(error: BaseException) -> Hashable | None:
+    """Return a value that is equal for exceptions with the same traceback, or None if that is hard to tell."""
+    chain: list[Hashable] = []
+    link: BaseException | None = error
+    while link is not None:
+        # The traceback of a group, of a syntax error or of an error with notes shows more than its message.
+        if issubclass(type(link), BaseExceptionGroup | SyntaxError) or "__notes__" in vars(link):
+            return None
+        if len(chain) == CACHED_CHAIN_MAX:
+            return None
+        kind = type(link)
+        text = text_of(link)[:TRACEBACK_BYTES_MAX]
+        has_cause = link.__cause__ is not None
+        chain.append((kind.__module__, kind.__qualname__, text, has_cause, _positions(link.__traceback__)))
+        link = link.__cause__ if has_cause or link.__suppress_context__ else link.__context__
+    return tuple(chain)
+
+
+def _positions(trace: TracebackType | None) -> Hashable:
+    """Return the position in the source code of each frame of a traceback."""
+    positions: list[tuple[str, int, int]] = []
+    while trace is not None:
+        code = trace.tb_frame.f_code
+        positions.append((code.co_filename, code.co_firstlineno, trace.tb_lasti))
+        trace = trace.tb_next
+    return tuple(positions)

@@ -251,6 +251,41 @@ def test_a_long_traceback_keeps_the_frame_that_raised() -> None:
     assert "ValueError: error 10" in text.rpartition("Traceback")[2]
 
 
+def test_a_traceback_is_reused_only_for_an_identical_exception() -> None:
+    def caught(error: Exception, cause: Exception | None = None, *, note: str = "") -> Exception:
+        if note:
+            error.add_note(note)
+        try:
+            raise error from cause
+        except Exception:
+            return error
+
+    class UnformattableError(Exception):
+        def __bool__(self) -> bool:
+            raise TypeError("no truth value")
+
+    log = FailureLog()
+    first = log.traceback_of(caught(NameError("a")))
+    assert log.traceback_of(caught(NameError("a"))) is first
+    with pytest.raises(NameError) as elsewhere:
+        raise NameError("a")
+    for error in (
+        elsewhere.value,
+        caught(NameError("b")),
+        caught(ValueError("a")),
+        caught(NameError("a"), KeyError(1)),
+        caught(NameError("a"), KeyError(2)),
+        caught(NameError("a"), note="a note"),
+        caught(ExceptionGroup("a", [KeyError(1)])),
+        caught(ExceptionGroup("a", [KeyError(2)])),
+        caught(ValueError("\ud800")),
+        caught(UnformattableError()),
+    ):
+        assert log.traceback_of(error) == format_traceback(error)
+    log.clear()
+    assert log.traceback_of(caught(NameError("a"))) is not first
+
+
 VALID = {"id": "ab", "time": 1.0, "occurrences": 1, "source": "replicated", "actor": "a/1"}
 VALID |= {"message": "", "error": "", "traceback": ""}
 

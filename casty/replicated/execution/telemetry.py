@@ -30,7 +30,6 @@ from casty.replicated.protocol.requests import (
     REJECTED,
     Response,
 )
-from casty.runtime.failure_log import format_traceback
 from casty.values.application_errors import text_only_warning
 from casty.values.value_codec import ValueCodec
 
@@ -147,9 +146,10 @@ class Telemetry:
 
     def keep_traceback(self, address: str, message: object, error: BaseException, response: Response) -> None:
         """If browsing is on, keep the traceback of an exception until its failure is reported."""
-        if self._node.failure_log.is_enabled:
+        failure_log = self._node.failure_log
+        if failure_log.is_enabled:
             message_type = type(message).__qualname__
-            self._raised = _Raised(address, error_text(response), message_type, format_traceback(error))
+            self._raised = _Raised(address, error_text(response), message_type, failure_log.traceback_of(error))
 
     def clear_failure_log(self) -> None:
         """Discard the details of all failures so far, which may quote data that has since been deleted."""
