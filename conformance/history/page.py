@@ -10,7 +10,7 @@ from typing import NamedTuple
 from conformance.history.checker import Verdict
 from conformance.history.operation import Operation
 from conformance.history.timeline import Band, bands, span
-from conformance.report.html import render
+from conformance.report.templating import render_template
 from conformance.trace.record import Record
 
 PIXELS_PER_OPERATION = 120
@@ -87,7 +87,7 @@ def page(
         moment = operations[-1].called if wrong is None else wrong.called
         heading = f"{DRAWN_MAX} of {len(operations)} operations, around {moment:.3f} s"
         operations = sorted(operations, key=lambda each: abs(each.called - moment))[:DRAWN_MAX]
-    return render(
+    return render_template(
         "history.html",
         title=title,
         verdict=verdict,

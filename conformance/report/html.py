@@ -1,16 +1,12 @@
-"""Renders the Jinja templates in `templates/`, and defines the color and symbol of each result state."""
+"""Defines the color and symbol of each result state, for the HTML pages that show results."""
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
-from functools import cache
-from typing import Any, Final
-
-import jinja2
+from typing import Final
 
 from conformance.outcome import State
-from conformance.report.text import counted, printable, shortened
+from conformance.report.templating import render_template
 
 TONES: Final[dict[str, str]] = {
     State.PASS: "good", State.FAIL: "bad", State.XPASS: "bad", State.NONSTRICT: "warn", State.XFAIL: "warn",
@@ -32,31 +28,10 @@ WORST: Final = (
 
 
 def render(template: str, **values: object) -> str:
-    """Render a page from a template, escaping the markup and control characters in all values."""
-    return _environment().get_template(template).render(values, TONES=TONES, SIGNS=SIGNS)
+    """Render a page of results from a template, which can use `TONES` and `SIGNS`."""
+    return render_template(template, TONES=TONES, SIGNS=SIGNS, **values)
 
 
 def worst(states: Sequence[str]) -> str:
     """Return the most severe of the given result states, in the order of `WORST`."""
     return next(state for state in WORST if state in states)
-
-
-@cache
-def _environment() -> jinja2.Environment:
-    environment = jinja2.Environment(
-        loader=jinja2.PackageLoader("conformance.report"),
-        autoescape=True,
-        undefined=jinja2.StrictUndefined,
-        finalize=_escape_control_characters,
-        trim_blocks=True,
-        lstrip_blocks=True,
-        keep_trailing_newline=True,
-    )
-    filters: dict[str, Any] = {"counted": counted, "shell": shlex.join, "shortened": shortened}
-    environment.filters.update(filters)
-    return environment
-
-
-def _escape_control_characters(value: object) -> object:
-    """Make a string's control characters visible, unless it is already markup, such as a macro's result."""
-    return printable(value) if isinstance(value, str) and not hasattr(value, "__html__") else value
