@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 from conformance.case import GROUPS
 from conformance.outcome import State
 from conformance.report.html import render, worst
-from conformance.report.text import WIDTH, printable
+from conformance.report.strings import printable
+from conformance.report.text import WIDTH
 
 type Json = Mapping[str, Any]
 

@@ -24,13 +24,12 @@ from conformance.report.safety import (
     describe_held,
     find_deviations,
 )
+from conformance.report.strings import counted, printable
 from conformance.report.text import (
-    counted,
     failure,
     fit_terminal,
     group_setup_failures,
     is_setup_failure,
-    printable,
     setup_failure,
     width_of,
 )

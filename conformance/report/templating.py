@@ -8,7 +8,7 @@ from typing import Any
 
 import jinja2
 
-from conformance.report.text import counted, printable, shortened
+from conformance.report.strings import counted, printable, shortened
 
 
 def render_template(template: str, **values: object) -> str:

@@ -17,6 +17,7 @@ from typing import Final, TextIO
 from conformance._rules import RULES, Rule
 from conformance.case import Case, Layer
 from conformance.outcome import Outcome, State
+from conformance.report.strings import printable
 
 WIDTH: Final = 112
 """The width of paragraphs in a pipe or on a wide terminal."""
@@ -126,11 +127,6 @@ def setup_failure(group: Sequence[Outcome], width: int = WIDTH) -> str:
     return "\n".join([*lines, *_rules(first, width), *_evidence(first, width), *_artifacts(first, width)])
 
 
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun, as in "1 case" or "2 cases"."""
-    return f"{count} {noun}{'s' * (count != 1)}"
-
-
 def _head(case: Case, outcome: Outcome, width: int) -> str:
     left = f"{outcome.state} {case.id} {case.level}  {case.title}"
     right = f"{outcome.seconds:.2f}s  seed={seed_of(outcome)}"
@@ -238,19 +234,6 @@ def nearby(path: str | Path) -> str:
     """Return `path` relative to the user's directory if that is shorter, and unchanged otherwise."""
     relative = os.path.relpath(path, _user_directory.get())
     return relative if len(relative) < len(str(path)) else str(path)
-
-
-def printable(text: str) -> str:
-    """Escape control characters except newlines, so that a node's text cannot affect the terminal."""
-    return "".join(
-        c if c.isprintable() or c == "\n" else c.encode("unicode_escape", "surrogatepass").decode()
-        for c in text
-    )
-
-
-def shortened(text: str, most: int) -> str:
-    """Truncate text to at most `most` characters, ending it with an ellipsis if it was cut."""
-    return text if len(text) <= most else text[: most - 1] + "…"
 
 
 def _location(rule: Rule) -> str:

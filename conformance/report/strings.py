@@ -1,0 +1,21 @@
+"""String formatting that the console reports and the HTML pages share."""
+
+from __future__ import annotations
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun, as in "1 case" or "2 cases"."""
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+def printable(text: str) -> str:
+    """Escape control characters except newlines, so that a node's text cannot affect the terminal."""
+    return "".join(
+        c if c.isprintable() or c == "\n" else c.encode("unicode_escape", "surrogatepass").decode()
+        for c in text
+    )
+
+
+def shortened(text: str, most: int) -> str:
+    """Truncate text to at most `most` characters, ending it with an ellipsis if it was cut."""
+    return text if len(text) <= most else text[: most - 1] + "…"
