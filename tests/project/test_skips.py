@@ -63,6 +63,40 @@ def test_ci_accepts_deselected_tests_but_not_skipped_ones(pytester: pytest.Pytes
     pytester.runpytest_inprocess(*options, skips.OPTION, "-m", "not slow").assert_outcomes(errors=1)
 
 
+FOR_SOME_PLATFORMS = """
+import sys
+
+import pytest
+
+from tests.support.skips import PLATFORMS
+
+OTHERS = [name for name in PLATFORMS if name != sys.platform]
+
+@pytest.mark.platforms(sys.platform, reason="needs this system")
+def test_for_this_platform(): pass
+
+@pytest.mark.platforms(sys.platform, reason="needs this system")
+def test_for_this_platform_that_skips_itself(): pytest.skip("too late in the day")
+
+@pytest.mark.platforms(*OTHERS, reason="needs another system")
+def test_for_other_platforms(): assert False
+
+@pytest.mark.platforms("windows", reason="is misspelled")
+def test_for_an_unknown_platform(): pass
+
+@pytest.mark.platforms(sys.platform)
+def test_without_a_reason(): pass
+"""
+
+
+@pytest.mark.extended
+def test_ci_accepts_a_skip_on_the_platforms_that_a_marker_excludes(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(test_platforms=FOR_SOME_PLATFORMS)
+    result = pytester.runpytest_inprocess("-p", "tests.support.skips", "-p", "no:xdist", skips.OPTION)
+    result.assert_outcomes(passed=1, failed=1, skipped=1, errors=2)
+    result.stdout.fnmatch_lines(["1 × only on * and *: needs another system"])
+
+
 @pytest.mark.extended
 def test_pytest_finds_each_function_that_is_called_a_test() -> None:
     """Pytest silently ignores a test that is nested, is defined twice, or is in a wrongly named module."""

@@ -1,11 +1,13 @@
 """A pytest plugin that reports tests that did not run.
 
 Both skips and expected failures (xfail) count. With `--no-unexpected-skips`, any such test that is not
-listed in `skips.toml` fails with the reason it did not run.
+listed in `skips.toml` fails with the reason it did not run. A test whose `platforms` marker excludes this
+operating system need not be listed.
 """
 
 from __future__ import annotations
 
+import sys
 import tomllib
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Mapping
@@ -20,8 +22,11 @@ FILE: Final = Path(__file__).with_suffix(".toml")
 OPTION: Final = "--no-unexpected-skips"
 TESTS_NAMED_MAX: Final = 3
 """The maximum number of tests that the summary lists for each reason."""
+PLATFORMS: Final = ("linux", "darwin", "win32")
+"""The values of `sys.platform` that the `platforms` marker accepts."""
 
 _EXPECTED: Final = pytest.StashKey["Mapping[str, str]"]()
+_IS_FOR_OTHER_PLATFORMS: Final = pytest.StashKey[bool]()
 
 
 def expected(file: Path) -> dict[str, str]:
@@ -41,27 +46,43 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the `needs` marker, and load the allowed skips if `--no-unexpected-skips` was given."""
+    """Register the markers, and load the allowed skips if `--no-unexpected-skips` was given."""
     config.addinivalue_line(
         "markers", "needs(*names): skipped where the machine lacks one of tests/support/needs.py"
+    )
+    config.addinivalue_line(
+        "markers", "platforms(*names, reason): runs only where sys.platform is one of the names"
     )
     if config.getoption(OPTION):
         config.stash[_EXPECTED] = expected(FILE)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip a test that needs a tool which is not installed. An unknown tool is an error."""
+    """Skip a test that is for other platforms, or needs a missing tool. An unknown name is an error."""
+    for marker in item.iter_markers("platforms"):
+        _check_platforms_marker(marker)
+        if sys.platform not in marker.args:
+            item.stash[_IS_FOR_OTHER_PLATFORMS] = True
+            pytest.skip(f"only on {' and '.join(marker.args)}: {marker.kwargs['reason']}")
     for marker in item.iter_markers("needs"):
         for name in marker.args:
             if reason := needs.why_missing(name):
                 pytest.skip(reason)
 
 
+def _check_platforms_marker(marker: pytest.Mark) -> None:
+    """Reject a misspelled platform, which would skip the test everywhere, and a missing reason."""
+    if not marker.args or not set(marker.args) <= set(PLATFORMS):
+        raise ValueError(f"platforms: expected one or more of {PLATFORMS}, got {marker.args}")
+    if not marker.kwargs.get("reason"):
+        raise ValueError('platforms: add reason="...", to say what the other platforms lack')
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """With `--no-unexpected-skips`, turn an unlisted skip or expected failure into a failure."""
     report = yield
-    if _EXPECTED in item.config.stash and _did_not_run(report):
+    if _EXPECTED in item.config.stash and _did_not_run(report) and _IS_FOR_OTHER_PLATFORMS not in item.stash:
         _forbid(report, item.config.stash[_EXPECTED])
     return report
 
