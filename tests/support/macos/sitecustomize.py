@@ -4,8 +4,8 @@ Python imports this module at startup if its directory is on `PYTHONPATH`, so it
 
     PYTHONPATH=$PWD/tests/support/macos ./tools/dev test
 
-The kernel is still Linux. A passing run shows that the code uses nothing that macOS lacks, and that its branches
-for macOS run. It proves nothing about kqueue, APFS or the cost of `F_FULLFSYNC`.
+The kernel is still Linux. A passing run shows that the code uses nothing that macOS lacks, and that its
+branches for macOS run. It proves nothing about kqueue, APFS or the cost of `F_FULLFSYNC`.
 """
 
 import builtins
@@ -110,8 +110,8 @@ def refuse_extra_loopback_addresses() -> None:
 class WithoutProc:
     """Wraps a function that takes a path, so that it finds nothing under /proc.
 
-    Like the built-in function that it wraps, and unlike a closure, it does not become a method when it is stored
-    in a class.
+    Like the built-in function that it wraps, and unlike a closure, it does not become a method when it is
+    stored in a class.
     """
 
     def __init__(self, function: Callable[..., object]) -> None:
