@@ -25,6 +25,11 @@ pytest_plugins = ["tests.support.skips"]
 # These tests need SeaweedFS, and fail without it. They run only when they are named, as `.ci/full s3` does.
 collect_ignore = ["archive/s3"]
 
+if sys.platform == "win32":
+    # The conformance suite and the development tools do not run on Windows, nor can they be imported there.
+    collect_ignore += ["conformance", "mutants", "project"]
+    collect_ignore_glob = ["tools/test_*.py"]
+
 # Containers often disable bytecode caching, which would make every worker and node recompile all modules.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -89,19 +94,23 @@ def failing_actors() -> Generator[None]:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run each test marked `event_loops` twice: on asyncio's event loop and on uvloop."""
+    """Run each test marked `event_loops` twice: on asyncio's selector event loop, and on uvloop.
+
+    Windows has no uvloop, so the second run there uses the proactor event loop, which is its default.
+    """
     if metafunc.definition.get_closest_marker("event_loops") is not None:
         uvloop = pytest.param("uvloop", marks=pytest.mark.needs("uvloop"))
         metafunc.fixturenames.append("event_loop")
-        metafunc.parametrize("event_loop", ["asyncio", uvloop])
+        metafunc.parametrize("event_loop", ["asyncio", "proactor" if sys.platform == "win32" else uvloop])
 
 
 def _choose_event_loop(test: pytest.Item) -> str:
     """Return the kind of event loop that the test's markers ask for. See `tests.support.event_loop`."""
     markers = {marker.name for marker in test.iter_markers()}
     callspec = getattr(test, "callspec", None)
-    if callspec is not None and callspec.params.get("event_loop") == "uvloop":
-        return "uvloop"
+    chosen = callspec.params.get("event_loop") if callspec is not None else None
+    if chosen in ("uvloop", "proactor"):
+        return str(chosen)
     if "processes" in markers:
         return "asyncio"  # Other processes follow the real clock, so the test must too.
     if "real_time" in markers or "event_loops" in markers:

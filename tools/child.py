@@ -80,9 +80,15 @@ class Child:
         return await self.process.wait()
 
     async def kill(self) -> int:
-        """Send SIGKILL to whatever still runs in the process's group, and return the process's exit status."""
+        """Send SIGKILL to whatever still runs in the process's group, and return the process's exit status.
+
+        On Windows, which cannot kill a group, only the process itself is terminated.
+        """
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
+            if sys.platform == "win32":
+                self.process.kill()
+            else:
+                os.killpg(self.process.pid, signal.SIGKILL)
         return await self._wait_and_close()
 
     async def stop(self) -> int:

@@ -33,7 +33,7 @@ BOUND = 20.0
 """Seconds after which a test stops waiting and fails. It is long enough for a `real_time` test under load."""
 
 REAL_ELECTION_SECONDS = 2.0
-"""The election timeout on uvloop, which uses the real clock. A busy machine delays no response this long."""
+"""The election timeout on loops that use the real clock. A busy machine delays no response this long."""
 
 
 def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any) -> DistributedActorSystem:
@@ -43,7 +43,7 @@ def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any)
     """
     addresses = [str(seed.listen if isinstance(seed, DistributedActorSystem) else seed) for seed in seeds]
     heartbeat, election = (0.01, 0.02) if size == 1 else (0.05, 0.5)  # a single node needs no answers
-    if size > 1 and support.event_loop == "uvloop":
+    if size > 1 and support.event_loop in ("uvloop", "proactor"):
         election = REAL_ELECTION_SECONDS
     options.setdefault("cluster", CLUSTER)
     options.setdefault("kept_entries", 0)

@@ -10,6 +10,7 @@ import gc
 import inspect
 import logging
 import os
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from importlib import import_module
@@ -33,6 +34,8 @@ def _uvloop() -> asyncio.AbstractEventLoop:
 
 
 REAL_LOOPS: Final = {"asyncio": asyncio.new_event_loop, "uvloop": _uvloop, "steady": SteadyLoop}
+if sys.platform == "win32":
+    REAL_LOOPS["proactor"] = asyncio.ProactorEventLoop
 
 event_loop = "asyncio"
 """The kind of event loop that `run` creates: "virtual" or a key of `REAL_LOOPS`.

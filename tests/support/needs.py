@@ -19,8 +19,6 @@ from functools import cache, partial
 from importlib.util import find_spec
 from typing import Final, NamedTuple
 
-from conformance.harness.node import prerequisites as means
-
 NODE_JS_MIN: Final = 20
 """The oldest major version of Node.js that can run the JavaScript node."""
 BROWSERS: Final = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
@@ -64,7 +62,11 @@ def _package(name: str) -> str:
 
 def _tool(name: str) -> str:
     """Return why the conformance suite considers a tool unavailable, or an empty string if it is available."""
-    return means.missing(frozenset({name}))
+    if sys.platform == "win32":
+        return f"{name} is not available on Windows"
+    from conformance.harness.node import prerequisites  # The suite cannot be imported on Windows.
+
+    return prerequisites.missing(frozenset({name}))
 
 
 def _browser() -> str:
@@ -100,7 +102,9 @@ def _loopback() -> str:
 
 
 def _proc() -> str:
-    return "" if os.path.isdir("/proc/self") else "there is no /proc here, which shows the details of processes"
+    if sys.platform == "linux" and os.path.isdir("/proc/self"):  # Wine shows its host's /proc.
+        return ""
+    return "there is no /proc here, which shows the details of processes"
 
 
 def _apt(*packages: str, brew: str = "") -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Self
 
@@ -12,6 +13,7 @@ from casty.base import platform
 type Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 BACKLOG = 100
+POLL_SECONDS = 0.02  # more than one step of the clock on Windows, or the timer would be due at once
 
 
 class StreamServer:
@@ -31,12 +33,17 @@ class StreamServer:
         self._accepting: set[asyncio.Task[object]] = set()
         self._is_closed = False
         self._socket = platform.current().socket(socket.AF_INET)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if sys.platform != "win32":  # There, the option would let two servers share a port.
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._socket.setblocking(False)
         self._socket.bind(("127.0.0.1", port))
         self._socket.listen(BACKLOG)
         self.port: int = self._socket.getsockname()[1]
-        self._loop.add_reader(self._socket, self._accept)
+        self._poll_timer: asyncio.TimerHandle | None = None
+        try:
+            self._loop.add_reader(self._socket, self._accept)
+        except NotImplementedError:  # the proactor event loop of Windows
+            self._poll()
 
     def __enter__(self) -> Self:
         return self
@@ -48,8 +55,16 @@ class StreamServer:
         """Stop listening. Connections that were already accepted stay open."""
         if not self._is_closed:
             self._is_closed = True
-            self._loop.remove_reader(self._socket)
+            if self._poll_timer is None:
+                self._loop.remove_reader(self._socket)
+            else:
+                self._poll_timer.cancel()
             self._socket.close()
+
+    def _poll(self) -> None:
+        """Accept connections periodically. Unlike a pending `sock_accept`, a timer can be canceled at once."""
+        self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
+        self._accept()
 
     def _accept(self) -> None:
         while not self._is_closed:

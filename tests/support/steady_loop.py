@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import os
 import selectors
+import sys
 import threading
 import time
 from typing import override
@@ -76,10 +77,10 @@ class _CountingSelector(selectors.DefaultSelector):
             return ready
         timeout = WAIT_SECONDS_MAX if timeout is None else min(timeout, WAIT_SECONDS_MAX)
         is_idle = not _another_thread_works()
-        began = time.monotonic()
+        began = time.perf_counter()  # On Windows, `monotonic` advances in steps of 15.6 ms.
         ready = super().select(timeout)
         if is_idle:
-            self.seconds += min(time.monotonic() - began, timeout)
+            self.seconds += min(time.perf_counter() - began, timeout)
         return ready
 
 
@@ -87,6 +88,8 @@ def _another_thread_works() -> bool:
     """Return whether another thread is running, or waiting for a CPU or the disk. Always False
     outside Linux.
     """
+    if sys.platform != "linux":
+        return False
     for thread in threading.enumerate():
         if thread is not threading.current_thread():
             with contextlib.suppress(OSError):  # the thread has just ended, or there is no /proc
