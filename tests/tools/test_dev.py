@@ -1,10 +1,11 @@
-"""`tools/dev` accepts paths relative to the caller, and creates an environment if there is no usable one."""
+"""`tools/dev` accepts paths relative to the caller, and provides an environment and a Python if necessary."""
 
 from __future__ import annotations
 
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -140,6 +141,7 @@ def machine(tmp_path: Path) -> dict[str, str]:
         "mkdir",
         "readlink",
         "rm",
+        "sed",
         "sh",
     ):
         (programs / name).symlink_to(shutil.which(name) or pytest.fail(f"{name} is missing"))
@@ -190,3 +192,168 @@ def test_a_missing_python_gives_one_error(checkout: Path, machine: dict[str, str
     assert raised.value.stderr.splitlines() == [
         "tools/dev: CASTY_PYTHON=python2: expected Python 3.12 or newer with the venv module"
     ]
+
+
+def test_an_environment_is_extended_without_the_python_that_created_it(
+    checkout: Path, machine: dict[str, str]
+) -> None:
+    (checkout / ".venv" / "installed-library").unlink()
+    Path(machine["PATH"], "python3").unlink()
+    assert errors_of(checkout, machine, "demo").splitlines() == [
+        "tools/dev: installing Casty from this checkout into .venv (library)"
+    ]
+
+
+# A machine without Python 3.12
+
+OLD_PYTHON = rf"""#!/bin/sh
+case "$*" in
+"-c import fcntl"*) exec "{sys.executable}" "$@" ;;
+"-m pip"*) exec pip "$@" ;;
+*) exit 1 ;;
+esac
+"""
+PIP = r"""#!/bin/sh
+case "$*" in
+*--version) exit ;;
+*--no-cache-dir*" uv==1.2.3") ;;
+*) exit 2 ;;
+esac
+[ "$FAULT" != download ] || exit 1
+while [ "$1" != --target ]; do shift; done
+mkdir "$2/bin"
+cp "$REMOTE/uv" "$2/bin"
+"""
+CURL_OR_WGET = r"""#!/bin/sh
+[ "$FAULT" != download ] || exit 1
+: >"$HOME/.wget-hsts"
+while [ $# -gt 2 ]; do shift; done
+[ "$2" = https://astral.sh/uv/1.2.3/install.sh ] && cp "$REMOTE/install.sh" "$1"
+"""
+UV_INSTALLER = r"""#!/bin/sh
+[ "$FAULT" != installer ] || exit 1
+echo "installing uv"
+directory=${UV_INSTALL_DIR:-$UV_UNMANAGED_INSTALL}
+mkdir -p "$directory"
+cp "$REMOTE/uv" "$directory"
+"""
+UV = r"""#!/bin/sh
+[ "$FAULT" != uv ] || exit 1
+case "$*" in *--no-bin*) ;; *) mkdir -p "$HOME/.local/bin" ;; esac
+case "$*" in *--no-cache*) ;; *) mkdir -p "$HOME/.cache/uv" ;; esac
+while [ "$1" != --install-dir ]; do shift; done
+programs=$2/cpython-$3.0-any/bin
+mkdir -p "$programs"
+[ "$FAULT" = python ] || cp "$REMOTE/python3" "$programs"
+[ "$FAULT" != kill ] || kill -s KILL 0
+"""
+"""A stand-in for `uv python install`. In all of these scripts, `$FAULT` names the step that goes wrong."""
+
+DOWNLOADERS = {"pip": PIP, "curl": CURL_OR_WGET, "wget": CURL_OR_WGET}
+DOWNLOAD_NOTICE = "tools/dev: found no Python 3.12 or newer with the venv module; downloading uv 1.2.3"
+
+
+def write_script(path: Path, text: str) -> None:
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+@pytest.fixture
+def old_machine(tmp_path: Path, checkout: Path, machine: dict[str, str]) -> dict[str, str]:
+    """Return an environment whose Python is too old, and remove the checkout's environment."""
+    shutil.rmtree(checkout / ".venv")
+    (checkout / "tools" / "constraints.txt").write_text("uv==1.2.3\nuvloop==4.5.6\n")
+
+    # The script also searches fixed paths, where the machine that runs this test may have a Python.
+    dev = checkout / "tools" / "dev"
+    dev.write_text(re.sub(r" (/[\w/]+/python3)\b", r" /nonexistent\1", dev.read_text()))
+    write_script(Path(machine["PATH"], "python3"), OLD_PYTHON)
+
+    remote = tmp_path / "remote"
+    remote.mkdir()
+    for name, text in {"install.sh": UV_INSTALLER, "uv": UV, "python3": PYTHON}.items():
+        write_script(remote / name, text)
+    home = tmp_path / "home"
+    home.mkdir()
+    return machine | {"HOME": str(home), "UV_INSTALL_DIR": str(home / "bin"), "REMOTE": str(remote)}
+
+
+def add_downloader(machine: dict[str, str], name: str) -> None:
+    write_script(Path(machine["PATH"], name), DOWNLOADERS[name])
+
+
+@pytest.mark.parametrize("downloader", DOWNLOADERS)
+def test_a_missing_python_is_downloaded_into_the_checkout_once(
+    checkout: Path, old_machine: dict[str, str], downloader: str
+) -> None:
+    add_downloader(old_machine, downloader)
+    assert errors_of(checkout, old_machine, "demo").startswith(DOWNLOAD_NOTICE)
+    assert list(Path(old_machine["HOME"]).iterdir()) == []
+
+    moved = checkout.rename(checkout.with_name("moved"))
+    assert errors_of(moved, old_machine, "demo").startswith("tools/dev: creating .venv")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("downloaders", "fault", "reason"),
+    [
+        ([], "", "without pip, curl or wget"),
+        (["pip", "curl"], "download", "pip could not install uv 1.2.3"),
+        (["curl"], "download", "curl could not download"),
+        (["wget"], "download", "wget could not download"),
+        (["curl"], "installer", "the installer of uv 1.2.3 failed"),
+        (["pip"], "uv", "uv could not install Python 3.12"),
+        (["pip"], "python", "does not run on this machine"),
+    ],
+)
+def test_a_failed_download_gives_the_reason_and_advice_and_can_be_retried(
+    checkout: Path, old_machine: dict[str, str], downloaders: list[str], fault: str, reason: str
+) -> None:
+    for name in downloaders:
+        add_downloader(old_machine, name)
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        errors_of(checkout, old_machine | {"FAULT": fault}, "demo")
+    assert raised.value.returncode == 1
+    notice, failure, advice = raised.value.stderr.splitlines()
+    assert notice.startswith(DOWNLOAD_NOTICE)
+    assert reason in failure
+    assert advice.endswith("or name it in CASTY_PYTHON")
+
+    add_downloader(old_machine, "curl")
+    assert "creating .venv" in errors_of(checkout, old_machine, "demo")
+
+
+@pytest.mark.extended
+def test_an_interrupted_download_is_not_used(checkout: Path, old_machine: dict[str, str]) -> None:
+    """uv still adjusts a Python after unpacking it, so one that runs may be incomplete."""
+    add_downloader(old_machine, "pip")
+    command = [str(checkout / "tools" / "dev"), "demo"]
+    killed = subprocess.run(command, env=old_machine | {"FAULT": "kill"}, start_new_session=True, check=False)
+    assert killed.returncode == -signal.SIGKILL
+    assert errors_of(checkout, old_machine, "demo").startswith(DOWNLOAD_NOTICE)
+
+
+@pytest.mark.extended
+def test_concurrent_calls_download_one_python(checkout: Path, old_machine: dict[str, str]) -> None:
+    """`tools/dev python` takes no environment's lock, so only the download's own lock protects it."""
+    add_downloader(old_machine, "curl")
+    command = [str(checkout / "tools" / "dev"), "python"]
+
+    def print_python(_: int) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(command, env=old_machine, capture_output=True, text=True, check=True)
+
+    with ThreadPoolExecutor() as threads:
+        results = list(threads.map(print_python, range(4)))
+    assert sum(DOWNLOAD_NOTICE in result.stderr for result in results) == 1
+    assert {result.stdout for result in results} == {
+        f"{checkout}/.venv.uv/python/cpython-3.12.0-any/bin/python3\n"
+    }
+
+
+def test_an_explicit_python_is_never_downloaded(checkout: Path, old_machine: dict[str, str]) -> None:
+    add_downloader(old_machine, "pip")
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        errors_of(checkout, old_machine | {"CASTY_PYTHON": "python3.12"}, "demo")
+    assert raised.value.stderr.startswith("tools/dev: CASTY_PYTHON=python3.12: expected")
+    assert not (checkout / ".venv.uv").exists()
