@@ -357,3 +357,18 @@ def test_an_explicit_python_is_never_downloaded(checkout: Path, old_machine: dic
         errors_of(checkout, old_machine | {"CASTY_PYTHON": "python3.12"}, "demo")
     assert raised.value.stderr.startswith("tools/dev: CASTY_PYTHON=python3.12: expected")
     assert not (checkout / ".venv.uv").exists()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("script", ["run", "full"])
+def test_ci_downloads_a_python_without_micromamba(
+    checkout: Path, old_machine: dict[str, str], script: str
+) -> None:
+    add_downloader(old_machine, "pip")
+    shutil.copytree(ROOT / ".ci", checkout / ".ci")
+    write_script(Path(old_machine["PATH"], "nox"), ECHO_SCRIPT)
+    write_script(Path(old_machine["PATH"], "node"), "#!/bin/sh\necho v22.0.0")
+    command = [str(checkout / ".ci" / script), "lint"]
+    result = subprocess.run(command, env=old_machine, capture_output=True, text=True, check=True)
+    assert DOWNLOAD_NOTICE in result.stderr
+    assert result.stdout.endswith(f"--sessions ci -- {script} lint\n")
