@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import sys
 from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol, cast
@@ -142,7 +143,8 @@ class Folder:
         Files are private to their creator, so a node could not otherwise read what an operator's command has
         stored. Does nothing unless this process runs as root.
         """
-        if os.geteuid() != 0:
+        is_root = sys.platform != "win32" and os.geteuid() == 0
+        if not is_root:
             return
         with self._open_root() as root, root.open_subdirectory(folder) as directory:
             wanted = root.status()

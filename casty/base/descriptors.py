@@ -7,11 +7,13 @@ objects copied by the fork would later close the same numbers again, by which ti
 files. The parent is unaffected.
 
 Programs started with `exec` need no protection, because none of these descriptors is inheritable.
+Windows has no `fork`.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 from threading import RLock
 
 opening = RLock()
@@ -28,6 +30,12 @@ def claim(descriptor: int) -> int:
     """Prevent child processes forked from now on from using a file descriptor. Return the descriptor."""
     _claimed[descriptor] = _file(descriptor)
     return descriptor
+
+
+def claim_socket(descriptor: int) -> None:
+    """Prevent child processes forked from now on from using a socket, given its `fileno()`."""
+    if sys.platform != "win32":  # there, the number is a handle rather than a file descriptor
+        claim(descriptor)
 
 
 def release(descriptor: int) -> None:
@@ -83,4 +91,5 @@ def _replace(mine: list[int]) -> None:
         os.close(nothing)
 
 
-os.register_at_fork(before=opening.acquire, after_in_parent=opening.release, after_in_child=_drop_claimed)
+if sys.platform != "win32":
+    os.register_at_fork(before=opening.acquire, after_in_parent=opening.release, after_in_child=_drop_claimed)

@@ -4,7 +4,7 @@ A path is resolved anew by every system call, so checking it first proves nothin
 by a link between the check and the use. A `DirectoryHandle` keeps its directory open instead, and acts only
 on that directory's own entries.
 
-This module has all of the calls for that purpose that exist only on POSIX, such as `dir_fd` and `O_NOFOLLOW`.
+Windows resolves paths even so, but refuses to rename or remove a directory while a handle has it open.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import sys
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Self
 
-from casty.base import descriptors
+from casty.base import descriptors, native
 from casty.base.disk import failure_of
 
 _TYPE_NAMES: Final = {
@@ -52,7 +53,7 @@ class DirectoryHandle:
     @classmethod
     def open(cls, path: Path) -> Self:
         """Open the directory at a trusted path, which may contain symbolic links."""
-        return cls(path, os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+        return cls(path, native.hold_directory(path))
 
     def __enter__(self) -> Self:
         return self
@@ -63,16 +64,16 @@ class DirectoryHandle:
     def names(self) -> list[str]:
         """Return the sorted names of the directory's entries, whatever their types."""
         with self._naming_errors(""):
-            return sorted(os.listdir(self._fd))
+            return sorted(native.list_directory(self._path, self._fd))
 
     def open_subdirectory(self, name: str) -> DirectoryHandle:
         """Open a subdirectory. Raise FileTypeError if the entry is anything else."""
-        fd = self._open(name, stat.S_IFDIR, os.O_RDONLY | os.O_DIRECTORY)
+        fd = self._open(name, stat.S_IFDIR)
         return DirectoryHandle(self._path / name, fd)
 
     def open_file(self, name: str) -> int:
         """Open a regular file for `Disk.read_at`. Raise FileTypeError if the entry is anything else."""
-        return descriptors.claim(self._open(name, stat.S_IFREG, os.O_RDONLY))
+        return descriptors.claim(self._open(name, stat.S_IFREG))
 
     def create_file(self, name: str) -> int:
         """Create a file that only its owner can access, for `Disk.write`.
@@ -80,18 +81,21 @@ class DirectoryHandle:
         Raises FileExistsError if the name is taken, even by a dangling symbolic link.
         """
         with self._naming_errors(name):
-            fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self._fd)
+            fd = native.create_entry(*self._locate(name))
         return descriptors.claim(fd)
 
     def make_subdirectory(self, name: str) -> None:
         """Create a subdirectory that only its owner can access, unless the name is taken."""
         with self._naming_errors(name), suppress(FileExistsError):
-            os.mkdir(name, 0o700, dir_fd=self._fd)
+            path, dir_fd = self._locate(name)
+            os.mkdir(path, 0o700, dir_fd=dir_fd)
 
     def link(self, old: str, new: str) -> None:
         """Give a file a second name. Raise FileExistsError if that name is taken."""
+        source, dir_fd = self._locate(old)
+        target, _ = self._locate(new)
         try:
-            os.link(old, new, src_dir_fd=self._fd, dst_dir_fd=self._fd, follow_symlinks=False)
+            os.link(source, target, src_dir_fd=dir_fd, dst_dir_fd=dir_fd, follow_symlinks=False)
         except FileExistsError:
             raise
         except OSError as error:
@@ -100,15 +104,17 @@ class DirectoryHandle:
     def unlink(self, name: str) -> None:
         """Remove an entry, but never the target of a link. Raise FileTypeError if it is a directory."""
         with self._naming_errors(name):
+            path, dir_fd = self._locate(name)
             # Systems disagree on the error number for unlinking a directory.
-            if stat.S_ISDIR(os.lstat(name, dir_fd=self._fd).st_mode):
+            if native.entry_type(path, dir_fd) == stat.S_IFDIR:
                 raise FileTypeError(self._path / name, "it is a directory, not a regular file")
-            os.unlink(name, dir_fd=self._fd)
+            native.unlink(path, dir_fd=dir_fd)
 
     def remove_subdirectory(self, name: str) -> None:
         """Remove an empty subdirectory."""
         with self._naming_errors(name):
-            os.rmdir(name, dir_fd=self._fd)
+            path, dir_fd = self._locate(name)
+            os.rmdir(path, dir_fd=dir_fd)
 
     def status(self) -> os.stat_result:
         """Return the directory's own owner, mode and other attributes."""
@@ -116,41 +122,45 @@ class DirectoryHandle:
 
     def change_owner(self, user: int, group: int) -> None:
         """Give the directory and its direct entries to another user and group, without following links."""
-        for name in self.names():
-            with self._naming_errors(name):
-                os.chown(name, user, group, dir_fd=self._fd, follow_symlinks=False)
-        with self._naming_errors(""):
-            os.fchown(self._fd, user, group)
+        if sys.platform != "win32":  # there, files inherit the permissions of their directory
+            for name in self.names():
+                with self._naming_errors(name):
+                    os.chown(name, user, group, dir_fd=self._fd, follow_symlinks=False)
+            with self._naming_errors(""):
+                os.fchown(self._fd, user, group)
 
     def sync(self) -> None:
         """Flush the directory's entries to disk."""
         try:
-            os.fsync(self._fd)
+            native.sync_directory(self._fd)
         except OSError as error:
             raise failure_of(f"cannot sync the directory {self._path} (fsync)", error) from error
 
-    def _open(self, name: str, file_type: int, flags: int) -> int:
+    def _locate(self, name: str) -> tuple[str, int | None]:
+        """Return the `path` and `dir_fd` arguments that refer to an entry."""
+        return native.locate(self._path, self._fd, name)
+
+    def _open(self, name: str, file_type: int) -> int:
         """Open an entry that must have the given type, which is `stat.S_IFREG` or `stat.S_IFDIR`."""
         with self._naming_errors(name):
+            path, dir_fd = self._locate(name)
             # Merely opening a device can have an effect, so look first. The entry may still be replaced
-            # after that, which the flags and the second check make safe.
-            self._require_type(name, file_type, os.lstat(name, dir_fd=self._fd))
+            # after that, which `open_entry` and the second check make safe.
+            self._require_type(name, file_type, native.entry_type(path, dir_fd))
             try:
-                fd = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, dir_fd=self._fd)
+                fd = native.open_entry(path, dir_fd, is_directory=file_type == stat.S_IFDIR)
             except OSError as error:
                 if error.errno in _WRONG_TYPE:
                     raise FileTypeError(self._path / name, f"it is not {_TYPE_NAMES[file_type]}") from error
                 raise
             try:
-                self._require_type(name, file_type, os.fstat(fd))
-                os.set_blocking(fd, True)
+                self._require_type(name, file_type, stat.S_IFMT(os.fstat(fd).st_mode))
             except BaseException:
                 os.close(fd)
                 raise
             return fd
 
-    def _require_type(self, name: str, file_type: int, status: os.stat_result) -> None:
-        found = stat.S_IFMT(status.st_mode)
+    def _require_type(self, name: str, file_type: int, found: int) -> None:
         if found != file_type:
             problem = f"it is {_TYPE_NAMES.get(found, 'a device')}, not {_TYPE_NAMES[file_type]}"
             raise FileTypeError(self._path / name, problem)

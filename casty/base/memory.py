@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+from casty.base import native
+
 
 def memory_bytes(root: Path = Path("/")) -> int:
     """Return the smaller of physical memory and this process's cgroup limit, in bytes."""
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]  # Linux and macOS have both
+    limits = [native.physical_memory()]
     for file in _limit_files(root):
         with suppress(OSError, ValueError):  # a group without a limit has no such file, or says "max"
             limits.append(int(file.read_text(encoding="utf-8")))

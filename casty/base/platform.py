@@ -21,12 +21,10 @@ from random import Random, SystemRandom
 from threading import Condition, Event, Thread
 from typing import Protocol, cast
 
+from casty.base import native
 from casty.base.arguments import shown_value
 from casty.base.disk import Disk, Sizes
 from casty.base.memory import memory_bytes
-
-_UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""A monotonic clock that keeps running during suspend. CLOCK_MONOTONIC does so on macOS, but not on Linux."""
 
 CHECKS = "casty_checks"
 """Name of the `python -X` option that enables `Platform.checks_states`."""
@@ -76,7 +74,7 @@ class Platform:
 
     def uptime(self) -> float:
         """Return the seconds on a monotonic clock that keeps running while the machine is suspended."""
-        return time.clock_gettime(_UPTIME)
+        return native.uptime()
 
     def pid(self) -> int:
         return os.getpid()

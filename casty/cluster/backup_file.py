@@ -13,6 +13,7 @@ from typing import IO, NamedTuple, NoReturn, Protocol
 from casty.archive import chains, coverage
 from casty.archive.bucket import Bucket
 from casty.archive.restore import Position, Replay
+from casty.base import native
 from casty.base.sorted_map import OrderedMap, SortedMap
 from casty.base.text import in_units
 from casty.errors import UnusableStorageError
@@ -121,7 +122,7 @@ def open_archive(
             file.writelines(replay.backup())
             file.flush()
             offset, size = base.contents.store
-            chunks = read_chunks(lambda at, count: os.pread(file.fileno(), count, at), offset, size)
+            chunks = read_chunks(lambda at, count: native.read_at(file.fileno(), count, at), offset, size)
             index = BlockIndex.scan(_with_progress(chunks, size, on_progress))
             store.replace(_open_paged_map(file, offset, index), base.revision, base.time)
         for entries in replay.log():
@@ -165,5 +166,5 @@ def _open_paged_map(file: IO[bytes], start: int, index: BlockIndex) -> OrderedMa
         raise UnusableStorageError(f"the temporary copy of the archive: {what}")
 
     fd = os.dup(file.fileno())
-    source = Source(lambda offset, size: os.pread(fd, size, start + offset), fail, partial(os.close, fd))
+    source = Source(lambda offset, size: native.read_at(fd, size, start + offset), fail, partial(os.close, fd))
     return PagedMap.of(SortedFile(index, source))

@@ -308,7 +308,7 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self.peer_host = name[0] if name else ""
         self._transport.set_write_buffer_limits(high=HIGH_WATER)
         if self.dial is not None and (made := transport.get_extra_info("socket")) is not None:
-            descriptors.claim(made.fileno())  # the listener claims accepted ones
+            descriptors.claim_socket(made.fileno())  # the listener claims accepted ones
         self.heard_at = self._loop.time()
         self._owner.connection_started(self)
 

@@ -2,19 +2,23 @@
 
 When descriptors run out, asyncio's server logs a traceback and schedules a retry for every waiting connection.
 This listener instead reserves descriptors for storage and outgoing connections, and logs a single line.
+
+It works with the application's event loop. The default loop on Windows cannot report that a socket is readable,
+so there a task per listening socket waits in `sock_accept`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
-import resource
+import math
 import socket
 import ssl
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from casty.base import descriptors, platform
+from casty.base import descriptors, native, platform
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.network.connection import Connection
@@ -31,6 +35,9 @@ ACCEPTS_MAX = 8
 
 RETRY_SECONDS = 0.5
 """How long to stop accepting after running out of file descriptors."""
+
+FAILED_ACCEPT_SECONDS = 0.01
+"""How long to wait after `sock_accept` fails, so that a lasting error cannot monopolize the event loop."""
 
 RESERVE_MIN = 16
 """Minimum number of file descriptors reserved for the log, snapshots and outgoing connections."""
@@ -62,6 +69,8 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
         self._retries: set[asyncio.TimerHandle] = set()
+        self._acceptors: list[asyncio.Task[None]] = []
+        """The tasks that accept connections if the event loop lacks `add_reader`. Otherwise empty."""
         self._joining: dict[Connection, asyncio.Task[None]] = {}
         """Connections whose transport is still being set up, usually during the TLS handshake."""
 
@@ -97,20 +106,27 @@ class Listener:
                 listening.listen(BACKLOG)
             except OSError as error:
                 raise _cannot_listen(Address(*listening.getsockname()[:2]), error) from None
-            self._loop.add_reader(listening, self._accept, listening)
+            try:
+                self._loop.add_reader(listening, self._accept, listening)
+            except NotImplementedError:
+                self._acceptors.append(self._loop.create_task(self._accept_forever(listening)))
 
     async def close(self) -> None:
         """Stop accepting. On return, every accepted socket is closed or owned by a `Connection`."""
         for retry in self._retries:
             retry.cancel()
+        for acceptor in self._acceptors:
+            acceptor.cancel()
         for listening in self._sockets:
-            self._loop.remove_reader(listening)
+            with contextlib.suppress(NotImplementedError):
+                self._loop.remove_reader(listening)
             listening.close()
         self._sockets.clear()
         for joining in self._joining.values():
             joining.cancel()
-        if self._joining:
-            await asyncio.wait(self._joining.values())
+        tasks = [*self._acceptors, *self._joining.values()]
+        if tasks:
+            await asyncio.wait(tasks)
 
     # ------------------------------------------------------------------------------------------- accepting
 
@@ -119,13 +135,26 @@ class Listener:
             try:
                 with descriptors.opening:
                     sock, target = listening.accept()
-                    descriptors.claim(sock.fileno())
+                    descriptors.claim_socket(sock.fileno())
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # no descriptor or memory left: the connection waits in the kernel
                 self._warn(f"has paused accepting connections: {error}")
                 self._pause(listening)
                 return
+            self._admit_socket(sock, str(target[0]))
+
+    async def _accept_forever(self, listening: socket.socket) -> None:
+        while True:
+            try:
+                sock, target = await self._loop.sock_accept(listening)
+            except OSError as error:  # usually, the client has already reset the connection
+                logger.debug("could not accept a connection: %r", error)
+                await asyncio.sleep(FAILED_ACCEPT_SECONDS)
+                continue
+            # This event loop leaves Nagle's algorithm enabled on the sockets that it accepts (spec PEER-10).
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._admit_socket(sock, str(target[0]))
 
     def _admit_socket(self, sock: socket.socket, host: str) -> None:
@@ -166,17 +195,23 @@ class Listener:
             logger.debug("could not set up an incoming connection: %r", error, extra={"peer": host})
 
     async def _first_bytes(self, sock: socket.socket) -> None:
-        """Wait until the socket is readable, and close it if the wait is cancelled."""
+        """Wait until the socket is readable, and close it if the wait fails or is cancelled."""
+        try:
+            if self._acceptors:
+                await self._loop.sock_recv(sock, 0)  # completes when data arrives, and consumes none
+            else:
+                await self._until_readable(sock)
+        except (asyncio.CancelledError, OSError):
+            sock.close()
+            raise
+
+    async def _until_readable(self, sock: socket.socket) -> None:
         readable = asyncio.Event()
         self._loop.add_reader(sock.fileno(), readable.set)
         try:
-            try:
-                await readable.wait()
-            finally:
-                self._loop.remove_reader(sock.fileno())
-        except asyncio.CancelledError:
-            sock.close()
-            raise
+            await readable.wait()
+        finally:
+            self._loop.remove_reader(sock.fileno())
 
     # ------------------------------------------------------------------------------------ no descriptor left
 
@@ -204,11 +239,11 @@ def _bound(family: int, target: tuple[Any, ...]) -> socket.socket:
     try:
         with descriptors.opening:
             listening = platform.current().socket(family)
-            descriptors.claim(listening.fileno())
+            descriptors.claim_socket(listening.fileno())
     except OSError as error:
         raise _cannot_listen(where, error) from None
     try:
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        native.allow_rebinding(listening)
         if family == socket.AF_INET6:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         listening.setblocking(False)
@@ -230,7 +265,7 @@ def descriptors_for_connections() -> float:
 
     The kernel assigns the lowest free number, so a new descriptor's number shows how many are in use.
     """
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit == resource.RLIM_INFINITY:
-        return float("inf")
+    limit = native.descriptor_limit()
+    if limit == math.inf:
+        return limit
     return limit - max(RESERVE_MIN, limit // 8)

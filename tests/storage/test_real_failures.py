@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from casty.base.disk import Disk, sync_calls
+from casty.base.directory_handle import DirectoryHandle
+from casty.base.disk import Disk
 from casty.errors import StorageError, UnusableStorageError
 from casty.storage.files import FileStorage
 from tests.storage.directories import contents_of, opened, output_of, recovered_from, store_with
@@ -243,10 +244,13 @@ def test_full_fsync_is_used_where_available(tmp_path: Path, monkeypatch: pytest.
     """[STORE-8] On macOS, a plain `fsync` may leave the data in the drive's cache."""
     asked: list[tuple[int, int]] = []
     monkeypatch.setattr("fcntl.fcntl", lambda fd, command: asked.append((fd, command)))
-    for sync in sync_calls(51):
-        sync(7)
-    assert asked == [(7, 51), (7, 51)]
-    assert sync_calls(None) == (os.fdatasync, os.fsync)
+    monkeypatch.setattr("casty.base.native._FULL_SYNC", 51)
+    Disk().sync(7)
+    Disk().sync_data(7)
+    Disk().sync_directory(tmp_path)
+    with DirectoryHandle.open(tmp_path) as directory:
+        directory.sync()
+    assert [command for _, command in asked] == [51] * 4
 
 
 def test_large_files_are_written_in_pieces(tmp_path: Path) -> None:

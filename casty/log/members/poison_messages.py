@@ -94,6 +94,10 @@ class PoisonDetector(MeshObserver):
         self._own = list(_CRASH.iter_unpack(data[_MARKER_BYTES:]))
         self._learn(self.recent())
 
+    def close(self) -> None:
+        """Unmap the marker file. Until then, Windows cannot remove or rename the data directory."""
+        self._marker = memoryview(bytearray(_MARKER_BYTES)).cast("Q")
+
     def recent(self) -> bytes:
         """Return this member's recent crashes, encoded for the handshake."""
         return b"".join(

@@ -2,8 +2,8 @@
 
 Transactions start within the first milliseconds of a scheduler time slice, so the limit is armed once per
 slice. There are two ways to interrupt. SIGALRM can break out of `sleep`, socket calls and regular expressions,
-but only in the main thread. `sys.monitoring` stops Python code in any thread, even a loop that catches every
-exception.
+but only in the main thread, and Windows lacks it. `sys.monitoring` stops Python code in any thread, even a loop
+that catches every exception.
 
 The exception must never leave a lock held or Casty's state half updated. In the standard library it is
 therefore raised only in a loop or a blocking call, and in Casty only during serialization. Time is counted in
@@ -138,19 +138,20 @@ class TimeLimit(SliceObserver):
         """Install the SIGALRM handler, unless the application has its own. Call this in the event loop."""
         self._thread_id = threading.get_ident()
         is_main = threading.current_thread() is threading.main_thread()
-        if self.seconds and is_main and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
+        wants_alarm = self.seconds and is_main
+        if sys.platform != "win32" and wants_alarm and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
             signal.signal(signal.SIGALRM, self._handler)
             self._has_alarm = True
 
     def end(self) -> None:
-        if self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler:
+        if sys.platform != "win32" and self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
         self._has_alarm = False
 
     def end_process_if_stuck(self) -> None:
         """Arrange for the kernel to kill the process if C code hangs, possibly while holding the GIL."""
         self._ends_process = self._has_alarm
-        if self._ends_process and sys.__stderr__ is not None:
+        if sys.platform != "win32" and self._ends_process and sys.__stderr__ is not None:
             faulthandler.register(signal.SIGVTALRM, sys.__stderr__, chain=True)
 
     # ------------------------------------------------------------------------------- slices and transactions
@@ -163,11 +164,12 @@ class TimeLimit(SliceObserver):
             cpu = cpu_seconds()
             self._alarm_meter = _Meter(cpu)
             self._watchdog_meter = _Meter(cpu)
-        self._is_armed = self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler
+        if sys.platform != "win32":
+            self._is_armed = self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler
         self._set_timers()
 
     def _set_timers(self, *, is_importing: bool = False) -> None:
-        if self._is_armed:
+        if sys.platform != "win32" and self._is_armed:
             step = self.seconds / STEPS
             # The timer repeats because the handler can fail when the stack is at the recursion limit.
             signal.setitimer(signal.ITIMER_REAL, step, step)
@@ -178,16 +180,16 @@ class TimeLimit(SliceObserver):
 
         The timer counts the CPU time of all threads, so it must be restarted whenever the GIL is available.
         """
-        if self._ends_process:
+        if sys.platform != "win32" and self._ends_process:
             allowance = IMPORT_SECONDS_MAX if is_importing else 0.0
             signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds + allowance)
 
     def slice_ends(self) -> None:
         self._slice += 1
-        if self._is_armed:
+        if sys.platform != "win32" and self._is_armed:
             self._is_armed = False
             signal.setitimer(signal.ITIMER_REAL, 0)
-        if self._ends_process:
+        if sys.platform != "win32" and self._ends_process:
             with self._lock:  # the watchdog must not restart the timer afterwards
                 signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         if self._tool_id is not None:

@@ -89,6 +89,17 @@ class CheckFile:
             header[_RUNNING] = 0
         self._fatal = {marker for marker, count in Counter(header[_CRASHES:]).items() if marker and count > 1}
 
+    async def close(self) -> None:
+        """Finish any save, and unmap the file. Until then, Windows cannot remove or rename the directory."""
+        self._path = None
+        self._header = memoryview(bytearray(_HEADER_BYTES)).cast("Q")
+        await self._finish_saving()
+
+    async def _finish_saving(self) -> None:
+        """Wait for a save whose caller was cancelled, but whose thread still writes."""
+        if self._saving is not None and not self._saving.done():
+            await asyncio.wait([self._saving])
+
     def _map(self, size: int) -> memoryview:
         """Map the header and the `size` bytes that follow it, extending the file if necessary."""
         assert self._path is not None, "the file is open"
@@ -129,8 +140,7 @@ class CheckFile:
 
     async def save(self, record: CheckRecord) -> None:
         """Replace the record durably. A failure is only logged, because the next start can repeat the check."""
-        if self._saving is not None and not self._saving.done():
-            await asyncio.wait([self._saving])  # its caller was cancelled, but its thread still writes
+        await self._finish_saving()
         if record == self.record:
             return
         self.record = record
