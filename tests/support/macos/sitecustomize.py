@@ -11,6 +11,7 @@ branches for macOS run. It proves nothing about kqueue, APFS or the cost of `F_F
 import builtins
 import errno
 import fcntl
+import importlib.machinery
 import io
 import os
 import resource
@@ -21,7 +22,7 @@ import sys
 import sysconfig
 import time
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 LINUX_ONLY_ATTRIBUTES: Final = {
@@ -51,6 +52,18 @@ LINUX_ONLY_ATTRIBUTES: Final = {
     socket: ["SO_PEERCRED", "TCP_CORK", "TCP_INFO", "TCP_KEEPIDLE", "TCP_QUICKACK", "TCP_USER_TIMEOUT"],
     time: ["CLOCK_BOOTTIME", "pthread_getcpuclockid"],
 }
+LINUX_ONLY_PATHS: Final = ("/proc/", "/dev/shm/", "/dev/full/")
+LINUX_ONLY_PROCESS_METHODS: Final = (
+    "cpu_affinity",
+    "cpu_num",
+    "io_counters",
+    "ionice",
+    "memory_maps",
+    "rlimit",
+)
+"""The methods of `psutil.Process` that do not exist on macOS."""
+PROC_ALIAS: Final = "//proc"
+"""A spelling of /proc that is not hidden, through which the imitation and psutil ask the kernel."""
 F_FULLFSYNC: Final = 51
 """The `fcntl` command with which macOS flushes a file through the drive's cache."""
 DEFAULT_DESCRIPTOR_LIMIT: Final = 256
@@ -107,33 +120,76 @@ def refuse_extra_loopback_addresses() -> None:
     replace(socket.socket, "bind", macos_bind)
 
 
-class WithoutProc:
-    """Wraps a function that takes a path, so that it finds nothing under /proc.
+def refuse_options_on_ended_connections() -> None:
+    """Make `setsockopt` fail once a connection has been reset, or shut down in both directions."""
+    linux_setsockopt = socket.socket.setsockopt
+
+    def macos_setsockopt(self: socket.socket, *arguments: Any) -> None:
+        if self.fileno() >= 0:
+            poll = select.poll()
+            poll.register(self, select.POLLRDHUP)
+            if any(events & select.POLLRDHUP and events & select.POLLHUP for _, events in poll.poll(0)):
+                raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        linux_setsockopt(self, *arguments)
+
+    replace(socket.socket, "setsockopt", macos_setsockopt)
+
+
+def refuse_signals_to_zombie_groups() -> None:
+    """Make `killpg` raise PermissionError if all members of the group have exited but are not yet reaped."""
+    linux_killpg = os.killpg
+
+    def macos_killpg(group: int, number: int, /) -> None:
+        linux_killpg(group, 0)
+        if not has_live_member(group):
+            raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+        linux_killpg(group, number)
+
+    replace(os, "killpg", macos_killpg)
+
+
+def has_live_member(group: int) -> bool:
+    """Return whether a process group has a member that is not a zombie."""
+    for pid in filter(str.isdecimal, os.listdir(PROC_ALIAS)):
+        try:
+            with open(f"{PROC_ALIAS}/{pid}/stat", "rb") as file:
+                state, _, its_group, *_ = file.read().rpartition(b")")[2].split()
+        except OSError:
+            continue  # It has exited just now.
+        if int(its_group) == group and state != b"Z":
+            return True
+    return False
+
+
+class WithoutLinuxPaths:
+    """Wraps a function that takes a path, so that it finds nothing in `LINUX_ONLY_PATHS`.
 
     Like the built-in function that it wraps, and unlike a closure, it does not become a method when it is
     stored in a class.
     """
+
+    is_hiding = True
 
     def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
         self.__name__ = function.__name__
 
     def __call__(self, *args: Any, **kwargs: Any) -> object:
-        if args and isinstance(args[0], str | bytes | os.PathLike):
+        if self.is_hiding and args and isinstance(args[0], str | bytes | os.PathLike):
             path = os.fsdecode(args[0])
-            if path == "/proc" or path.startswith("/proc/"):
+            if f"{path}/".startswith(LINUX_ONLY_PATHS):
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return self._function(*args, **kwargs)
 
 
-def hide_proc() -> None:
-    open_without_proc = WithoutProc(open)
-    replace(builtins, "open", open_without_proc)
-    replace(io, "open", open_without_proc)
+def hide_linux_only_paths() -> None:
+    macos_open = WithoutLinuxPaths(open)
+    replace(builtins, "open", macos_open)
+    replace(io, "open", macos_open)
 
     for name in ("listdir", "lstat", "open", "readlink", "scandir", "stat"):
         function = getattr(os, name)
-        wrapper = WithoutProc(function)
+        wrapper = WithoutLinuxPaths(function)
         replace(os, name, wrapper)
         # shutil looks functions up in these sets to decide whether it can use them safely.
         for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
@@ -141,7 +197,49 @@ def hide_proc() -> None:
                 supported.add(wrapper)
 
 
+class PsutilImporter(importlib.machinery.SourceFileLoader):
+    """Imports psutil with its backend for Linux, and then removes what its backend for macOS lacks.
+
+    The backend for macOS needs a C extension and a kernel that are not here. psutil may therefore read /proc,
+    which stands in for the system calls that it would make on a Mac.
+    """
+
+    @classmethod
+    def find_spec(
+        cls, name: str, path: Sequence[str] | None, target: types.ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        if name != "psutil":
+            return None
+        spec = importlib.machinery.PathFinder.find_spec(name, path, target)
+        if spec is not None and spec.origin is not None:
+            spec.loader = cls(name, spec.origin)
+        return spec
+
+    def exec_module(self, module: types.ModuleType) -> None:
+        replace(sys, "platform", "linux")
+        WithoutLinuxPaths.is_hiding = False
+        try:
+            super().exec_module(module)
+        finally:
+            WithoutLinuxPaths.is_hiding = True
+            replace(sys, "platform", "darwin")
+        replace(module, "PROCFS_PATH", PROC_ALIAS)
+
+        for name in LINUX_ONLY_PROCESS_METHODS:
+            if hasattr(module.Process, name):
+                delattr(module.Process, name)
+
+        def list_all_sockets(kind: str = "inet") -> None:
+            raise module.AccessDenied  # On macOS, only root may do this.
+
+        replace(module, "net_connections", list_all_sockets)
+
+
 def lower_descriptor_limit() -> None:
+    """Lower the limit in the first process only, because children inherit a limit that their parent raised."""
+    if "CASTY_MACOS_LIMIT_APPLIED" in os.environ:
+        return
+    os.environ["CASTY_MACOS_LIMIT_APPLIED"] = "1"
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, DEFAULT_DESCRIPTOR_LIMIT), hard))
 
@@ -150,5 +248,8 @@ report_darwin()
 remove_linux_only_attributes()
 add_full_fsync()
 refuse_extra_loopback_addresses()
-hide_proc()
+refuse_options_on_ended_connections()
+refuse_signals_to_zombie_groups()
+hide_linux_only_paths()
+sys.meta_path.insert(0, PsutilImporter)
 lower_descriptor_limit()
