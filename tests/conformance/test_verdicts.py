@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -224,7 +225,7 @@ def test_failure_cites_the_rules_with_the_strongest_evidence(
             env.trace.append(record)
         await step()
 
-    outcome = play(run, tmp_path, load()[id])
+    outcome = play(run, tmp_path, replace(load()[id], tools=frozenset()))
     assert (outcome.state, outcome.rules, outcome.candidates) == (state, rules.split(), candidates.split())
 
 

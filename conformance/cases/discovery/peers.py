@@ -24,7 +24,7 @@ from conformance.wire.message import decode, encode, message
 
 
 def bound_socket() -> socket.socket:
-    """Return a socket bound to a free loopback port, which refuses connections until `listen` is called."""
+    """Return a socket bound to a free loopback port. On Linux, it refuses connections until it listens."""
     sock = socket.socket()
     sock.bind(("127.0.0.1", 0))
     return sock
@@ -136,7 +136,7 @@ async def malformed_address_does_not_hide_valid_ones(env: CaseEnv) -> None:
     await n4.dialled("any")
 
 
-@case("D-06", "PEER-2", harm=Harm.LIVENESS)
+@case("D-06", "PEER-2", harm=Harm.LIVENESS, tools=("refusing port",))
 async def seed_that_is_down_is_dialled_again(env: CaseEnv) -> None:
     """A node keeps dialing its seeds until they are up.
 
@@ -180,7 +180,7 @@ async def moved_peer_is_dialled_at_its_new_address(env: CaseEnv) -> None:
         raise received.failure(f"n2 at {n2.address}", f"at {listed_addresses(received).get('n2')}", "peers")
 
 
-@case("D-78", "PEER-4", "PEER-1", "PEER-2", harm=Harm.LIVENESS)
+@case("D-78", "PEER-4", "PEER-1", "PEER-2", harm=Harm.LIVENESS, tools=("refusing port",))
 async def absent_peer_is_dialled_at_its_own_address(env: CaseEnv) -> None:
     """A node redials an offline peer at the address from its hello, even if others report a different one.
 
@@ -207,7 +207,7 @@ async def absent_peer_is_dialled_at_its_own_address(env: CaseEnv) -> None:
     await n2.dialled()
 
 
-@case("D-80", "PEER-18", level=Level.STRICT, harm=Harm.LIVENESS)
+@case("D-80", "PEER-18", level=Level.STRICT, harm=Harm.LIVENESS, tools=("refusing port",))
 async def absent_member_is_dialled_while_another_process_has_its_id(env: CaseEnv) -> None:
     """A node redials an offline member even while another process is connected under the same node id.
 
@@ -478,7 +478,7 @@ async def requests_are_answered_on_any_connection(env: CaseEnv) -> None:
             )
 
 
-@case("D-63", "PEER-13", level=Level.STRICT, harm=Harm.LIVENESS)
+@case("D-63", "PEER-13", level=Level.STRICT, harm=Harm.LIVENESS, tools=("refusing port",))
 async def unreachable_peers_are_asked_on_their_connections(env: CaseEnv) -> None:
     """A node that cannot dial its peers campaigns and leads over inbound connections.
 

@@ -22,7 +22,13 @@ _ALLOW_USER_NAMESPACES: Final = (
 
 def missing(tools: frozenset[str]) -> str:
     """Return why a case that needs `tools` cannot run on this machine, or "" if it can."""
-    return "; ".join(reason for tool in sorted(tools) if (reason := _CHECKS[tool]()))
+    return "; ".join(reason for tool in sorted(tools) if (reason := _why_missing(tool)))
+
+
+def _why_missing(tool: str) -> str | None:
+    if tool in _LINUX_ONLY and sys.platform != "linux":
+        return f"{_LINUX_ONLY[tool]} requires Linux; run the suite in a Linux virtual machine"
+    return _CHECKS[tool]()
 
 
 @cache
@@ -47,7 +53,7 @@ def _strace() -> str | None:
 def _tmpfs() -> str | None:
     """Return why a tmpfs cannot be mounted in a user namespace, or None if it can."""
     for program, package in (("unshare", "util-linux"), ("nsenter", "util-linux"), ("mount", "mount")):
-        if not sys.platform.startswith("linux") or shutil.which(program) is None:
+        if shutil.which(program) is None:
             return _not_installed(program, package=package)
     why = _failure_of(
         ["unshare", "-rm", "mount", "-n", "-t", "tmpfs", "-o", "size=1m", "none", tempfile.gettempdir()],
@@ -56,18 +62,8 @@ def _tmpfs() -> str | None:
     return why and f"{why}; {_ALLOW_USER_NAMESPACES}"
 
 
-@cache
-def _proc() -> str | None:
-    """Return why /proc cannot report a process's memory and descriptors, or None if it can."""
-    return None if sys.platform.startswith("linux") else f"/proc is not available; {_USE_LINUX}"
-
-
-@cache
-def _quickack() -> str | None:
-    """Return why delayed TCP acknowledgments cannot be controlled, or None if they can."""
-    if hasattr(socket, "TCP_QUICKACK"):
-        return None
-    return f"the socket option TCP_QUICKACK is not available; {_USE_LINUX}"
+def _part_of_linux() -> None:
+    """Accept a feature that every Linux system has."""
 
 
 @cache
@@ -117,8 +113,6 @@ def ip_program() -> str:
 @cache
 def _namespaces() -> str | None:
     """Return why the network sandbox of the `store` profile cannot be created, or None if it can."""
-    if not sys.platform.startswith("linux"):
-        return f"Linux namespaces are required; {_USE_LINUX}"
     if shutil.which("unshare") is None or not ip_program():
         return "unshare or ip is not installed: install the packages util-linux and iproute2"
     if why := _failure_of([*UNSHARE, "true"], "cannot create user namespaces"):
@@ -148,19 +142,29 @@ _CHECKS: Final[dict[str, Callable[[], str | None]]] = {
     "strace": _strace,
     "tmpfs": _tmpfs,
     "network": _network,
-    "proc": _proc,
+    "proc": _part_of_linux,
     "prlimit": _prlimit,
-    "quickack": _quickack,
+    "quickack": _part_of_linux,
+    "refusing port": _part_of_linux,
 }
 
-
-_USE_LINUX: Final = "run the suite in a Linux virtual machine"
+_LINUX_ONLY: Final = {
+    "namespaces": "isolating servers in namespaces",
+    "seccomp": "cutting the power with seccomp",
+    "faketime": "shifting a node's clock with libfaketime",
+    "strace": "injecting disk faults with strace",
+    "tmpfs": "mounting a small disk",
+    "proc": "measuring a node through /proc",
+    "prlimit": "limiting a node with prlimit",
+    "quickack": "delaying TCP acknowledgments",
+    # If a port is bound but not listening, macOS ignores attempts to connect.
+    "refusing port": "reserving a port that refuses connections",
+}
+"""What the suite does with each tool that it can use only on Linux, whatever is installed elsewhere."""
 
 
 def _not_installed(name: str, *, package: str) -> str:
-    """Return a message that says how to get a missing tool, which the suite uses only on Linux."""
-    advice = f"install the package {package}" if sys.platform.startswith("linux") else _USE_LINUX
-    return f"{name} is not installed: {advice}"
+    return f"{name} is not installed: install the package {package}"
 
 
 def _failure_of(command: list[str], otherwise: str) -> str | None:
