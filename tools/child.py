@@ -84,7 +84,8 @@ class Child:
 
         On Windows, which cannot kill a group, only the process itself is terminated.
         """
-        with contextlib.suppress(ProcessLookupError):
+        # macOS raises PermissionError if the group has only zombies.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             if sys.platform == "win32":
                 self.process.kill()
             else:

@@ -236,7 +236,8 @@ def _run(command: Sequence[str], caps: tuple[str, ...], scale: float) -> _Proces
             with process.stdin, process.stdout, process.stderr:
                 return _collect_output(process, process.stdout, process.stderr, _SECONDS * scale)
         finally:
-            with contextlib.suppress(ProcessLookupError):
+            # macOS raises PermissionError if the group has only zombies.
+            with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
 

@@ -95,7 +95,8 @@ class NodeProcess:
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the whole process group, which may include a tracer."""
-        with contextlib.suppress(ProcessLookupError):
+        # macOS raises PermissionError if the group has only zombies.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, number)
 
     def close_input(self) -> None:
@@ -250,7 +251,7 @@ def _is_group_alive(leader: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:
-        return True
+        pass  # The members belong to another user or, on macOS, are all zombies.
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error, OSError):  # It has exited just now.
             if os.getpgid(pid) == leader and psutil.Process(pid).status() not in _EXITED:

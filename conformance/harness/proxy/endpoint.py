@@ -79,7 +79,8 @@ class Endpoint(asyncio.Protocol):
         elif not self.is_lost:
             sock = self._transport.get_extra_info("socket")
             # With a linger time of zero, closing the socket sends a RST.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            with contextlib.suppress(OSError):  # macOS refuses options once the connection has ended.
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             self._transport.abort()
 
     def close(self) -> None:
