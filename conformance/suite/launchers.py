@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -67,22 +68,25 @@ def find_other_listener(pid: int, port: int) -> Listener | None:
     Returns:
         None if `pid` holds the listening socket itself, if nothing listens, or if the system does not tell.
     """
+    owners: set[int] = set()
     try:
-        # psutil does not notice if /proc shows another PID namespace, in which `pid` means something else.
-        if os.readlink(_PROC / "self") != str(os.getpid()):
+        if sys.platform == "linux":
+            # psutil does not notice if /proc shows another PID namespace, in which `pid` means something else.
+            if os.readlink(_PROC / "self") != str(os.getpid()):
+                return None
+            owners = _socket_owners(port)
+            if not owners:
+                return None
+        if _is_listening(pid, port):
             return None
-        owners = _socket_owners(port)
-        if not owners or _is_listening(pid, port):
-            return None
-        sockets = psutil.net_connections("tcp")
     except (psutil.Error, OSError):
         return None  # For example, a node that is not dumpable hides its descriptors.
-    for each in sockets:
-        if each.pid and each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port:
-            with contextlib.suppress(psutil.Error):
-                process = psutil.Process(each.pid)
+    # On macOS, only root may list the sockets of all processes at once.
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):
+            if _is_listening(process.pid, port):
                 return Listener(command_line(process), _ancestor_programs(process))
-    if os.geteuid() not in owners:
+    if owners and os.geteuid() not in owners:
         return Listener()  # The descriptors of another user's process, as in a container, are hidden.
     return None
 

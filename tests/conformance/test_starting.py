@@ -59,7 +59,6 @@ def run(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.M
 
 
 @pytest.mark.extended
-@pytest.mark.needs("proc")
 @pytest.mark.parametrize(
     ("name", "text", "advice"),
     [
@@ -67,7 +66,12 @@ def run(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.M
         ("npm", f'echo "> node@1.0 start"; {NODE}; exit $?', "the command that `npm` runs"),
         ("uv", f'{NODE} "$@"; exit $?', "put `uv run` before `conformance`"),
         ("docker", f'{NODE} "$@"; exit $?', "run the suite inside the container"),
-        ("start", f"timeout 600 {shlex.join(fake_node('ignores_sigterm'))}; exit $?", "`exec ./my-node"),
+        pytest.param(
+            "start",
+            f"timeout 600 {shlex.join(fake_node('ignores_sigterm'))}; exit $?",
+            "`exec ./my-node",
+            marks=pytest.mark.platforms("linux", reason="`timeout` is a GNU program"),
+        ),
         ("daemonize", f"{shlex.join(fake_node('ignores_sigterm'))} &", "`exec ./my-node"),
     ],
     ids=["go", "npm", "uv", "docker", "timeout", "daemon"],
@@ -81,7 +85,6 @@ def test_launcher_is_refused_with_advice_that_fits_it(
 
 
 @pytest.mark.extended
-@pytest.mark.needs("proc")
 def test_advice_fits_a_launcher_that_a_reference_script_calls(run: Run, tmp_path: Path) -> None:
     (tmp_path / "go").symlink_to("/bin/sh")
     go_run = shlex.join([str(tmp_path / "go"), "-c", f"{NODE}; exit $?"])
@@ -135,7 +138,7 @@ def test_valid_shebang_is_accepted(line: str, tmp_path: Path) -> None:
     check_program(script(tmp_path / "start", f"{line}\nexit\n"))
 
 
-@pytest.mark.needs("proc")
+@pytest.mark.platforms("linux", reason="edits an ELF program")
 def test_missing_dynamic_loader_is_named(tmp_path: Path) -> None:
     program = Path(shutil.copy("/bin/sh", tmp_path / "node"))
     check_program(str(program))
@@ -187,7 +190,6 @@ os._exit(0)
 """A node with one child, which ignores SIGTERM and either follows its parent or stays."""
 
 
-@pytest.mark.needs("proc")
 @pytest.mark.parametrize(
     ("child", "number", "is_leftover"),
     [("stays", signal.SIGKILL, False), ("follows", signal.SIGTERM, False), ("stays", signal.SIGTERM, True)],
