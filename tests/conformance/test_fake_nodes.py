@@ -56,7 +56,6 @@ MISTAKES: Final = (
 
 
 @pytest.mark.extended
-@pytest.mark.needs("proc")
 @pytest.mark.parametrize(("name", "case", "got"), MISTAKES)
 def test_each_node_bug_is_reported_and_nothing_leaks(
     tmp_path: Path, name: str, case: str, got: str, monkeypatch: pytest.MonkeyPatch
@@ -83,7 +82,6 @@ def test_each_fake_node_with_a_golden_text_is_run() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.needs("proc")
 @pytest.mark.parametrize(
     ("name", "states"),
     [
@@ -208,7 +206,6 @@ def endless_run(
 
 
 @pytest.mark.slow
-@pytest.mark.needs("proc")
 @pytest.mark.parametrize(
     ("where", "workers", "number"),
     [
@@ -240,7 +237,6 @@ def test_interrupted_run_leaks_no_process_and_keeps_partial_results(
 
 
 @pytest.mark.slow
-@pytest.mark.needs("proc")
 @pytest.mark.timeout(120)
 def test_killed_worker_is_reported_as_a_suite_error(tmp_path: Path) -> None:
     with marked() as mark:

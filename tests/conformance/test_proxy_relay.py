@@ -158,6 +158,7 @@ async def test_a_reset_arrives_as_a_reset(by: str) -> None:
         assert net.ends == [(by, "reset")]
 
 
+@pytest.mark.platforms("linux", reason="only epoll reports a reset that follows a FIN before the next write")
 async def test_a_full_close_arrives_as_a_fin_and_what_is_written_after_it_as_a_reset() -> None:
     async with pair() as net:
         near, far = await net.connect()

@@ -109,13 +109,14 @@ def test_pool_is_bounded_but_admits_a_client_with_low_usage(requests: list[tuple
 
 
 @pytest.mark.event_loops
+@pytest.mark.needs("loopback")
 async def test_idle_sockets_from_one_host_do_not_evict_handshakes_of_other_hosts(ca: Authority) -> None:
     """CLIENT-5, [ACTOR-87] The oldest pending handshake survives, because it comes from another host."""
     async with leader(ca) as n1, AsyncExitStack() as stack:
         reader, writer = await asyncio.open_connection(*n1.listen)
         stack.enter_context(closing(writer))
         for _ in range(100):
-            _, idle = await asyncio.open_connection(*n1.listen, local_addr=("127.0.0.66", 0))
+            _, idle = await asyncio.open_connection(*n1.listen, local_addr=("127.0.0.2", 0))
             stack.enter_context(closing(idle))
         await until(lambda: refused(n1) == {"handshakes": 101 - p.PENDING_HELLOS_MAX})
         await writer.start_tls(context(ca.issue("web", role="client")), server_hostname="n1")

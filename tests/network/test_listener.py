@@ -54,7 +54,9 @@ async def test_a_name_with_two_addresses_has_one_port() -> None:
         assert reached == len(listener._sockets) > 0
 
 
-@pytest.mark.parametrize("left", [0, 1, 2], ids=["none", "IPv4", "both"])
+@pytest.mark.parametrize(
+    "left", [0, 1, pytest.param(2, marks=pytest.mark.needs("loopback"))], ids=["none", "IPv4", "both"]
+)
 async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Listening succeeds if at least one of the host name's addresses belongs to this machine."""
     hosts = ["127.0.0.1", "127.0.0.2"][:left] + ["203.0.113.1", "203.0.113.2"][left:]
@@ -62,7 +64,7 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     if left == 0:
         with pytest.raises(
-            OSError, match=r"cannot listen on 203\.0\.113\.2:0: cannot assign requested address"
+            OSError, match=r"cannot listen on 203\.0\.113\.2:0: can(no|')t assign requested address"
         ):
             await client(node_id="a").serve()
         return

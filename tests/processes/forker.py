@@ -59,8 +59,8 @@ def by_subprocess_with_preexec_fn() -> int:
 
 def with_no_descriptor_left() -> int:
     """Fork with all file descriptors in use, so that the child cannot open any. Return its process id."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (64, most))
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (64, hard))
     taken: list[int] = []
     try:
         while True:
@@ -69,7 +69,7 @@ def with_no_descriptor_left() -> int:
         child = by_os()
     for descriptor in taken:
         os.close(descriptor)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     return child
 
 

@@ -111,9 +111,9 @@ os.write(its_end, b"still a pipe")
 os.write(writing, b"the parent has its own")
 assert os.waitpid(child, 0)[1] == 0
 assert os.read(reading, 99) == b"the parent has its own"
-assert descriptors.is_claimed(f"/proc/self/fd/{reading}")
+assert descriptors.is_claimed(reading)  # Like `os.stat`, it accepts a descriptor.
 descriptors.release(reading)
-assert not descriptors.is_claimed(f"/proc/self/fd/{reading}")
+assert not descriptors.is_claimed(reading)
 print("done")
 """
 

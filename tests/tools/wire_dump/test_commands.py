@@ -74,8 +74,8 @@ def coloured_on_terminal(environment: dict[str, str]) -> bool:
     ours, theirs = os.openpty()
     plain = {name: value for name, value in os.environ.items() if name != "NO_COLOR"} | {"TERM": "xterm"}
     subprocess.check_call([sys.executable, TOOL, TRACE, "-c", "3"], stdout=theirs, env=plain | environment)
+    shown = os.read(ours, 4096)  # macOS discards unread output when the terminal's other end is closed.
     os.close(theirs)
-    shown = os.read(ours, 4096)
     os.close(ours)
     return b"\x1b[" in shown
 

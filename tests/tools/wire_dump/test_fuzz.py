@@ -101,6 +101,7 @@ def test_memory_does_not_grow_with_the_capture() -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.platforms("linux", reason="limits the address space with RLIMIT_AS")
 def test_a_large_capture_is_read_within_a_limit_on_memory(tmp_path: Path) -> None:
     """wire-dump stays within RLIMIT_AS while buffering a 16 MB frame that is never completed."""
     code = """

@@ -113,6 +113,7 @@ async def test_live_ends_after_a_count_and_filters_what_it_shows() -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.platforms("linux", reason="writes to /dev/full")
 async def test_a_full_disk_ends_live_with_a_message() -> None:
     """`live` exits with status 74 if it cannot write the capture, which /dev/full simulates."""
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
