@@ -268,9 +268,12 @@ def test_large_files_are_written_in_pieces(tmp_path: Path) -> None:
     assert sum(sizes) > 3_000_000
 
 
+SYNC_CALL = "fcntl.fcntl" if sys.platform == "darwin" else "os.fsync"
+
+
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EIO])
 @pytest.mark.parametrize(
-    ("call", "operation"), [("fcntl.flock", "cannot lock"), ("os.fsync", "cannot sync the directory")]
+    ("call", "operation"), [("fcntl.flock", "cannot lock"), (SYNC_CALL, "cannot sync the directory")]
 )
 def test_lock_or_directory_sync_error_names_the_operation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, operation: str, number: int

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import runpy
 import time
 from typing import Any
 
 import pytest
 
 from casty import Client, DistributedActorSystem, LeaseLostError, StorageError, SystemStoppedError
+from casty.base import native
 from casty.base.platform import Platform
 from casty.replicated.execution.executor import Executor
 from casty.replicated.leases.client import CHECK_SECONDS
@@ -337,6 +339,8 @@ async def test_lease_rejects_invalid_arguments_and_an_unstarted_node() -> None:
 def test_the_clock_counts_while_the_computer_is_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-51] Linux provides a separate clock that includes suspended time."""
     monkeypatch.setattr(time, "clock_gettime", lambda clock: clock)
+    # The module binds `clock_gettime` when it is imported, so run a fresh copy.
+    monkeypatch.setattr(native, "uptime", runpy.run_path(native.__file__)["uptime"])
     assert Platform().uptime() == getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
