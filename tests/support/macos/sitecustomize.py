@@ -2,7 +2,7 @@
 
 Python imports this module at startup if its directory is on `PYTHONPATH`, so it applies to subprocesses too:
 
-    PYTHONPATH=$PWD/tests/support/macos ./tools/dev test
+    ./tools/dev run env PYTHONPATH=$PWD/tests/support/macos python -m pytest tests/storage
 
 The kernel is still Linux. A passing run shows that the code uses nothing that macOS lacks, and that its
 branches for macOS run. It proves nothing about kqueue, APFS or the cost of `F_FULLFSYNC`.
