@@ -178,18 +178,22 @@ else:
     _kernel32.ReadFile.argtypes = HANDLE, LPVOID, DWORD, LPVOID, LPVOID
     _kernel32.FlushFileBuffers.argtypes = (HANDLE,)
     _kernel32.LockFile.argtypes = HANDLE, DWORD, DWORD, DWORD, DWORD
+    _kernel32.SetFileInformationByHandle.argtypes = HANDLE, ctypes.c_int, LPVOID, DWORD
     _kernel32.OpenProcess.restype = HANDLE
     _kernel32.WaitForSingleObject.argtypes = HANDLE, DWORD
     _kernel32.CloseHandle.argtypes = (HANDLE,)
 
     _GENERIC_READ: Final = 0x8000_0000
     _GENERIC_WRITE: Final = 0x4000_0000
+    _DELETE: Final = 0x0001_0000
     _SYNCHRONIZE: Final = 0x0010_0000
     _FILE_SHARE_READ_WRITE: Final = 3
     _FILE_SHARE_DELETE: Final = 4
     _FILE_FLAG_WRITE_THROUGH: Final = 0x8000_0000
     _FILE_FLAG_BACKUP_SEMANTICS: Final = 0x0200_0000
     _FILE_FLAG_OPEN_REPARSE_POINT: Final = 0x0020_0000
+    _FILE_RENAME_INFO_EX: Final = 22
+    _FILE_RENAME_REPLACE_WITH_POSIX_SEMANTICS: Final = 3
     _NAME_SURROGATE_BIT: Final = 0x2000_0000
     _INVALID_HANDLE_VALUE: Final = -1
     _WAIT_OBJECT_0: Final = 0
@@ -215,6 +219,8 @@ else:
 
     _OVERLAPPED: Final = struct.Struct("PPQP")
     """The structure whose third field gives `ReadFile` its offset."""
+    _FILE_RENAME_INFO: Final = struct.Struct("IPI")
+    """The flags, an unused handle, and the size of the new name, which follows."""
     _MEMORYSTATUSEX: Final = struct.Struct("I4xQ48x")
     """The structure's own size, and the size of physical memory."""
 
@@ -305,7 +311,30 @@ else:
         operation()
 
     def rename(old: Path, new: Path) -> None:
-        _retry_while_in_use(partial(os.replace, old, new))
+        _retry_while_in_use(partial(_rename_once, old, new))
+
+    def _rename_once(old: Path, new: Path) -> None:
+        try:
+            os.replace(old, new)
+        except PermissionError:
+            if not _replace_open_file(old, new):
+                raise
+
+    def _replace_open_file(old: Path, new: Path) -> bool:
+        """Try to replace a file that is open, which `os.replace` refuses to do. This needs NTFS."""
+        sharing = _FILE_SHARE_READ_WRITE | _FILE_SHARE_DELETE
+        handle = _kernel32.CreateFileW(str(old), _DELETE, sharing, None, _DISPOSITIONS[0], 0, None)
+        if handle == _INVALID_HANDLE_VALUE:
+            return False
+        name = os.path.abspath(new).encode("utf-16-le", "surrogatepass")
+        header = _FILE_RENAME_INFO.pack(_FILE_RENAME_REPLACE_WITH_POSIX_SEMANTICS, 0, len(name))
+        request = ctypes.create_string_buffer(header + name + bytes(2))
+        try:
+            return bool(
+                _kernel32.SetFileInformationByHandle(handle, _FILE_RENAME_INFO_EX, request, len(request))
+            )
+        finally:
+            _kernel32.CloseHandle(handle)
 
     def unlink(path: str | Path, *, dir_fd: int | None = None) -> None:
         _retry_while_in_use(partial(os.unlink, path, dir_fd=dir_fd))
