@@ -6,7 +6,7 @@ Stored text is untrusted: any key or name may contain terminal escape sequences.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple, cast
 
 from casty.base import _protocol as p
@@ -48,7 +48,8 @@ def job_status(job: Mapping[str, Any]) -> str:
 
 def time_text(millis: int) -> str:
     """Format milliseconds since the Unix epoch as an ISO 8601 time in UTC."""
-    time = datetime.fromtimestamp(min(millis, LAST_MILLIS) // 1000, UTC)
+    # On Windows, `fromtimestamp` fails for times after the year 3000.
+    time = datetime.fromtimestamp(0, UTC) + timedelta(seconds=min(millis, LAST_MILLIS) // 1000)
     return f"{time:%Y-%m-%dT%H:%M:%SZ}"
 
 

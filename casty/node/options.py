@@ -192,7 +192,8 @@ def archive_location(archive: str | os.PathLike[str]) -> str:
     if isinstance(archive, str) and "://" in archive:
         return archive
     path = platform.absolute(archive, "archive")
-    if re.match(r"[a-z][a-z0-9]+:/", os.fspath(archive)):  # `Path` turns the two slashes of a URL into one
+    text = os.fspath(archive).replace(os.sep, "/")
+    if re.match(r"[a-z][a-z0-9]+:/", text):  # `Path` turns the two slashes of a URL into one
         raise ValueError("archive looks like a URL with one slash; pass a str such as 's3://backups/shop'")
     return str(path)
 

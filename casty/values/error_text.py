@@ -61,7 +61,8 @@ def _location_of(error: BaseException) -> str:
     if not frames:
         return ""
     frame, line = frames[-1]
-    file_name = frame.f_code.co_filename.rpartition("/")[2]
+    path = frame.f_code.co_filename.replace("\\", "/")  # Windows has either separator
+    file_name = path.rpartition("/")[2]
     return f" at {file_name}:{line}"
 
 
