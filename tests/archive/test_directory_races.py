@@ -13,6 +13,10 @@ import pytest
 
 from casty.archive.bucket import Folder
 
+pytestmark = pytest.mark.platforms(
+    "linux", "darwin", reason="Windows has no mkfifo, and links need a privilege"
+)
+
 OPERATIONS: dict[str, Callable[[Folder], object]] = {
     "read": lambda bucket: b"".join(bucket.read("chain/part")),
     "names": lambda bucket: bucket.names("chain"),

@@ -345,6 +345,7 @@ def test_an_older_chain_does_not_silently_replace_a_bad_backup(
 @pytest.mark.parametrize(
     "name", ["", chains.BACKUP, f"{chains.SEGMENT_PREFIX}{11:020}"], ids=["chain", "backup", "segment"]
 )
+@pytest.mark.platforms("linux", "darwin", reason="Windows has no mkfifo, and links need a privilege")
 def test_links_and_pipes_are_reported_as_damage(
     name: str, replacement: str, history: History, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -365,6 +366,7 @@ def test_links_and_pipes_are_reported_as_damage(
     assert restored(history, "--until-index", "9")[0] == history.items_at(9)
 
 
+@pytest.mark.platforms("linux", "darwin", reason="on Windows, links need a privilege")
 def test_an_older_chain_does_not_silently_replace_a_linked_one(
     history: History, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -402,7 +404,14 @@ def test_backup_of_another_chain_is_refused(
     assert problem in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("harm", ["missing", "damaged", "pipe"])
+@pytest.mark.parametrize(
+    "harm",
+    [
+        "missing",
+        "damaged",
+        pytest.param("pipe", marks=pytest.mark.platforms("linux", "darwin", reason="needs mkfifo")),
+    ],
+)
 def test_lost_start_marker_does_not_prevent_a_restore(harm: str, history: History) -> None:
     """[ACTOR-129]"""
     marker = history.write_chain(10_500, 10, [20]) / chains.START_MARKER
@@ -561,6 +570,7 @@ def test_an_interrupted_restore_leaves_nothing(
     assert list(directory.iterdir()) == [] if exists else not directory.parent.exists()
 
 
+@pytest.mark.platforms("linux", "darwin", reason="needs chown")
 def test_the_files_belong_to_the_owner_of_the_directory(history: History) -> None:
     """Root may restore for a node that runs as another user. Without root, the owner cannot differ."""
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())

@@ -27,7 +27,11 @@ from tests.processes.nodes import BOUND, NodeProcess
 from tests.project.test_docs import BLOCK
 from tests.support import DOCS
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.platforms("linux", "darwin", reason="the runbooks are for a POSIX shell"),
+]
 
 PAGE: Final = (DOCS / "operations" / "restore-runbooks.md").read_text()
 PYTHON_BLOCKS: Final = {name: code for name, code, _ in BLOCK.findall(PAGE)}

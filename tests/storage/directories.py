@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from collections.abc import Generator, Sequence
@@ -63,7 +64,7 @@ def load_error(path: Path) -> str:
     text = str(refused.value)
     assert text.startswith(str(path))
     assert not text.endswith(".")
-    why = text.removeprefix(str(path)).lstrip(":/ ")
+    why = text.removeprefix(str(path)).lstrip(f": {os.sep}")
     is_damage = any(word in why for word in ("corrupt", "missing", "segment"))
     assert why.endswith(REMEDY) is is_damage
     return why.removesuffix(f"; {REMEDY}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import os
 import re
@@ -16,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from casty.base import native
 from casty.base.disk import Disk
 from casty.errors import StorageError, UnusableStorageError
 from casty.raft.types import HardState, NodeId, StoreId, Term, Write
@@ -38,6 +38,7 @@ from tests.support.snapshots import save
 consume = deque[None](maxlen=0).extend
 
 
+@pytest.mark.platforms("linux", "darwin", reason="Windows has no file modes")
 def test_files_are_accessible_only_to_their_owner(tmp_path: Path) -> None:
     """[STORE-1] Files and new parent directories are private to their owner, even with a permissive umask."""
     before = os.umask(0)
@@ -81,6 +82,7 @@ def test_a_large_file_is_synced_in_parts_and_nothing_of_it_is_lost(tmp_path: Pat
 
 
 @pytest.mark.extended
+@pytest.mark.platforms("linux", "darwin", reason="Windows refuses to remove the lock file")
 def test_second_process_cannot_open_a_locked_directory(tmp_path: Path) -> None:
     """[STORE-16] The error names the other process if it is known. Deleting the lock file does not release the
     lock.
@@ -117,7 +119,7 @@ def test_lock_on_the_lock_file_alone_marks_the_directory_as_in_use(tmp_path: Pat
         ended = 2**22 + 1  # This is above every real process id.
         file.write(f"{ended}\n")
         file.flush()
-        fcntl.flock(file, fcntl.LOCK_EX)
+        native.lock(file.fileno())
         forked = f"in use by a child of process {ended}, which has exited"
         words = f"{forked}, or from another machine or container"
         with pytest.raises(UnusableStorageError, match=words):
@@ -129,14 +131,14 @@ def test_locking_falls_back_to_the_lock_file(tmp_path: Path) -> None:
     """[STORE-16] If the directory itself cannot be locked, as on NFS, the storage relies on its lock file."""
     path = store_with(tmp_path / "store")
 
-    def flock(fd: int, operation: int) -> None:
+    def lock(fd: int) -> None:
         if stat.S_ISDIR(os.fstat(fd).st_mode):
             raise OSError(errno.EBADF, "bad file descriptor")
-        real(fd, operation)
+        real(fd)
 
-    real = fcntl.flock
+    real = native.lock
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fcntl, "flock", flock)
+        patch.setattr(native, "lock", lock)
         store = file_store(Disk(), path)
         with pytest.raises(UnusableStorageError, match="in use by"):
             file_store(Disk(), path)
@@ -145,6 +147,7 @@ def test_locking_falls_back_to_the_lock_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("change", ["write", "snapshot"])
+@pytest.mark.platforms("linux", "darwin", reason="Windows refuses to move a directory with open files")
 def test_storage_stops_if_its_directory_is_replaced(tmp_path: Path, change: str) -> None:
     """[STORE-16] [STORE-11] A storage whose directory was moved stops, and leaves the new one at its path
     alone.
@@ -212,6 +215,7 @@ def test_two_stores_have_different_ids(tmp_path: Path) -> None:
     assert len(ids) == 2
 
 
+@pytest.mark.platforms("linux", "darwin", reason="Windows refuses to remove a locked directory")
 def test_write_fails_after_the_log_file_is_deleted(tmp_path: Path) -> None:
     """[STORE-8] A write to a deleted log file fails. The kernel would accept it, but the data would vanish
     with the process.

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from casty.base import native
 from casty.base.directory_handle import DirectoryHandle
 from casty.base.disk import Disk
 from casty.errors import StorageError, UnusableStorageError
@@ -51,6 +52,7 @@ resource.setrlimit(resource.RLIMIT_FSIZE, unlimited)
 
 @pytest.mark.extended
 @pytest.mark.parametrize("limit", [4000, 4096, 5000])
+@pytest.mark.platforms("linux", "darwin", reason="needs RLIMIT_FSIZE")
 def test_full_disk_stops_the_storage_and_keeps_completed_writes(tmp_path: Path, limit: int) -> None:
     """[STORE-11] A full disk stops the storage with a clear error, whether or not the last write was partial.
 
@@ -225,26 +227,28 @@ def test_load_fails_if_the_recovered_data_cannot_be_synced(tmp_path: Path) -> No
             store.load()
 
 
+@pytest.mark.platforms("linux", "darwin", reason="needs /dev/fd")
 def test_a_lock_that_cannot_be_taken_leaves_no_file_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[STORE-1] No file descriptor leaks when locking fails for an unexpected reason."""
 
-    def broken(fd: int, operation: int) -> None:
+    def broken(fd: int) -> None:
         raise OSError(errno.ENOLCK, "no locks available")
 
     opened = set(os.listdir("/dev/fd"))
-    monkeypatch.setattr("fcntl.flock", broken)
+    monkeypatch.setattr(native, "lock", broken)
     with pytest.raises(StorageError, match="no locks available"):
         file_store(Disk(), tmp_path / "store")
     assert set(os.listdir("/dev/fd")) == opened
 
 
+@pytest.mark.platforms("linux", "darwin", reason="needs fcntl")
 def test_full_fsync_is_used_where_available(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """[STORE-8] On macOS, a plain `fsync` may leave the data in the drive's cache."""
     asked: list[tuple[int, int]] = []
     monkeypatch.setattr("fcntl.fcntl", lambda fd, command: asked.append((fd, command)))
-    monkeypatch.setattr("casty.base.native._FULL_SYNC", 51)
+    monkeypatch.setattr(native, "_FULL_SYNC", 51)
     Disk().sync(7)
     Disk().sync_data(7)
     Disk().sync_directory(tmp_path)
@@ -268,12 +272,9 @@ def test_large_files_are_written_in_pieces(tmp_path: Path) -> None:
     assert sum(sizes) > 3_000_000
 
 
-SYNC_CALL = "fcntl.fcntl" if sys.platform == "darwin" else "os.fsync"
-
-
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EIO])
 @pytest.mark.parametrize(
-    ("call", "operation"), [("fcntl.flock", "cannot lock"), (SYNC_CALL, "cannot sync the directory")]
+    ("call", "operation"), [("lock", "cannot lock"), ("sync_directory", "cannot sync the directory")]
 )
 def test_lock_or_directory_sync_error_names_the_operation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, operation: str, number: int
@@ -285,7 +286,7 @@ def test_lock_or_directory_sync_error_names_the_operation(
     def fail(*arguments: int) -> None:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(call, fail)
+    monkeypatch.setattr(native, call, fail)
     with pytest.raises(StorageError, match=f"{operation} .*{os.strerror(number)}") as caught:
         file_store(Disk(), tmp_path / "store")
     is_unsupported = number != errno.EIO
