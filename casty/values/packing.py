@@ -10,6 +10,7 @@ The rest of the wire format uses msgpack only through this module.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import islice
 from types import MappingProxyType
@@ -265,7 +266,25 @@ class UnusualKeyError(ValueError):
     """A map has a key that is neither str nor bytes, so it must be decoded with `unpack_checked`."""
 
 
-unpack_small: Final[Any] = unpackb
+def unpack_on_heap(data: bytes, **options: Any) -> Any:
+    """Like msgpack's `unpackb`, but keep the parser's state on the heap."""
+    unpacker: Any = Unpacker(max_buffer_size=max(len(data), 1), **options)
+    unpacker.feed(data)
+    try:
+        value = unpacker.unpack()
+    except OutOfData:
+        raise ValueError("Unpack failed: incomplete input") from None
+    end = unpacker.tell()
+    if end != len(data):
+        raise ExtraData(value, data[end:])
+    return value
+
+
+# `unpackb` takes about 40 KiB of the C stack, and a hook calls it again for each nested extension value. A
+# thread on Windows has only 2 MB, so a valid value of 50 nested tuples would crash the process.
+_unpack_recursive: Final[Any] = unpack_on_heap if sys.platform == "win32" else unpackb
+
+unpack_small: Final[Any] = _unpack_recursive
 """Decodes a small payload without validating it first. Raises `ValueError` unless keys are str or bytes."""
 
 
@@ -291,9 +310,11 @@ def unpack(
     if extension_hook is extension:
         return unpackb(data, ext_hook=extension_hook, strict_map_key=False)
     if len(data) > _LARGE_BYTES_MIN:
-        return unpackb(data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False)
+        return _unpack_recursive(
+            data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False
+        )
     try:
-        return unpackb(data, ext_hook=extension_hook)
+        return _unpack_recursive(data, ext_hook=extension_hook)
     except ValueError as error:
         if "not allowed for map key" in str(error):
             raise UnusualKeyError from None
@@ -306,14 +327,14 @@ def unpack_checked(
     """Decode one msgpack value, rejecting map keys that collide (VALUE-6). Twice as slow as `unpack`."""
     if len(data) > _CHECK_BYTES_MIN:
         check_msgpack(data)
-    return unpackb(data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False)
+    return _unpack_recursive(data, ext_hook=extension_hook, object_pairs_hook=make_map, strict_map_key=False)
 
 
 def unpack_pairs(data: bytes, extension_hook: Callable[[int, bytes], object]) -> object:
     """Decode one msgpack value, with each map as a tuple of pairs, so that no key is hashed or dropped."""
     if len(data) > _CHECK_BYTES_MIN:
         check_msgpack(data)
-    return unpackb(data, ext_hook=extension_hook, object_pairs_hook=tuple, strict_map_key=False)
+    return _unpack_recursive(data, ext_hook=extension_hook, object_pairs_hook=tuple, strict_map_key=False)
 
 
 def unpack_untrusted(data: bytes) -> object:

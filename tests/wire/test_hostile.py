@@ -10,10 +10,12 @@ from typing import Any
 
 import msgpack
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from casty.base import _protocol as p
 from casty.errors import ProtocolError, SerializationError
-from casty.values.packing import NestingError, TimestampError, check_value
+from casty.values.packing import NestingError, TimestampError, broken_rule, check_value, unpack_on_heap
 from casty.wire.frames import Frame
 from casty.wire.messages import Undecodable
 from tests.wire.nodes import new_node, value_codec
@@ -272,3 +274,25 @@ def test_an_ask_that_hides_a_bomb_is_refused_as_a_frame_or_answered() -> None:
         except ProtocolError as fault:
             outcome = fault.rule
         assert outcome == "PAYLOAD-6" or isinstance(getattr(outcome, "message", None), Undecodable)
+
+
+@pytest.mark.extended
+@given(st.binary(max_size=40))
+@example(b"")
+@example(msgpack.packb({"key": [1.5, msgpack.ExtType(3, b"body")]}))
+@example(msgpack.packb({1: 2}))
+@example(BOMBS["arrays"])
+@example(BOMBS["array32"])
+@example(BOMBS["map32"])
+@example(BOMBS["str32"])
+@example(BOMBS["ext32"])
+def test_unpacking_on_the_heap_agrees_with_msgpack(data: bytes) -> None:
+    """[PAYLOAD-6] Windows, whose stacks are small, accepts the same payloads and reports the same errors."""
+
+    def outcome(unpack: Callable[[bytes], object]) -> object:
+        try:
+            return repr(unpack(data))
+        except Exception as error:
+            return isinstance(error, ValueError), broken_rule(error)
+
+    assert outcome(unpack_on_heap) == outcome(msgpack.unpackb)
