@@ -41,7 +41,9 @@ def test_every_logger_adds_the_fields() -> None:
     """Library modules get their loggers from `logger_of`. The two exceptions only add a handler or
     set a level.
     """
-    users = {path.name for path in (ROOT / "casty").rglob("*.py") if "getLogger(" in path.read_text()}
+    users = {
+        path.name for path in (ROOT / "casty").rglob("*.py") if "getLogger(" in path.read_text(encoding="utf-8")
+    }
     assert users == {"logs.py", "computers.py", "process.py"}
 
 
@@ -99,7 +101,9 @@ async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixtu
 async def test_log_format_from_the_tracing_guide_works_for_casty_and_application_records(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    handler = namespace(blocks((DOCS / "operations" / "tracing.md").read_text())["fields"][0])["handler"]
+    handler = namespace(blocks((DOCS / "operations" / "tracing.md").read_text(encoding="utf-8"))["fields"][0])[
+        "handler"
+    ]
     try:
         logging.getLogger("shop").warning("sold out")
         async with ActorSystem() as system:

@@ -59,7 +59,7 @@ def setup(system):
 """
 """The source of `shop:setup`. The module `new_shop` is the same, but renames the attribute."""
 
-EVENTS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM, "fill": signal.SIGTERM}
+EVENTS = {"kill": "SIGKILL", "stop": "SIGTERM", "fill": "SIGTERM"}
 """The signal that each event on a page sends to its nodes. For `fill`, a client first stores two carts."""
 ARCHIVE = "s3://backups/shop"
 """The archive on the pages. A directory stands in for it."""
@@ -91,7 +91,7 @@ async def _run_page(page: str, machines: Machines) -> str:
         if step["event"] == "delete":
             await machines.delete_cart()
         for machine in (step["machines"] or "").split():
-            await machines.signal(machine, EVENTS[step["event"]])
+            await machines.signal(machine, signal.Signals[EVENTS[step["event"]]])
         written += page[end : step.start("commands")]
         for command in COMMAND.finditer(step["commands"]):
             machine, line, expected = command.groups()

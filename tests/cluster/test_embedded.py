@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 
 import casty
 import casty.testing
+from casty.base import native
 from tests.support import logged, until_it_waits
 
 
@@ -110,7 +110,7 @@ async def test_node_waits_for_the_lock_and_port_of_another_process(
 
     assert await count(None) == 1
     with (tmp_path / "lock").open() as lock, socket.create_server(("127.0.0.1", 0)) as listener:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        native.lock(lock.fileno())
         successor = await until_it_waits(count(listener.getsockname()[1]))
         (warning,) = logged(caplog)
         assert "Waiting up to 15 s" in warning
@@ -129,7 +129,7 @@ def test_node_gives_up_on_the_lock_after_15_seconds(tmp_path: Path, caplog: pyte
         return clock() - began
 
     with (tmp_path / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        native.lock(lock.fileno())
         assert casty.testing.run(seconds_until_refused) == pytest.approx(15, abs=0.1)
     assert len(logged(caplog)) == 1
 

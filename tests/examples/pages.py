@@ -14,15 +14,17 @@ FILE = re.compile(r"^(### (\w+\.\w+)\n\n```\w+\n).*?^```$", re.DOTALL | re.MULTI
 
 
 def with_files(page: str) -> str:
-    return FILE.sub(lambda found: f"{found[1]}{(EXAMPLES / found[2]).read_text()}```", page)
+    return FILE.sub(lambda found: f"{found[1]}{(EXAMPLES / found[2]).read_text(encoding='utf-8')}```", page)
 
 
 def files_of(name: str) -> list[str]:
-    return [file for _, file in FILE.findall((EXAMPLES / f"{name}.md").read_text())]
+    return [file for _, file in FILE.findall((EXAMPLES / f"{name}.md").read_text(encoding="utf-8"))]
 
 
 def blocks_of(name: str, language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", (EXAMPLES / f"{name}.md").read_text(), re.DOTALL)
+    return re.findall(
+        rf"```{language}\n(.*?)```", (EXAMPLES / f"{name}.md").read_text(encoding="utf-8"), re.DOTALL
+    )
 
 
 def block_of(name: str, language: str) -> str:
@@ -39,4 +41,4 @@ def commands_of(name: str) -> list[list[str]]:
 
 if __name__ == "__main__":
     for path in PAGES:
-        path.write_text(with_files(path.read_text()))
+        path.write_text(with_files(path.read_text(encoding="utf-8")), encoding="utf-8", newline="\n")

@@ -65,7 +65,7 @@ async def output_of(script: str, folder: Path) -> str:
     )
     output, _ = await shell.communicate()
     assert shell.returncode == 0, output
-    return output.decode().strip()
+    return output.decode().replace(os.linesep, "\n").strip()
 
 
 @asynccontextmanager

@@ -10,4 +10,4 @@ def test_each_file_is_on_one_page_in_full() -> None:
     files = [path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".html")]
     assert sorted(file for page in PAGES for file in files_of(page.stem)) == sorted(files)
     for page in PAGES:
-        assert page.read_text() == with_files(page.read_text())
+        assert page.read_text(encoding="utf-8") == with_files(page.read_text(encoding="utf-8"))

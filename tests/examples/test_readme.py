@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,13 +18,15 @@ pytestmark = pytest.mark.processes
 
 PROGRAMS = blocks(README)
 
+STATUS_WHEN_KILLED = 15 if sys.platform == "win32" else -9
+
 # Crashes as soon as the program prints its reply, so that no graceful shutdown can save anything.
 KILL_AT_PRINT = """
-import os, runpy, signal
+import psutil, runpy
 
 def print_and_crash(reply):
     print(reply, flush=True)
-    os.kill(os.getpid(), signal.SIGKILL)
+    psutil.Process().kill()
 
 runpy.run_path("bank.py", {"print": print_and_crash}, "__main__")
 """
@@ -40,14 +45,15 @@ async def test_local_actor_prints_its_greeting(tmp_path: Path) -> None:
 async def test_durable_actor_keeps_its_state_across_sigkill(tmp_path: Path) -> None:
     """[ACTOR-98]"""
     (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
-    async with running(["python", "-c", KILL_AT_PRINT], tmp_path) as crashing:
-        await crashing.wait_for_exit(-9)
-        assert crashing.output == "50\n"
+    crashed = await asyncio.to_thread(
+        subprocess.run, [sys.executable, "-c", KILL_AT_PRINT], cwd=tmp_path, capture_output=True, text=True
+    )
+    assert (crashed.stdout, crashed.stderr, crashed.returncode) == ("50\n", "", STATUS_WHEN_KILLED)
     assert await output_of("python bank.py", tmp_path) == "100"
 
 
 async def test_home_page_example_prints_what_the_page_shows(tmp_path: Path) -> None:
-    page = (DOCS / "index.md").read_text()
+    page = (DOCS / "index.md").read_text(encoding="utf-8")
     ((_, code, _),) = BLOCK.findall(page)
     (tmp_path / "bank.py").write_text(code)
     first, second = re.findall(r"^\$ (python .*)\n(.*)", page, re.MULTILINE)
@@ -55,6 +61,7 @@ async def test_home_page_example_prints_what_the_page_shows(tmp_path: Path) -> N
         assert await output_of(command, tmp_path) == output
 
 
+@pytest.mark.platforms("linux", "darwin", reason="types into a pseudoterminal")
 async def test_cluster_keeps_its_state_when_the_leader_is_killed(tmp_path: Path) -> None:
     (tmp_path / "bank.py").write_text(PROGRAMS["durable"][0])
     (command,) = re.findall(r"`(casty dev [^`]+)`", README)

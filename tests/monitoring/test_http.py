@@ -9,6 +9,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import pairwise
@@ -173,7 +174,8 @@ async def test_http_flood_does_not_starve_the_node(path: str, monkeypatch: pytes
             assert {status for status, _ in answers} == {200}
         monkeypatch.setattr(Registry, "cells", cells)
     assert 2 <= len(began) < 10
-    assert min(later - earlier for earlier, later in pairwise(began)) > 0.24
+    resolution = time.get_clock_info("monotonic").resolution  # asyncio may run a timer this much too early.
+    assert min(later - earlier for earlier, later in pairwise(began)) > 0.24 - resolution
 
 
 @pytest.mark.real_time

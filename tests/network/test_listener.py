@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import resource
+import math
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -164,13 +164,13 @@ async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
 
 @pytest.mark.parametrize(
     ("limit", "most"),
-    [(resource.RLIM_INFINITY, float("inf")), (64, 48), (1024, 896), (1 << 20, 917504)],
+    [(math.inf, math.inf), (64, 48), (1024, 896), (1 << 20, 917504)],
 )
 def test_connection_limit_reserves_an_eighth_of_the_file_descriptors(
-    limit: int, most: float, monkeypatch: pytest.MonkeyPatch
+    limit: float, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At least 16 file descriptors are always reserved for the log, snapshots and directories."""
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
+    monkeypatch.setattr("casty.base.native.descriptor_limit", lambda: limit)
     assert listener_module.descriptors_for_connections() == most
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from random import Random
 
@@ -67,7 +66,7 @@ class ElectionTimeoutProbe:
         deadline = core_of(system).deadline
         assert deadline is not None
         self.timeout_ms = deadline - node_of(system).loop.time() * 1000
-        os.kill(os.getpid(), signal.SIGTERM)
+        signal.raise_signal(signal.SIGINT)
 
 
 @pytest.mark.parametrize("given", ["--random-seed", "CASTY_RANDOM_SEED"])

@@ -153,7 +153,7 @@ def test_role_table_covers_every_frame_type_and_operation() -> None:
 
 
 def test_the_manual_says_what_each_role_may_send() -> None:
-    page = (ROOT / "casty" / "docs" / "operations" / "security.md").read_text()
+    page = (ROOT / "casty" / "docs" / "operations" / "security.md").read_text(encoding="utf-8")
     rows = [line.split("|")[2:-1] for line in page.splitlines() if re.search(r"\| (yes|no) \|$", line)]
     stated = {
         name: [role for role, answer in zip(Role, answers, strict=True) if answer.strip() == "yes"]

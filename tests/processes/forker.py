@@ -10,7 +10,6 @@ import asyncio
 import json
 import multiprocessing
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -21,8 +20,8 @@ from concurrent.futures import ProcessPoolExecutor
 from casty import DistributedActorSystem
 from casty.cli.node.services import offer
 
-FORK = multiprocessing.get_context("fork")
-POOL = ProcessPoolExecutor(1, mp_context=FORK)
+POOLS: list[ProcessPoolExecutor] = []
+"""Keeps the pools alive until the process is killed."""
 
 
 def by_os() -> int:
@@ -34,15 +33,17 @@ def by_os() -> int:
 
 
 def by_multiprocessing() -> int:
-    process = FORK.Process(target=signal.pause)
+    process = multiprocessing.get_context("fork").Process(target=signal.pause)
     process.start()
     assert process.pid is not None
     return process.pid
 
 
 def by_pool() -> int:
-    child = POOL.submit(os.getpid).result()
-    POOL.submit(signal.pause)  # An idle worker would notice that its parent has died.
+    pool = ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork"))
+    POOLS.append(pool)
+    child = pool.submit(os.getpid).result()
+    pool.submit(signal.pause)  # An idle worker would notice that its parent has died.
     return child
 
 
@@ -59,6 +60,8 @@ def by_subprocess_with_preexec_fn() -> int:
 
 def with_no_descriptor_left() -> int:
     """Fork with all file descriptors in use, so that the child cannot open any. Return its process id."""
+    import resource  # Windows lacks it, but must be able to collect the tests that import this module.
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, hard))
     taken: list[int] = []

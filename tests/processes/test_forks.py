@@ -20,7 +20,11 @@ from tests.processes.forker import FORK_METHODS
 from tests.processes.nodes import kv, node
 from tests.support.peers import Peer
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.timeout(120),
+    pytest.mark.platforms("linux", "darwin", reason="needs fork"),
+]
 
 
 def is_running(process: int) -> bool:

@@ -152,6 +152,7 @@ with signals.handled_by(lambda: print("told", flush=True)):
 """
 
 
+@pytest.mark.platforms("linux", "darwin", reason="needs fork")
 def test_a_signal_stops_a_forked_child_like_any_process() -> None:
     """[ACTOR-39] A forked child gets the default signal handlers, so that a process pool can stop
     its workers.

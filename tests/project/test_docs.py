@@ -30,13 +30,13 @@ from tests.log.inside import core_of, raft_host_of
 from tests.network.inside import mesh_of, node_of
 from tests.support import DOCS, ROOT, run
 
-README = (ROOT / "README.md").read_text()
+README = (ROOT / "README.md").read_text(encoding="utf-8")
 PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
 TESTED_SEPARATELY = (
     "clients.md",  # test_clients_page.py
     "embedded.md",  # tests/examples/test_embedded_guide.py
 )
-GUIDE = "".join(page.read_text() for page in PAGES if page.name not in TESTED_SEPARATELY)
+GUIDE = "".join(page.read_text(encoding="utf-8") for page in PAGES if page.name not in TESTED_SEPARATELY)
 """`test_pages.py` checks that each code block in this text has a test."""
 
 BLOCK = re.compile(r"(?:<!-- test: (\w+) -->\n)?```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)

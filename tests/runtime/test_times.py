@@ -258,6 +258,7 @@ async def test_an_invalid_actor_name_is_refused() -> None:
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "-1", "0", "1e300", "x", "", "0x10"])
+@pytest.mark.platforms("linux", "darwin", reason="the suite does not run on Windows")
 def test_the_suite_rejects_an_invalid_scale(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The conformance suite rejects an invalid `--scale`, the factor for all of its timeouts."""
     with pytest.raises(SystemExit) as ended:
@@ -267,6 +268,7 @@ def test_the_suite_rejects_an_invalid_scale(text: str, capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "1.5", "9" * 30, "٣", "nan", ""])
+@pytest.mark.platforms("linux", "darwin", reason="the suite does not run on Windows")
 def test_the_suite_rejects_invalid_counts(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The conformance suite rejects invalid values of `--workers` and `--repeat`."""
     for option in ("--workers", "--repeat"):

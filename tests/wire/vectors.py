@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-import msgpack
+from casty.values.packing import unpack_on_heap
 
 SPEC = Path(__file__).resolve().parents[2] / "spec"
 
@@ -17,7 +17,7 @@ def load(folder: str) -> list[Vector]:
     """Load the vectors in `spec/vectors/<folder>`, in the order of their file names."""
     paths = sorted((SPEC / "vectors" / folder).glob("*.json"))
     assert paths, f"no vectors in {SPEC / 'vectors' / folder}"
-    return [vector for path in paths for vector in json.loads(path.read_text())["vectors"]]
+    return [vector for path in paths for vector in json.loads(path.read_text(encoding="utf-8"))["vectors"]]
 
 
 VALID = load("valid")
@@ -64,7 +64,7 @@ def unpacked(data: bytes) -> Any:
     def tupled(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
         return {_key(key): value for key, value in pairs}
 
-    return msgpack.unpackb(data, ext_hook=extension, object_pairs_hook=tupled, strict_map_key=False)
+    return unpack_on_heap(data, ext_hook=extension, object_pairs_hook=tupled, strict_map_key=False)
 
 
 def _key(key: Any) -> Any:

@@ -33,7 +33,7 @@ class Lines:
         self.threads: dict[str, list[threading.Thread]] = {"snapshot": [], "restore": []}
 
     def apply(self, command: str) -> None:
-        with self.path.open("a") as file:
+        with self.path.open("a", newline="\n") as file:
             file.write(f"{command}\n")
 
     def snapshot(self) -> Iterator[bytes]:

@@ -119,6 +119,7 @@ async def test_event_loop_rarely_blocks_on_a_slow_disk(monkeypatch: pytest.Monke
     assert failed == []
 
 
+@pytest.mark.platforms("linux", "darwin", reason="sends a signal to a thread")
 async def test_a_signal_does_not_extend_the_wait_for_a_hung_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """LEADER-1, LAUNCH-4: The wait ends even if its deadline passes while a signal handler is running."""
     wait_seconds = 0.1

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
+import psutil
 import pytest
 
 from casty import DistributedActorSystem, Job, StoreFullError
@@ -166,7 +166,7 @@ def test_memory_size_is_the_cgroup_limit_or_else_physical_memory(
     for name, text in (contents | {"proc/self/cgroup": groups} if groups else {}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    assert memory_bytes(tmp_path) == (expected or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+    assert memory_bytes(tmp_path) == (expected or psutil.virtual_memory().total)
 
 
 @pytest.mark.extended

@@ -336,6 +336,7 @@ async def test_lease_rejects_invalid_arguments_and_an_unstarted_node() -> None:
         await held(alone)
 
 
+@pytest.mark.platforms("linux", "darwin", reason="Windows has no clock_gettime")
 def test_the_clock_counts_while_the_computer_is_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-51] Linux provides a separate clock that includes suspended time."""
     monkeypatch.setattr(time, "clock_gettime", lambda clock: clock)

@@ -37,7 +37,7 @@ from tests.replicated.inside import engine_of, stored
 from tests.wire.nodes import value_codec
 from tests.wire.vectors import SPEC, VALID, Vector, id_of, plain
 
-VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "replicas.json").read_text())["vectors"]
+VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "replicas.json").read_text(encoding="utf-8"))["vectors"]
 BY_ID = {vector["id"]: vector for vector in VECTORS}
 
 
