@@ -15,6 +15,7 @@ import errno
 import math
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -152,9 +153,6 @@ class Listener:
                 logger.debug("could not accept a connection: %r", error)
                 await asyncio.sleep(FAILED_ACCEPT_SECONDS)
                 continue
-            # This event loop leaves Nagle's algorithm enabled on the sockets that it accepts (spec PEER-10).
-            with contextlib.suppress(OSError):
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._admit_socket(sock, str(target[0]))
 
     def _admit_socket(self, sock: socket.socket, host: str) -> None:
@@ -167,6 +165,10 @@ class Listener:
             )
             return
         sock.setblocking(False)
+        if sys.platform == "win32":
+            # There, both of asyncio's loops leave Nagle's algorithm enabled on accepted sockets (spec PEER-10).
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection = self._make()
         replaced = self._admission.arrive(connection, host)
         if replaced is not None:
