@@ -105,12 +105,12 @@ def test_relative_certificate_paths_survive_chdir(tmp_path: Path, monkeypatch: p
 
 def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Casty expands `~` itself, because no shell does so in a settings file or in `--option=~/path`."""
-    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE" if sys.platform == "win32" else "HOME", str(tmp_path))
     assert absolute("~/store") == tmp_path / "store"
     assert absolute("~") == tmp_path
-    monkeypatch.chdir("/")
-    assert absolute("a/~") == Path("/a/~")
-    assert absolute("./~") == Path("/~")
+    monkeypatch.chdir(tmp_path)
+    assert absolute("a/~") == tmp_path / "a" / "~"
+    assert absolute("./~") == tmp_path / "~"
     (tmp_path / "settings.json").write_text("{}")
     arguments = parse(["node", "--persistence-dir=~/store", "--config=~/settings.json"])
     assert settings_from(arguments, {}).persistence_dir == "~/store"
@@ -164,6 +164,7 @@ def test_commands_report_a_deleted_working_directory(program: tuple[str, ...], w
     assert f"{words}the working directory no longer exists" in ended.stderr
 
 
+@pytest.mark.platforms("linux", "darwin", reason="Windows cannot remove the working directory")
 def test_an_absolute_path_needs_no_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gone = tmp_path / "gone"
     gone.mkdir()

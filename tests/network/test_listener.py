@@ -63,10 +63,9 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
     found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, 0)) for host in hosts]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     if left == 0:
-        with pytest.raises(
-            OSError, match=r"cannot listen on 203\.0\.113\.2:0: can(no|')t assign requested address"
-        ):
+        with pytest.raises(OSError, match=r"cannot listen on 203\.0\.113\.2:0: \w") as raised:
             await client(node_id="a").serve()
+        assert raised.value.errno == errno.EADDRNOTAVAIL
         return
     async with client(node_id="a") as a:
         for host in hosts[:left]:
@@ -74,6 +73,7 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
             writer.close()
 
 
+@pytest.mark.platforms("linux", "darwin", reason="on Windows, the second bind already fails")
 async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() -> None:
     """Two sockets can bind one port, so the conflict may show only when the second starts listening."""
     one, two = (
@@ -139,6 +139,7 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
         assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
+@pytest.mark.platforms("linux", "darwin", reason="the proactor event loop does not call socket.accept")
 async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -174,6 +175,7 @@ def test_connection_limit_reserves_an_eighth_of_the_file_descriptors(
     assert listener_module.descriptors_for_connections() == most
 
 
+@pytest.mark.platforms("linux", "darwin", reason="the proactor event loop does not call socket.accept")
 async def test_closing_the_listener_cancels_its_accept_retry_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shutdown cancels the retry timer, which would otherwise use the closed socket."""
     monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.01)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from typing import Any
 
 import pytest
@@ -26,8 +27,9 @@ async def test_a_node_that_cannot_listen_raises_and_leaves_nothing_open() -> Non
             stopped.clear()
             other = client(node_id="b", port=a.listen.port)
             await other.spawn(Last)
-            with pytest.raises(OSError, match="address already in use"):
+            with pytest.raises(OSError, match=f"cannot listen on {a.listen}") as raised:
                 await getattr(other, start)()
+            assert raised.value.errno == errno.EADDRINUSE
             assert stopped.is_set()
             with pytest.raises(RuntimeError, match="already started"):
                 await other.serve()
