@@ -6,7 +6,6 @@ The rules are in `timelines` and `continuity`. A refusal stops only archiving, n
 from __future__ import annotations
 
 import contextlib
-import shlex
 from functools import cached_property, partial
 from typing import Final, NoReturn
 
@@ -20,6 +19,7 @@ from casty.archive.records import OwnerRecords
 from casty.archive.timelines import Listing, OwnerId, Timeline
 from casty.base import platform
 from casty.base.disk import Disk
+from casty.base.shell import shell_word
 from casty.errors import NotExecutedError, UnusableStorageError
 from casty.log.host import RaftHost
 from casty.raft.node import Raft
@@ -192,5 +192,5 @@ class Ownership:
             f"{problem}. If this is a test, a staging copy or a cluster that was replaced on purpose, do not "
             "take the archive over, because that stops production's backups: remove the `archive` option here. "
             "Only if this is production, stop any other cluster that uses the archive, and run: "
-            f"casty backup {shlex.quote(self._url)} --take-over {self.member}"
+            f"casty backup {shell_word(self._url)} --take-over {self.member}"
         )

@@ -8,7 +8,6 @@ for the first time only if no other cluster owns the archive. Restarting and joi
 from __future__ import annotations
 
 import asyncio
-import shlex
 from typing import Final
 
 from casty.archive.bucket import open_bucket
@@ -19,6 +18,7 @@ from casty.base import platform
 from casty.base.disk import Disk
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
+from casty.base.shell import shell_word
 from casty.base.text import printable
 from casty.errors import UnusableStorageError
 from casty.log.host import RaftHost
@@ -136,7 +136,9 @@ class StartupCheck:
 
     def _describe_occupied_archive(self, node_id: str) -> str:
         directory = str(self._node.options.directory or "DIRECTORY")
-        command = ["casty", "restore", self._url, directory, "--node-id", node_id, "--take-over"]
+        command = (
+            f"casty restore {shell_word(self._url)} {shell_word(directory)} --node-id {node_id} --take-over"
+        )
         steps = "run" if self._is_single_node else "stop the members and, on just one of them, run"
         # A staging copy sees the same error as production, so the warning must come before the command.
         return (
@@ -146,7 +148,7 @@ class StartupCheck:
             "archive. Do not take it over either if that cluster or its data still exists: correct the data "
             "directory's path or mount, or join the cluster with `join_only`. "
             "A restored cluster starts with its timers and jobs paused, unless you add --resume. "
-            f"Only if this is production and all its disks are lost, {steps}: {shlex.join(command)}"
+            f"Only if this is production and all its disks are lost, {steps}: {command}"
         )
 
     async def _require_ownership(self, raft: Raft) -> None:

@@ -5,7 +5,8 @@ character is therefore escaped here, whether or not the caller has done so.
 
 Wrapping keeps everything that a user may copy intact. A word, such as an id or a path, and a span in backticks
 are never split, even if the terminal then has to wrap them itself. A suggested `casty` command gets its own
-lines, which end in backslashes so that a shell reads them as one. Files and pipes receive unwrapped lines.
+lines, which end in backslashes so that a shell reads them as one. On Windows it stays on one line, because
+PowerShell and cmd.exe continue lines differently. Files and pipes receive unwrapped lines.
 
 `casty node` reports its errors through this module, so it must not import rich.
 """
@@ -92,7 +93,7 @@ def _wrap(line: str, width: int) -> list[str]:
 
 
 def _wrap_command(line: str, width: int, indent: str) -> list[str]:
-    if _columns(line) <= width:
+    if _columns(line) <= width or os.name == "nt":
         return [line]
     continuation = " \\"
     *lines, last = _fill(_SHELL_ARGUMENT.findall(line), width - len(continuation), indent + "  ")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
+from casty.base.shell import shell_word
 from casty.network.tls import TLS
 
 
@@ -33,20 +33,6 @@ class Alert(NamedTuple):
 
     def __str__(self) -> str:
         return "\n  ".join([self.text, *self.commands])
-
-
-def shell_word(text: str) -> str:
-    """Quote untrusted text as one word of a POSIX shell, using only printable characters."""
-    if text.isprintable():
-        return shlex.quote(text)
-    # An invisible character must not reach a terminal, but the command needs it. `$'…'` decodes escapes.
-    return "$'" + "".join(map(_escape, text)) + "'"
-
-
-def _escape(character: str) -> str:
-    if character.isprintable() and character not in "\\'!":
-        return character
-    return "".join(f"\\{byte:03o}" for byte in character.encode(errors="surrogatepass"))
 
 
 def command_line(command: str, *arguments: str, options: str) -> str:

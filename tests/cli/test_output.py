@@ -112,12 +112,19 @@ def test_progress_shows_untrusted_text_literally(attack: str) -> None:
         ["  ", "The archive belongs to another cluster. " * 2 + "To take it over, run: "]
     ),
 )
+@pytest.mark.platforms("linux", "darwin", reason="on Windows, commands are not wrapped")
 def test_a_wrapped_command_means_the_same_to_a_shell(arguments: list[str], introduction: str) -> None:
     command = ["casty", "actors", *arguments]
     shown = format_text(introduction + shlex.join(command), Stream())
     pasted = shown[shown.index("casty") :]
     assert shlex.split(pasted.replace(" \\\n", " ")) == command
     assert widest(shown) <= WIDTH
+
+
+@pytest.mark.platforms("win32", reason="PowerShell and cmd.exe continue lines differently")
+def test_a_long_command_stays_on_one_line() -> None:
+    command = "  casty members add " + "node " * WIDTH + "--yes"
+    assert format_text(command, Stream()) == command
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])

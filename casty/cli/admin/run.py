@@ -6,13 +6,13 @@ import argparse
 import asyncio
 import logging
 import os
-import shlex
 import sys
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from casty.base import platform
+from casty.base.shell import shell_word
 from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.erase import erase
@@ -90,9 +90,7 @@ def _options(arguments: argparse.Namespace) -> str:
     """Return the connection options to append to any commands that the output suggests."""
     names = ("seeds", "cluster", "config", "tls_cert", "tls_key", "tls_ca", "node_id")
     given = {name: getattr(arguments, name) for name in names}
-    return "".join(
-        f" --{name.replace('_', '-')} {shlex.quote(value)}" for name, value in given.items() if value
-    )
+    return "".join(f" --{name.replace('_', '-')} {shell_word(value)}" for name, value in given.items() if value)
 
 
 def _client(arguments: argparse.Namespace, settings: Settings, seeds: Sequence[str]) -> DistributedActorSystem:
