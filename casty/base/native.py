@@ -154,6 +154,13 @@ if sys.platform != "win32":
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return math.inf if limit == resource.RLIM_INFINITY else limit
 
+    def raise_descriptor_limit(wanted: int) -> None:
+        """Raise `descriptor_limit` to `wanted` if it is lower, or as far as the hard limit allows."""
+        if descriptor_limit() < wanted:
+            _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+            soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
     def has_exited(pid: int) -> bool:
         """Return whether a process is known to have exited."""
         try:
@@ -414,6 +421,9 @@ else:
 
     def descriptor_limit() -> float:
         return math.inf  # sockets are handles, so they cannot use up the descriptors that files need
+
+    def raise_descriptor_limit(wanted: int) -> None:
+        pass
 
     def has_exited(pid: int) -> bool:
         # `os.kill(pid, 0)` would send Ctrl-C.

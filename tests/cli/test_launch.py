@@ -6,6 +6,8 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
+import sys
 from contextlib import AbstractAsyncContextManager, closing
 from pathlib import Path
 from typing import Any
@@ -227,3 +229,18 @@ async def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> Non
             there.signal(signal.SIGTERM)
             assert await there.wait() == 0
             assert "not liar [CERTIFICATE_MISMATCH, HELLO-9]" in there.log
+
+
+@pytest.mark.extended
+@pytest.mark.platforms("linux", "darwin", reason="Windows has no limit on open files")
+@pytest.mark.parametrize(("soft", "hard", "raised"), [(256, 1024, 1024), (256, 512, 512)])
+def test_a_node_raises_a_low_limit_on_open_files(soft: int, hard: int, raised: int) -> None:
+    script = f"""
+import resource
+from casty.cli.main import main
+resource.setrlimit(resource.RLIMIT_NOFILE, ({soft}, {hard}))
+main(["node", "--exit-on-eof"])
+print(resource.getrlimit(resource.RLIMIT_NOFILE))
+"""
+    output = subprocess.check_output([sys.executable, "-c", script], input="", text=True, timeout=60)
+    assert output.splitlines()[-1] == str((raised, hard))

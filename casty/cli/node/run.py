@@ -14,6 +14,7 @@ from typing import Any
 
 from casty import __version__
 from casty.base import _protocol as p
+from casty.base import native
 from casty.base.logs import logger_of
 from casty.base.platform import seeded
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
@@ -33,6 +34,12 @@ IMPLEMENTATION = f"casty/{__version__}"
 LEADER_SECONDS = 5.0
 """How long to wait for a leader at startup. A member rejoining a live cluster finds one much sooner."""
 
+DESCRIPTORS_MIN = 1024
+"""A lower soft limit on open files is raised to this, because macOS's default of 256 allows only 104 clients.
+
+It is Linux's default, and the most that `select` supports, which the application's libraries may use.
+"""
+
 
 def description() -> dict[str, Any]:
     """Return the description of this implementation that `casty node --describe` prints."""
@@ -50,6 +57,7 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     if arguments.describe:
         print(json.dumps(description()), flush=True)
         return 0
+    native.raise_descriptor_limit(DESCRIPTORS_MIN)
     try:
         settings = process.configure(arguments)
         if settings.app is not None:
