@@ -132,6 +132,79 @@ def argument(text: str) -> str:
         return text
 
 
+if sys.platform != "win32":
+    import select
+
+    def wait_readable(descriptor: int, *, timeout: float) -> bool:
+        """Wait up to `timeout` seconds until a pipe has data or has ended, and return whether it does."""
+        readable, _, _ = select.select([descriptor], [], [], timeout)
+        return bool(readable)
+
+else:
+    import ctypes
+    import io
+    import msvcrt
+    import stat
+    import time
+    from collections.abc import Buffer
+    from ctypes.wintypes import DWORD, HANDLE
+    from typing import override
+
+    _ENABLE_VIRTUAL_TERMINAL_PROCESSING: Final = 4
+    _POLL_SECONDS_MIN: Final = 0.0005
+    _POLL_SECONDS_MAX: Final = 0.05
+
+    _kernel = ctypes.WinDLL("kernel32")
+
+    def wait_readable(descriptor: int, *, timeout: float) -> bool:
+        # `select` takes only sockets, so poll. The backoff keeps a busy pipe fast and a quiet one cheap.
+        handle = HANDLE(msvcrt.get_osfhandle(descriptor))
+        available = DWORD()
+        deadline = time.perf_counter() + timeout
+        delay = _POLL_SECONDS_MIN
+        while _kernel.PeekNamedPipe(handle, None, 0, None, ctypes.byref(available), None):
+            remaining = deadline - time.perf_counter()
+            if available.value or remaining <= 0:
+                return bool(available.value)
+            time.sleep(min(delay, remaining))
+            delay = min(2 * delay, _POLL_SECONDS_MAX)
+        return True  # the pipe has ended, or this is not a pipe
+
+    def _enable_escape_sequences(descriptor: int) -> None:
+        """Make a classic console interpret escape sequences. Other kinds of output are left alone."""
+        handle = HANDLE(msvcrt.get_osfhandle(descriptor))
+        mode = DWORD()
+        if _kernel.GetConsoleMode(handle, ctypes.byref(mode)):
+            _kernel.SetConsoleMode(handle, mode.value | _ENABLE_VIRTUAL_TERMINAL_PROCESSING)
+
+    class _PipeWriter(io.FileIO):
+        """A pipe that raises BrokenPipeError when its reader has gone, which Windows reports as EINVAL."""
+
+        @override
+        def write(self, data: Buffer, /) -> int:
+            try:
+                return super().write(data)
+            except OSError as error:
+                if error.errno == errno.EINVAL:
+                    raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from None
+                raise
+
+    def _adapt_output(stream: io.TextIOWrapper) -> io.TextIOWrapper:
+        """Return a stream for the same console, pipe or file that behaves as it would on POSIX."""
+        _enable_escape_sequences(stream.fileno())
+        if not stat.S_ISFIFO(os.fstat(stream.fileno()).st_mode):
+            return stream
+        stream.flush()
+        pipe = _PipeWriter(stream.fileno(), "w", closefd=False)
+        return io.TextIOWrapper(
+            pipe if stream.write_through else io.BufferedWriter(pipe),
+            stream.encoding,
+            stream.errors,
+            line_buffering=stream.line_buffering,
+            write_through=stream.write_through,
+        )
+
+
 def _prepare() -> None:
     for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         stream: Any = getattr(sys, name)
@@ -139,6 +212,8 @@ def _prepare() -> None:
             setattr(sys, name, _open_null_stream(descriptor))
         elif descriptor and hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="casty.plain")
+            if sys.platform == "win32" and stream is getattr(sys, f"__{name}__"):
+                setattr(sys, name, _adapt_output(stream))
 
 
 def _open_null_stream(descriptor: int) -> Any:

@@ -35,6 +35,7 @@ def open_console(stream: TextIO) -> Console:
         force_terminal=is_live(stream),
         force_interactive=is_live(stream),
         force_jupyter=False,
+        legacy_windows=False,  # `program` has enabled escape sequences
         color_system="standard" if is_coloured(stream=stream) else None,
         markup=False,
         emoji=False,

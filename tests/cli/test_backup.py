@@ -20,6 +20,7 @@ from casty.replicated.store.state_machine import Batch, Store, Writes
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
+from tests.cli.commands import NOT_FOUND
 from tests.cluster.harness import BOUND, append, node
 from tests.log.harness import Lines, Members, Notes
 from tests.support.snapshots import with_data
@@ -68,7 +69,7 @@ def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFix
         ("damaged", "new", "m1", 78, "damaged: not a valid backup: "),
         ("text", "new", "m1", 78, "text: not a valid backup: "),
         ("newer", "new", "m1", 78, "newer: has format 7, and this version of Casty reads formats 5 to 6"),
-        ("missing", "new", "m1", 78, "missing: No such file"),
+        ("missing", "new", "m1", 78, f"missing: {NOT_FOUND}"),
         ("backup", "used", "m1", 78, "used: not empty; expected an empty directory"),
         ("backup", "text", "m1", 78, "text: "),
         ("backup", "new", "m 1", 64, "a node id must be"),
@@ -156,6 +157,7 @@ def test_only_the_directory_of_a_node_is_recovered(tmp_path: Path, capsys: pytes
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
+@pytest.mark.platforms("linux", "darwin", reason="creates a symbolic link, which needs a privilege on Windows")
 def test_a_recovery_follows_a_link_and_refuses_a_mount_point(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +182,7 @@ def test_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:
     assert in_store(tmp_path / "disk")[1] == b"state"
 
 
+@pytest.mark.platforms("linux", "darwin", reason="Windows has no user ids or file modes")
 def test_the_new_files_belong_to_the_owner_of_the_directory(tmp_path: Path) -> None:
     """Root may run the commands for a node that runs as another user. Without root, only the mode is tested."""
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import shutil
 import ssl
+import sys
 from datetime import timedelta
 from pathlib import Path
 
@@ -41,7 +42,9 @@ def test_renewal_and_a_new_authority_keep_all_keys(tmp_path: Path) -> None:
     hosts = "--host 127.0.0.1 {name}.casty.svc"
     assert make(tmp_path, f"--member n1 n2 --client web {hosts}") == 0
     keys = {path: path.read_bytes() for path in tmp_path.rglob("*.key")}
-    assert [path.stat().st_mode & 0o777 for path in keys] == [0o600] * 4
+    assert len(keys) == 4
+    if sys.platform != "win32":  # Windows has no file modes
+        assert {path.stat().st_mode & 0o777 for path in keys} == {0o600}
     assert b"n2.casty.svc" in read_pem((tmp_path / "n2.pem").read_bytes())[0].signed
     meet(tmp_path, "web", "n1")
     assert make(tmp_path, "--new-authority") == 0
@@ -74,7 +77,7 @@ def test_renewal_and_rotation_do_not_revive_a_revoked_key(
     for words in ("--revoke web", "--revoke web", "--new-authority", "--member n1", "--drop-old-authorities"):
         assert make(tmp_path, words) == 0
         assert is_revoked(tmp_path, "stolen"), words
-    assert (tmp_path / "ca.pem").read_text().count("casty-revoked") == 1
+    assert (tmp_path / "ca.pem").read_text(encoding="utf-8").count("casty-revoked") == 1
 
     assert make(tmp_path, "--client other web") == 64
     assert "revoked key; omit web" in capsys.readouterr().err

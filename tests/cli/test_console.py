@@ -6,6 +6,7 @@ import errno
 import io
 import os
 import re
+import subprocess
 import sys
 from contextlib import closing, redirect_stderr, redirect_stdout
 from typing import TextIO
@@ -57,7 +58,7 @@ def test_the_demonstration_draws_as_the_terminal_can(
 def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """A character becomes an ASCII equivalent, the raw byte of a file name, or an escape sequence."""
     raw = io.BytesIO()
-    monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(raw, "ascii", errors="casty.plain"))
+    monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(raw, "ascii", errors="casty.plain", newline="\n"))
     complain("a → b… \udcff ☃")
     assert raw.getvalue() == b"a -> b... \\xff \\u2603\n"
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "utf-8"))
@@ -83,6 +84,7 @@ def broken_pipe() -> TextIO:
 
 
 @pytest.mark.parametrize(("flush", "status"), [(True, 0), (False, 3)], ids=["while running", "at exit"])
+@pytest.mark.platforms("linux", "darwin", reason="on Windows, only the process's original streams are adapted")
 def test_a_broken_pipe_ends_a_program_quietly(flush: bool, status: int) -> None:
     @program
     def main() -> int:
@@ -92,6 +94,19 @@ def test_a_broken_pipe_ends_a_program_quietly(flush: bool, status: int) -> None:
     with broken_pipe() as pipe, redirect_stdout(pipe), redirect_stderr(io.StringIO()) as errors:
         assert main() == status
     assert errors.getvalue() == ""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_a_process_whose_reader_has_gone_exits_quietly(unbuffered: str) -> None:
+    """Windows reports a broken pipe as an invalid argument."""
+    script = "from casty.cli.console import program; program(lambda: print('result' * 10_000))()"
+    environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
+    with broken_pipe() as pipe:
+        done = subprocess.run(
+            [sys.executable, "-c", script], stdout=pipe, stderr=subprocess.PIPE, env=environment, timeout=60
+        )
+    assert (done.returncode, done.stderr) == (0, b"")
 
 
 @pytest.mark.parametrize("flush", [True, False], ids=["while running", "at exit"])

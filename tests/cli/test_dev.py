@@ -25,7 +25,7 @@ from tests.monitoring.test_http import get
 from tests.project.test_docs import blocks
 from tests.support import DOCS
 
-SHOP = blocks((DOCS / "guides" / "application.md").read_text())["application"][0]
+SHOP = blocks((DOCS / "guides" / "application.md").read_text(encoding="utf-8"))["application"][0]
 ASK = """
 import casty, os, shop, sys
 with casty.connect_blocking(os.environ["CASTY_SEEDS"].split(",")) as client:
@@ -253,8 +253,10 @@ def test_a_second_interrupt_kills_a_command_that_does_not_end(shop: Path) -> Non
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE, signal.SIGKILL])
-def test_an_aborted_run_fails_and_leaves_nothing(number: signal.Signals, shop: Path) -> None:
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP", "SIGPIPE", "SIGKILL"])
+@pytest.mark.platforms("linux", "darwin", reason="needs fork and signals")
+def test_an_aborted_run_fails_and_leaves_nothing(name: str, shop: Path) -> None:
+    number = signal.Signals[name]
     shop.with_name("family.py").write_text(FAMILY)
     with dev("--run", "python family.py") as run:
         # Python discards a signal that reaches a forked child before `os.fork` has returned there.

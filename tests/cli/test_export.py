@@ -10,6 +10,7 @@ import os
 import signal
 import sqlite3
 import stat
+import sys
 import tempfile
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
@@ -36,6 +37,7 @@ from casty.replicated.store.state_machine import REVISION_BYTES, TIME_BYTES
 from casty.values.packing import pack, pack_values
 from casty.values.registry import TypeRegistry
 from casty.values.value_codec import CodecMode, ValueCodec
+from tests.cli.commands import NOT_FOUND
 from tests.cli.test_backup import backup_of
 from tests.support import ROOT, SEEDS_FACTOR
 from tests.wire.nodes import Ref
@@ -530,7 +532,7 @@ def test_an_invalid_record_fails_the_export(
 def test_a_missing_or_damaged_backup_leaves_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """[ACTOR-123]"""
     assert export(tmp_path) == 78
-    assert "backup: No such file" in capsys.readouterr().err
+    assert f"backup: {NOT_FOUND}" in capsys.readouterr().err
     write_backup(tmp_path, ONE_CART)
     backup = tmp_path / "backup"
     backup.write_bytes(backup.read_bytes().replace(b"tea", b"tee"))
@@ -577,7 +579,10 @@ def test_an_interrupted_export_leaves_nothing(
 def test_a_name_that_is_taken_is_refused(name: str, tmp_path: Path) -> None:
     """[ACTOR-123] Even a dangling symbolic link counts, and so does the journal of an earlier database."""
     write_backup(tmp_path, ONE_CART)
-    (tmp_path / name).symlink_to("elsewhere")
+    if sys.platform == "win32":  # a symbolic link needs a privilege
+        (tmp_path / name).touch()
+    else:
+        (tmp_path / name).symlink_to("elsewhere")
     assert export(tmp_path) == 64
     assert file_names(tmp_path) == ["backup", name]
 
@@ -587,10 +592,11 @@ def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypat
     write_backup(tmp_path, ONE_CART)
     during_export(monkeypatch, lambda: (tmp_path / "db").write_text("precious"))
     assert export(tmp_path) == 64
-    assert (tmp_path / "db").read_text() == "precious"
+    assert (tmp_path / "db").read_text(encoding="utf-8") == "precious"
     assert file_names(tmp_path) == ["backup", "db"]
 
 
+@pytest.mark.platforms("linux", "darwin", reason="Windows has no file modes")
 def test_only_the_owner_can_ever_read_the_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-123]"""
     modes: dict[str, int] = {}

@@ -98,7 +98,7 @@ def test_an_unknown_op_in_the_log_is_refused() -> None:
         _apply(KeyValue(), "fly")
 
 
-VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "kv.json").read_text())["vectors"]
+VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "kv.json").read_text(encoding="utf-8"))["vectors"]
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=id_of)

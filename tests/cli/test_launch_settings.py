@@ -6,6 +6,7 @@ import inspect
 import json
 import os
 import re
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,8 @@ from tests.cluster.harness import node
 from tests.network.inside import node_of
 
 NOBODY = 65534
+IS_WINDOWS = sys.platform == "win32"
+"""Windows has other messages for errors, in the user's language."""
 
 BAD: dict[str, tuple[list[str], str]] = {
     "size 0": (
@@ -39,7 +42,7 @@ BAD: dict[str, tuple[list[str], str]] = {
     "port below 0": (["CF_PORT=-1"], "CF_PORT must be a whole number from 0 to 65535, not -1"),
     "no such interface": (
         ["--host", "203.0.113.1", "--insecure"],
-        "cannot listen on 203.0.113.1:0: cannot assign",
+        "cannot listen on 203.0.113.1:0: " + ("" if IS_WINDOWS else "cannot assign"),
     ),
     "no such host": (["--host", "a b", "--insecure"], "cannot listen on a b:0: "),
     "no host name": (["CF_HOST=" + "a" * 70, "--insecure"], "cannot listen on aaa"),
@@ -109,7 +112,10 @@ BAD: dict[str, tuple[list[str], str]] = {
     "check of names": (["CF_TLS_CHECK_NODE_ID=yes"], "CF_TLS_CHECK_NODE_ID must be 0 or 1, not 'yes'"),
     "end of file": (["CF_EXIT_ON_EOF=yes"], "CF_EXIT_ON_EOF must be 0 or 1, not 'yes'"),
     "no file": (["--config", "{}/none"], "{}/none must be a readable file: No such file"),
-    "a directory for a file": (["CF_CONFIG={}"], "{} must be a readable file: Is a directory"),
+    "a directory for a file": (
+        ["CF_CONFIG={}"],
+        "{} must be a readable file: " + ("" if IS_WINDOWS else "Is a directory"),
+    ),
 }
 
 BAD_FILES: dict[str, tuple[bytes | object, str]] = {
@@ -161,9 +167,12 @@ def test_an_invalid_value_is_named_with_its_source(
 ) -> None:
     """[LAUNCH-1] The node exits with status 64, and prints one line without a traceback."""
     place = str(tmp_path)
-    status, line = outcome([each.replace("{}", place) for each in arguments], monkeypatch, capsys)
+    words, *arguments = (
+        each.replace("{}/", place + os.sep).replace("{}", place) for each in (words, *arguments)
+    )
+    status, line = outcome(arguments, monkeypatch, capsys)
     assert status == EXIT_USAGE
-    assert words.replace("{}", place) in line
+    assert words in line
 
 
 @pytest.mark.parametrize(("content", "words"), BAD_FILES.values(), ids=BAD_FILES)
@@ -187,7 +196,7 @@ def test_an_invalid_file_is_named_with_the_position_in_it(
     [
         ("{}/file", "{}/file: "),
         ("{}/file/below", "{}/file/below: "),
-        ("{}/" + "x" * 300, "File name too long"),
+        ("{}/" + "x" * 300, "x" * 300 if IS_WINDOWS else "File name too long"),
         ("/dev/null/below", "/dev/null/below: "),
         ("/proc/self/below", "/proc/self/below: "),
     ],
@@ -205,9 +214,10 @@ def test_an_unusable_directory_is_named(
     place = str(tmp_path)
     status, line = outcome(["--persistence-dir", data_dir.replace("{}", place)], monkeypatch, capsys)
     assert status == EXIT_CONFIG
-    assert words.replace("{}", place) in line
+    assert words.replace("{}", place).replace("/", os.sep) in line
 
 
+@pytest.mark.platforms("linux", "darwin", reason="Windows has no user ids or file modes")
 def test_a_directory_of_another_user_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

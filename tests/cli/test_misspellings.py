@@ -135,7 +135,7 @@ def test_kubernetes_the_suite_and_the_tools_cause_no_warning(tmp_path: Path) -> 
             f"{service}_PORT_8001_TCP_PORT": "8001",
         }
     Launch(node_id="n1", data_dir="").write(tmp_path / "suite.json")
-    file = json.loads((tmp_path / "suite.json").read_text())
+    file = json.loads((tmp_path / "suite.json").read_text(encoding="utf-8"))
     settings, warnings = resolve(tmp_path, file | {"port": 7}, environment)
     assert (settings.port, warnings) == (7, [])
 

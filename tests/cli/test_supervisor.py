@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -14,6 +15,21 @@ from casty.cli import supervisor
 from casty.cli.child import Child
 
 pytestmark = pytest.mark.extended
+posix_only = pytest.mark.platforms("linux", "darwin", reason="runs a shell script and sends it signals")
+
+# The descendant outlives the command, prints a line when it is asked to stop, and stops only if told to.
+DESCENDANT = """
+import os, signal, sys, time
+def stop(*_):
+    os.write(1, "stopping \\N{SNOWMAN}\\n".encode())
+    if sys.argv[1] == "obeys":
+        os._exit(0)
+signal.signal(getattr(signal, "SIGBREAK", signal.SIGTERM), stop)
+print("running \\N{SNOWMAN}")
+for _ in range(1200):
+    time.sleep(0.1)
+"""
+PARENT = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', *sys.argv[1:]]); sys.exit(3)"
 
 
 def supervised(script: str) -> subprocess.Popen[bytes]:
@@ -39,16 +55,19 @@ def finish(process: subprocess.Popen[bytes], request: bytes = b"") -> int:
     return int(status)
 
 
+@posix_only
 def test_losing_the_parent_terminates_the_whole_tree() -> None:
     with supervised("sleep 120 & echo ready; read line") as process:
         assert finish(process) == -signal.SIGTERM
 
 
+@posix_only
 def test_a_tree_that_ignores_sigterm_can_be_killed() -> None:
     with supervised("trap '' TERM; sleep 120 & echo ready; read line") as process:
         assert finish(process, bytes([signal.SIGTERM, signal.SIGKILL])) == -signal.SIGKILL
 
 
+@posix_only
 def test_an_aborted_command_is_not_reported_as_successful() -> None:
     with supervised("trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done") as process:
         process.send_signal(signal.SIGHUP)
@@ -57,16 +76,36 @@ def test_an_aborted_command_is_not_reported_as_successful() -> None:
 
 
 @pytest.mark.real_time
+@pytest.mark.processes
 async def test_a_missing_program_is_reported() -> None:
-    with pytest.raises(OSError, match=r"/no/such/program failed to start: .*No such file"):
+    with pytest.raises(OSError, match=r"/no/such/program failed to start: .*(No such file|WinError 2)"):
         await Child.start(["/no/such/program"], {}, print)
 
 
 @pytest.mark.real_time
+@pytest.mark.processes
 async def test_an_unterminated_last_line_is_shown() -> None:
     lines: list[str] = []
-    child = await Child.start(["/bin/sh", "-c", "echo first; printf last >&2; exit 3"], {}, lines.append)
+    script = "import sys; print('first'); sys.stderr.write('last'); sys.exit(3)"
+    child = await Child.start([sys.executable, "-c", script], {}, lines.append)
     assert await child.ended == 3
     await child.end()
     assert await child.ready is None
     assert lines == ["first", "last"]
+
+
+@pytest.mark.real_time
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize("behavior", ["obeys", "ignores"])
+async def test_a_descendant_runs_until_the_tree_is_stopped(behavior: str) -> None:
+    lines = asyncio.Queue[str]()
+    child = await Child.start([sys.executable, "-c", PARENT, DESCENDANT, behavior], {}, lines.put_nowait)
+    try:
+        assert await child.ended == 3
+        assert await lines.get() == "running \N{SNOWMAN}"
+        child.send(signal.SIGTERM)
+        assert await lines.get() == "stopping \N{SNOWMAN}"
+    finally:
+        async with asyncio.timeout(supervisor.STOP_SECONDS - 1):
+            await child.end(signal.SIGTERM if behavior == "obeys" else supervisor.SIGKILL)

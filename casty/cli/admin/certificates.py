@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from casty.base import native
 from casty.base.addresses import has_key, is_reserved
 from casty.base.node_ids import NODE_ID_FORM, is_node_id
 from casty.cli.admin import revocation
@@ -283,4 +284,4 @@ def _write(path: Path, pem: bytes) -> None:
     if path.exists() and b"PRIVATE KEY" in path.read_bytes():
         raise ValueError(f"{path} holds a private key, which is never overwritten; move the file away")
     path.with_suffix(".new").write_bytes(pem)
-    path.with_suffix(".new").replace(path)
+    native.rename(path.with_suffix(".new"), path)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from casty.archive.bucket import open_bucket
+from casty.base import native
 from casty.base.disk import Disk
 from casty.base.platform import absolute
 from casty.cli.admin.archives import describe_position, parse_target
@@ -108,7 +109,7 @@ def _new_database(path: Path) -> Generator[sqlite3.Connection]:
                 database.execute("BEGIN")
                 yield database
                 database.execute("COMMIT")
-            os.fsync(file.fileno())
+            native.sync(file.fileno())
         _publish(unfinished, path)
     except (OSError, sqlite3.Error) as error:
         reason = error.strerror if isinstance(error, OSError) and error.strerror else error
@@ -128,7 +129,7 @@ def _publish(unfinished: Path, path: Path) -> None:
     except FileExistsError:
         raise _name_taken(str(path)) from None
     try:
-        unfinished.unlink()
+        native.unlink(unfinished)
         Disk().sync_directory(path.parent)
     except BaseException:
         path.unlink()

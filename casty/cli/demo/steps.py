@@ -23,7 +23,9 @@ from casty.cli.demo.load import MAIL_FAILURES, Load
 from casty.cli.demo.view import LiveView, Row, View, open_view
 from casty.cli.dev.cluster import CommandError, LocalCluster, LocalNode
 from casty.cli.exit_status import EXIT_USAGE
+from casty.cli.node import event_loop, signals
 from casty.cli.output import say
+from casty.cli.supervisor import SIGKILL
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import CastyError
 
@@ -77,7 +79,8 @@ def run_demo(arguments: argparse.Namespace) -> int:
 async def _run(folder: Path, view: View) -> str:
     task = asyncio.current_task()
     assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    for number in signals.TERMINATION:
+        event_loop.add_signal_handler(number, task.cancel)
     cluster = LocalCluster(APP, folder, partial(_log, folder), flags=FLAGS)
     try:
         first, *others = cluster.nodes
@@ -171,7 +174,7 @@ class _Demo:
         node = self._nodes[victim]
         await self._load.count()
         open_jobs = self._load.open_receipts
-        await self._end(node, signal.SIGKILL)
+        await self._end(node, SIGKILL)
         before = len(self._load.acknowledged)
         self._view.event(
             f"leader {victim} killed (SIGKILL, process {node.pid}) with {open_jobs} jobs open", "bad"
@@ -203,7 +206,7 @@ class _Demo:
     async def _lose_machine(self, new: str) -> None:
         """Destroy a node and its data, and replace it with a new node."""
         lost = next(node for node in self._cluster.nodes if node.name != self._leader())
-        await self._end(lost, signal.SIGKILL)
+        await self._end(lost, SIGKILL)
         await asyncio.to_thread(shutil.rmtree, self._folder / lost.name)
         self._view.event(f"the machine of {lost.name} is permanently lost: its disk is deleted", "bad")
         await self._start_new([new])
@@ -231,7 +234,7 @@ class _Demo:
         self._cluster.nodes += nodes
         await _start(self._cluster, nodes, self._folder, self._view)
 
-    async def _end(self, node: LocalNode, number: signal.Signals) -> None:
+    async def _end(self, node: LocalNode, number: int) -> None:
         await self._cluster.end(node, number)
         self._statuses.pop(node.name, None)
 

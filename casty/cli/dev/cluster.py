@@ -20,6 +20,7 @@ from casty.base.platform import CHECKS
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
 from casty.cli.dev import breakpoints
+from casty.cli.supervisor import SIGKILL
 
 SIZE: Final = 3
 """The smallest cluster that survives the loss of a node."""
@@ -129,7 +130,7 @@ class LocalCluster:
             case ["kill" | "stop" as verb, *names]:
                 for node in self._named(names) or [await self.leader()]:
                     if verb == "kill":
-                        await self.end(node, signal.SIGKILL)
+                        await self.end(node, SIGKILL)
                     else:
                         await self.end(node, signal.SIGTERM)
             case ["start", *names]:
@@ -272,7 +273,7 @@ class LocalCluster:
                     self._show("dev", "there is no leader")
                 known = node
 
-    async def end(self, node: LocalNode, number: signal.Signals) -> None:
+    async def end(self, node: LocalNode, number: int) -> None:
         """Signal a node and wait for it to exit. Raises CommandError if it is not running."""
         if node.child is None or not node.runs:
             raise CommandError(f"{node.name} is not running")

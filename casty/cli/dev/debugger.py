@@ -77,4 +77,5 @@ def add_signal_handler(number: signal.Signals, callback: Callable[[], None], sta
             )
 
     signal.signal(number, handle)
-    os.register_at_fork(after_in_child=lambda: signal.signal(number, signal.SIG_DFL))
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=lambda: signal.signal(number, signal.SIG_DFL))

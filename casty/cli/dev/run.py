@@ -32,9 +32,11 @@ from casty.cli.dev.cluster import (
 )
 from casty.cli.dev.in_process import InProcessNode
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
+from casty.cli.node import event_loop, signals
 from casty.cli.node.application import SetupError, checked_name
 from casty.cli.node.settings import SETTINGS
 from casty.cli.output import format_text, warn
+from casty.cli.supervisor import SIGKILL
 from casty.storage.directory import is_data_directory
 
 COLORS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
@@ -53,6 +55,8 @@ _OWN_SETTINGS: Final = {
 }
 """Settings that `casty dev` passes to every node, overriding their environment variables."""
 _DATE: Final = re.compile(r"^\d{4}-\d\d-\d\d (?=\d\d:)")
+_SIGPIPE: Final = 13
+"""The number of SIGPIPE, which the module `signal` lacks on Windows."""
 
 
 def run_dev(arguments: argparse.Namespace) -> int:
@@ -76,8 +80,9 @@ def run_dev(arguments: argparse.Namespace) -> int:
     except ValueError as error:
         _report(error)
         return EXIT_USAGE
-    for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a background job
-        signal.signal(number, signal.SIG_IGN)
+    if sys.platform != "win32":
+        for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a background job
+            signal.signal(number, signal.SIG_IGN)
     with temporary_folder("casty-dev-") as folder:
         kind: type[_Run] = _Run
         if arguments.nodes == 1:
@@ -120,19 +125,23 @@ def _report(error: BaseException) -> None:
 
 def _split_command(text: str) -> list[str]:
     """Split a `--run` command into arguments, preferring programs from the current Python environment."""
-    words = shlex.split(text)
+    lexer = shlex.shlex(text, posix=True)
+    lexer.whitespace_split = True
+    lexer.commenters = ""
+    if sys.platform == "win32":
+        lexer.escape = ""  # a backslash separates directories
+    words = list(lexer)
     if not words:
         raise ValueError("--run needs a command")
-    beside = Path(sys.executable).parent / words[0]
-    if words[0] == "python":
-        first = sys.executable
-    elif beside.is_file():
-        first = str(beside)
-    else:
-        first = words[0]
-    if shutil.which(first) is None:
-        raise ValueError(f"--run cannot find program {words[0]!r}; for variables or pipes, use sh -c '...'")
-    return [first, *words[1:]]
+    name, *arguments = words
+    if name == "python":
+        return [sys.executable, *arguments]
+    # On Windows, `which` also supplies the extension, as in `npm.cmd`.
+    program = shutil.which(str(Path(sys.executable).parent / name)) or shutil.which(name)
+    if program is None:
+        shell = "cmd /c" if sys.platform == "win32" else "sh -c"
+        raise ValueError(f"--run cannot find program {name!r}; for variables or pipes, use {shell} '...'")
+    return [program, *arguments]
 
 
 class _Run:
@@ -167,12 +176,12 @@ class _Run:
             for each in lines:
                 print(label, each, flush=True)
         except OSError:  # the reader has gone
-            self._abort(signal.SIGPIPE)
+            self._abort(_SIGPIPE)
 
-    def _abort(self, number: signal.Signals) -> None:
+    def _abort(self, number: int) -> None:
         self._finish(self._status_after(number))
 
-    def _status_after(self, number: signal.Signals) -> int:
+    def _status_after(self, number: int) -> int:
         """Return the exit status to use after a signal.
 
         With `--run`, the status is nonzero so that scripts can detect the interruption.
@@ -188,7 +197,7 @@ class _Run:
         if self._is_stopping:
             for child in (*self._children, *(node.child for node in self._cluster.nodes)):
                 if child is not None:
-                    child.send(signal.SIGKILL)
+                    child.send(SIGKILL)
         self._abort(signal.SIGINT)
 
     async def main(self, commands: list[list[str]]) -> int:
@@ -196,8 +205,9 @@ class _Run:
         status: asyncio.Future[int] = loop.create_future()
         self._status = status
         self._on_signal(signal.SIGINT, self._interrupt)
-        self._on_signal(signal.SIGTERM, partial(self._abort, signal.SIGTERM))
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under `nohup`
+        for number in signals.TERMINATION:
+            self._on_signal(number, partial(self._abort, number))
+        if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under `nohup`
             self._on_signal(signal.SIGHUP, partial(self._abort, signal.SIGHUP))
         self._show_inherited_settings()
         work = asyncio.create_task(self._work(commands))
@@ -214,7 +224,7 @@ class _Run:
                 work.result()
 
     def _on_signal(self, number: signal.Signals, callback: Callable[[], None]) -> None:
-        asyncio.get_running_loop().add_signal_handler(number, callback)
+        event_loop.add_signal_handler(number, callback)
 
     async def _stop_nodes(self) -> None:
         await self._cluster.stop()

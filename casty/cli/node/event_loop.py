@@ -6,6 +6,8 @@ This applies only to the command line. An embedded system runs on its host progr
 from __future__ import annotations
 
 import asyncio
+import signal
+import sys
 from collections.abc import Callable, Coroutine
 from contextlib import closing
 from importlib import import_module
@@ -55,6 +57,20 @@ async def _cancel_other_tasks() -> None:
             logger.warning("exiting without waiting for tasks that ignored cancellation: %s", pending)
     await loop.shutdown_asyncgens()
     await loop.shutdown_default_executor()
+
+
+def add_signal_handler(number: signal.Signals, callback: Callable[[], object]) -> None:
+    """Call `callback` on the running loop after each signal. The loop's own method fails on Windows."""
+    loop = asyncio.get_running_loop()
+
+    def handle(*_: object) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(callback)
+
+    if sys.platform == "win32":
+        signal.signal(number, handle)
+    else:
+        loop.add_signal_handler(number, callback)
 
 
 def name_of(loop: asyncio.AbstractEventLoop) -> str:

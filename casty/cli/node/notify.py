@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -17,7 +18,7 @@ logger = logger_of(__name__)
 def notify(text: str) -> None:
     """Send a notification to systemd without blocking. Failures are only logged."""
     path = os.environ.get("NOTIFY_SOCKET")
-    if path:
+    if sys.platform != "win32" and path:
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
                 sender.setblocking(False)

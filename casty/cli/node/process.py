@@ -15,6 +15,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from casty.base.logs import logger_of
+from casty.base.threads import run_in_thread
+from casty.cli.console import wait_readable
 from casty.cli.node import event_loop, signals
 from casty.cli.node.application import is_inside_setup
 from casty.cli.node.settings import Settings, Sources
@@ -94,9 +96,20 @@ def _watch_standard_input(loop: asyncio.AbstractEventLoop, request_stop: Callabl
     """Request shutdown at EOF on standard input, so that the process does not outlive its launcher."""
     try:
         descriptor = sys.stdin.fileno()
-        loop.add_reader(descriptor, _read, descriptor, loop, request_stop)
+        if sys.platform == "win32":  # its event loops can wait for neither a console nor an anonymous pipe
+            run_in_thread(_read_until_eof, descriptor).add_done_callback(lambda _: request_stop())
+        else:
+            loop.add_reader(descriptor, _read, descriptor, loop, request_stop)
     except (AttributeError, OSError, ValueError):  # closed, or a file, which ends at once
         loop.call_soon(request_stop)
+
+
+def _read_until_eof(descriptor: int) -> None:
+    # On Windows, a read that blocks on a pipe also blocks the startup of any subprocess that inherits it.
+    with contextlib.suppress(OSError):
+        while True:
+            if wait_readable(descriptor, timeout=60) and not os.read(descriptor, 4096):
+                return
 
 
 def _read(descriptor: int, loop: asyncio.AbstractEventLoop, request_stop: Callable[[], None]) -> None:

@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-NUMBERS = (signal.SIGTERM, signal.SIGINT)
+TERMINATION = tuple(number for number in signal.Signals if number.name in ("SIGTERM", "SIGBREAK"))
+"""The signals that request a graceful shutdown. On Windows, another process can send only Ctrl-Break."""
+
+NUMBERS = (*TERMINATION, signal.SIGINT)
 
 
 def exit_on_signal() -> None:
@@ -74,4 +78,5 @@ def _restore_default_handlers() -> None:
                 signal.signal(number, signal.SIG_DFL)
 
 
-os.register_at_fork(after_in_child=_restore_default_handlers)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_restore_default_handlers)
