@@ -20,7 +20,7 @@ _FOLDER = Path(__file__).resolve().parents[2] / "spec" / "vectors"
 def _vectors(result: str) -> list[Vector]:
     files = sorted((_FOLDER / result).glob("*.json"))
     assert files, f"no vectors in {_FOLDER / result}"
-    return [vector for file in files for vector in json.loads(file.read_text())["vectors"]]
+    return [vector for file in files for vector in json.loads(file.read_text(encoding="utf-8"))["vectors"]]
 
 
 VALID = _vectors("valid")

@@ -147,6 +147,8 @@ class Endpoint(asyncio.Protocol):
         If a node sends ERROR and closes, the proxy's next write may fail before that frame is read. asyncio
         would discard the frame, although it explains what went wrong.
         """
+        if os.name == "nt":  # a reset discards received data there, and a socket is not a file descriptor
+            return
         assert self._transport is not None
         handle = self._transport.get_extra_info("socket").fileno()
         total = 0

@@ -35,6 +35,7 @@ def vote_twice(script: Script, voter: str, *candidates: str) -> None:
         script.grant(script.ask_vote(candidate, voter, 2, (1, 1)))
 
 
+@pytest.mark.platforms("linux", "darwin", reason="runs the conformance suite")
 def test_capture_of_a_passed_case_has_no_violation(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Scripted peers, malformed frames and tampered disks are not held against the nodes."""
     script = formed(3, "n2")
@@ -51,6 +52,7 @@ def test_capture_of_a_passed_case_has_no_violation(tmp_path: Path, capsys: pytes
 
 
 @pytest.mark.parametrize("artifact", ["wire.jsonl", "wire.pcap"])
+@pytest.mark.platforms("linux", "darwin", reason="runs the conformance suite")
 def test_report_and_wire_dump_blame_the_same_frames(
     artifact: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

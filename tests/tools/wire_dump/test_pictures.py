@@ -65,7 +65,7 @@ def test_frames_that_are_not_drawn_still_change_the_roles(tmp_path: Path) -> Non
 
     def drawn(*options: str) -> str:
         assert main(["graph", str(TRACE), "-o", str(tmp_path / "part.svg"), *options]) == 0
-        return (tmp_path / "part.svg").read_text()
+        return (tmp_path / "part.svg").read_text(encoding="utf-8")
 
     votes = drawn("-f", "type in (RV, VR)")
     assert "leader of term 1" in votes and "leader of term 2" in votes and "killed" in votes
@@ -154,13 +154,13 @@ def test_the_command_writes_both_forms(tmp_path: Path) -> None:
     """`graph` picks SVG or HTML by the file's extension, and both support a dark color scheme."""
     for name in ("a.svg", "a.html"):
         assert main(["graph", str(TRACE), "-o", str(tmp_path / name), "--title", "T"]) == 0
-        assert "prefers-color-scheme:dark" in (tmp_path / name).read_text()
-    assert "position:sticky" in (tmp_path / "a.html").read_text()
+        assert "prefers-color-scheme:dark" in (tmp_path / name).read_text(encoding="utf-8")
+    assert "position:sticky" in (tmp_path / "a.html").read_text(encoding="utf-8")
 
 
 def test_the_readme_s_picture_is_one_of_ours() -> None:
     """The README's diagram shows two elections and a crash in 25 to 45 messages."""
-    drawn = (DOCS / "figures" / "failover.svg").read_text()
+    drawn = (DOCS / "figures" / "failover.svg").read_text(encoding="utf-8")
     ElementTree.fromstring(drawn)
     assert drawn.count("leader of term") == 2 and "killed" in drawn
     assert 25 <= drawn.count('class="msg"') <= 45

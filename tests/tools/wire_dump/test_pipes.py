@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from conformance.console import wait_readable
 from tests.support import ROOT
 from tests.tools.wire_dump.packets import Packet, TcpBuilder, enhanced, frames, interface, pcap, section
 from tests.tools.wire_dump.samples import heartbeat, hello
@@ -39,15 +40,13 @@ class VirtualPipe(io.FileIO):
         self.now = 0.0
         self._writes = deque(writes)
 
-    def select(self, *arguments: object) -> tuple[list[object], list[object], list[object]]:
-        timeout = arguments[-1]
-        assert isinstance(timeout, float)
+    def wait_readable(self, descriptor: int, *, timeout: float) -> bool:
         arrival = self._writes[0][0]
         if arrival > self.now + timeout:
             self.now += timeout
-            return [], [], []
+            return False
         self.now = max(self.now, arrival)
-        return [self], [], []
+        return True
 
     def read(self, size: int | None = -1, /) -> bytes:
         return self._writes.popleft()[1]
@@ -65,7 +64,7 @@ def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
 
     def read(writes: list[tuple[float, bytes]]) -> dict[bytes, float]:
         file = VirtualPipe([*writes, (10.0, b"")])
-        monkeypatch.setattr(pipe, "select", file)
+        monkeypatch.setattr(pipe, "wait_readable", file.wait_readable)
         monkeypatch.setattr(pipe, "monotonic", lambda: file.now)
         data = Input(pipe.Pipe(file))
         try:
@@ -120,6 +119,7 @@ def test_each_missing_packet_has_time_to_be_retransmitted(watch: Watch) -> None:
     assert watch(writes)[retransmitted] == pytest.approx(0.75)
 
 
+@pytest.mark.platforms("linux", "darwin", reason="needs a FIFO in the file system")
 def test_short_snap_length_is_named_while_the_pipe_is_open(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -132,6 +132,19 @@ def test_short_snap_length_is_named_while_the_pipe_is_open(
             assert capsys.readouterr().err.count("the snap length of 60 bytes") == 1
 
 
+def test_a_real_pipe_is_readable_once_it_has_data_or_has_ended() -> None:
+    reading, writing = os.pipe()
+    with io.FileIO(reading) as reader:
+        assert pipe.is_pipe(reader)
+        with io.FileIO(writing, "w") as writer:
+            assert not wait_readable(reading, timeout=0)
+            writer.write(b"a")
+            assert wait_readable(reading, timeout=60)
+            assert reader.read(100) == b"a"
+        assert wait_readable(reading, timeout=60)
+        assert reader.read(100) == b""
+
+
 @pytest.fixture
 def default_sigint() -> Iterator[None]:
     """Install Python's SIGINT handler, which a test run that was started in the background lacks."""
@@ -141,6 +154,7 @@ def default_sigint() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("default_sigint")
+@pytest.mark.platforms("linux", "darwin", reason="needs a FIFO in the file system")
 def test_ctrl_c_yields_pending_frames_before_it_interrupts(tmp_path: Path) -> None:
     """Both the frames that wait behind a gap and those that are still in the pipe are yielded."""
     path = tmp_path / "fifo"
@@ -163,6 +177,7 @@ def test_ctrl_c_yields_pending_frames_before_it_interrupts(tmp_path: Path) -> No
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("default_sigint")
+@pytest.mark.platforms("linux", "darwin", reason="sends SIGINT to a process")
 def test_check_reports_to_a_pipe_at_once_and_prints_its_summary_on_ctrl_c() -> None:
     command = [sys.executable, str(ROOT / "tools" / "wire-dump"), "check", "-"]
     environment = os.environ | {"PYTHONUNBUFFERED": ""}

@@ -12,7 +12,7 @@ import pytest
 from tests.support import ROOT
 from wire_dump.arguments import COMMANDS
 
-PAGE = (ROOT / "tools" / "wire_dump" / "README.md").read_text()
+PAGE = (ROOT / "tools" / "wire_dump" / "README.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"```console\n(.*?)```", PAGE, re.DOTALL)
 EXAMPLES = [
     (found[1], found[2]) for block in BLOCKS for found in re.finditer(r"\$ (.*)\n((?:(?!\$ ).*\n)*)", block)
@@ -20,6 +20,7 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize(("command", "output"), EXAMPLES, ids=[command for command, _ in EXAMPLES])
+@pytest.mark.platforms("linux", "darwin", reason="the examples are for a POSIX shell")
 def test_every_example_prints_the_output_on_the_page(command: str, output: str) -> None:
     """Each example is run in a shell from the root of the checkout."""
     tool = f"{shlex.quote(sys.executable)} tools/wire-dump"

@@ -144,7 +144,7 @@ async def test_the_batches_of_a_leader_are_readable(cluster: Cluster, monkeypatc
 
 
 def batch_of(id: str) -> bytes:
-    vectors = json.loads((ROOT / "spec" / "vectors" / "replicas.json").read_text())["vectors"]
+    vectors = json.loads((ROOT / "spec" / "vectors" / "replicas.json").read_text(encoding="utf-8"))["vectors"]
     [vector] = [each for each in vectors if each["id"] == id]
     return bytes.fromhex(vector["entries"][0]["data"])
 

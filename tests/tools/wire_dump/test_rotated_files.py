@@ -48,7 +48,9 @@ def test_graph_and_replay_read_rotated_files(tool: Tool, tmp_path: Path) -> None
     files = rotated(tmp_path, conversation())
     tool("graph", pcap(conversation()), "-o", tmp_path / "whole.svg")
     tool("graph", *files, "-o", tmp_path / "rotated.svg")
-    assert (tmp_path / "rotated.svg").read_text() == (tmp_path / "whole.svg").read_text()
+    assert (tmp_path / "rotated.svg").read_text(encoding="utf-8") == (tmp_path / "whole.svg").read_text(
+        encoding="utf-8"
+    )
     assert "the senders are: n1, n2" in tool("replay", *files, "--from", "n9", "--to", "127.0.0.1:1").err
 
 

@@ -18,7 +18,7 @@ TEXT_FIELDS = ("node", "mark", "text", "dialler", "listener", "lane", "from", "t
 
 def hostile_trace() -> bytes:
     """Return a trace with control characters in every text field, and at the start of strings in its frames."""
-    header, *lines = TRACE.read_text().splitlines()
+    header, *lines = TRACE.read_text(encoding="utf-8").splitlines()
     records = [json.loads(line) for line in lines[:60]]
     last = {"t": records[-1]["t"], "conn": 4, "from": "n1"}
     records.append(last | {"event": "raw", "to": "n3", "bytes": b"\x1b[2J".hex(), "problem": "junk"})

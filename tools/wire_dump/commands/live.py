@@ -45,7 +45,8 @@ def live(parsed: argparse.Namespace) -> int:
     with ExitStack() as stack:
         tap = Tap(parsed, stack)
         try:
-            return asyncio.run(_relay(routes, tap))
+            # The default loop on Windows sends a FIN before it aborts a connection, so it cannot relay a RST.
+            return asyncio.run(_relay(routes, tap), loop_factory=asyncio.SelectorEventLoop)
         except OSError as error:
             complain(f"wire-dump: cannot listen: {error}")
             return EXIT_UNAVAILABLE
@@ -66,11 +67,24 @@ def _route(text: str) -> tuple[str, str]:
     return listen, target
 
 
-async def _relay(routes: Sequence[tuple[str, str]], tap: Tap) -> int:
+def _stop_on_signal(done: asyncio.Event) -> None:
     loop = asyncio.get_running_loop()
+
+    def handle(*_: object) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(done.set)
+
+    if sys.platform == "win32":  # its event loops do not handle signals
+        for number in (signal.SIGINT, signal.SIGBREAK):
+            signal.signal(number, handle)
+    else:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, done.set)
+
+
+async def _relay(routes: Sequence[tuple[str, str]], tap: Tap) -> int:
     tap.done = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, tap.done.set)
+    _stop_on_signal(tap.done)
     relays = [Relay(tap, target, target) for _, target in routes]
     try:
         for (listen, target), relay in zip(routes, relays, strict=True):

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import io
 import os
-import select
 import signal
 import stat
 import threading
 from time import monotonic
 from typing import Final
+
+from conformance.console import wait_readable
 
 TICK_SECONDS: Final = 0.1
 
@@ -28,7 +29,7 @@ class Tick:
 
 def is_pipe(file: object) -> bool:
     """Return whether `file` is a pipe or socket that `Pipe` can wait for."""
-    if os.name != "posix" or not isinstance(file, io.FileIO):
+    if not isinstance(file, io.FileIO):
         return False
     mode = os.fstat(file.fileno()).st_mode
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
@@ -82,8 +83,7 @@ class Pipe:
         self._file.close()
 
     def _is_readable(self, *, timeout: float) -> bool:
-        readable, _, _ = select.select([self._file], [], [], timeout)
-        return bool(readable)
+        return wait_readable(self._file.fileno(), timeout=timeout)
 
     def _on_sigint(self, *_: object) -> None:
         self.is_interrupted = True
