@@ -18,6 +18,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import socket
 import struct
 import sys
 import threading
@@ -25,7 +26,6 @@ from collections.abc import Callable
 from importlib import import_module
 from importlib.abc import InspectLoader
 from importlib.util import find_spec
-from socket import MSG_WAITALL, recv_fds, socket
 from types import ModuleType
 
 MESSAGE = struct.Struct("!Bi")
@@ -50,7 +50,7 @@ def main() -> None:
         )
         os._exit(1)  # `sys.exit` would wait for the thread
     gc.freeze()  # otherwise a collection in a node would copy the pages of all modules
-    with socket(fileno=int(descriptor)) as suite:
+    with socket.socket(fileno=int(descriptor)) as suite:
         arguments = _serve(suite, allow_tracing)
     if arguments is not None:
         _run(program[-1], arguments, is_module=is_module)
@@ -67,15 +67,15 @@ def _allow_tracing_hook(suite_pid: int) -> Callable[[], object]:
     return lambda: prctl(PR_SET_PTRACER, ctypes.c_ulong(suite_pid), 0, 0, 0)
 
 
-def _serve(suite: socket, allow_tracing: Callable[[], object]) -> list[str] | None:
+def _serve(suite: socket.socket, allow_tracing: Callable[[], object]) -> list[str] | None:
     """Fork a child for each START request. Return the node's arguments in a child, and None in the server."""
     suite.sendall(MESSAGE.pack(IMPORTED, 0))
     while True:
-        start, streams, _, _ = recv_fds(suite, MESSAGE.size, 3)
+        start, streams, _, _ = socket.recv_fds(suite, MESSAGE.size, 3)
         if not start:
             return None
         request: tuple[list[str], dict[str, str]] = json.loads(
-            suite.recv(MESSAGE.unpack(start)[1], MSG_WAITALL)
+            suite.recv(MESSAGE.unpack(start)[1], socket.MSG_WAITALL)
         )
         arguments, environment = request
         if (pid := os.fork()) == 0:
