@@ -117,7 +117,7 @@ def check_library_contents(wheel: Path) -> None:
 
 def check_suite_contents(wheel: Path) -> None:
     vectors = [f"conformance/{file.relative_to(ROOT)}" for file in ROOT.glob("spec/vectors/**/*.json")]
-    templates = [file.relative_to(ROOT).as_posix() for file in ROOT.glob("conformance/report/templates/*")]
+    templates = [file.relative_to(ROOT).as_posix() for file in ROOT.glob("conformance/templates/*.*")]
     check_contents(wheel, {"conformance", "wire_dump"}, [*SUITE_DATA, *vectors, *templates])
     check_rule_links(wheel)
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from conformance.history.checker import Verdict
 from conformance.history.operation import Operation
 from conformance.history.timeline import Band, bands, span
-from conformance.report.templating import render_template
+from conformance.templates import render_template
 from conformance.trace.record import Record
 
 PIXELS_PER_OPERATION = 120

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from conformance.case import GROUPS
 from conformance.outcome import State
 from conformance.report.html import render, worst
-from conformance.report.strings import printable
 from conformance.report.text import WIDTH
+from conformance.strings import printable
 
 type Json = Mapping[str, Any]
 

@@ -24,7 +24,6 @@ from conformance.report.safety import (
     describe_held,
     find_deviations,
 )
-from conformance.report.strings import counted, printable
 from conformance.report.text import (
     failure,
     fit_terminal,
@@ -33,6 +32,7 @@ from conformance.report.text import (
     setup_failure,
     width_of,
 )
+from conformance.strings import counted, printable
 
 _COLORS: Final = {
     State.PASS: "32", State.FAIL: "1;31", State.NONSTRICT: "33", State.UNSUPPORTED: "2", State.SKIP: "2",

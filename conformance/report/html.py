@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from conformance.outcome import State
-from conformance.report.templating import render_template
+from conformance.templates import render_template
 
 TONES: Final[dict[str, str]] = {
     State.PASS: "good", State.FAIL: "bad", State.XPASS: "bad", State.NONSTRICT: "warn", State.XFAIL: "warn",

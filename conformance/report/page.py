@@ -13,8 +13,8 @@ from conformance.report.deviations import EXPLANATION
 from conformance.report.evidence import EvidenceReader
 from conformance.report.html import TONES, render, worst
 from conformance.report.safety import HELD, INCOMPLETE, NOT_TESTED, describe_held
-from conformance.report.strings import counted
 from conformance.report.text import STORE_PASS, group_setup_failures, is_setup_failure
+from conformance.strings import counted
 
 type Json = Mapping[str, Any]
 

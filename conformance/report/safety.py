@@ -14,7 +14,7 @@ from conformance.case import Case, Harm
 from conformance.library.properties import LINEARIZABLE_READS, SAFETY_PROPERTIES, Property
 from conformance.outcome import Outcome, State
 from conformance.report.deviations import STRICTER_CASES, Deviation, harmless_checks
-from conformance.report.strings import counted
+from conformance.strings import counted
 from conformance.trace.invariants import INVARIANTS
 
 INCOMPLETE: Final = "incomplete"

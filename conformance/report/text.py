@@ -17,7 +17,7 @@ from typing import Final, TextIO
 from conformance._rules import RULES, Rule
 from conformance.case import Case, Layer
 from conformance.outcome import Outcome, State
-from conformance.report.strings import printable
+from conformance.strings import printable
 
 WIDTH: Final = 112
 """The width of paragraphs in a pipe or on a wide terminal."""

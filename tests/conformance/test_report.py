@@ -28,8 +28,8 @@ from conformance.report.console import Console
 from conformance.report.estimate import RunEstimate
 from conformance.report.page import page
 from conformance.report.results import badge, read_results
-from conformance.report.strings import printable
 from conformance.report.text import failure
+from conformance.strings import printable
 from conformance.wire.hexdump import hexdump
 from tests.conformance.nodes import casty, conformance_run, fake_node, settings_for, suite
 from tests.conformance.pages import Outline

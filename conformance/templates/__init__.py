@@ -1,4 +1,4 @@
-"""Renders the Jinja templates in `templates/`."""
+"""The Jinja templates of the suite's HTML pages, and the function that renders them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import jinja2
 
-from conformance.report.strings import counted, printable, shortened
+from conformance.strings import counted, printable, shortened
 
 
 def render_template(template: str, **values: object) -> str:
@@ -19,7 +19,7 @@ def render_template(template: str, **values: object) -> str:
 @cache
 def _environment() -> jinja2.Environment:
     environment = jinja2.Environment(
-        loader=jinja2.PackageLoader("conformance.report"),
+        loader=jinja2.PackageLoader("conformance"),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         finalize=_escape_control_characters,
