@@ -22,6 +22,7 @@ import pytest
 import casty
 from tests.smoke.counter import Counter, LoopForever, add, setup
 from tests.support import ROOT, run
+from tests.wire.nodes import value_codec
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -206,6 +207,14 @@ def test_server_accepts_a_tls_client_and_keeps_its_port(
                     pass
 
     asyncio.run(main(), loop_factory=new_loop)
+
+
+def test_deepest_valid_value_fits_on_the_stack() -> None:
+    """[PAYLOAD-6] A thread on Windows has a quarter of the stack that it has on Linux."""
+    value: object = 0
+    for _ in range(128):
+        value = (value,)
+    assert value_codec().decode(value_codec().encode(value)) == value
 
 
 def test_wire_dump_decodes_a_capture() -> None:
