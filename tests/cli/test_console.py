@@ -64,7 +64,8 @@ def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "utf-8"))
     assert json_text({"a": "é"}) == '{"a": "é"}'
     assert json_text({"a": "é\udcff"}) == '{"a": "\\u00e9\\udcff"}'
-    assert argument("\udcff é") == "\\xff é"
+    if sys.platform != "win32":  # where arguments are not bytes
+        assert argument("\udcff é") == "\\xff é"
 
 
 def test_the_live_view_leaves_the_cursor_visible_even_if_it_is_never_closed(

@@ -19,12 +19,16 @@ posix_only = pytest.mark.platforms("linux", "darwin", reason="runs a shell scrip
 
 # The descendant outlives the command, prints a line when it is asked to stop, and stops only if told to.
 DESCENDANT = """
-import os, signal, sys, time
+import os, signal, sys, threading, time
 def stop(*_):
     os.write(1, "stopping \\N{SNOWMAN}\\n".encode())
     if sys.argv[1] == "obeys":
         os._exit(0)
-signal.signal(getattr(signal, "SIGBREAK", signal.SIGTERM), stop)
+if sys.platform == "win32":  # Wine cannot send Ctrl-Break, so wait for the other request, the end of the input
+    signal.signal(signal.SIGBREAK, signal.SIG_IGN)
+    threading.Thread(target=lambda: stop(os.read(0, 1)), daemon=True).start()
+else:
+    signal.signal(signal.SIGTERM, stop)
 print("running \\N{SNOWMAN}")
 for _ in range(1200):
     time.sleep(0.1)

@@ -27,11 +27,13 @@ INPUTS = 700 if SEEDS_FACTOR > 1 else 300
 
 @pytest.mark.extended
 @seeds(2)
+@pytest.mark.platforms("linux", "darwin", reason="the fuzzer detects hangs with an interval timer")
 def test_damaged_inputs_are_read_to_their_end(seed: int) -> None:
     """A short run of the wire-dump fuzzer reads every corrupted input without an exception or a hang."""
     assert fuzz.main(["--inputs", str(INPUTS), "--seed", str(seed)]) == 0
 
 
+@pytest.mark.platforms("linux", "darwin", reason="the fuzzer detects hangs with an interval timer")
 def test_a_failure_is_reported_with_its_seed_and_number(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

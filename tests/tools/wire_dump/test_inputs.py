@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -153,7 +155,7 @@ def test_unreadable_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(SourceError, match="zstd"), open_source(str(tmp_path / "a.zst")):
         pass
     for path in (tmp_path, tmp_path / "none"):
-        with pytest.raises(SourceError, match=str(path)), open_source(str(path)):
+        with pytest.raises(SourceError, match=re.escape(str(path))), open_source(str(path)):
             pass
 
 
@@ -178,7 +180,7 @@ def test_gossip_names_silent_listeners() -> None:
 def test_standard_input_can_be_read() -> None:
     command = [sys.executable, str(ROOT / "tools" / "wire-dump"), "-", "-o", "fields=type,seq"]
     done = subprocess.run(command, input=SENT, capture_output=True, check=False, timeout=200)
-    assert done.stdout.decode() == "PEER_LIST\t\nAPPEND_ENTRIES_REQ\t1\n"
+    assert done.stdout.decode() == f"PEER_LIST\t{os.linesep}APPEND_ENTRIES_REQ\t1{os.linesep}"
     assert (done.returncode, done.stderr) == (0, b"")
 
 
