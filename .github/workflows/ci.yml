@@ -23,3 +23,33 @@ jobs:
       - name: Allow the user namespaces and tracing that fault injection needs
         run: sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0 kernel.yama.ptrace_scope=0
       - run: .ci/run
+
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - name: Install a pip that supports dependency groups
+        run: python -m pip install --constraint tools/constraints.txt pip
+      - name: Install Casty and the development tools
+        run: python -m pip install --constraint tools/constraints.txt --editable . --editable ./conformance --group dev
+      - run: python -m pytest --no-unexpected-skips tests/smoke
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier revisions
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: ./tools/dev run python -m pytest --no-unexpected-skips tests/smoke
+      - run: ./tools/dev test
