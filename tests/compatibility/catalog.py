@@ -99,6 +99,12 @@ class Product(casty.ReplicatedActor[Message]):
                 ctx.enqueue(msg, key=msg.key)
 
 
+class SharedBarcodeProduct(Product):
+    """A version without the unique index of which the fixtures hold a duplicate."""
+
+    by_barcode: Any = None
+
+
 class Till(casty.Actor[str]):
     """A distributed actor that answers every message with its fencing token."""
 

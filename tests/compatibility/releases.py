@@ -49,10 +49,22 @@ class Release(NamedTuple):
         return self.backup.with_suffix(".archive.zip")
 
     @property
+    def owners(self) -> Path:
+        """The path of a ZIP file with an archive that has changed owners. It exists from 0.6 on."""
+        return self.backup.with_suffix(".owners.zip")
+
+    @property
+    def certificates(self) -> Path:
+        """The path of a ZIP file with certificates that the release issued. It exists from 0.6 on."""
+        return self.backup.with_suffix(".certificates.zip")
+
+    @property
     def files(self) -> list[Path]:
         files = [self.backup, self.directory, self.job_ids]
         if self >= Release(0, 5):
             files.append(self.archive)
+        if self >= Release(0, 6):
+            files += [self.owners, self.certificates]
         return files
 
     def unpack_directory(self) -> None:

@@ -5,20 +5,25 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 from zipfile import ZipFile
 
 import pytest
 
-from casty import DistributedActorSystem
+from casty import DistributedActorSystem, UnusableStorageError
+from casty.archive.bucket import Folder
+from casty.archive.records import OwnerRecords
 from casty.cli.main import main
 from casty.testing import check_backup, run
 from tests.compatibility import catalog, shop
 from tests.compatibility.catalog import Find
 from tests.compatibility.releases import DATA, RELEASES, Release, write_directory
 from tests.compatibility.shop import Get
+from tests.compatibility.write_since_0_6 import OTHER_CLUSTER
 
 
 class State(NamedTuple):
@@ -58,16 +63,36 @@ STATES = [
     State("main", 40, 2, "apple", ["first"]),
     State("main", 80, 4, "apple", ["first"]),
     State("main", None, 5, "apricot", ["first", "second"]),
-    State("fork", None, 4, "avocado", ["first"]),
 ]
 
+FORKING_RELEASE = Release(0, 5)
+"""The only release that began a fork in the archive when it ran on a copy of a data directory."""
 
-@pytest.fixture(params=[release for release in RELEASES if release >= Release(0, 5)], ids=str)
-def archive(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+FORK_STATE = State("fork", None, 4, "avocado", ["first"])
+
+ARCHIVING_RELEASES = [release for release in RELEASES if release >= Release(0, 5)]
+
+every_state = pytest.mark.parametrize(
+    ("release", "state"), [*product(ARCHIVING_RELEASES, STATES), (FORKING_RELEASE, FORK_STATE)], ids=str
+)
+every_archive = pytest.mark.parametrize("release", ARCHIVING_RELEASES, ids=str)
+since_0_6 = pytest.mark.parametrize("release", [each for each in RELEASES if each >= Release(0, 6)], ids=str)
+
+
+@pytest.fixture
+def archive(release: Release, tmp_path: Path) -> Path:
     """Unpack a release's archive, and return its directory."""
-    with ZipFile(request.param.archive) as files:
+    with ZipFile(release.archive) as files:
         files.extractall(tmp_path / "archive")
     return tmp_path / "archive"
+
+
+@pytest.fixture
+def owners(release: Release, tmp_path: Path) -> Path:
+    """Unpack a release's archive that has changed owners, and return its directory."""
+    with ZipFile(release.owners) as files:
+        files.extractall(tmp_path / "owners")
+    return tmp_path / "owners"
 
 
 def setup(system: DistributedActorSystem) -> list[str]:
@@ -75,25 +100,36 @@ def setup(system: DistributedActorSystem) -> list[str]:
     return shop.setup(system)
 
 
-def test_every_chain_is_listed_under_its_history(archive: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@every_archive
+def test_every_chain_is_listed_under_its_history(
+    release: Release, archive: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["backup", "--list", str(archive)]) == 0
     output = capsys.readouterr().out
-    assert output.count("History ") == 2
+    forks = 1 if release == FORKING_RELEASE else 0
+    assert output.count("History ") == 1 + forks
     assert "hole" not in output
-    chains = list(archive.glob("*-*"))
-    assert len(chains) == 3
+    chains = list(archive.glob("[0-9]*-*"))
+    assert len(chains) == 2 + forks
     for chain in chains:
         assert chain.name[-8:] in output
 
 
-def test_verification_passes_until_a_part_is_lost(archive: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for lineage, count in (("main", "2 chains"), ("fork", "1 chain")):
+@every_archive
+def test_verification_passes_until_a_part_is_lost(
+    release: Release, archive: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    counts = {"main": "2 chains"}
+    if release == FORKING_RELEASE:
+        counts["fork"] = "1 chain"
+    for lineage, count in counts.items():
         assert main(["backup", "--verify", str(archive), "--chain", lineage]) == 0
         assert f"read {count} in full" in capsys.readouterr().out
     min(archive.glob("*-main-*/log-*")).unlink()
     assert main(["backup", "--verify", str(archive), "--chain", "main"]) == 78
 
 
+@pytest.mark.parametrize("release", [FORKING_RELEASE], ids=str)
 def test_a_restore_does_not_guess_between_the_lineages(
     archive: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -103,7 +139,7 @@ def test_a_restore_does_not_guess_between_the_lineages(
     assert "a restore would refuse" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("state", STATES, ids=str)
+@every_state
 def test_export_and_check_backup_see_the_selected_state(state: State, archive: Path, tmp_path: Path) -> None:
     assert main(["export", str(archive), str(tmp_path / "db"), *state.options(archive)]) == 0
     with closing(sqlite3.connect(tmp_path / "db")) as database:
@@ -115,7 +151,7 @@ def test_export_and_check_backup_see_the_selected_state(state: State, archive: P
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("state", STATES, ids=str)
+@every_state
 def test_a_node_starts_from_the_selected_state(state: State, archive: Path, tmp_path: Path) -> None:
     directory = tmp_path / "data"
     assert main(["restore", str(archive), str(directory), "--node-id", "n1", *state.options(archive)]) == 0
@@ -134,3 +170,40 @@ def test_a_node_starts_from_the_selected_state(state: State, archive: Path, tmp_
             assert products == ([] if state.product is None else [(state.product, "a")])
 
     run(check)
+
+
+@since_0_6
+def test_the_records_of_the_owners_are_read_as_they_were_written(owners: Path) -> None:
+    """[ACTOR-126]"""
+    records = OwnerRecords(Folder(owners))
+    listing = records.list_archive()
+    first, replacement, current = listing.timelines
+    old_chain, new_chain = listing.chains
+    assert (listing.chains_of(first), listing.chains_of(current)) == ([old_chain], [new_chain])
+    assert replacement.owner == OTHER_CLUSTER
+    assert replacement.restored_from == (old_chain.name, 3)
+    assert listing.outlived == {first.number}
+    assert listing.conflicts == {replacement.number}
+
+    assert current.owner is not None
+    assert current.owner.cluster == new_chain.cluster
+    copy = current.owner._replace(directory="c0b1")
+    for timelines in ((first,), listing.timelines):
+        assert (
+            records.register_directory(replace(listing, timelines=timelines), copy) == current.owner.directory
+        )
+
+
+@since_0_6
+def test_an_export_sees_the_data_of_the_last_owner(owners: Path, tmp_path: Path) -> None:
+    """[ACTOR-126]"""
+    assert main(["export", str(owners), str(tmp_path / "db")]) == 0
+    with closing(sqlite3.connect(tmp_path / "db")) as database:
+        assert database.execute('SELECT "count" FROM cart').fetchall() == [(6,)]
+
+
+@since_0_6
+def test_a_recorded_clock_jump_refuses_the_times_that_it_makes_ambiguous(owners: Path) -> None:
+    """[ACTOR-128]"""
+    with pytest.raises(UnusableStorageError, match="run ahead of the real ones"):
+        check_backup(owners, shop.setup, until=datetime.fromtimestamp(520, UTC))

@@ -28,7 +28,16 @@ from casty.storage import snapshots
 from casty.testing import check_backup
 from casty.wire import store_formats
 from tests.compatibility import catalog
-from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Find, Product, Publish, Till
+from tests.compatibility.catalog import (
+    LONG_KEY,
+    VALUES,
+    Describe,
+    Find,
+    Product,
+    Publish,
+    SharedBarcodeProduct,
+    Till,
+)
 from tests.compatibility.releases import CURRENT, DATA, RELEASES, Release
 from tests.compatibility.shop import BACKUP_TIME, TEA, Charge, Get, Print, Ship, Size, cli, setup
 from tests.distributed.inside import host_leases_of, tables_of
@@ -99,12 +108,6 @@ async def read_feed(system: DistributedActorSystem, cursor: str | None) -> tuple
         while not isinstance(change := await anext(changes), casty.UpToDate):
             seen.append((change.key, change.value if isinstance(change, casty.Changed) else type(change)))
         return seen, change.cursor
-
-
-class SharedBarcodeProduct(Product):
-    """A version without the unique index whose duplicate `check_backup` would report."""
-
-    by_barcode: Any = None
 
 
 def report_attempt(job: Charge | Ship, ctx: casty.JobContext) -> str:

@@ -1,7 +1,8 @@
 """Write the current release's fixtures: `python -m tests.compatibility.write`.
 
 The program runs in virtual time, so every time in the data lies at the start of 1970. When a release stores a
-new kind of record, write one here and check it in `test_releases.py`, or for an archive, in `test_archives.py`.
+new kind of record, write one here and check it in `test_releases.py`, `test_archives.py` or
+`test_certificates.py`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from contextlib import suppress
 import casty.testing
 from casty import ApplicationError, DistributedActorSystem, JobContext
 from casty.testing import Cluster, run
-from tests.compatibility import write_since_0_5
+from tests.compatibility import write_since_0_5, write_since_0_6
 from tests.compatibility.releases import CURRENT, read_directory, write_zip
 from tests.compatibility.shop import BACKUP_TIME, Charge, Get, Print, Ship, cli
 
@@ -46,7 +47,7 @@ async def write_jobs(cluster: Cluster, system: DistributedActorSystem) -> None:
 
     # The workers die without reporting, and the restarted node has none.
     await cluster.kill("n1")
-    await cluster.restart("n1")
+    await cluster.restart("n1", write_since_0_5.setup)
     await system.ref("cart/waiting").ask("charge")
     await system.ref("cart/unwanted").ask("charge")
 
@@ -78,7 +79,7 @@ async def save_job_ids(system: DistributedActorSystem) -> None:
 
 async def main() -> None:
     cluster = Cluster()
-    system = await cluster.start(1, write_since_0_5.setup)
+    system = await cluster.start(1, write_since_0_5.setup_without_barcode_index)
     await cluster.run_on("n1", lambda node: node.append_command(f"written by {CURRENT}"))
     await system.ref("cart/full").ask("fill")
     await cli(system, "actors", "migrate", "cart")
@@ -95,6 +96,7 @@ async def main() -> None:
         await system.ref(f"feed/{key}").ask("stop")
     for key in ("kept", "kept", "back"):
         await system.ref(f"feed/{key}").ask("add")
+    await write_since_0_5.write_other_products(system)
 
     await asyncio.sleep(BACKUP_TIME - 40 - cluster.now.timestamp())
     await write_jobs(cluster, system)
@@ -102,7 +104,6 @@ async def main() -> None:
     await system.ref("cart/sender").ask("send paused/inbox second")
     await system.ref("cart/sender").ask("send cart/dead checkout")
     await write_limited_jobs(system)
-    await write_since_0_5.write_other_products(system)
     await write_since_0_5.write_long_job_key(system)
     await write_since_0_5.write_host(system)
 
@@ -124,4 +125,6 @@ if __name__ == "__main__":
     with casty.testing.expect_failure(Exception, match="cart is empty|gave up"):
         run(main)
     run(write_since_0_5.write_archive)
+    run(write_since_0_6.write_owners)
+    write_since_0_6.write_certificates()
     print(f"Wrote {names}.")

@@ -15,8 +15,7 @@ from casty.testing.sim.files import SimulatedDisk
 from tests.archive.faulty_bucket import FaultyBucket
 from tests.compatibility import catalog, shop
 from tests.compatibility.catalog import LONG_KEY, VALUES, Describe, Publish, Till
-from tests.compatibility.releases import CURRENT, DATA, MAPPED_FILES, read_directory, write_directory, write_zip
-from tests.compatibility.shop import cli
+from tests.compatibility.releases import CURRENT, DATA, MAPPED_FILES, write_zip
 from tests.replicated.inside import allow_format_5, keep_format_4
 
 
@@ -25,17 +24,21 @@ def setup(system: DistributedActorSystem) -> None:
     catalog.setup(system)
 
 
+def setup_without_barcode_index(system: DistributedActorSystem) -> None:
+    shop.setup(system)
+    catalog.setup(system, catalog.SharedBarcodeProduct)
+
+
 async def write_first_product(system: DistributedActorSystem) -> None:
     """Write the index entries that belong in the data directory's snapshot."""
     await system.ref("product/a").ask(Describe("apple", 1, VALUES))
 
 
 async def write_other_products(system: DistributedActorSystem) -> None:
-    """Write index entries to the log, and leave the build of `by_barcode` stuck at the third of four actors."""
+    """Write index entries to the log, with a duplicate at which the later build of `by_barcode` gets stuck."""
     await system.ref("product/b").ask(Describe("bread", 2, VALUES))
-    await system.ref("product/c").ask(Describe("cheese", 3))
+    await system.ref("product/c").ask(Describe("cheese", 1))
     await system.ref("product/d").ask(Describe("dates", 4))
-    await cli(system, "actors", "set", "product/c", "barcode", "1")
 
 
 async def write_long_job_key(system: DistributedActorSystem) -> None:
@@ -64,7 +67,7 @@ def read_mapped_files() -> dict[str, bytes]:
 
 
 async def write_archive() -> None:
-    """Record an archive with two chains in the main lineage, and one in a fork.
+    """Record an archive with two chains.
 
     The cluster starts with the oldest store format, so the log of the first chain includes an activation.
     `test_archives.py` lists what the archive holds at each time.
@@ -93,18 +96,10 @@ async def write_archive() -> None:
             await system.ref("cart/counted").ask("add")
             await sleep_until(75)
             await system.ref("cart/counted").ask("add")
-            copy = read_directory()
             await sleep_until(95)
             await system.ref("product/a").ask(Describe("apricot", 1))
             await system.append_command("second")
             await system.ref("cart/counted").ask("add")
-
-        # A node that runs on a stale copy of the directory finds another history in the archive, and forks.
-        await sleep_until(105)
-        write_directory(Path("/copy"), copy)
-        async with archiving_node(Path("/copy")) as system:
-            await sleep_until(115)
-            await system.ref("product/a").ask(Describe("avocado", 1))
     write_zip(CURRENT.archive, bucket.objects)
 
 
