@@ -6,7 +6,7 @@ from __future__ import annotations
 import argparse
 import inspect
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import casty.cli.arguments
@@ -21,6 +21,17 @@ from casty.monitoring.metrics import METRICS
 
 FOLDER = Path(__file__).resolve().parent.parent / "casty" / "docs" / "reference"
 NOTE = "<!-- Written by tools/references.py. Change the code, not this page. -->"
+
+# Groups of options that many commands accept. Each consists of what the two named commands have in common.
+SHARED_OPTIONS = {
+    "Connection options": ("casty status", "casty erase"),
+    "Case selection options": ("conformance run", "conformance list"),
+    "Input options": ("wire-dump stats", "wire-dump graph"),
+    "Display options": ("wire-dump decode", "wire-dump live"),
+}
+
+type Row = tuple[str, str]  # An argument's spelling and its help text.
+type Groups = Mapping[str, Sequence[Row]]  # Groups of options, by the Markdown link to their table.
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> Iterator[str]:
@@ -141,32 +152,75 @@ def _help(action: argparse.Action) -> str:
     parts = [re.sub(r"([*<])", r"\\\1", (action.help or "").replace("%%", "%"))]
     if action.choices:
         parts.append(f"one of {', '.join(f'`{choice}`' for choice in action.choices)}")
-    if action.default and f"({action.default}".removesuffix(".0") not in parts[0]:
+    default = str(action.default).removesuffix(".0")
+    if action.default and f"({default}" not in parts[0] and f"(default: {default})" not in parts[0]:
         parts.append(f"default: `{action.default}`")
     if action.required and action.option_strings:
         parts.append("required")
     return "; ".join(filter(None, parts))
 
 
-def _command(name: str, parser: argparse.ArgumentParser, summary: str = "") -> Iterator[str]:
+def _rows(parser: argparse.ArgumentParser) -> list[Row]:
+    return [(_spelling(each), _help(each)) for each in _arguments(parser)]
+
+
+def _common_rows(parsers: Sequence[argparse.ArgumentParser]) -> list[Row]:
+    """Return the table rows of the arguments that all of `parsers` define in the same way."""
+    tables = [_rows(parser) for parser in parsers]
+    if not tables:
+        return []
+    return [row for row in tables[0] if all(row in other for other in tables)]
+
+
+def _argument_list(subject: str, rows: Sequence[Row], groups: Groups) -> Iterator[str]:
+    """Tabulate `rows`, but link to each of the `groups` that they contain instead of repeating it."""
+    links: list[str] = []
+    for link, group in groups.items():
+        if set(group) <= set(rows):
+            links.append(link)
+            rows = [row for row in rows if row not in group]
+    if links:
+        yield f"{subject} accepts the {' and the '.join(links)}{', as well as these:' if rows else '.'}"
+    if rows:
+        yield ""
+        yield from table(("argument", "meaning"), rows)
+
+
+def _command(
+    name: str, parser: argparse.ArgumentParser, summary: str, groups: Groups, inherited: Sequence[Row] = ()
+) -> Iterator[str]:
+    """Describe a command and its subcommands, omitting the `inherited` arguments that its parent lists."""
     text = (parser.description or summary).rstrip(".")
     yield f"\n{'#' * (2 + name.count(' '))} `{name}`\n\n{text[:1].upper()}{text[1:]}."
-    if parser.epilog:
+    # The epilog of `casty` lists its subcommands, which have their own sections.
+    if parser.epilog and name != "casty":
         yield f"\n```text\n{parser.epilog.rstrip()}\n```" if "\n" in parser.epilog else f"\n{parser.epilog}"
-    if arguments := _arguments(parser):
-        yield ""
-        yield from table(("argument", "meaning"), ((_spelling(each), _help(each)) for each in arguments))
-    for command, described in _commands(parser).items():
-        yield from _command(f"{name} {command}", *described)
+    yield from _argument_list("This command", [row for row in _rows(parser) if row not in inherited], groups)
+    subcommands = _commands(parser)
+    common = _common_rows([subparser for subparser, _ in subcommands.values()])
+    yield from _argument_list("Every subcommand", common, groups)
+    for command, (subparser, subcommand_summary) in subcommands.items():
+        yield from _command(f"{name} {command}", subparser, subcommand_summary, groups, common)
 
 
 def commands() -> Iterator[str]:
+    programs = [module._parser() for module in (casty.cli.arguments, conformance.cli, wire_dump.arguments)]
+    parsers = {
+        f"{each.prog} {name}": parser for each in programs for name, (parser, _) in _commands(each).items()
+    }
+    settings = [each for each in _arguments(parsers["casty node"]) if each.dest in SETTINGS]
+    groups = {"[node settings](options.md#casty-node)": [(_spelling(each), _help(each)) for each in settings]}
     yield "# Commands\n"
     yield "This page collects each command's `--help` text. A value in parentheses after a description is the"
-    yield "default. `wire-dump` is installed as `casty-wire-dump`."
-    for module in (casty.cli.arguments, conformance.cli, wire_dump.arguments):
-        parser = module._parser()
-        yield from _command(parser.prog, parser)
+    yield "default. `wire-dump` is installed as `casty-wire-dump`.\n"
+    yield "## Shared options"
+    for title, examples in SHARED_OPTIONS.items():
+        rows = _common_rows([parsers[name] for name in examples])
+        groups[f"[{title.lower()}](#{title.lower().replace(' ', '-')})"] = rows
+        yield f"\n### {title}\n"
+        yield from table(("argument", "meaning"), rows)
+    for parser in programs:
+        yield from _command(parser.prog, parser, "", groups)
 
 
 PAGES = (metrics, options, errors, commands)
