@@ -20,11 +20,11 @@ _HEAD = """\
 
 Mistakes that other Raft implementations made. Each was found in their code, issues or post-mortems. The table
 says what a mistake breaks, which rules forbid it, and how we know that this implementation does not make it.
-A test is named by its file and its claim. *prevented* names the structure of the code that makes the mistake
-impossible.
+The last column lists the files in `tests/` that test for the mistake. *prevented* names the structure of the
+code that makes the mistake impossible.
 
-`python spec/generate.py` writes this page from [pitfalls.toml](pitfalls.toml). It fails if a test or a
-rule is missing. [raft.md](../../../spec/raft.md) explains the rules.
+`python spec/generate.py` writes this page from [pitfalls.toml](pitfalls.toml), which names the individual
+tests. It fails if a test or a rule is missing.
 """
 
 
@@ -105,15 +105,11 @@ def _functions(body: Sequence[ast.stmt]) -> list[str]:
 
 def _row(pitfall: Pitfall, rules: Mapping[str, str]) -> str:
     links = ", ".join(f"[{rule}]({rules[rule]})" for rule in pitfall.rules)
-    known = [f"`{name.removeprefix('tests/')}`: {function}" for name, _, function in map(_split, pitfall.tests)]
+    files = dict.fromkeys(test.partition("::")[0] for test in pitfall.tests)
+    known = [f"`{file.removeprefix('tests/')}`" for file in files]
     known += [f"*prevented:* {pitfall.prevented}"] if pitfall.prevented else []
     cells = (str(pitfall.number), pitfall.title, pitfall.invariant, links, "<br>".join(known))
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
-
-
-def _split(test: str) -> tuple[str, str, str]:
-    name, colons, function = test.partition("::")
-    return name, colons, function.removeprefix("test_").replace("_", " ")
 
 
 def _summary(pitfalls: Sequence[Pitfall]) -> str:
