@@ -22,7 +22,7 @@ _UNFINISHED: Final = "."
 
 
 class ForeignEntryError(UnusableStorageError):
-    """An archive directory has something that Casty never creates, such as a symbolic link or a named pipe."""
+    """Raised if an archive directory contains a file type that Casty never creates, such as a symlink."""
 
 
 class Bucket(Protocol):
@@ -157,7 +157,7 @@ class Folder:
 
     @contextlib.contextmanager
     def _open_root(self) -> Generator[DirectoryHandle]:
-        """Open the archive's directory, and report any entry of the wrong type within the block as damage."""
+        """Open the archive's directory for a `with` block, and turn a FileTypeError into ForeignEntryError."""
         try:
             root = DirectoryHandle.open(self._path)
         except FileNotFoundError:

@@ -16,13 +16,17 @@ CALLS_MAX: Final = 8
 
 
 class BucketCalls:
-    """The calls that one member has in flight to its archive."""
+    """Runs a member's blocking calls to the archive in threads, with limits on their number and duration."""
 
     def __init__(self) -> None:
         self._in_flight: set[asyncio.Future[Any]] = set()
 
     async def run[T](self, call: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
-        """Return the result of `call`. Raise TimeoutError if neither it finishes nor `progress` changes."""
+        """Run the blocking function `call` in a thread, and return its result.
+
+        `progress` returns a counter that a long call increases as it works. Raises TimeoutError if the call
+        neither finishes nor makes progress for `STALL_SECONDS`, or if too many calls are in flight.
+        """
         if len(self._in_flight) >= CALLS_MAX:
             raise TimeoutError(f"{CALLS_MAX} earlier requests are still unanswered")
         outcome = run_in_thread(call)
@@ -37,7 +41,10 @@ class BucketCalls:
                 raise TimeoutError(f"a request was not answered in {STALL_SECONDS:g} seconds")
 
     async def upload(self, send: Callable[[Iterator[bytes]], None], chunks: Iterable[bytes]) -> None:
-        """Call `send` with `chunks`. If this call is cancelled, taking the next chunk raises in `send`."""
+        """Run the blocking function `send` in a thread, passing it an iterator over `chunks`.
+
+        If this coroutine is cancelled, the iterator raises InterruptedError, which aborts the upload.
+        """
         sent = 0
         is_wanted = True
 

@@ -27,23 +27,31 @@ _NAME: Final = re.compile(r"clock-([0-9]{1,20})-([0-9]{1,20})")
 
 
 class ClockReading(NamedTuple):
-    """The time of the voters' clocks and that of the cluster, read at the same moment."""
+    """The real time, according to the voters' clocks, and the cluster's time at the same moment.
+
+    The cluster's time never goes backward, so it stays ahead after a clock jump has been corrected.
+    """
 
     real_time: int
     cluster_time: int
 
     @property
     def lead(self) -> int:
-        """How many milliseconds the cluster's clock was ahead."""
+        """How many milliseconds the cluster's clock was ahead of real time."""
         return self.cluster_time - self.real_time
 
     def lead_at(self, real_time: int) -> float:
-        """Return the most that can be left of the lead at a real time, unless the clocks jump again."""
+        """Return how many milliseconds the cluster's clock can still be ahead at `real_time`, at most.
+
+        The difference shrinks as real time catches up, unless the clocks jump again.
+        """
         elapsed = max(0, real_time - self.real_time)
         return max(0.0, self.lead - (1 - AHEAD_RATE) * elapsed)
 
     def casts_doubt_on(self, until: int, next_change: int) -> bool:
-        """Return whether a change that is dated `next_change` may really have been made by the time `until`.
+        """Return whether this clock jump could make a restore to the time `until` omit an earlier change.
+
+        `next_change` is the timestamp of the first change that the restore leaves out.
 
         A change that is dated before this reading agrees with the clocks of its time.
         """
@@ -51,13 +59,16 @@ class ClockReading(NamedTuple):
 
 
 def readings_among(names: Iterable[str]) -> list[ClockReading]:
-    """Return the readings in the listing of a chain's folder."""
+    """Parse the clock readings that are stored as file names in a backup chain's folder."""
     matches = (_NAME.fullmatch(name) for name in names)
     return [ClockReading(int(match[1]), int(match[2])) for match in matches if match]
 
 
 class ClockJumpRecorder:
-    """Adds a reading to a leader's chain whenever the cluster's clock is further ahead than the chain shows."""
+    """Records in the archive when the cluster's clock is ahead of real time, so that restores can tell.
+
+    A reading is stored only if the clock is further ahead than the chain's earlier readings explain.
+    """
 
     def __init__(self, clock: LogClock, bucket: Bucket, calls: BucketCalls) -> None:
         self._clock = clock
@@ -68,7 +79,10 @@ class ClockJumpRecorder:
         """The last reading that this process has added to `_chain`."""
 
     async def record(self, chain: str) -> None:
-        """Read the clocks, and store the reading in a chain if it is needed. Pass on the bucket's OSError."""
+        """Store a clock reading in the backup chain `chain` if the cluster's clock has jumped ahead.
+
+        Raises OSError if the bucket fails.
+        """
         now = self._clock.now()
         reading = ClockReading(now - round(1000 * self._clock.ahead_seconds), now)
         known_lead = 0.0

@@ -19,16 +19,13 @@ type Verdicts = Mapping[Chain, Verdict]
 
 
 def has_diverged(listing: Listing, cluster: str, verdicts: Verdicts, expected: Container[Chain]) -> bool:
-    """Return whether a leader has found a conflict, which it must record.
+    """Return whether the archive holds log entries of a copy of this cluster, which is a conflict.
 
-    A head that cannot be compared is no conflict, or every long outage would need an operator. The exception is
-    one that someone else began while this member was leading, because only a copy of the cluster can do that.
+    `verdicts` says whether the newest complete backup chains of `cluster` match the leader's log. A mismatch is
+    a conflict. A chain that can no longer be compared is not, or every long outage would need an operator.
 
-    Args:
-        listing: The archive's contents.
-        cluster: The leader's cluster id.
-        verdicts: The verdicts on the cluster's heads.
-        expected: The chains that existed when the leader's term began, and those that it has written since.
+    The exception is a chain that is not in `expected`, which holds the chains that existed when the leader's
+    term began and those that it has written since. Only a copy of the cluster can have begun such a chain.
     """
     if is_forked(listing, cluster):
         return False
@@ -39,22 +36,23 @@ def has_diverged(listing: Listing, cluster: str, verdicts: Verdicts, expected: C
 
 
 def is_stopped_by_conflict(listing: Listing, cluster: str, verdicts: Verdicts) -> bool:
-    """Return whether a recorded conflict stops a leader. Only one that continues the head may go on."""
+    """Return whether a leader must stop archiving because of a conflict with a copy of its cluster.
+
+    Once a conflict is recorded, only a leader whose log matches the newest complete chain may continue.
+    """
     if is_forked(listing, cluster):
         return False
     return listing.has_conflict(listing.current) and Verdict.SAME not in verdicts.values()
 
 
 def choose_lineage(listing: Listing, cluster: str, verdicts: Verdicts, previous: str | None) -> str | None:
-    """Return the lineage in which a leader writes, or None if it must begin another fork.
+    """Return the lineage for a leader's backup chains, or None if the leader must begin a new one.
 
-    Only an archive that Casty 0.5 has already forked gets more forks.
+    A lineage is the part of a chain's name that tells diverged copies of one cluster apart. An archive has
+    several only if Casty 0.5 has forked it.
 
-    Args:
-        listing: The archive's contents.
-        cluster: The leader's cluster id.
-        verdicts: The verdicts on the cluster's heads.
-        previous: The lineage that this process last chose, if any.
+    `verdicts` says whether the newest complete chain of each lineage matches the leader's log, and `previous`
+    is the lineage that this process last chose, if any.
     """
     if not is_forked(listing, cluster):
         return min(listing.lineages_of(cluster), default=MAIN)

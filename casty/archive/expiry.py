@@ -23,7 +23,7 @@ logger = logger_of(__name__)
 
 
 class Expiry:
-    """Applies the retention rules to an archive, on behalf of the leader. Methods may raise OSError."""
+    """Deletes expired backups from an archive, on behalf of the leader. Methods may raise OSError."""
 
     def __init__(self, node: Node, bucket: Bucket, calls: BucketCalls, days: int) -> None:
         self.is_erasing = False
@@ -37,7 +37,7 @@ class Expiry:
         self._folders = ChainFolders(bucket, calls, LimitedLogger(logger, node.log_limiter))
 
     async def run(self, current: Chain, now: int, clean_index: Index | None) -> None:
-        """Remove what has expired, and update `is_erasing`.
+        """Delete the expired backup chains and ownership records from the archive, and update `is_erasing`.
 
         Args:
             current: The complete chain that the leader extends.
@@ -57,7 +57,11 @@ class Expiry:
             await self._remove(folder)
 
     async def kept_chains(self, own: History) -> list[Chain]:
-        """Return the chains that never expire, oldest first, apart from those that `own` is writing now."""
+        """Return the backup chains that retention never deletes, oldest first.
+
+        These are the last chains of earlier owners, and those that other clusters or copies have written beside
+        the current owner's. `own` identifies the caller's chains.
+        """
         listing = await self._calls.run(self._records.list_archive)
         kept = await self._find_kept(listing, listing.chains, await self._find_complete(listing.chains))
         if listing.is_ambiguous(listing.current):
@@ -87,7 +91,10 @@ class Expiry:
     async def _find_kept(
         self, listing: Listing, candidates: Iterable[Chain], usable: Collection[Chain]
     ) -> list[Chain]:
-        """Return the kept chains in the timelines of `candidates`, without reading the other timelines."""
+        """Return the chains of earlier archive owners that must never expire.
+
+        To save requests, only the owners of the chains in `candidates` are examined.
+        """
         earlier = {listing.timeline_of(chain) for chain in candidates} - {listing.current}
         spans: list[Span] = []
         for chain in listing.chains:

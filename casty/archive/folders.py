@@ -14,7 +14,7 @@ from casty.errors import UnusableStorageError
 
 
 class ChainFolders:
-    """The checks that both continuing a chain and expiring one depend on."""
+    """Lists the folders of backup chains and checks their backup files, logging any damage that it finds."""
 
     def __init__(self, bucket: Bucket, calls: BucketCalls, log: LimitedLogger) -> None:
         self._bucket = bucket
@@ -22,7 +22,7 @@ class ChainFolders:
         self._log = log
 
     async def names(self, chain: Chain) -> list[str] | None:
-        """Return the names of a chain's objects, or None if something other than a folder has its name."""
+        """Return the file names in a backup chain's folder, or None if it is a link or a file instead."""
         try:
             return await self._calls.run(partial(self._bucket.names, chain.name))
         except ForeignEntryError as error:
@@ -30,7 +30,10 @@ class ChainFolders:
             return None
 
     async def has_damaged_backup(self, chain: Chain) -> bool:
-        """Return whether a backup's header shows that it is damaged or not the chain's own (ACTOR-129)."""
+        """Return whether a chain's backup file is missing, has a damaged header or belongs to another chain.
+
+        See ACTOR-129. A failure to reach the bucket does not count as damage.
+        """
 
         def read_header() -> None:
             chains.read_backup(self._bucket, chain.name)

@@ -21,7 +21,7 @@ from casty.raft.types import Entry, EntryKind, Index
 
 
 class _KnownLog:
-    """The segments of one chain that this process has written or read."""
+    """A summary of the log segments of one backup chain that this process has written or read."""
 
     def __init__(self) -> None:
         self.lengths: dict[Index, int] = {}
@@ -32,7 +32,10 @@ class _KnownLog:
 
 
 class ChainChecker:
-    """Remembers what a member has seen of its chains' logs, and looks for missing or damaged segments."""
+    """Looks for missing or damaged log segments in the backup chain that a leader extends.
+
+    It remembers the segments that it has seen, so that each is downloaded at most once.
+    """
 
     def __init__(self, bucket: Bucket, calls: BucketCalls) -> None:
         self._bucket = bucket
@@ -40,7 +43,7 @@ class ChainChecker:
         self._logs: dict[Chain, _KnownLog] = {}
 
     def record_segment(self, chain: Chain, first: Index, entries: Sequence[Entry]) -> None:
-        """Record the entries of a segment that has been written to a chain or read from it."""
+        """Remember a log segment that was just uploaded or downloaded, so that `check` need not read it."""
         log = self._logs.setdefault(chain, _KnownLog())
         if first not in log.lengths:
             log.lengths[first] = len(entries)
@@ -48,7 +51,10 @@ class ChainChecker:
             log.has_write = log.has_write or any(map(_is_write, entries))
 
     def has_write(self, position: Position) -> bool | None:
-        """Return whether a chain's log has a command other than a renewal, or None until it has been read."""
+        """Return whether any data has changed since the backup of the chain that ends at `position`.
+
+        Lease renewals do not count. The result is None if the segments that were seen so far cannot tell.
+        """
         log = self._logs.get(position.chain, _KnownLog())
         if log.has_write:
             return True

@@ -231,7 +231,7 @@ def _open_store(url: str, provider: str) -> ObjectStore:
 
 
 def _is_failure(error: BaseException) -> bool:
-    """Return whether obstore has failed, as opposed to being interrupted, for example by Ctrl-C."""
+    """Return whether an exception from the obstore library is a failure, rather than Ctrl-C or the like."""
     return isinstance(error, Exception) or _is_panic(error)
 
 
@@ -244,9 +244,9 @@ def _is_panic(error: BaseException) -> bool:
 
 
 def _diagnose(error: BaseException) -> tuple[type[OSError], str]:
-    """Return the class and the reason with which to report an error of obstore.
+    """Return the OSError subclass and the message with which to report an error of the obstore library.
 
-    Of the error's text, the reason contains at most the three digits of an HTTP status.
+    The message never quotes the error's text, which may contain credentials, apart from an HTTP status.
     """
     from obstore.exceptions import AlreadyExistsError
 

@@ -37,7 +37,7 @@ class NotOwnerError(UnusableStorageError):
 
 
 class Ownership:
-    """One member's right to write to its archive."""
+    """Checks that a member may write to its archive, and raises NotOwnerError with advice if it may not."""
 
     def __init__(self, host: RaftHost, raft: Raft, bucket: Bucket, calls: BucketCalls, url: str) -> None:
         self._host = host
@@ -93,7 +93,11 @@ class Ownership:
         return listing
 
     async def require_timeline(self, timeline: Timeline) -> None:
-        """Raise like `verify`, and also if a take-over has ended `timeline`, even in favor of this cluster."""
+        """Raise NotOwnerError if this member may not write, or the archive has been taken over meanwhile.
+
+        `timeline` identifies the owner that the caller last saw. Any later take-over counts, even by this
+        cluster.
+        """
         listing = await self.verify()
         if listing.current != timeline:
             raise NotOwnerError("the archive has been taken over")
@@ -111,7 +115,7 @@ class Ownership:
             )
 
     async def require_continuity(self, listing: Listing, verdicts: Verdicts, term: Term) -> None:
-        """Check that the archive holds this leader's history, as far as a comparison can tell.
+        """Check that the newest backup chain continues this leader's log, and not that of a cloned cluster.
 
         Args:
             listing: A result of `verify`.
@@ -137,20 +141,23 @@ class Ownership:
             raise self._refusal(_CONFLICT)
 
     async def on_different_entries(self, listing: Listing, chain: Chain) -> None:
-        """Handle a segment of another history in a chain that this leader was extending.
+        """Report a conflict, because `chain` in the archive has entries that differ from this leader's log.
 
-        Raises:
-            NotOwnerError: This is a conflict. It always is, unless Casty 0.5 has forked the archive.
+        This raises NotOwnerError, unless Casty 0.5 has already forked the archive.
         """
         if continuity.has_diverged(listing, self.member.cluster, {chain: Verdict.DIFFERENT}, self._expected):
             await self._report_conflict(listing)
 
     def on_chain_begun(self, chain: Chain) -> None:
-        """Remember a chain whose start marker this member has stored, so as not to take it for a copy's."""
+        """Remember that this member began a backup chain, so that it is not mistaken for a cloned cluster's."""
         self._expected.add(chain)
 
     def choose_lineage(self, listing: Listing, verdicts: Verdicts) -> str:
-        """Return the lineage in which this leader writes, given the verdicts on its cluster's heads."""
+        """Return the lineage to put in the names of this leader's backup chains, which is usually `main`.
+
+        Several lineages exist only if Casty 0.5 has forked the archive. `verdicts` says whether the newest
+        complete chain of each matches this leader's log.
+        """
         lineage = continuity.choose_lineage(listing, self.member.cluster, verdicts, self._lineage)
         if lineage is None:
             lineage = f"{chains.FORK}{platform.current().random.getrandbits(32):08x}"
@@ -158,9 +165,10 @@ class Ownership:
         return lineage
 
     async def _report_conflict(self, listing: Listing) -> NoReturn:
-        """Record a conflict and raise NotOwnerError, because a member cannot tell which side is production.
+        """Record in the archive that a copy of this cluster has also written to it, and raise NotOwnerError.
 
-        If the mark cannot be stored, every later call of `verify` tries again first.
+        A member cannot tell which of the two is production, so an operator must decide. If the record cannot be
+        stored, every later call of `verify` tries again first.
         """
         if not listing.has_conflict(listing.current):
             self._unrecorded_conflict = listing.current
@@ -175,7 +183,10 @@ class Ownership:
             self._unrecorded_conflict = None
 
     def describe_ambiguity(self, listing: Listing) -> str | None:
-        """Return why restores refuse although this member may write, and the repair. None if they do not."""
+        """Return a warning with its remedy if it is unclear whose data the archive holds, or else None.
+
+        This member may still write in that state, but a restore needs `--chain` and nothing expires.
+        """
         if not listing.is_ambiguous(listing.current):
             return None
         cause = listing.current.damage or "the archive has another history, of a copy or of another cluster"

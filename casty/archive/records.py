@@ -37,10 +37,10 @@ _CHAIN_TIME_MAX: Final = 10**13 - 1
 
 
 class OwnerRecords:
-    """The records of one archive. Every method blocks, and passes on the bucket's OSError.
+    """Reads and creates the objects in an archive that say which cluster owns it.
 
-    An instance remembers what it has read, so that listing the archive again takes one request, or two after
-    a take-over.
+    Every method blocks, and raises OSError if the bucket fails. An instance caches what it has read, so that
+    listing the archive again takes one request, or two after a change of owner.
     """
 
     def __init__(self, bucket: Bucket) -> None:
@@ -52,7 +52,10 @@ class OwnerRecords:
         """The recorded directory ids, by timeline and storage id."""
 
     def list_archive(self) -> Listing:
-        """Return the archive's chains and timelines. A damaged record shows in `Timeline.damage`."""
+        """List the archive, and return its backup chains and its past and present owners.
+
+        A damaged ownership record does not raise, but is reported in `Timeline.damage`.
+        """
         names = self._bucket.names()
         listed = chains.chains_among(names)
         folders = {name: int(match[1]) for name in names if (match := _FOLDER_NAME.fullmatch(name))}
@@ -102,15 +105,20 @@ class OwnerRecords:
         return timeline
 
     def mark_conflict(self, timeline: Timeline, reporter: OwnerId) -> None:
-        """Record that the member `reporter` has found another history with its cluster id in a timeline."""
+        """Record in the archive that the member `reporter` has found data from a copy of its own cluster."""
         self._mark(_folder(_CONFLICT, timeline.number), reporter)
 
     def mark_outlived(self, timeline: Timeline, reporter: OwnerId) -> None:
-        """Record that a timeline's owner still runs. Replacing it may have been a mistake."""
+        """Record in the archive that the owner of `timeline` was still running after it had been replaced.
+
+        The take-over may have been a mistake, so that owner's last backup then never expires.
+        """
         self._mark(_folder(_OUTLIVED, timeline.number), reporter)
 
     def register_directory(self, listing: Listing, member: OwnerId) -> str:
-        """Record a member's directory id in the current timeline, unless one is recorded already.
+        """Record in the archive which data directory a member uses, unless that is already recorded.
+
+        A directory is identified by the inode number of its lock file. Each change of owner starts afresh.
 
         Returns:
             The recorded id. If it is not `member.directory`, the member runs on a copy.
@@ -129,14 +137,20 @@ class OwnerRecords:
         return self._directory_ids[key]
 
     def count_members(self, timeline: Timeline) -> int:
-        """Return how many members have recorded a directory id in a timeline, including any that have left."""
+        """Return how many members the archive's owner in `timeline` has had, including any that have left.
+
+        Only members that have registered their data directory in the archive are counted.
+        """
         storage_ids = set(self._bucket.names(_folder(_DIRECTORIES, timeline.number)))
         if timeline.owner is not None and timeline.owner.storage:
             storage_ids.add(timeline.owner.storage)
         return len(storage_ids)
 
     def _read_timelines(self, numbers: frozenset[int], listed: Sequence[Chain]) -> tuple[Timeline, ...]:
-        """Read the records back to the timeline of the oldest chain, and return the timelines, oldest first."""
+        """Read the archive's ownership records, back to the owner of the oldest chain in `listed`.
+
+        `numbers` are those of the records that exist. Return one timeline for each owner, oldest first.
+        """
         newest_first: list[Timeline] = []
         for number in sorted(numbers - {0}, reverse=True):
             # The newest record is always read, because the archive may have been emptied and used again.
@@ -156,7 +170,7 @@ class OwnerRecords:
         return tuple(timelines)
 
     def _read_timeline(self, number: int) -> Timeline | None:
-        """Read the record of a timeline. Return None if there is only its folder, which is created first."""
+        """Read the archive's ownership record with this number, or return None if only its folder exists."""
         name = _record_name(number)
         try:
             return _decode_timeline(number, self._read(name))
@@ -168,7 +182,10 @@ class OwnerRecords:
             return Timeline(number, damage=f"{name}: damaged: it does not describe an owner")
 
     def _find_stored_histories(self, listing: Listing) -> dict[int, frozenset[History]]:
-        """Return the histories that have data in each timeline, looking into as few chains as possible."""
+        """Return which clusters and lineages have a backup or log segment in the archive, by timeline number.
+
+        To save requests, this lists as few chains as possible.
+        """
         known = self._chains_with_data.intersection(listing.chains)
         stored: dict[int, frozenset[History]] = {}
         for chain in (*sorted(known), *listing.chains):
@@ -195,7 +212,7 @@ class OwnerRecords:
             return  # a listing goes by the folder's name alone
 
     def _create_or_read(self, name: str, record: bytes) -> bytes:
-        """Create a record unless it exists, and return the contents of whichever is stored."""
+        """Store `record` under `name` unless that object exists, and return the object's contents."""
         try:
             chains.write_object(self._bucket, name, [record])
         except FileExistsError:
@@ -230,7 +247,10 @@ def _encode_timeline(timeline: Timeline) -> bytes:
 
 
 def _decode_timeline(number: int, record: bytes) -> Timeline:
-    """Decode the record of an owner, ignoring unknown fields. Raise ValueError if it is malformed."""
+    """Decode the JSON record of an archive's owner, ignoring unknown fields.
+
+    Raises ValueError if the record is malformed.
+    """
     fields: object = json.loads(record)
     match fields:
         case {"owner": str(owner), "start_time": int(start_time), "restored_from": None}:

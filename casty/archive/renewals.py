@@ -37,7 +37,10 @@ def is_renewal(entry: Entry) -> bool:
 
 
 class RenewalScanner:
-    """Follows a member's committed entries, and decodes each of them at most once."""
+    """Finds out whether a member's committed log entries include anything other than lease renewals.
+
+    It remembers how far it has looked, so each entry is decoded at most once.
+    """
 
     def __init__(self) -> None:
         self._scanned = Index(0)
@@ -45,9 +48,9 @@ class RenewalScanner:
         """All entries after this index and up to `_scanned` are renewals."""
 
     def has_write(self, log: Log, after: Index, commit: Index) -> bool:
-        """Return whether the entries that follow `after`, up to the commit index, include a write.
+        """Return whether any log entry after index `after`, up to `commit`, is not a lease renewal.
 
-        An entry that is no longer in memory counts as a write.
+        An entry that is no longer in memory is assumed not to be a renewal.
         """
         if self._last_write > after:
             return True

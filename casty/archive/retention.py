@@ -18,15 +18,15 @@ from casty.archive.timelines import Listing
 
 
 def may_expire(listing: Listing, current: Chain) -> bool:
-    """Return whether the leader that extends `current` may remove anything.
+    """Return whether the leader that writes the backup chain `current` may delete expired backups.
 
-    It may not after a take-over, or while it is unclear which history is the real one.
+    It may not if the archive has since been taken over, or holds data of several clusters or copies of one.
     """
     return current in listing.chains_of(listing.current) and not listing.is_ambiguous(listing.current)
 
 
 def newest_chains(usable: Collection[Chain], days: int) -> list[Chain]:
-    """Return the chains that stay however old they are, oldest first.
+    """Return the newest `days` backup chains, oldest first. They are retained whatever their age.
 
     Age alone would let a clock that jumps ahead for a moment expire every chain but the last.
     """
@@ -34,7 +34,7 @@ def newest_chains(usable: Collection[Chain], days: int) -> list[Chain]:
 
 
 def needed_chains(usable: Collection[Chain], now: int, days: int) -> list[Chain]:
-    """Return the chains that have not expired, oldest first, given those that have an intact backup.
+    """Return the backup chains that must be retained, oldest first, among the intact ones in `usable`.
 
     They include the last chain from before the retention period, which a restore to its start needs.
     """
@@ -49,7 +49,9 @@ def needed_chains(usable: Collection[Chain], now: int, days: int) -> list[Chain]
 def expired_chains(
     listed: Sequence[Chain], complete: Collection[Chain], needed: Sequence[Chain], now: int
 ) -> list[Chain]:
-    """Return the chains that are too old and the uploads that were abandoned. Some may still be kept.
+    """Return the backup chains that have expired, or whose upload was abandoned.
+
+    The caller must still exclude those that `kept_chains` protects.
 
     Args:
         listed: The chains up to the one that the leader extends, oldest first.
@@ -70,7 +72,9 @@ def expired_chains(
 
 
 def kept_chains(listing: Listing, spans: Sequence[Span], usable: Collection[Chain]) -> list[Chain]:
-    """Return the chains of earlier owners that never expire, oldest first.
+    """Return the backup chains that never expire, because they hold an earlier owner's last data.
+
+    They are sorted from oldest to newest.
 
     Args:
         listing: The archive's timelines.
@@ -94,7 +98,9 @@ def kept_chains(listing: Listing, spans: Sequence[Span], usable: Collection[Chai
 
 
 def _is_continued(listing: Listing, complete: Sequence[Span], usable: Collection[Chain]) -> bool:
-    """Return whether a later owner was restored from the last entry of a timeline, and has a backup.
+    """Return whether a later owner of the archive has backed up all the data of an earlier one.
+
+    It has if it was restored from the earlier owner's last log entry, and has an intact backup of its own.
 
     Args:
         listing: The archive's timelines.
@@ -116,7 +122,9 @@ def _is_continued(listing: Listing, complete: Sequence[Span], usable: Collection
 
 
 def expired_records(listing: Listing, now: int, days: int) -> list[str]:
-    """Return the folders of records whose timeline has no chain left, and ended before the retention period.
+    """Return the folders with the records of former archive owners that can be deleted.
+
+    An owner's records expire once it has no backup chain left, and was replaced before the retention period.
 
     Removing a record sooner would free its name for a take-over that is still racing for it.
     """

@@ -23,7 +23,7 @@ _HOW_TO_CHOOSE: Final = (
 
 
 def select(listing: Listing, spans: Sequence[Span], target: Target) -> tuple[Span, Target]:
-    """Choose the chain from which to restore a target.
+    """Choose the backup chain from which to restore the time or log index in `target`.
 
     Args:
         listing: The archive's timelines.
@@ -66,7 +66,10 @@ def select(listing: Listing, spans: Sequence[Span], target: Target) -> tuple[Spa
 
 
 def _timeline_at(listing: Listing, spans: Sequence[Span], target: Target) -> Timeline:
-    """Return the timeline of the last chain that begins by the target, or by default, the current timeline."""
+    """Return the timeline of the cluster that owned the archive at the time or index in `target`.
+
+    If `target` selects no time, index or chain, this is the current timeline.
+    """
     if target.until is not None:
         begun = [span for span in spans if span.chain.time <= target.until]
     elif target.until_index is not None:
@@ -84,7 +87,7 @@ def _require_one_history(listing: Listing, timeline: Timeline, spans: Sequence[S
 
 
 def _ambiguity_of(listing: Listing, timeline: Timeline) -> str:
-    """Say why an ambiguous timeline cannot be trusted."""
+    """Explain, for an error message, why it is unclear whose backups `timeline` contains."""
     if timeline.damage is not None:
         return f"the archive's owner is unknown: {timeline.damage}"
     if listing.has_conflict(timeline):
@@ -105,7 +108,7 @@ def _refusal(problem: str, listing: Listing, spans: Sequence[Span]) -> UnusableS
 
 
 def describe(listing: Listing, spans: Sequence[Span]) -> Iterator[str]:
-    """Yield the lines that show the given chains by timeline, with the owners and any conflicts.
+    """Yield the lines that list an archive's backup chains, grouped by owner, with any conflicts.
 
     An archive that has never been taken over has only one timeline, which gets no heading.
     """

@@ -52,7 +52,9 @@ class StartupCheck:
         self._has_seen_empty_archive = False
 
     async def before_open(self, default_node_id: NodeId) -> None:
-        """Check a single node that has no files yet, so that a refusal leaves its directory untouched.
+        """Before its storage is created, check that a new single-node cluster has an empty archive.
+
+        Checking this early means that a refusal leaves the data directory untouched.
 
         Raises:
             UnusableStorageError: The node would form a new cluster, but the archive is not known to be empty.
@@ -61,7 +63,7 @@ class StartupCheck:
             await self._require_empty_archive(self._node.options.node_id or default_node_id)
 
     async def after_open(self) -> None:
-        """Check a member whose storage is open, before Raft takes its first step.
+        """Check that the archive allows a new or just restored member to start, before Raft's first step.
 
         Raises:
             UnusableStorageError: As in `before_open`, or the node was just restored and another cluster owns

@@ -41,7 +41,7 @@ class OwnerId(NamedTuple):
 
 
 class RestorePoint(NamedTuple):
-    """The point in the archive from which an owner was restored."""
+    """The backup chain and the log index from which the archive's new owner was restored."""
 
     chain: str
     """The name of the chain."""
@@ -50,7 +50,7 @@ class RestorePoint(NamedTuple):
 
 
 class Timeline(NamedTuple):
-    """The period from one take-over of an archive to the next."""
+    """The period in which one cluster owns an archive. Each take-over by an operator begins a new one."""
 
     number: int
     owner: OwnerId | None = None
@@ -64,12 +64,18 @@ class Timeline(NamedTuple):
 
     @property
     def checks_directories(self) -> bool:
-        """Whether copied data directories are refused. A take-over by cluster id alone turns this off."""
+        """Whether a member that runs on a copied data directory is forbidden to write to the archive.
+
+        A take-over that gives only the cluster id turns this check off.
+        """
         return self.owner is None or bool(self.owner.storage) or self.restored_from is not None
 
 
 class History(NamedTuple):
-    """What the names of all chains that continue one another have in common."""
+    """Identifies one log in an archive, by the cluster id and lineage in the names of its backup chains.
+
+    The lineage is `main`, unless Casty 0.5 has forked the archive to keep copies of a cluster apart.
+    """
 
     cluster: str
     lineage: str
@@ -77,7 +83,7 @@ class History(NamedTuple):
 
 @dataclass(frozen=True)
 class Listing:
-    """What one listing of an archive says about its chains and their owners."""
+    """The contents of an archive at one moment: its backup chains, and its past and present owners."""
 
     chains: tuple[Chain, ...]
     """All chains, complete or not, oldest first."""
@@ -94,7 +100,7 @@ class Listing:
 
     @property
     def current(self) -> Timeline:
-        """The newest timeline, whose owner owns the archive."""
+        """The timeline of the cluster that owns the archive now."""
         return self.timelines[-1]
 
     @property
@@ -103,17 +109,18 @@ class Listing:
         return self.current.number == 0 and not self.stored
 
     def timeline_of(self, chain: Chain) -> Timeline:
-        """Return the timeline to which a chain belongs."""
+        """Return the timeline, or period of ownership, in which a backup chain was begun."""
         return next(timeline for timeline in reversed(self.timelines) if timeline.start_time <= chain.time)
 
     def chains_of(self, timeline: Timeline) -> list[Chain]:
-        """Return the chains of a timeline, complete or not, oldest first."""
+        """Return the backup chains that were begun under one owner, complete or not, oldest first."""
         return [chain for chain in self.chains if self.timeline_of(chain) == timeline]
 
     def histories_of(self, timeline: Timeline) -> frozenset[History]:
-        """Return the histories in a timeline. That of a recorded owner counts even before it has a chain.
+        """Return the cluster id and lineage of each log that was archived during `timeline`.
 
-        There are several only if Casty 0.5 wrote them, or a chain was begun while the owner was changing.
+        The recorded owner's log is included even before it has a backup. There are several logs only if Casty
+        0.5 wrote them, or a chain was begun while the owner was changing.
         """
         stored = self.stored.get(timeline.number, frozenset())
         if timeline.owner is None:
@@ -121,11 +128,14 @@ class Listing:
         return stored | {History(timeline.owner.cluster, MAIN)}
 
     def lineages_of(self, cluster: str) -> set[str]:
-        """Return a cluster's lineages in the current timeline. There are several only if 0.5 has forked."""
+        """Return the lineages in the names of a cluster's backup chains, under the archive's current owner.
+
+        There are several only if Casty 0.5 has archived diverged copies of the cluster.
+        """
         return {history.lineage for history in self.histories_of(self.current) if history.cluster == cluster}
 
     def has_conflict(self, timeline: Timeline) -> bool:
-        """Return whether a leader has recorded a conflict in a timeline."""
+        """Return whether a cluster and a copy of it are known to have both written during `timeline`."""
         return timeline.number in self.conflicts
 
     def is_outlived(self, timeline: Timeline) -> bool:
@@ -133,7 +143,10 @@ class Listing:
         return timeline.number in self.outlived
 
     def is_ambiguous(self, timeline: Timeline) -> bool:
-        """Return whether a timeline may hold several histories, so that no restore or expiry may trust it."""
+        """Return whether `timeline` may mix the backups of several clusters, or of copies of one.
+
+        A restore from such a timeline needs `--chain`, and its backups do not expire.
+        """
         has_several_histories = len(self.histories_of(timeline)) > 1
         return has_several_histories or self.has_conflict(timeline) or timeline.damage is not None
 
@@ -151,7 +164,7 @@ def may_write(listing: Listing, cluster: str) -> bool:
 
 
 def is_forked(listing: Listing, cluster: str) -> bool:
-    """Return whether Casty 0.5 has written several histories with a cluster's id in the current timeline.
+    """Return whether Casty 0.5 has archived several diverged copies of `cluster` under the current owner.
 
     Until an operator chooses, each of them keeps archiving. Restores refuse anyway, and the copy may have been
     upgraded before the original.
@@ -160,7 +173,10 @@ def is_forked(listing: Listing, cluster: str) -> bool:
 
 
 def outlived_timeline(listing: Listing, cluster: str) -> Timeline | None:
-    """Return the last timeline in which a replaced cluster has a chain, unless that is marked as outlived."""
+    """Return the last period in which `cluster` wrote to the archive before it was replaced as owner.
+
+    The caller marks that timeline as outlived. Return None if there is none, or it is marked already.
+    """
     for chain in reversed(listing.chains):
         timeline = listing.timeline_of(chain)
         if chain.cluster == cluster and timeline != listing.current:

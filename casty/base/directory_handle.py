@@ -137,7 +137,7 @@ class DirectoryHandle:
             raise failure_of(f"cannot sync the directory {self._path} (fsync)", error) from error
 
     def _locate(self, name: str) -> tuple[str, int | None]:
-        """Return the `path` and `dir_fd` arguments that refer to an entry."""
+        """Return the `path` and `dir_fd` arguments with which `os` functions reach the entry `name`."""
         return native.locate(self._path, self._fd, name)
 
     def _open(self, name: str, file_type: int) -> int:

@@ -102,15 +102,18 @@ if sys.platform != "win32":
         sync(fd)
 
     def hold_directory(path: Path) -> int:
-        """Open a directory, so that `locate` refers to its entries whatever others do to its path."""
+        """Open a directory for `locate`, which then reaches its entries even if its path is replaced."""
         return open_directory(path)
 
     def locate(directory: Path, fd: int, name: str) -> tuple[str, int | None]:
-        """Return the `path` and `dir_fd` arguments that refer to an entry of a held directory."""
+        """Return the `path` and `dir_fd` arguments for `os` functions to reach `name` in an open directory.
+
+        `fd` is the result of `hold_directory(directory)`.
+        """
         return name, fd
 
     def list_directory(directory: Path, fd: int) -> list[str]:
-        """Return the names of a held directory's entries."""
+        """Return the names in a directory that `hold_directory` has opened as `fd`."""
         return os.listdir(fd)
 
     def entry_type(path: str, dir_fd: int | None) -> int:
@@ -118,7 +121,7 @@ if sys.platform != "win32":
         return stat.S_IFMT(os.lstat(path, dir_fd=dir_fd).st_mode)
 
     def open_entry(path: str, dir_fd: int | None, *, is_directory: bool) -> int:
-        """Hold a subdirectory, or open a file for reading, without waiting for a named pipe's writer.
+        """Open a subdirectory, or a file for reading, without following a link or blocking on a named pipe.
 
         Raises OSError with the number ELOOP if the entry is a link.
         """
@@ -246,7 +249,10 @@ else:
     # ------------------------------------------------------------------------------------------------- files
 
     def _open(path: str | Path, flags: int, attributes: int = 0, *, is_pinned: bool = False) -> int:
-        """Open a file or directory. Nobody can rename or remove a pinned one until it is closed."""
+        """Open a file or directory with `CreateFileW`, and return a file descriptor.
+
+        With `is_pinned`, nobody can rename or remove it until it is closed.
+        """
         access = _ACCESS[flags & (os.O_WRONLY | os.O_RDWR)]
         sharing = _FILE_SHARE_READ_WRITE if is_pinned else _FILE_SHARE_READ_WRITE | _FILE_SHARE_DELETE
         disposition = _DISPOSITIONS[flags & (os.O_CREAT | os.O_TRUNC | os.O_EXCL)]
@@ -304,7 +310,10 @@ else:
         raise _last_error()
 
     def _retry_while_in_use(operation: Callable[[], None]) -> None:
-        """Retry for two seconds, because virus scanners and indexers briefly open every new file."""
+        """Run a file operation, and retry for two seconds if Windows reports that the file is in use.
+
+        Virus scanners and indexers briefly open every new file.
+        """
         for delay in _RETRY_DELAYS:
             try:
                 operation()

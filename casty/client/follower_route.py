@@ -81,7 +81,10 @@ class FollowerRoute(Route):
         self._connections.avoid_follower(f"it has answered no query for {SLOW_SECONDS:g} s")
 
     def _switch_to(self, connection: Connection | None) -> None:
-        """Use another follower, or none, and make the reads on the previous one retry."""
+        """Send future reads over `connection`, or to the leader if it is None.
+
+        Reads that are in flight on the previous follower are retried.
+        """
         previous = self._follower
         self._follower = None if connection is None else _Follower(connection)
         self._slow_timer.cancel()

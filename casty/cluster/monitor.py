@@ -20,7 +20,10 @@ REUSE_FACTOR: Final = 20
 
 
 class MonitorService(Service):
-    """Serves this node's traffic (spec MONITOR-1) and its recent failures (MONITOR-2)."""
+    """The built-in `$monitor` actor, which reports this node's message statistics and recent failures.
+
+    See MONITOR-1 and MONITOR-2 in the specification.
+    """
 
     def __init__(self, host: RaftHost) -> None:
         super().__init__()

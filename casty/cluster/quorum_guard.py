@@ -23,7 +23,10 @@ POLL_SECONDS: Final = 0.02
 
 
 def is_needed_for_quorum(view: View) -> bool:
-    """Return whether there is a quorum with this voter, but none among the other voters that are staying."""
+    """Return whether the cluster would lose its quorum if this voter exited now.
+
+    Voters that have announced their own shutdown are not counted on to stay.
+    """
     voters = set(view.members.voters)
     quorum = len(voters) // 2 + 1
     connected = voters & view.nodes
@@ -32,7 +35,10 @@ def is_needed_for_quorum(view: View) -> bool:
 
 
 class QuorumGuard:
-    """Delays the exit of a voter that the quorum needs, while hosts are shutting down too (ACTOR-112)."""
+    """Keeps a stopping voter running while other stopping nodes need its vote to save their actors.
+
+    Hosts of distributed actors save to replicated actors as they stop, which needs a quorum (ACTOR-112).
+    """
 
     def __init__(self, host: RaftHost, events: Events, store: Store) -> None:
         """Create the guard at the moment when the shutdown begins."""
@@ -45,12 +51,18 @@ class QuorumGuard:
         """The nodes that have been hosts at any time during this shutdown."""
 
     def record_hosts(self) -> None:
-        """Remember the current hosts. A table forgets a host before that node has finished shutting down."""
+        """Remember which nodes host distributed actors now, so that the shutdown can wait for them.
+
+        A shard table drops a host before that node has finished shutting down.
+        """
         for table in self._tables():
             self._known_hosts.update(table.hosts)
 
     async def wait_for_hosts(self) -> None:
-        """Wait until no host needs this member any longer. The caller must limit the time."""
+        """Wait while stopping hosts of distributed actors need this voter for a quorum.
+
+        There is no timeout, so the caller must set one.
+        """
         if not self._awaited_hosts():
             return
         await self._exchange_announcements()
@@ -63,9 +75,10 @@ class QuorumGuard:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _exchange_announcements(self) -> None:
-        """Make sure that of two voters that stop together, at least one knows about the other.
+        """Announce this node's shutdown to the other voters, and wait until they have answered a ping.
 
-        A pong follows the peer's own announcement, so the two cannot each count on the other to stay.
+        A voter's pong follows its own announcement. So if two voters stop together, at least one of them knows
+        it, and they cannot each count on the other to stay.
         """
         mesh = self._raft_host.mesh
         voters = self._view().members.voters
@@ -75,7 +88,11 @@ class QuorumGuard:
                 await mesh.pings.reach(each for each in mesh.routes.all() if each.node_id in voters)
 
     def _awaited_hosts(self) -> set[str]:
-        """Return the connected hosts that are shutting down, or whose signal may still be on its way."""
+        """Return the ids of the connected hosts of distributed actors that this voter should wait for.
+
+        At first these are all hosts, which may not have received SIGTERM yet. Later they are only the stopping
+        ones.
+        """
         view = self._view()
         if not view.nodes or self._raft_host.node.known_as not in view.members.voters:
             return set()

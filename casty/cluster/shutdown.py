@@ -24,7 +24,10 @@ logger = logger_of(__name__)
 
 
 class Cutoff(IntEnum):
-    """When a step ends at the latest, in seconds after `shutdown_timeout`. Waits for the archive are extra."""
+    """The deadline of each step of a graceful shutdown, in seconds after `shutdown_timeout` has passed.
+
+    Time that is spent waiting for the archive does not count.
+    """
 
     DISTRIBUTED_HANDLERS = 0
     DISTRIBUTED_SAVES = 5
@@ -46,10 +49,10 @@ POLL_SECONDS: Final = 0.02
 
 
 class Deadline:
-    """Converts the cutoffs of one shutdown to seconds from now."""
+    """Tracks how much time is left for each step of one graceful shutdown."""
 
     def __init__(self, shutdown_timeout: float | None, job_seconds: float) -> None:
-        """Start the clock. `job_seconds` is the longest `stop_timeout` of the node's workers."""
+        """Start timing a shutdown. `job_seconds` is the longest `stop_timeout` of the node's workers."""
         self._clock = asyncio.get_running_loop().time
         self._timeout = math.inf if shutdown_timeout is None else shutdown_timeout
         # Without a timeout, a host that is never idle must still close its shards at some point.
@@ -59,7 +62,7 @@ class Deadline:
         self._timeout_at = self.close_shards_at + self._timeout / 2
 
     def seconds_until(self, cutoff: Cutoff) -> float | None:
-        """Return the time that is left before a cutoff, or None if the shutdown has no timeout."""
+        """Return the seconds left until a shutdown step's deadline, or None if there is no timeout."""
         if math.isinf(self._timeout):
             return None
         return max(0.0, self._timeout_at + cutoff - self._clock())
@@ -71,14 +74,14 @@ class Deadline:
 
     @contextlib.asynccontextmanager
     async def limit(self, cutoff: Cutoff) -> AsyncGenerator[asyncio.Timeout]:
-        """Cancel the block at a cutoff, and continue after it."""
+        """Run an `async with` block until a shutdown step's deadline, and then cancel it without raising."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.seconds_until(cutoff)) as timeout:
                 yield timeout
 
     @contextlib.contextmanager
     def paused(self) -> Generator[None]:
-        """Postpone the cutoffs by the duration of the block, which spends time that was reserved for it."""
+        """Stop the shutdown's clock during a `with` block, which postpones all deadlines by its duration."""
         began = self._clock()
         try:
             yield
@@ -97,7 +100,7 @@ class Shutdown:
         self._stopping_workers: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Run the steps in order. A step runs even if an earlier one has failed."""
+        """Shut the node down, step by step. Each step runs even if an earlier one has failed."""
         steps = (
             self._refuse_new_work,
             self._wait_for_local_callers,
@@ -125,7 +128,10 @@ class Shutdown:
             self._stopping_workers = asyncio.create_task(parts.workers.stop())
 
     async def _wait_for_local_callers(self) -> None:
-        """On the last host, keep the shards open while this node's jobs and actors may still call them."""
+        """Keep distributed actors running while this node's jobs and ordinary actors may still call them.
+
+        This applies only if no other host would take them over.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(self._deadline.close_shards_at):
                 while self._parts.router.is_last_host and self._is_busy():
@@ -164,7 +170,7 @@ class Shutdown:
                     await parts.mesh.pings.reach(parts.mesh.routes.all())
 
     async def _finish_jobs(self) -> None:
-        """Wait for the workers, whose `stop_timeout` the deadline allows for."""
+        """Wait for this node's job workers to stop, which takes up to their `stop_timeout`."""
         if self._stopping_workers is not None:
             await self._stopping_workers
 

@@ -27,7 +27,7 @@ def class_label(kind: type) -> str:
 
 
 def class_statistics(registry: Registry, stored: Mapping[type, int]) -> dict[str, dict[str, float]]:
-    """Return the `CLASS_FIELDS` of each of the application's actor classes, by label.
+    """Return the numbers of actors, messages and failures of each application actor class, by its label.
 
     This visits every actor in memory. `stored` counts the replicated actors, which are not visited.
     """
@@ -56,7 +56,10 @@ def class_statistics(registry: Registry, stored: Mapping[type, int]) -> dict[str
 
 
 def read_traffic(host: RaftHost, stored: Mapping[type, int]) -> dict[str, Any]:
-    """Return this node's traffic, as MONITOR-1 describes it. Start counting if the node does not count yet."""
+    """Return this node's counts of messages, failures and commits, in the format of MONITOR-1.
+
+    The first call turns counting on.
+    """
     node = host.node
     node.registry.measure()
     host.proposals.measure()

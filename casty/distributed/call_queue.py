@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class Route(NamedTuple):
-    """The path to an open shard."""
+    """Where to send the calls for a shard: its owner, its fencing token and the connection to use."""
 
     owner: str
     token: int
@@ -41,7 +41,7 @@ class ShardCallQueue[W]:
 
     @property
     def may_resume(self) -> bool:
-        """Whether the queue is paused, and every call that was sent before has an outcome."""
+        """Whether the queue is paused and has no calls in flight, so resuming it cannot reorder calls."""
         return self.route is None and self.in_flight == 0
 
     def route_for_new_call(self) -> Route | None:
@@ -65,7 +65,10 @@ class ShardCallQueue[W]:
         self.in_flight -= 1
 
     def add_waiting(self, number: int, waiter: W) -> None:
-        """Queue a call. A refused call keeps its original number, and with it its place in the order."""
+        """Queue a call until the shard's owner is known. Calls are woken in the order of `number`.
+
+        A call that a host has refused keeps its original number, and with it its place in the order.
+        """
         self._waiting[number] = waiter
 
     def remove_waiting(self, number: int) -> None:

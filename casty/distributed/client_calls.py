@@ -68,7 +68,7 @@ def _decode_context(node: Node, address: str, data: bytes | None) -> Mapping[obj
 
 
 class _ClientAsker:
-    """An `Asker` that answers the relaying member with an outcome, which the member passes on as it is."""
+    """Encodes an actor's reply or error for a client, and sends it to the member that relayed the call."""
 
     __slots__ = ("_address", "_member", "_message_name", "_node")
 

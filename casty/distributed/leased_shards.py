@@ -62,7 +62,7 @@ class LeasedShards:
         self._tasks: OrderedSet[asyncio.Task[None]] = OrderedSet()
 
     def open_shard(self, number: int, token: int) -> Shard | None:
-        """Return a shard if it accepts calls under this token."""
+        """Return shard `number` if this host serves it under the fencing token `token`, or else None."""
         shard = self.shards.get(number)
         if shard is not None and shard.token == token and shard.is_open and self._check_lease():
             return shard
@@ -105,7 +105,10 @@ class LeasedShards:
                 self._start_task(self._time_handlers(shard, tasks))
 
     async def _time_handlers(self, shard: Shard, tasks: list[asyncio.Task[Any]]) -> None:
-        """Find out whether a shard's running handlers are short, so that closing it causes no long pause."""
+        """Set `shard.has_short_handlers` to whether its running handlers finish in `SHORT_HANDLER_SECONDS`.
+
+        Closing a shard with short handlers causes no long pause for its callers.
+        """
         _, still_running = await asyncio.wait(tasks, timeout=SHORT_HANDLER_SECONDS)
         shard.has_short_handlers = not still_running
 
@@ -133,7 +136,10 @@ class LeasedShards:
             shard.refuse_calls()
 
     async def serve(self) -> None:
-        """Follow the table until the host has left or `abort` is called. `stop_actors` must follow."""
+        """Open and close shards as the shard table changes, until all are handed over or `abort` is called.
+
+        The caller must call `stop_actors` afterward.
+        """
         while not self._is_aborted:
             self._changed.clear()
             self._open_assigned()
@@ -157,7 +163,7 @@ class LeasedShards:
             )
 
     def _close_excess(self) -> None:
-        """Close shards until the host is within its quota. A leaving host has a quota of 0."""
+        """Close shards until this host has at most its fair share, which is none if it is shutting down."""
         quota = shard_table.SHARDS
         if self._is_leaving:
             quota = 0
@@ -235,7 +241,10 @@ class LeasedShards:
             )
 
     async def _wait_for_hooks(self, deadline: float) -> None:
-        """Wait for the actors to stop. Cancel their hooks whenever half of the time left has passed."""
+        """Wait for the cancelled actors to stop, and cancel `on_stop` hooks that take too long.
+
+        The hooks are cancelled each time that half of the time left until `deadline` has passed.
+        """
         for _ in range(CANCEL_ROUNDS):
             seconds_left = deadline - self._node.loop.time()
             with contextlib.suppress(TimeoutError):
@@ -248,7 +257,7 @@ class LeasedShards:
                 await asyncio.sleep(0)
 
     def _log_losses(self, cause: str) -> None:
-        """Log one error that counts all the work that was cut off since the previous one."""
+        """Log one error that counts the handlers, hooks and messages dropped since the last such error."""
         text = "node %s could not stop its %r actors in time (%s): %s"
         logger.error(text, self._node_id, self._hosted.name, str(self._losses), cause)
         self._losses.clear()

@@ -62,7 +62,10 @@ class DistributedRef[M](ActorRef[M]):
         return replace(event, ref=self)
 
     async def _watch_instance(self, instance: ActorRef[Any], watcher: object) -> Terminated | None:
-        """Wait until an instance has stopped. Return None as soon as `watcher` watches it again."""
+        """Wait until one instance of a distributed actor has stopped, and return its `Terminated` event.
+
+        Return None early if `watcher` starts another watch of the same instance, which replaces this one.
+        """
         watches = self._router.watches
         key = (watcher, instance)
         earlier = watches.get(key)

@@ -90,7 +90,7 @@ def _items_of(value: object) -> list[object]:
 
 
 def name_of(message: object) -> str:
-    """Return the `message_name` of a request for `message`."""
+    """Return the class name of `message`, truncated to fit the `message_name` field of a relay request."""
     return type(message).__qualname__[:MESSAGE_NAME_MAX]
 
 
@@ -110,12 +110,12 @@ def parse_request(value: object) -> RelayRequest | None:
 
 
 def error_outcome(code: str, text: str, effect: Effect = "no") -> Outcome:
-    """Return the outcome of a call that failed with one of the codes of SHARD-8."""
+    """Build the response to a client whose relayed call failed. `code` is one of those in SHARD-8."""
     return ["error", code, effect, text[:TEXT_MAX]]
 
 
 def outcome_of(error: CastyError) -> Outcome:
-    """Return the outcome that makes a client raise an error like `error`, with the same effect."""
+    """Encode `error` as the response to a relayed call, from which the client raises a matching error."""
     if isinstance(error, ActorFailedError):
         return ["failed", error.error_type, error.effect, error.message[:TEXT_MAX], error.node_id]
     codes = (_CODES[kind] for kind in type(error).__mro__ if kind in _CODES)
@@ -123,7 +123,7 @@ def outcome_of(error: CastyError) -> Outcome:
 
 
 def error_code(outcome: object) -> str | None:
-    """Return the code of an "error" outcome, or None for any other value."""
+    """Return the error code in the response to a relayed call, or None if it is not an "error" response."""
     match _items_of(outcome):
         case ["error", str(code), _, _]:
             return code
@@ -132,7 +132,7 @@ def error_code(outcome: object) -> str | None:
 
 
 def error_in(outcome: object, address: str, message_name: str) -> CastyError:
-    """Return the error to raise for an outcome that holds neither a reply nor an application error."""
+    """Build the exception for a relayed call whose response is neither a reply nor an application error."""
     match _items_of(outcome):
         case ["error", str(code), str(effect), str(text)] if effect in _EFFECTS:
             return _CLASSES.get(code, CastyError)(text).with_effect(_EFFECTS[effect])

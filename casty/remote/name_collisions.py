@@ -41,10 +41,12 @@ type Group = tuple[str, ...]
 
 
 class CollisionGossip(MeshObserver):
-    """Collects the name collisions of this node, its peers and the store, and advertises them to the peers.
+    """Tracks which classes share a qualified name across modules, and exchanges that with the peers.
 
-    A report is the encoded list of all the groups that a node knows. Groups are never forgotten. The report of
-    a peer without the member role applies only to that peer's own frames.
+    A node needs this to tell a class that has moved from another class of the same name. Each set of such
+    classes is a *group*, and a *report* is the encoded list of all the groups that a node knows. Groups come
+    from this node, its peers and the store, and are never forgotten. The report of a peer without the member
+    role applies only to that peer's own frames.
     """
 
     def __init__(self, node: Node, mesh: Mesh, types: TypeRegistry) -> None:
@@ -70,7 +72,10 @@ class CollisionGossip(MeshObserver):
         node.on_tick(self.refresh)
 
     def read_store_with(self, read: Callable[[], Groups]) -> None:
-        """Set the function that returns the stored groups. It may omit those that it has returned before."""
+        """Set the function that reads from the store which classes are known to share a name.
+
+        The function may omit what it has returned before.
+        """
         self._read_store = read
 
     # Collecting and advertising.
@@ -82,7 +87,7 @@ class CollisionGossip(MeshObserver):
         self._add(self._read_store())
 
     def before_first_send(self) -> None:
-        """Advertise the collisions of a class ahead of the first frame that contains one of its instances."""
+        """Tell the peers about classes that share a name, before a class is first used in a message to them."""
         if self._mesh.routes.all():  # otherwise the first handshake collects them
             self._add_local()
 
@@ -109,7 +114,10 @@ class CollisionGossip(MeshObserver):
         return {group for group in ordered if group not in self.groups.get(qualname_in(group[0]), ())}
 
     def _encode_with(self, new: Collection[Group]) -> bytes:
-        """Encode the known groups together with `new`. Return `NO_REPORT` if they are too large."""
+        """Encode the known name collisions together with `new`, as a report for the peers.
+
+        Return `NO_REPORT` if the result would exceed `REPORT_BYTES_MAX`.
+        """
         known = [group for groups in self.groups.values() for group in groups]
         report = pack([list(group) for group in sorted([*known, *new])])
         return report if len(report) <= REPORT_BYTES_MAX else NO_REPORT
@@ -126,7 +134,10 @@ class CollisionGossip(MeshObserver):
             self._mesh.advertise_collisions(report, filter(self._may_read_reports, self._mesh.routes.all()))
 
     def _may_read_reports(self, connection: Connection) -> bool:
-        """Return whether a peer has sent a report, or may get a message before its first report arrives."""
+        """Return whether a peer may understand reports of name collisions.
+
+        It may if it has sent one, or if its first report could still be on its way.
+        """
         return connection in self._reports or connection in self._awaited
 
     def peer_up(self, connection: Connection) -> None:
@@ -148,7 +159,10 @@ class CollisionGossip(MeshObserver):
             self._has_heard_member = True
 
     def _adopt(self, report: bytes) -> bool:
-        """Add a peer's groups. Return False if its report is invalid, or if there is no space for them."""
+        """Merge the name collisions that a peer has reported into this node's, and return whether that worked.
+
+        It fails if the report is invalid, or if the merged report would be too large.
+        """
         if report == self.report:
             return report != NO_REPORT
         reported = _parse_report(report)
@@ -167,9 +181,9 @@ class CollisionGossip(MeshObserver):
     # Resolving names.
 
     def groups_for(self, name: str) -> Groups:
-        """Return the collisions of a wire name in the frame that is being handled.
+        """Return the classes that share a name with the wire name `name`, as known for the current frame.
 
-        Raises `UnknownTypeError` if they are not known well enough to tell whether the class has moved.
+        Raises `UnknownTypeError` if too little is known to tell whether the class has moved.
         """
         return self._groups_for(name, self._mesh.sender)
 
@@ -208,7 +222,7 @@ def _undecided(name: str, why: str) -> UnknownTypeError:
 # Every connection brings a copy of its peer's report, but the reports of a cluster converge.
 @lru_cache(maxsize=8)
 def _parse_report(report: bytes) -> Mapping[str, list[Group]] | None:
-    """Return the groups in a report by their qualified name, or None if the report is invalid."""
+    """Decode a peer's list of classes that share a name, keyed by that name. Return None if it is invalid."""
     try:
         groups: Any = unpack(report)
     except Exception:

@@ -36,7 +36,7 @@ type Source = Literal["actor", "replicated", "job"]
 
 
 class Failure(NamedTuple):
-    """A failure, or a series of identical ones."""
+    """An entry in a node's list of recent actor and job failures. Identical failures share one entry."""
 
     id: str
     time: float

@@ -36,13 +36,16 @@ class TooSlowError(SerializationError):
 
 
 class ProbeBudget:
-    """Counts the probes that the dicts and sets of one value need. Raises `TooSlowError` at the limit."""
+    """Limits the hash table probes needed to build the dicts and sets in one value from a client.
+
+    This defends against keys that are chosen to collide. The methods raise `TooSlowError` at the limit.
+    """
 
     def __init__(self) -> None:
         self._remaining = PROBES_MAX
 
     def reset(self) -> None:
-        """Restore the full budget, before decoding another value."""
+        """Reset the count of hash table probes, before decoding another value."""
         self._remaining = PROBES_MAX
 
     def charge_dict(self, keys: Sequence[object]) -> None:

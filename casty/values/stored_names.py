@@ -45,7 +45,7 @@ class StoredNames:
         self._in_code = {stored: name for name, stored in self._stored.items()}
 
     def check(self, names: Collection[str]) -> None:
-        """Raise TypeError unless the declaration suits a class whose fields have these names in the code."""
+        """Raise TypeError if `stored_as` names a field that is not in `names`, or gives two fields one name."""
         for name, stored in self._declared.items():
             if name not in names:
                 raise TypeError(

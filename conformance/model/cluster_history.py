@@ -96,7 +96,7 @@ class ClusterHistory:
     def members(
         self, choices: Choices, term: int, peers: Sequence[Server], *, votes: bool | None = None
     ) -> Entry:
-        """Return an entry of `term` with a random configuration of `peers`, the node and the observer.
+        """Return a configuration entry of `term` that gives random roles to `peers` and the node under test.
 
         `votes` determines whether the node is a voter. If it is None, that is random too.
         """

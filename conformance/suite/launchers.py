@@ -92,7 +92,10 @@ def find_other_listener(pid: int, port: int) -> Listener | None:
 
 
 def advice_for(programs: Iterable[str]) -> str | None:
-    """Return how to do without the first well-known launcher among `programs`, or None if there is none."""
+    """Return advice on starting the node directly, if `programs` has a known wrapper such as a build tool.
+
+    Return None if none of the programs is known.
+    """
     for program in programs:
         name = Path(program).name
         if name in _BUILD_TOOLS:
@@ -129,7 +132,10 @@ def _socket_owners(port: int) -> set[int]:
 
 
 def _ancestor_programs(process: psutil.Process) -> tuple[str, ...]:
-    """Return the programs between the suite and a process, or nothing if it is not a descendant."""
+    """Return the programs through which the suite started `process`, outermost first.
+
+    The result is empty if the process is not a descendant of the suite.
+    """
     programs: list[str] = []
     with contextlib.suppress(psutil.Error):
         for ancestor in process.parents():

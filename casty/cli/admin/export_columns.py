@@ -18,7 +18,10 @@ _NUMERIC_TEXT: Final = re.compile(r"\s*[+-]?\.?\d[\d.eE+-]*\s*(\0|$)")
 
 @dataclass(slots=True)
 class Column:
-    """A summary, of constant size, of the values in one column. `add` all of them before using the rest."""
+    """Collects which kinds of values one exported column holds, to choose its SQL type and its cells.
+
+    Pass all values to `add` before using any other method. The values themselves are not kept.
+    """
 
     _has_integers: bool = False
     _has_wide_integers: bool = False
@@ -33,7 +36,7 @@ class Column:
     _has_inexact_values: bool = False
 
     def add(self, stored: bytes) -> None:
-        """Include an encoded value in the summary. Raises like `to_query_value`."""
+        """Record the kind of an encoded value that the column will hold. Raise ValueError if it is invalid."""
         value = to_query_value(stored)
         self._has_amounts |= value.is_amount
         self._has_naive_times |= value.has_naive_times
@@ -76,7 +79,7 @@ class Column:
         return (self._has_integers or self._has_floats) and self._has_non_numbers and not self._has_amounts
 
     def cells(self, stored: bytes | None) -> list[Cell]:
-        """Return an encoded value's cell, followed by its exact cell if the column needs those.
+        """Convert an encoded value to its SQLite cell, plus a lossless one if the column loses information.
 
         `stored` is None for an actor that lacks the attribute.
         """

@@ -41,7 +41,7 @@ class UnreadableActorError(ValueError):
 
 
 class Summary(NamedTuple):
-    """What an export contains. Columns are named as in SQL, together with their table."""
+    """The numbers of exported actors and rows, and the SQL columns that the user should be told about."""
 
     actors: int
     rows: int
@@ -288,7 +288,7 @@ def _split(columns: _Columns, width_max: int) -> list[_Columns]:
 
 
 class _NamedColumn(NamedTuple):
-    """A column with its identifier, and that of the column with its exact values if it needs one."""
+    """An exported column with its SQL name, and the name of its lossless companion column if it has one."""
 
     column: Column
     name: str
@@ -296,7 +296,10 @@ class _NamedColumn(NamedTuple):
 
 
 def _name_columns(columns: _Columns) -> list[_NamedColumn]:
-    """Allocate identifiers for one table. An attribute keeps its name even if an exact column wants it."""
+    """Choose unique SQL names for one table's columns, and for the `_exact` columns that accompany them.
+
+    If the two collide, the attribute's own column keeps the name.
+    """
     namespace = _NameAllocator(reserved=KEY_COLUMN)
     named: list[_NamedColumn] = []
     for column, name in zip(columns.values(), namespace.assign(columns), strict=True):

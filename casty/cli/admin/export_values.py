@@ -41,7 +41,7 @@ _JSON: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=
 
 
 class QueryValue(NamedTuple):
-    """The query form of a value, and what its column needs to know about it."""
+    """A value converted for use in SQL queries, with the facts that determine its column's type."""
 
     cell: Cell
     round_trips: bool
@@ -53,7 +53,9 @@ class QueryValue(NamedTuple):
 
 
 def to_query_value(stored: bytes) -> QueryValue:
-    """Convert an encoded value (spec VALUE-1) to its query form. Collections and records become JSON text.
+    """Convert an encoded value (spec VALUE-1) to an SQLite cell that SQL can compare and sort.
+
+    The conversion may lose precision. Collections and records become JSON text.
 
     Raises ValueError, or another exception of the decoder, if `stored` is not a valid value.
     """
@@ -65,7 +67,10 @@ def to_query_value(stored: bytes) -> QueryValue:
 
 
 def to_exact_cell(stored: bytes) -> Cell:
-    """Convert an encoded value to its exact form, with numbers as text. Raises like `to_query_value`."""
+    """Convert an encoded value to an SQLite cell that loses no precision, with numbers as text.
+
+    Raises ValueError, or another exception of the decoder, if `stored` is not a valid value.
+    """
     cell = _ExactConverter().to_cell(stored)
     return json.dumps(cell) if type(cell) in (int, float) else cell
 
@@ -76,7 +81,10 @@ def _unpack(data: bytes) -> object:
 
 
 class _Converter(ABC):
-    """Converts the structure of a value. Subclasses convert the numbers and times that SQLite lacks."""
+    """Base class that converts encoded values to SQLite cells, with collections and records as JSON.
+
+    Subclasses decide how to represent the numbers and times for which SQLite has no type.
+    """
 
     def to_cell(self, stored: bytes) -> Cell:
         value = self.convert(_unpack(stored), is_nested=False)
@@ -175,7 +183,7 @@ class _Converter(ABC):
 
 
 class _ExactConverter(_Converter):
-    """Produces the exact form of a value."""
+    """Converts a value to an SQLite cell without loss, by writing decimals and times as text."""
 
     def _convert_number(self, value: Decimal, *, is_nested: bool) -> Cell:
         return str(value)
@@ -189,7 +197,7 @@ class _ExactConverter(_Converter):
 
 
 class _QueryConverter(_Converter):
-    """Produces the query form of one value, and records the other fields of its `QueryValue`."""
+    """Converts one value to a cell that SQL can compare and sort, and records whether that is lossless."""
 
     def __init__(self) -> None:
         self.round_trips = True

@@ -66,7 +66,10 @@ def keys_to_revoke(folder: Path, names: Iterable[str]) -> dict[str, str]:
 
 
 def member_warning(folder: Path, key_hashes: Collection[str]) -> str | None:
-    """Return the warning to confirm if a member certificate in the folder has one of these keys."""
+    """Return a warning if revoking `key_hashes` would disconnect a member, and otherwise None.
+
+    The members are found from the certificates in `folder`.
+    """
     if not key_hashes:
         return None
     members: list[str] = []

@@ -54,7 +54,7 @@ class UnknownName(NamedTuple):
 
     @property
     def suggestion(self) -> str:
-        """The setting that was probably meant, as it is spelled in the same source."""
+        """The setting that was probably meant, spelled as a variable or a key to match the unknown name."""
         assert self.setting is not None
         return f"CASTY_{self.setting.upper()}" if self.is_variable else self.setting
 
@@ -67,7 +67,10 @@ def is_service_link(variable: str, value: str) -> bool:
 
 
 def unknown_variables(environment: Mapping[str, str], names: Mapping[str, str]) -> Iterator[UnknownName]:
-    """Yield the non-empty `CASTY_` variables that are not settings. `names` is as for `intended_setting`."""
+    """Yield the non-empty `CASTY_` environment variables that are not settings.
+
+    `names` maps each name that the configuration file accepts to its setting.
+    """
     known = _TOOL_VARIABLES | {f"CASTY_{setting.upper()}" for setting in names.values()}
     for variable, value in sorted(environment.items()):
         prefix, _, name = variable.partition("_")
@@ -148,7 +151,10 @@ def intended_setting(name: str, names: Mapping[str, str]) -> str | None:
 
 
 def _mentioned_setting(words: Sequence[str]) -> str | None:
-    """Return the critical setting whose subject is among these lower-case words, or None."""
+    """Return the archive, data directory or TLS setting that the words of an unknown name suggest.
+
+    For example, `["ssl", "cert"]` gives `tls_cert`. Return None if the words suggest none of them.
+    """
     text = " ".join(words)
     if re.search("archiv|backup", text) or get_close_matches("archive", words, 1, _TYPO_SIMILARITY):
         return "archive"

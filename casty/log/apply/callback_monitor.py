@@ -67,7 +67,9 @@ class CallbackMonitor:
     def running(
         self, role: str, source: object, index: Index, *, in_background: bool = False
     ) -> AbstractContextManager[None]:
-        """Return a context manager that marks a block, in any thread, which waits for a callback.
+        """Return a context manager that records a user's callback as running, so slow ones can be reported.
+
+        It may be used in any thread.
 
         Args:
             role: Which callback it is: "apply", "snapshot" or "restore".

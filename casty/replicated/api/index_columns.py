@@ -58,11 +58,11 @@ class Column:
         return " | ".join(dict.fromkeys(names))
 
     def may_hold(self, value: object) -> bool:
-        """Return whether the annotation allows values of the type of `value`."""
+        """Return whether the index method's return annotation allows the type of `value` in this column."""
         return not self.is_known or isinstance(value, self._types)
 
     def restore(self, value: object) -> object:
-        """Return the member of the column's enum that has this value, or else the value itself."""
+        """Convert a value read from an index back to an enum member, if the column is annotated as an enum."""
         for enum in self._enums:
             with suppress(ValueError):
                 member = enum(value)

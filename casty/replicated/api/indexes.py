@@ -73,7 +73,7 @@ class Index[*V]:
 
     @cached_property
     def entry_check(self) -> Check:
-        """Checks entries against the method's return annotation, which is resolved on first use."""
+        """The type check for this index's entries, built from the method's return annotation on first use."""
         return _row_check(self.annotated_entry)
 
     def column(self, position: int) -> Column:
@@ -243,7 +243,7 @@ class EntrySource(Protocol):
         ...
 
     def read(self, start: bytes, stop: bytes) -> OrderedMap:
-        """Return a map that is up to date within the given range of store keys."""
+        """Return a view of the store that includes this transaction's index writes from `start` to `stop`."""
         ...
 
     def decode(self, row: bytes) -> list[object]:
@@ -335,7 +335,7 @@ class Entries[*V]:
         return Entries(self._source, self._selection.within(prefix + first, prefix + last))
 
     def _next_column(self) -> Column:
-        """Return the column that `where` and `range` select by."""
+        """Return the first column that no `where` has fixed yet, to which the next filter applies."""
         return self._source.definition().column(len(self._selection.fixed_values))
 
     def _encode_bound(self, bound: object) -> bytes:
@@ -366,7 +366,10 @@ class Entries[*V]:
     def _require_comparable(
         self, subject: str, prefix: bytes, bound: bytes, kinds: Mapping[bytes, str]
     ) -> None:
-        """Raise TypeError if `bound` is of one of `kinds`, and the entries with `prefix` only of others.
+        """Raise TypeError if a range's `bound` is a kind of date or time that none of the entries has.
+
+        Only the entries with the key prefix `prefix` are considered. `kinds` names the kinds by their type
+        tags.
 
         Dates, naive datetimes and aware datetimes sort apart, so such a bound would select everything or
         nothing. Type checkers cannot catch the mistake: they see no difference between naive and aware

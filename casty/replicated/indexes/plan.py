@@ -43,7 +43,7 @@ type EntriesOrError = ActorEntries | BuildError
 
 
 class Reconciliation(NamedTuple):
-    """How a leader brings the stored indexes closer to the declared ones."""
+    """The writes that create and drop indexes so that the store matches the leader's classes."""
 
     writes: Writes
     dropped: list[IndexKeys]

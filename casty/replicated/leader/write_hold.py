@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class WriteHold(NamedTuple):
-    """Keeps the leader from running transactions, timers and its own background work."""
+    """A temporary ban on the leader's writes, which covers transactions, timers and background work."""
 
     refusal: str = ""
     """The message with which writes are refused. If it is empty, they wait for the hold to end."""

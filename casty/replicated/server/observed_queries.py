@@ -98,7 +98,7 @@ class ObservedQueries:
         return _DIGEST_PREFIX + ids.derive(keys, [self._version_of((key,)) for key in keys])
 
     def _versioned(self, keys: Keys, version: bytes, response: Response) -> _CachedResponse:
-        """Add its version to a response, and record which store keys it depends on."""
+        """Build the cache entry for an observed query's response, from its version and the keys it read."""
         return _CachedResponse(
             keys, version, self._clock.now(), Response(response.status, pack((version, response.data)))
         )
@@ -126,7 +126,10 @@ class ObservedQueries:
             frame.respond(request.id, cached.response)
 
     def _park(self, frame: QueuedFrame, request: ObserveRequest, keys: Keys) -> None:
-        """Hold a request until one of `keys` changes. If it has already waited, answer "unchanged" instead."""
+        """Delay the answer to an `observe` request until one of the store keys `keys` changes.
+
+        If the request has already waited, answer "unchanged" instead.
+        """
         if frame.may_wait:
             self._observers.add(keys, frame, request)
         else:

@@ -55,7 +55,10 @@ class IndexState(NamedTuple):
         return self.position == COMPLETE
 
     def covers(self, actor_key: bytes) -> bool:
-        """Return whether the build has passed the actor with this store key, so writes must index it."""
+        """Return whether the index's build has already processed the actor with this store key.
+
+        From then on, every write to the actor must update the index.
+        """
         return actor_key < self.position
 
 

@@ -20,7 +20,9 @@ _HEAD_SIZES: Final = (REVISION_BYTES, TIME_BYTES)
 
 
 class StateChecker:
-    """Checks an untrusted state as its chunks arrive, holding only one chunk and the prefixes of two keys.
+    """Validates the format of a serialized store, such as a backup's, as its chunks arrive.
+
+    It holds only one chunk and the prefixes of two keys in memory.
 
     The methods raise ValueError if the state is malformed.
     """
@@ -34,7 +36,7 @@ class StateChecker:
         """How much of the last bin that was counted has yet to arrive."""
 
     def feed(self, chunk: bytes) -> None:
-        """Check the state's next chunk."""
+        """Validate the next chunk of the serialized store. Raise ValueError if it is malformed."""
         data = self._incomplete + chunk
         offset = self._bytes_to_skip
         while offset < len(data):
@@ -59,7 +61,7 @@ class StateChecker:
         self._bytes_to_skip = max(0, offset - len(data))
 
     def finish(self) -> None:
-        """Check that the state is complete."""
+        """Raise ValueError if the serialized store has ended too early."""
         if self._incomplete or self._bytes_to_skip or self._bin_count % 2:
             raise _corrupt("it ends inside a pair of values")
 

@@ -47,7 +47,7 @@ _LAYOUT_OF_0_5: Final = "0.5/3"
 
 
 class CheckRecord(NamedTuple):
-    """What a data directory remembers about the last application version that passed the check in it."""
+    """What a data directory remembers about the last version that passed the compatibility check in it."""
 
     storage_id: bytes = b""
     """The storage that the record describes. It says nothing about data that has since replaced it."""
@@ -60,7 +60,10 @@ class CheckRecord(NamedTuple):
 
 
 class CheckFile:
-    """A member's check record and crash markers. They are only kept in memory until `open` is called."""
+    """The file in which a member records its last passed compatibility check, and what crashed the check.
+
+    Until `open` is called, these facts are kept only in memory.
+    """
 
     def __init__(self) -> None:
         self.record = CheckRecord()
@@ -96,19 +99,19 @@ class CheckFile:
         await self._finish_saving()
 
     async def _finish_saving(self) -> None:
-        """Wait for a save whose caller was cancelled, but whose thread still writes."""
+        """Wait for the thread of an earlier `save`, which keeps writing even if its caller was cancelled."""
         if self._saving is not None and not self._saving.done():
             await asyncio.wait([self._saving])
 
     def _map(self, size: int) -> memoryview:
-        """Map the header and the `size` bytes that follow it, extending the file if necessary."""
+        """Memory-map the file's header and the `size` bytes after it, extending the file if necessary."""
         assert self._path is not None, "the file is open"
         memory = self._disk.map(self._path, _HEADER_BYTES + size)
         self._header = memory[:_HEADER_BYTES].cast("Q")
         return memory
 
     def _read(self, location: slice) -> bytes:
-        """Return some of the bytes after the header, or none if a damaged slot points too far."""
+        """Return the bytes at `location` in the file's body, or no bytes if it lies beyond the maximum size."""
         if location.stop > _BODY_BYTES_MAX:
             return b""
         return bytes(self._map(location.stop)[_HEADER_BYTES:][location])
@@ -139,7 +142,10 @@ class CheckFile:
         return CheckRecord(storage_id=fields[0], unreadable=[crc32(key) for key in unreadable_keys])
 
     async def save(self, record: CheckRecord) -> None:
-        """Replace the record durably. A failure is only logged, because the next start can repeat the check."""
+        """Durably store the result of a compatibility check, in place of the previous one.
+
+        A failure is only logged, because the next start can repeat the check.
+        """
         await self._finish_saving()
         if record == self.record:
             return
@@ -159,7 +165,10 @@ class CheckFile:
         await asyncio.shield(self._saving)
 
     def _write(self, path: Path, memory: memoryview, location: slice, data: bytes) -> None:
-        """Write a record next to the current one, and then switch to it. This runs in a thread."""
+        """Write an encoded record to unused space in the file, and then point the header at it.
+
+        A crash therefore leaves either the old record or the new one. This runs in a thread.
+        """
         slot = location.start << 32 | len(data)
         body = memory[_HEADER_BYTES:]
         previous = self._location
@@ -174,11 +183,14 @@ class CheckFile:
         body[previous] = bytes(previous.stop - previous.start)
 
     def set_running(self, marker: int) -> None:
-        """Record which work is running, or 0 for none, where the next process will find it after a crash."""
+        """Write a crash marker that identifies the work that is about to run, or 0 once it has finished.
+
+        If the process crashes meanwhile, the next one finds the marker in the file.
+        """
         self._header[_RUNNING] = marker
 
     def is_fatal(self, marker: int) -> bool:
-        """Return whether the work with this marker has crashed the process twice."""
+        """Return whether the work that the crash marker `marker` identifies has crashed the process twice."""
         return marker in self._fatal
 
 

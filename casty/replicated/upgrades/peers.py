@@ -100,7 +100,7 @@ class PeerVersions(MeshObserver):
         ]
 
     def has_ready_voter(self) -> bool:
-        """Return whether a connected voter has passed its check, and has no other problem as a leader."""
+        """Return whether a connected voter has passed its compatibility check and is fit to become leader."""
         health = self._host.health
         return any(
             report.has_passed and server in health.voters and health.condition_of(server) == Condition()
@@ -108,7 +108,10 @@ class PeerVersions(MeshObserver):
         )
 
     def has_peer_to_compare(self, app_fingerprint: int | None) -> bool:
-        """Return whether a connected peer has passed its check, or runs another version than this member."""
+        """Return whether a connected peer can be asked about the records that this member cannot read.
+
+        Such a peer has passed its compatibility check, or runs a different application version.
+        """
         return any(
             report.has_passed or self._differs(server, app_fingerprint)
             for server, report in self._with_actor_types()

@@ -20,7 +20,7 @@ RETRY_FACTOR: Final = 10
 
 
 class Selection(NamedTuple):
-    """A set of records to decode."""
+    """Specifies which stored records a compatibility check decodes."""
 
     changes: ChangedClasses | None
     """Selects only the records that these classes affect. None selects every record."""
@@ -34,7 +34,7 @@ EVERYTHING: Final = Selection(changes=None)
 
 
 def plan_without_peer(ours: Fingerprints, last_passed: Fingerprints | None) -> Plan:
-    """Return what a new version decodes before it writes, if no ready peer can take its place.
+    """Choose the records that a new version must decode before it writes, if no ready peer can lead.
 
     The whole application waits for this scan, so it is only a sample. An edited index method is the exception:
     after one write with it, neither version would match all the entries of the index.
@@ -52,13 +52,13 @@ def plan_without_peer(ours: Fingerprints, last_passed: Fingerprints | None) -> P
 
 
 def plan_for_peer(ours: Fingerprints, theirs: Fingerprints | None) -> Plan:
-    """Return what a member decodes to find the records that only a peer can read.
+    """Choose the records that a starting member decodes to find any that only a peer's version can read.
 
-    An edit elsewhere in the file of a hook rarely matters, and is frequent, so it costs only a sample.
+    `ours` and `theirs` are the class fingerprints of this version and of the peer's. `theirs` is None if the
+    peer sends none that can be compared.
 
-    Args:
-        ours: The fingerprints of this version.
-        theirs: Those of the peer, or None if it sends none that can be compared.
+    If only unrelated code in a class's source file has changed, which is frequent and rarely matters, a sample
+    of that class's records is enough.
     """
     if theirs is None:
         return [EVERYTHING]
@@ -71,7 +71,7 @@ def plan_for_peer(ours: Fingerprints, theirs: Fingerprints | None) -> Plan:
 
 
 def plan_for_background(ours: Fingerprints, verified: Fingerprints | None) -> Plan:
-    """Return what a member decodes after it has passed, to report its unreadable records.
+    """Choose the records that a member decodes after passing its compatibility check, to report failures.
 
     Args:
         ours: The fingerprints of this version.
@@ -89,7 +89,9 @@ def _nonempty(*selections: Selection) -> Plan:
 def write_hold(
     *, has_ready_voter: bool, is_only_member: bool, needs_sample: bool, sample_refusal: str
 ) -> WriteHold | None:
-    """Return what keeps a leader that has not passed from writing, or None if it may write.
+    """Decide whether a leader that has not passed its compatibility check may write.
+
+    Return None if it may, and otherwise a hold that makes writes wait or fail.
 
     Args:
         has_ready_voter: Whether a voter that has passed can take over. The leader policy then transfers the
@@ -118,7 +120,10 @@ class RetrySchedule:
         self._backoff = RETRY_SECONDS_MIN
 
     def next_delays(self, attempt_seconds: float) -> tuple[float, float]:
-        """Return the seconds to wait after an attempt: if something has changed, and if nothing has."""
+        """Return two delays before the next attempt, in seconds, given how long the last attempt took.
+
+        The first applies if anything changes in the meantime, and the second if nothing does.
+        """
         shortest = RETRY_SECONDS_MIN
         if not self._is_first:
             shortest = min(max(shortest, RETRY_FACTOR * attempt_seconds), RETRY_SECONDS_MAX)

@@ -76,11 +76,11 @@ class Scan:
         return 100 * self._visited_keys // max(1, self._total_keys, self._visited_keys)
 
     def failures(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the items of `keys` in order."""
+        """Yield the key of each unreadable record, and the position at which decoding failed, in key order."""
         return self.keys.items(b"", b"\xff")
 
     def read_plan(self, view: View, plan: Plan) -> Iterator[None]:
-        """Decode each selection of a plan in turn."""
+        """Decode the stored records that `plan` selects, yielding between steps so that other work can run."""
         for changes, sample_size in plan:
             if sample_size is not None:
                 yield from self.read_sample(view, changes, sample_size)
@@ -96,7 +96,7 @@ class Scan:
             yield from self.read_record(view, key)
 
     def read_changed(self, view: View, changes: ChangedClasses) -> Iterator[None]:
-        """Decode only the records that the changed classes affect."""
+        """Decode the stored records that involve a class in `changes`, yielding between steps."""
         searched = 0
         last_owner = b""
         for key, value in self._visit(view, [ACTORS, IDEMPOTENCY, ROWS, TIMERS, OUTBOX, DEAD]):
@@ -150,7 +150,7 @@ class Scan:
                     decoded_until = next_row or end_of(key[: key.index(b"\0") + 1])
 
     def read_failures(self, view: View, failures: Iterable[tuple[bytes, bytes]]) -> Iterator[None]:
-        """Decode records that an earlier scan could not, each from the position at which that one failed."""
+        """Retry the records that an earlier scan could not decode, each from the position where it failed."""
         for key, position in failures:
             yield from self.read_record(view, key, start=position)
 
@@ -217,7 +217,10 @@ def _ranges_by_type(view: View) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _both_ends(data: OrderedMap, start: bytes, stop: bytes, count: int) -> list[tuple[bytes, bytes]]:
-    """Return up to `count` items from the ends of a range, which often hold the oldest and the newest ones."""
+    """Return up to `count` keys and values, half from each end of the key range from `start` to `stop`.
+
+    The ends often hold the oldest and the newest records, which makes them a good sample.
+    """
     items: dict[bytes, bytes] = {}
     for reverse in (False, True):
         size = 0

@@ -23,7 +23,10 @@ QUIET_SECONDS: Final = 1.0
 
 
 class ScanRunner:
-    """Gives a scan half of the time, or less than a tenth if nothing waits for it and the member is busy."""
+    """Runs scans of the store in short steps, so that the member keeps serving requests.
+
+    A scan gets half of the event loop's time, or less than a tenth if it is a background scan on a busy member.
+    """
 
     def __init__(self, node: Node, store: Store, scheduler: Scheduler) -> None:
         self._node = node

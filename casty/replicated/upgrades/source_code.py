@@ -36,7 +36,10 @@ def read_file(path: str, module_globals: dict[str, Any]) -> bytes:
 
 
 def describe_function(function: FunctionType, source: bytes) -> list[object]:
-    """Describe what a function does, given the contents of its file, which may be empty."""
+    """Return a normalized form of a function's code and of the definitions that it uses, for hashing.
+
+    `source` is the contents of the function's file. If it is empty, the bytecode is used instead.
+    """
     code = function.__code__
     definitions = _parse(source)
     nodes = definitions.by_position.get((code.co_firstlineno, code.co_name))
@@ -66,7 +69,7 @@ class _Definitions:
                     self._by_name[name].append(definition)
 
     def named_by(self, roots: list[ast.AST]) -> set[ast.AST]:
-        """Return the other definitions that `roots` name, directly or indirectly."""
+        """Return the file's other definitions that the syntax trees `roots` use, directly or indirectly."""
         found = set(roots)
         pending = list(roots)
         while pending:
@@ -147,7 +150,10 @@ def _is_docstring(node: object) -> bool:
 
 
 def _describe_bytecode(function: FunctionType) -> list[object]:
-    """Describe a function that has no source, with the functions and constants of its module that it names."""
+    """Return the bytecode of a function without source, and of the module's functions that it uses.
+
+    The result also has the module's constants that they use, and serves as input to a hash.
+    """
     classes = [each for each in function.__globals__.values() if isinstance(each, type)]
     namespaces: list[Mapping[str, object]] = [function.__globals__]
     namespaces += [vars(each) for each in classes if each.__module__ == function.__module__]

@@ -21,7 +21,10 @@ GET: Final = {"op": "get", "key": "k2"}
 
 
 async def expect_unanswered(client: Client, *reads: int) -> None:
-    """Require that the node has not answered the asks `reads`, although it has answered a later ask."""
+    """Require that the node has not answered any of the asks with the ids `reads`.
+
+    A round trip to `$echo` comes first, so that an earlier answer would have arrived.
+    """
     await client.value("$echo", None)
     for id in reads:
         client.connection.inbox.expect_none("ASK_RES", id=id)
@@ -243,7 +246,7 @@ def _request_read_index(client: Client, reader: object) -> int:
 
 
 async def _expect_no_read_index(scripted: ScriptedCluster, client: Client, reads: Mapping[str, int]) -> None:
-    """Wait for the leader's next request, and require that it has given none of `reads` an index."""
+    """Wait for the leader's next AppendEntries, and require that no ask in `reads` has got a read index."""
     await client.value("$echo", None)
     requests = scripted.peers[-1].requests
     requests.skip()
@@ -253,7 +256,10 @@ async def _expect_no_read_index(scripted: ScriptedCluster, client: Client, reads
 
 
 def _require_no_read_index(client: Client, reads: Mapping[str, int]) -> None:
-    """Require that no ask in `reads`, which maps descriptions to ids, has an index. A refusal is acceptable."""
+    """Require that the node has answered none of `reads` with a read index. It may have refused them.
+
+    `reads` maps a description for the failure message to the id of each ask.
+    """
     responses = {each["id"]: each for each in client.connection.inbox.all if each.kind == "ASK_RES"}
     for what, id in reads.items():
         answer = responses[id].get("value") if id in responses else None

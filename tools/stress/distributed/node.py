@@ -59,7 +59,7 @@ class Room(Actor[int]):
 
 
 class Checkpoint(ReplicatedActor[int | None]):
-    """Stores the number in a message, if there is one, and replies with the stored number."""
+    """A replicated actor that holds a counter's saved value. A number sets it, and None only reads it."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -71,7 +71,7 @@ class Checkpoint(ReplicatedActor[int | None]):
 
 
 class Counter(Actor[None]):
-    """Counts its messages in memory. Its `on_stop` says farewell to a room, and then saves the count."""
+    """A distributed actor that counts messages in memory. On stop, it calls a room and saves the count."""
 
     def __init__(self, key: str, lease: Lease) -> None:
         self._key = key

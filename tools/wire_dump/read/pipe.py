@@ -56,7 +56,10 @@ class Pipe:
             signal.signal(signal.SIGINT, self._on_sigint)
 
     def wait(self) -> bool:
-        """Wait until `read` would not block and return True, or until a tick is due and return False."""
+        """Wait for input, and return True if `read` would not block, or False after `TICK_SECONDS` of waiting.
+
+        The waiting time adds up across calls.
+        """
         if self.is_interrupted:
             return True
         started = monotonic()
