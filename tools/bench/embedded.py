@@ -32,9 +32,6 @@ WORKLOADS: Final = {
 }
 """The title of each workload. A round performs exactly one batch."""
 
-READ_RATIO_MAX: Final = 0.75
-"""The target for the CPU time of one read at a time, as a multiple of that of version 0.4."""
-
 
 async def measure(
     baseline: str | None, options: Options, rounds: int, complain: Callable[[str], None]
@@ -49,7 +46,7 @@ async def measure(
 
     Returns:
         The ratios to the peers, which are published, and the details that are only printed: Casty's own CPU
-        time, and the ratios to the baseline with their targets.
+        time, and the ratios to the baseline.
     """
     systems = [EMBEDDED, SQLITE, ORM]
     if baseline is not None:
@@ -71,9 +68,8 @@ async def measure(
                 label = f"{peer.name} {version_of(peer)}".strip()
                 figures.append(Figure(f"{title}: against {label}", _cpu_ratio(result, peer.name), None, "×"))
         if BASELINE.name in result.samples:
-            target = READ_RATIO_MAX if result.work == "read" else 1
             ratio = _cpu_ratio(result, BASELINE.name)
-            details.append(Figure(f"{title}: against the baseline", ratio, target, "×"))
+            details.append(Figure(f"{title}: against the baseline", ratio, None, "×"))
     return figures, details
 
 

@@ -20,8 +20,6 @@ from bench.systems import BASELINE, CASTY, ROOT, System, variables_of
 
 TARGET_SECONDS: Final = {"is killed": 0.25, "hangs": 2.5}
 TITLES: Final = {"is killed": "crashed process (SIGKILL)", "hangs": "hung machine (SIGSTOP)"}
-TARGET_RATIO: Final = 0.2
-"""The highest acceptable failover time after a crash, relative to version 0.3 as the baseline."""
 
 
 async def measure(systems: Sequence[System], nodes: int, rounds: int) -> tuple[list[Figure], list[Figure]]:
@@ -46,9 +44,7 @@ async def measure(systems: Sequence[System], nodes: int, rounds: int) -> tuple[l
         return figures, []
     baseline = median(BASELINE.name, "is killed")
     ratio = median(CASTY.name, "is killed") / baseline
-    return figures, [
-        Figure(f"crashed process, against the baseline's {baseline:.2f} s", ratio, TARGET_RATIO, "×")
-    ]
+    return figures, [Figure(f"crashed process, against the baseline's {baseline:.2f} s", ratio, None, "×")]
 
 
 async def _run_round(checkout: str, nodes: int) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Access to Casty's internals that also works with the baseline, version 0.3."""
+"""The internals of Casty that the benchmarks need."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ if TYPE_CHECKING:
 
 
 def engine_of(system: DistributedActorSystem) -> Engine:
-    """Return the engine that runs a node's replicated actors. Version 0.3 calls it `replicas`."""
-    parts = parts_of(system)
-    return vars(parts).get("replicas") or parts.engine
+    """Return the engine that runs a node's replicated actors."""
+    return parts_of(system).engine
 
 
 async def ask_job_queue(system: DistributedActorSystem, kind: type, message: list[object]) -> Any:

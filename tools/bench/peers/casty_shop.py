@@ -1,4 +1,4 @@
-"""Casty's transfer and checkout workloads, kept out of `casty.py` so that it runs on older versions."""
+"""The benchmark adapter for Casty's transfer and checkout workloads."""
 
 from __future__ import annotations
 
