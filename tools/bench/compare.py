@@ -1,9 +1,15 @@
-"""Interleave the measurements of different systems, so that background load affects them all."""
+"""Compare systems in interleaved rounds, so that neither background load nor chance favors one of them.
+
+A process keeps its hash seed, memory layout and files for life, and they make it a little faster or slower than
+an identical one. More rounds on the same processes cannot average that out, so the systems are restarted
+regularly. See Mytkowicz et al., "Producing Wrong Data Without Doing Anything Obviously Wrong!" (ASPLOS 2009).
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import random
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -16,6 +22,9 @@ from bench.counters import CLIENTS, IN_FLIGHT
 from bench.results import Result
 from bench.systems import System, UnavailableError, python_of, variables_of
 from bench.worker import TIMEOUT_SECONDS, Options, Request, Sample, ask
+
+ROUNDS_PER_START: Final = 2
+"""The number of rounds on one set of processes. The second reverses the order of the first."""
 
 
 class Operation(NamedTuple):
@@ -80,16 +89,25 @@ class Running(NamedTuple):
 
 
 @asynccontextmanager
-async def running(system: System, setup: str, options: Options) -> AsyncIterator[Running]:
-    """Run a system's worker process for the duration of the block. Raise UnavailableError if it
-    fails to start.
+async def running(
+    system: System, setup: str, options: Options, hash_seed: int | None = None
+) -> AsyncIterator[Running]:
+    """Run a system's worker process for the duration of the block.
+
+    The worker and the processes that it starts use `hash_seed` as their `PYTHONHASHSEED`, if it is given.
+
+    Raises:
+        UnavailableError: The worker failed to start.
     """
+    variables = variables_of(system)
+    if hash_seed is not None:
+        variables["PYTHONHASHSEED"] = str(hash_seed)
     python = await asyncio.to_thread(python_of, system)
     can_choose = not system.package or "uvloop" in system.package.split()
     settings = options if can_choose else {**options, "uvloop": False}
     with tempfile.TemporaryFile() as errors:
         arguments = ("-m", "bench.peers", system.module, setup, json.dumps({"options": settings}))
-        child = await start(*arguments, python=python, errors=errors, variables=variables_of(system))
+        child = await start(*arguments, python=python, errors=errors, variables=variables)
         found = Running(system, child, errors)
         try:
             if not child.listen:
@@ -113,39 +131,64 @@ class Comparison:
         self._operations = operations
         self._rounds = rounds
         self._complain = complain
-        self._running: list[Running] = []
+        self._failed: set[System] = set()
 
     async def run(self, systems: Sequence[System], options: Options, show: Callable[[Result], None]) -> None:
         """Measure each workload and pass its result to `show`, including a partial result if interrupted."""
         for setup, operations in groupby(self._operations, lambda operation: operation.setup or self._group):
-            async with AsyncExitStack() as stack:
-                self._running.clear()
-                for system in systems:
-                    if setup in system.setups:
-                        try:
-                            self._running.append(
-                                await stack.enter_async_context(running(system, setup, options))
-                            )
-                        except UnavailableError as error:
-                            self._complain(f"skipping {system.name}: {error}")
-                for operation in operations:
-                    samples: dict[str, list[Sample]] = {each.system.name: [] for each in self._running}
-                    try:
-                        await self._measure(operation, samples)
-                    finally:
-                        if measured := {name: each for name, each in samples.items() if each}:
-                            show(Result(self._group, operation.name, operation.in_flight, measured))
+            entrants = [system for system in systems if setup in system.setups]
+            samples: dict[Operation, dict[str, list[Sample]]] = {
+                operation: {system.name: [] for system in entrants} for operation in operations
+            }
+            self._failed.clear()
+            try:
+                for completed in range(0, self._rounds, ROUNDS_PER_START):
+                    rounds = min(ROUNDS_PER_START, self._rounds - completed)
+                    async with self._start(entrants, setup, options) as workers:
+                        for operation, by_system in samples.items():
+                            await self._measure(workers, operation, rounds, by_system)
+            finally:
+                for operation, by_system in samples.items():
+                    if measured := {name: each for name, each in by_system.items() if each}:
+                        show(Result(self._group, operation.name, operation.in_flight, measured))
 
-    async def _measure(self, operation: Operation, samples: dict[str, list[Sample]]) -> None:
-        for number in range(-1, self._rounds):
-            for each in self._running[:: 1 if number % 2 else -1]:  # alternate which system goes first
-                if operation.name in each.system.unsupported:
+    @asynccontextmanager
+    async def _start(
+        self, systems: Sequence[System], setup: str, options: Options
+    ) -> AsyncIterator[list[Running]]:
+        """Start the systems that have not failed, in random order and with the same new hash seed."""
+        hash_seed = random.getrandbits(32)
+        async with AsyncExitStack() as stack:
+            workers: list[Running] = []
+            for system in random.sample(systems, len(systems)):
+                if system in self._failed:
                     continue
                 try:
-                    sample = await each.measure(operation)
+                    workers.append(await stack.enter_async_context(running(system, setup, options, hash_seed)))
                 except UnavailableError as error:
-                    self._running.remove(each)
-                    self._complain(f"skipping {each.system.name} from now on: {error}")
+                    self._skip(system, error)
+            yield workers
+
+    async def _measure(
+        self, workers: Sequence[Running], operation: Operation, rounds: int, samples: dict[str, list[Sample]]
+    ) -> None:
+        """Run a round to warm up and then `rounds` more, whose samples are added to `samples`."""
+        # Shuffle, because a system inherits the caches and the unfinished background work of the one before it.
+        order = [worker for worker in workers if operation.name not in worker.system.unsupported]
+        random.shuffle(order)
+        for number in range(1 + rounds):
+            order.reverse()  # cancels a steady drift in the machine's speed
+            for worker in order:
+                if worker.system in self._failed:
+                    continue
+                try:
+                    sample = await worker.measure(operation)
+                except UnavailableError as error:
+                    self._skip(worker.system, error)
                 else:
-                    if number >= 0:  # the first round warms up
-                        samples[each.system.name].append(sample)
+                    if number > 0:
+                        samples[worker.system.name].append(sample)
+
+    def _skip(self, system: System, error: UnavailableError) -> None:
+        self._failed.add(system)
+        self._complain(f"skipping {system.name}: {error}")

@@ -26,9 +26,11 @@ async def measure(systems: Sequence[System], nodes: int, rounds: int) -> tuple[l
     """Return Casty's median failover times, and their comparison with the baseline if `systems` has one."""
     checkouts = {each.name: each.checkout or str(ROOT) for each in systems if each.module == CASTY.module}
     samples: dict[str, list[dict[str, float]]] = {name: [] for name in checkouts}
+    order = list(checkouts)
     for number in range(1, rounds + 1):
-        for name, checkout in checkouts.items():
-            sample = await _run_round(checkout, nodes)
+        order.reverse()
+        for name in order:
+            sample = await _run_round(checkouts[name], nodes)
             samples[name].append(sample)
             times = ", ".join(f"{title} {sample[fault]:.2f} s" for fault, title in TITLES.items())
             print(f"round {number}, {name}: {times}", flush=True)

@@ -5,6 +5,7 @@ Each peer gets its own environment, because one of them is also named `casty`.
 
 from __future__ import annotations
 
+import compileall
 import os
 import re
 import subprocess
@@ -134,8 +135,25 @@ def variables_of(system: System) -> dict[str, str]:
 
     They also keep the working directory off the import path.
     """
-    path = os.pathsep.join(filter(None, (str(ROOT / "tools"), system.checkout)))
-    return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
+    path = [str(ROOT / "tools")]
+    if not system.package:  # this checkout and the baseline are imported in the same way
+        path.append(system.checkout or str(ROOT))
+    return {"PYTHONPATH": os.pathsep.join(path), "PYTHONSAFEPATH": "1"}
+
+
+def write_bytecode(checkout: Path) -> bool:
+    """Compile a checkout's library and the benchmark, and return whether all their bytecode is up to date.
+
+    A process that compiles its modules starts with a different heap from one that loads their bytecode. In a
+    comparison, that would set apart a fresh checkout, or the side that starts first.
+    """
+    files = [*_library_files(checkout), *(ROOT / "tools" / "bench").rglob("*.py")]
+    return all(compileall.compile_file(file, quiet=2) for file in files)
+
+
+def _library_files(checkout: Path) -> list[Path]:
+    package = checkout / "casty"
+    return [file for file in package.rglob("*.py") if not file.is_relative_to(package / "docs")]
 
 
 def version_of(system: System) -> str:
