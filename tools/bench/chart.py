@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import TYPE_CHECKING, Final, NotRequired, TypedDict
 
 from bench.systems import CASTY
 
@@ -46,6 +46,8 @@ class Section(TypedDict):
     """The results by workload title, and then by system name."""
     figures: dict[str, str]
     notes: list[str]
+    noise: NotRequired[dict[str, float]]
+    """Casty's throughput divided by an identical checkout's, by workload title, if the run included one."""
 
 
 def write_chart(sections: Mapping[str, Section], path: Path) -> None:

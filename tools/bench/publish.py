@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+import statistics
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +22,14 @@ BLOCK: Final = re.compile(r"(<!-- bench: ([a-z ]+) -->\n).*?(<!-- end -->)", re.
 """A generated block in a manual page. Its marker names a table kind from `block_of`, followed by groups."""
 
 
-def section_of(results: Sequence[Result], figures: Sequence[Figure], notes: list[str]) -> Section:
+def section_of(
+    results: Sequence[Result],
+    figures: Sequence[Figure],
+    notes: list[str],
+    *,
+    is_baseline_identical: bool = False,
+) -> Section:
+    """Return a group's results in their published form. The ratios to an identical baseline are its noise."""
     panels = {
         title_of(result): {name: _bar_of(result, name) for name in result.samples if name != BASELINE.name}
         for result in results
@@ -29,7 +37,27 @@ def section_of(results: Sequence[Result], figures: Sequence[Figure], notes: list
     values = {
         each.title: f"{float(f'{each.value:.3g}'):,g} {each.unit}" for each in figures if each.value is not None
     }
-    return Section(panels=panels, figures=values, notes=notes)
+    section = Section(panels=panels, figures=values, notes=notes)
+    if is_baseline_identical and (noise := noise_of(results)):
+        section["noise"] = noise
+    return section
+
+
+def noise_of(results: Sequence[Result]) -> dict[str, float]:
+    """Return the median ratio of Casty's throughput to the baseline's, by workload title."""
+    return {
+        title_of(result): round(result.ratio(CASTY.name, BASELINE.name).median, 3)
+        for result in results
+        if CASTY.name in result.samples and BASELINE.name in result.samples
+    }
+
+
+def describe_noise(ratios: Collection[float]) -> str:
+    """Summarize the workloads' ratios to an identical checkout in one sentence."""
+    return (
+        f"Noise: against an identical checkout in the same run, the ratios of {len(ratios)} workloads "
+        f"ranged from {min(ratios):.2f} to {max(ratios):.2f}, with a median of {statistics.median(ratios):.2f}."
+    )
 
 
 def _bar_of(result: Result, name: str) -> Bar:
@@ -77,6 +105,8 @@ def _rates(sections: Sequence[Section]) -> Iterator[str]:
     setup, *peer_notes = dict.fromkeys(note for section in sections for note in section["notes"])
     yield ""
     yield f"{setup}."
+    if ratios := [ratio for section in sections for ratio in section.get("noise", {}).values()]:
+        yield describe_noise(ratios)
     yield ""
     yield from (f"- {note}." for note in peer_notes)
 

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import compileall
 import os
+import platform
 import re
 import subprocess
 import sys
+import sysconfig
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -151,9 +153,31 @@ def write_bytecode(checkout: Path) -> bool:
     return all(compileall.compile_file(file, quiet=2) for file in files)
 
 
+def is_identical(checkout: Path) -> bool:
+    """Return whether another checkout's library has the same source code as this one's."""
+    ours, theirs = (
+        {file.relative_to(root): file.read_bytes() for file in _library_files(root)}
+        for root in (ROOT, checkout)
+    )
+    return ours == theirs
+
+
 def _library_files(checkout: Path) -> list[Path]:
     package = checkout / "casty"
     return [file for file in package.rglob("*.py") if not file.is_relative_to(package / "docs")]
+
+
+def describe_python() -> str:
+    """Return this Python's version, and whether it was built with profile-guided and link-time optimization.
+
+    The answer comes from the build's `configure` arguments. Windows has none, and Debian records those of its
+    shared library rather than of its executable, so their absence does not prove an unoptimized build.
+    """
+    arguments = sysconfig.get_config_var("CONFIG_ARGS") or ""
+    options = {"PGO": "--enable-optimizations", "LTO": "--with-lto"}
+    enabled = [name for name, option in options.items() if re.search(f"{option}(?!=no)", arguments)]
+    build = f"optimized with {' and '.join(enabled)}" if enabled else "reports neither PGO nor LTO"
+    return f"Python {platform.python_version()} ({build})"
 
 
 def version_of(system: System) -> str:
