@@ -77,7 +77,7 @@ class Storage(Protocol):
         Raises:
             OSError: The data could not be written. As with an exception from `chunks`, the partial file is
                 removed and the storage remains usable.
-            StorageError: The storage has stopped.
+            StorageError: The storage has stopped. `close` abandons the snapshot at its next chunk.
         """
         ...
 

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from queue import Queue
 from threading import Thread
+from typing import Final
 
 from casty.base import platform
 from casty.base.logs import logger_of
 from casty.storage.directory import Directory
 
 logger = logger_of("casty.storage")
+
+CLOSE_SECONDS: Final = 2.0
+"""How long `close` keeps deleting. One snapshot of a large store can replace hundreds of segments."""
 
 
 class Remover:
@@ -30,6 +35,8 @@ class Remover:
         self._left: list[str] = []
         self._names: Queue[Sequence[str] | None] = platform.current().queue()
         self._thread: Thread | None = None
+        self._uptime = platform.current().uptime
+        self._deadline = math.inf
 
     def remove(self, names: Sequence[str]) -> None:
         """Queue files for deletion by the background thread, or delete them now if threading is off."""
@@ -43,8 +50,9 @@ class Remover:
             self._thread.start()
 
     def close(self) -> None:
-        """Wait for the queued deletions and stop the thread."""
+        """Stop the thread after the queued deletions, or CLOSE_SECONDS of them. Recovery does the rest."""
         if self._thread is not None:
+            self._deadline = self._uptime() + CLOSE_SECONDS
             self._names.put(None)
             self._thread.join()
             self._thread = None
@@ -55,7 +63,7 @@ class Remover:
 
     def _remove(self, names: Sequence[str]) -> None:
         self._left += names
-        while self._left:
+        while self._left and self._uptime() < self._deadline:
             try:
                 self._directory.remove(self._left[:1])
             except OSError as error:

@@ -268,12 +268,19 @@ class Snapshotter:
             self._data = None
             self._wanted_since = saving.get_loop().time()
         if saving.cancelled():
-            fail(wanted, self._ended or SystemStoppedError("the node stopped while saving the snapshot"))
+            fail(wanted, self._interruption())
         elif (error := saving.exception()) is not None:
             fail(wanted, error)
         else:
             resolve(wanted, saving.result())
         self._wake()  # another snapshot may be due
+
+    def _interruption(self) -> CastyError:
+        """Return the error for a save that was canceled. The log may already refer to its snapshot."""
+        if self._ended is not None and not isinstance(self._ended, SystemStoppedError):
+            return self._ended
+        text = "this node shut down while saving the snapshot, which may have been discarded; no data is lost"
+        return SystemStoppedError(text).with_effect("maybe")
 
     def cancel(self) -> None:
         """Cancel the save in progress, if any."""

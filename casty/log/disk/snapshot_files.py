@@ -20,6 +20,7 @@ from casty.log.loop import RaftLoop
 from casty.node.node import Node
 from casty.raft.events import ChunkLoaded, LoadChunk, SnapshotTaken
 from casty.raft.types import Index, ServerId, Snapshot
+from casty.storage.directory import SYNC_BYTES
 
 logger = logger_of(__name__)
 
@@ -86,7 +87,9 @@ class SnapshotFiles:
             if data.size > most:
                 msg = f"the snapshot has {data.size:,} bytes or more; the limit is {most:,}"
                 raise ValueError(msg)
-            yield chunk
+            # A callback may return its whole state at once, and a shutdown waits for the chunk being written.
+            for offset in range(0, len(chunk), SYNC_BYTES):
+                yield chunk[offset : offset + SYNC_BYTES]
 
 
 class SnapshotLoader:
