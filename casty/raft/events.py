@@ -150,6 +150,8 @@ class SnapshotTaken(NamedTuple):
     snapshot: Snapshot
     keeps_entries: bool = True
     """Whether to retain some entries that the snapshot covers. False if disk space is too low."""
+    needed_from: Index | None = None
+    """The first entry that a reader outside Raft, such as an archive, still needs. None if there is none."""
 
 
 class ErasureRequested(NamedTuple):

@@ -10,7 +10,9 @@ from casty.raft.state import State
 from casty.raft.types import Index, Snapshot
 
 
-def on_snapshot_taken(state: State, snapshot: Snapshot, *, keeps_entries: bool) -> None:
+def on_snapshot_taken(
+    state: State, snapshot: Snapshot, *, keeps_entries: bool, needed_from: Index | None
+) -> None:
     """Adopt a snapshot that the application has saved, and compact the log (paper §7).
 
     A different snapshot at the same index replaces the current one. This is how a corrupt one is repaired.
@@ -21,7 +23,7 @@ def on_snapshot_taken(state: State, snapshot: Snapshot, *, keeps_entries: bool) 
     state.snapshot = snapshot
     sent = dict.fromkeys(transfer.snapshot for transfer in _transfers(state))
     state.disk.snapshot_changed(snapshot, kept=tuple(sent))
-    state.log.compact(Index(_first_kept(state, snapshot, keeps_entries) - 1))
+    state.log.compact(Index(_first_kept(state, snapshot, keeps_entries, needed_from) - 1))
     if state.configurations is not None:
         state.configurations.compact(index)
 
@@ -43,14 +45,15 @@ def on_erasure_requested(state: State, index: Index) -> None:
         state.drop_incoming()
     sent = dict.fromkeys(transfer.snapshot for transfer in _transfers(state))
     state.disk.snapshot_changed(snapshot, kept=tuple(sent))
-    state.log.compact(Index(_first_kept(state, snapshot, keeps_entries=False) - 1))
+    state.log.compact(Index(_first_kept(state, snapshot, keeps_entries=False, needed_from=None) - 1))
 
 
-def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool) -> Index:
+def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool, needed_from: Index | None) -> Index:
     """Return the first index to retain when compacting the log.
 
     Some entries covered by the snapshot are retained, so that a slightly lagging follower needs no
-    snapshot: `kept_entries` of them, or as many as fit in the snapshot's size if that is more.
+    snapshot: `kept_entries` of them, or as many as fit in the snapshot's size if that is more. A sole
+    member has no follower, and rereads its log at each start, so it retains more only from `needed_from` on.
 
     Entries that follow a snapshot being transferred are also retained, or its receiver would immediately
     need another snapshot and never catch up. They are discarded once they exceed both `kept_bytes_max` and
@@ -61,14 +64,23 @@ def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool) -> Index:
     end = snapshot.last_included_index
     first = Index(end + 1)
     if options.kept_entries and keeps_entries:
-        few = max(Index(end - options.kept_entries + 1), log.suffix_start(options.kept_bytes_max, end))
-        first = min(few, log.suffix_start(snapshot.size, end))
+        first = max(Index(end - options.kept_entries + 1), log.suffix_start(options.kept_bytes_max, end))
+        cheaper_than_snapshot = log.suffix_start(snapshot.size, end)
+        if not _is_sole_member(state):
+            first = min(first, cheaper_than_snapshot)
+        elif needed_from is not None:
+            first = min(first, max(needed_from, cheaper_than_snapshot))
     for transfer in _transfers(state):
         following = Index(transfer.snapshot.last_included_index + 1)
         most = max(options.kept_bytes_max, 2 * transfer.snapshot.size)
         if following >= log.suffix_start(most, end):
             first = min(first, following)
     return first
+
+
+def _is_sole_member(state: State) -> bool:
+    """Return whether the latest configuration has only one server. Learners and newcomers count."""
+    return state.configurations is not None and len(state.configurations.in_force.servers) == 1
 
 
 def _transfers(state: State) -> list[Transfer]:

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from casty.raft.events import ChunkLoaded, Restored, Role
+from casty.raft.events import ChunkLoaded, Restored, Role, SnapshotTaken
 from casty.raft.log import ENTRY_OVERHEAD
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Message
 from casty.raft.options import Options
-from casty.raft.types import ServerId
+from casty.raft.types import Index, ServerId
 from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, leader, member, sent, steady
 from tests.raft.shorthand import (
@@ -446,6 +446,23 @@ def test_retained_entries_depend_on_count_and_snapshot_size(data: bytes, options
     n1.proposes(b"a", b"b", b"c")
     acknowledge(n1, N2, N3)
     n1.compacts(snapshot(5, 2, data))
+    assert (len(n1.terms), n1.raft.log.last_index) == (kept, 5)
+
+
+@pytest.mark.parametrize(
+    ("needed_from", "keeps_entries", "kept"),
+    [(None, True, 1), (6, True, 1), (4, True, 2), (0, True, 3), (0, False, 0)],
+    ids=["no archive", "all archived", "archive lags", "never more than the snapshot", "disk nearly full"],
+)
+def test_sole_member_retains_extra_entries_only_if_they_are_needed(
+    needed_from: int | None, keeps_entries: bool, kept: int
+) -> None:
+    """[SNAP-13] The snapshot is as large as three entries, which a member with peers would retain."""
+    n1 = member(1, size=1, options=Options(expected_size=1, kept_entries=1))
+    n1.tick()
+    n1.proposes(b"a", b"b", b"c")
+    taken = snapshot(5, 2, bytes(3 * (ENTRY_OVERHEAD + 1)))
+    n1.step(SnapshotTaken(taken, keeps_entries, None if needed_from is None else Index(needed_from)))
     assert (len(n1.terms), n1.raft.log.last_index) == (kept, 5)
 
 

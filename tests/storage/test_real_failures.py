@@ -16,6 +16,7 @@ from casty.base import native
 from casty.base.directory_handle import DirectoryHandle
 from casty.base.disk import Disk
 from casty.errors import StorageError, UnusableStorageError
+from casty.storage import removal
 from casty.storage.files import FileStorage
 from tests.storage.directories import contents_of, opened, output_of, recovered_from, store_with
 from tests.storage.histories import ME, append, command, commands, compact, hard_state, snapshot
@@ -175,6 +176,37 @@ def test_old_files_are_removed_while_writes_continue(tmp_path: Path) -> None:
     assert len(snapshots_in(path)) == 2
     release.set()
     store.close()
+    assert len(snapshots_in(path)) == 1
+
+
+def test_recovery_removes_the_old_files_that_close_had_no_time_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[STORE-13] A long queue of deletions does not delay a shutdown."""
+    monkeypatch.setattr(removal, "CLOSE_SECONDS", 0.0)
+    is_closing = threading.Event()
+    real_join = threading.Thread.join
+
+    def join(thread: threading.Thread, timeout: float | None = None) -> None:
+        is_closing.set()
+        real_join(thread, timeout)
+
+    class SlowDisk(Disk):
+        def unlink(self, path: Path) -> None:
+            assert is_closing.wait(20)
+            super().unlink(path)
+
+    monkeypatch.setattr(threading.Thread, "join", join)
+    path = tmp_path / "store"
+    store = FileStorage.open(path, ME, disk=SlowDisk())
+    store.load()
+    store.write([append(1, *commands(5)), compact(2)])
+    store.write([compact(3)])
+    store.write([compact(4)])
+    store.close()
+    assert len(snapshots_in(path)) > 1
+    with closing(FileStorage.open(path, ME)) as reopened:
+        reopened.load()
     assert len(snapshots_in(path)) == 1
 
 

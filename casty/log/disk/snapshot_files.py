@@ -34,6 +34,8 @@ class SnapshotFiles:
         self._log_storage = log_storage
         self.backups: dict[int, Snapshot] = {}
         """Snapshots that must be kept because `casty backup` is copying them, by backup number."""
+        self.first_needed_index: Callable[[], Index | None] = lambda: None
+        """Returns the first log entry that the archive still needs, or None if there is no archive."""
         self.writes: deque[tuple[int, Snapshot]] = deque()
         """In-flight log writes that reference a snapshot, as (write token, snapshot) pairs."""
         self._waiting: tuple[Snapshot, asyncio.Future[None]] | None = None
@@ -61,7 +63,8 @@ class SnapshotFiles:
         latest = raft.snapshot
         if latest is None or (latest != saved and latest.last_included_index <= index):
             self._waiting = saved, asyncio.get_running_loop().create_future()
-            self._loop.post(SnapshotTaken(saved, keeps_entries=not is_space_low()))
+            needed_from = self.first_needed_index()
+            self._loop.post(SnapshotTaken(saved, keeps_entries=not is_space_low(), needed_from=needed_from))
             await self._waiting[1]
         return True
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from casty import CommitUncertainError, UnusableStorageError
+from casty import CommitUncertainError, SystemStoppedError, UnusableStorageError
 from casty.base.disk import Disk
 from casty.base.threads import run_in_thread
+from casty.storage.directory import is_temporary
 from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, node, until, within
 from tests.support import thread_event
@@ -61,6 +63,38 @@ async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
     stuck.is_stuck = False
     stuck.go_on.set()
     await until(lambda: _is_free(tmp_path), "the directory is free")
+
+
+async def test_shutdown_abandons_a_snapshot_in_progress(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-26] The directory is clean and unlocked, even if the callback is still producing its state."""
+    has_begun = thread_event()
+    may_continue = thread_event()
+
+    def slow_state() -> Iterator[bytes]:
+        yield bytes(2 << 20)
+        has_begun.set()
+        may_continue.wait()
+        yield b"the rest"
+
+    async with node(size=1, node_id="n", persistence_dir=tmp_path) as system:
+        system.set_apply_callback(lambda command: None)
+        system.set_snapshot_callbacks(slow_state, lambda state: None)
+        await system.wait_ready()
+        assert await system.append_command(1)
+        snapshot = asyncio.create_task(system.create_snapshot())
+        await until(has_begun.is_set)
+        assert any(map(is_temporary, Disk().names(tmp_path)))
+    try:
+        with pytest.raises(SystemStoppedError, match="while saving the snapshot") as raised:
+            await snapshot
+        assert raised.value.effect == "maybe"
+        assert not [record for record in caplog.records if record.levelname == "ERROR"]
+        assert not [name for name in Disk().names(tmp_path) if ".snap" in name]
+        assert _is_free(tmp_path)
+    finally:
+        may_continue.set()
 
 
 def _is_free(path: Path) -> bool:

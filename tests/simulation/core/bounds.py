@@ -1,4 +1,4 @@
-"""Check that a leader's memory use stays bounded however its peers behave (LEADER-12)."""
+"""Check that a leader's memory stays bounded however its peers behave (LEADER-12), and a sole member's log."""
 
 from __future__ import annotations
 
@@ -40,6 +40,17 @@ def require_bounds(process: Process) -> None:
     for progress in state.leadership.progress.values():
         if progress.inflight or progress.transfer is not None:
             _require_bounded_in_flight(progress, options, log)
+
+
+def require_short_log_if_alone(process: Process, snapshot_index: int, base_index: int) -> None:
+    """Check that a sole member retains at most `kept_entries` behind a snapshot that it has just taken."""
+    state = process.raft._state
+    configurations = state.configurations
+    if configurations is None or configurations.index > snapshot_index:
+        return  # the members may have changed since the compaction
+    retained = snapshot_index - base_index
+    if configurations.in_force.servers == {process.server} and retained > state.options.kept_entries:
+        raise Violation("a sole member's log is bounded", f"{process.server} retains {retained} entries")
 
 
 def _require_bounded_in_flight(progress: Progress, options: Options, log: Log) -> None:

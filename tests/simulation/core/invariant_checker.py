@@ -18,7 +18,7 @@ from casty.raft.types import (
     Write,
     base_after,
 )
-from tests.simulation.core.bounds import require_bounds
+from tests.simulation.core.bounds import require_bounds, require_short_log_if_alone
 from tests.simulation.core.cluster_model import ClusterModel, describe, has_quorum
 from tests.simulation.core.configuration_checks import require_valid_configurations
 from tests.simulation.core.counters import Counters
@@ -194,6 +194,8 @@ class InvariantChecker:
             self._require_kept(process, write, index, before)
             snapshot = (index, term, before)
             kept = write.base or base_after(write.snapshot)
+            if not write.kept:  # a transfer retains the entries that follow its snapshot
+                require_short_log_if_alone(process, index, kept.index)
             base = (kept.index, kept.term, model.committed[kept.index - 1].link if kept.index else 0)
         terms = []
         links = []
