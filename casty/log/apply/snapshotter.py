@@ -279,7 +279,8 @@ class Snapshotter:
         """Return the error for a save that was canceled. The log may already refer to its snapshot."""
         if self._ended is not None and not isinstance(self._ended, SystemStoppedError):
             return self._ended
-        text = "this node shut down while saving the snapshot, which may have been discarded; no data is lost"
+        reason = self._ended or "this node has shut down"
+        text = f"{reason}; the snapshot that was being saved may have been discarded, which loses no data"
         return SystemStoppedError(text).with_effect("maybe")
 
     def cancel(self) -> None:

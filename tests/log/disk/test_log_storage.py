@@ -87,9 +87,9 @@ async def test_shutdown_abandons_a_snapshot_in_progress(
         await until(has_begun.is_set)
         assert any(map(is_temporary, Disk().names(tmp_path)))
     try:
-        with pytest.raises(SystemStoppedError, match="while saving the snapshot") as raised:
+        with pytest.raises(SystemStoppedError, match="may have been discarded") as raised:
             await snapshot
-        assert raised.value.effect == "maybe"
+        assert str(raised.value.effect) == "maybe"
         assert not [record for record in caplog.records if record.levelname == "ERROR"]
         assert not [name for name in Disk().names(tmp_path) if ".snap" in name]
         assert _is_free(tmp_path)
