@@ -43,14 +43,20 @@ def require_bounds(process: Process) -> None:
 
 
 def require_short_log_if_alone(process: Process, snapshot_index: int, base_index: int) -> None:
-    """Check that a sole member retains at most `kept_entries` behind a snapshot that it has just taken."""
+    """Check that a sole member retains at most `kept_entries` and `kept_bytes_max` behind its snapshot."""
     state = process.raft._state
     configurations = state.configurations
     if configurations is None or configurations.index > snapshot_index:
         return  # the members may have changed since the compaction
     retained = snapshot_index - base_index
-    if configurations.in_force.servers == {process.server} and retained > state.options.kept_entries:
-        raise Violation("a sole member's log is bounded", f"{process.server} retains {retained} entries")
+    if configurations.in_force.servers != {process.server} or not retained:
+        return
+    size = 0
+    if base_index >= state.log.memory_base:  # the size of evicted entries is only an estimate
+        size = state.log.size_of(Index(base_index + 1), Index(snapshot_index))
+    if retained > state.options.kept_entries or size > state.options.kept_bytes_max:
+        text = f"{process.server} retains {retained} entries of {size} bytes"
+        raise Violation("a sole member's log is bounded", text)
 
 
 def _require_bounded_in_flight(progress: Progress, options: Options, log: Log) -> None:
