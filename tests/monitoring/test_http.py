@@ -36,6 +36,7 @@ from tests.network.inside import node_of
 from tests.processes import nodes as processes
 from tests.replicated import scripts
 from tests.support.browser import page_at
+from tests.support.steady_loop import use_steady_wall_clock
 
 
 async def request(address: Address, data: bytes) -> bytes:
@@ -226,6 +227,7 @@ async def test_application_metrics_cannot_break_casty_metrics(
 @pytest.mark.slow
 @pytest.mark.needs("chromium")
 async def test_status_page_shows_live_cluster_state(tmp_path: Path) -> None:
+    use_steady_wall_clock()
     async with cluster(each=durable(tmp_path)) as systems:
         for each in systems:
             setup(each)

@@ -19,6 +19,7 @@ import threading
 import time
 from typing import override
 
+from casty.base import platform
 from casty.base.platform import Platform
 from casty.testing.sim.loop import SimulatedLoop
 
@@ -50,6 +51,30 @@ class SteadyPlatform(Platform):
     @override
     def uptime(self) -> float:
         return self._loop.time()
+
+
+class _SteadyWallClockPlatform(SteadyPlatform):
+    """A `SteadyPlatform` whose wall clock advances with its monotonic clock."""
+
+    def __init__(self, loop: SteadyLoop) -> None:
+        super().__init__(loop)
+        self._boot_time = time.time() - loop.time()
+
+    @override
+    def time(self) -> float:
+        return self._boot_time + self.uptime()
+
+
+def use_steady_wall_clock() -> None:
+    """Make the wall clock of the nodes that this test creates from now on stop along with `SteadyLoop`.
+
+    A member extrapolates its peers' last reported times with its monotonic clock. If only that clock stops, the
+    peers seem to fall behind, and every member reports that its own clock is wrong. This is not the default,
+    because a steady wall clock drifts away from that of other processes.
+    """
+    loop = asyncio.get_running_loop()
+    if isinstance(loop, SteadyLoop):
+        platform.active.set(_SteadyWallClockPlatform(loop))
 
 
 def block(seconds: float) -> None:
