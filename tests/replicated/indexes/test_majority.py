@@ -163,6 +163,25 @@ async def test_a_stale_leader_neither_drops_nor_creates_an_index(
     await sign_up_twice(system)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("old", "new"), [(UniquePerson, Person), (Person, UniquePerson)], ids=["remove", "add"]
+)
+async def test_first_write_after_all_members_change_their_indexes_at_once_succeeds(
+    cluster: Cluster, old: type[Person], new: type[Person]
+) -> None:
+    """[ACTOR-118] The leader changes no index until it has passed its check, which waits a while for n3."""
+    kind = old
+    await cluster.start(3, lambda member: member.replicate("person", kind))
+    async with cluster.connect() as client:
+        await update(client, "ann", "ann")
+        for name in NAMES:
+            await cluster.kill(name)
+        kind = new
+        await asyncio.gather(cluster.restart("n1"), cluster.restart("n2"))
+        await update(client, "bob", "bob")
+
+
 class TagPerson(Person):
     """A version that has `by_tag` like `UniquePerson`, but not `by_email`."""
 
