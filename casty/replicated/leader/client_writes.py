@@ -183,7 +183,9 @@ class ClientWrites:
         number, sequence, after, address, message, context, key, _ = request
         pipeline = self._pipeline
         caller = frame.caller
-        session = self._session_of(frame)
+        session = frame.session
+        if not isinstance(session, Session) or not session.is_open:
+            session = frame.session = self._session_of(frame)
         if session is None or sequence <= session.last:
             response = (
                 Response(EXPIRED) if session is None else pipeline.sessions.stored_response(session, sequence)
@@ -193,8 +195,11 @@ class ClientWrites:
             return True
         if frame.requests.first_open > session.first_open:
             pipeline.sessions.acknowledge(session, frame.requests.first_open)
-        if address and not store_keys.is_address(address):
-            raise SerializationError(f"invalid message address {shown(address)}; expected the name of an actor")
+        if address != frame.valid_address:
+            if address and not store_keys.is_address(address):
+                text = f"invalid message address {shown(address)}; expected the name of an actor"
+                raise SerializationError(text)
+            frame.valid_address = address
         if key is not None and not 1 <= len(key.encode()) <= KEY_BYTES_MAX:
             raise SerializationError(
                 f"the idempotency key is {shown(key)}; expected 1 to {KEY_BYTES_MAX} bytes"
@@ -252,8 +257,7 @@ class ClientWrites:
         if not address:  # a no-op request only consumes its sequence number
             pipeline.commit(Writes(), Priority.EXEMPT, reply_bytes=len(NIL))
             return Response(OK, NIL)
-        forbidden = caller.check_role(address, message)
-        if forbidden is not None:
+        if caller.needs_role_check and (forbidden := caller.check_role(address, message)) is not None:
             return self._fail(forbidden)
         try:
             if key is None or self._registry.is_built_in(address):

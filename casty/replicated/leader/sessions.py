@@ -58,6 +58,7 @@ class Session:
         "groups",
         "id",
         "identity",
+        "is_open",
         "last",
         "new_replies",
         "owner",
@@ -70,6 +71,8 @@ class Session:
         self.owner = owner
         self.identity = owner
         """The client identity whose quota this session counts against. Without TLS, it is the client's host."""
+        self.is_open = True
+        """False once the session is closed or its table is discarded. Look it up again by its id then."""
         self.last = last
         """The highest sequence number that has run."""
         self.used = used
@@ -127,10 +130,19 @@ class Sessions:
         return None
 
     def close(self, session: Session) -> None:
+        session.is_open = False
         del self._open[session.id]
         self._changed.discard(session)
         self._pending.set(SESSIONS + session.id, None)
         self._pending.delete_range(REPLIES + session.id, end_of(REPLIES + session.id))
+
+    def discard(self) -> None:
+        """Invalidate this table's `Session` objects, which may reflect writes that will never be committed.
+
+        The stored sessions remain, and the next pending state loads them again.
+        """
+        for session in self._open.values():
+            session.is_open = False
 
     def first_idle(self, now: Millis) -> Session | None:
         """Return the least recently used session if it has exceeded the idle timeout."""

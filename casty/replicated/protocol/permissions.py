@@ -56,6 +56,11 @@ def check_request_kind(sender: Owner, kind: str) -> Response | SerializationErro
     return None
 
 
+def may_send_any_message(sender: Owner) -> bool:
+    """Return whether `check_message` allows `sender` every message and query, whatever the address."""
+    return sender.is_member and sender.scope is None
+
+
 def check_message(sender: Owner, address: str, message: bytes) -> Response | None:
     """Return the refusal to send if `sender` may not send this message or query, and otherwise None.
 

@@ -238,6 +238,14 @@ class RequestFrame(NamedTuple):
     def encode(self) -> bytes:
         return pack(self)
 
+    def has_context(self) -> bool:
+        """Return whether any of the requests carries a propagated context."""
+        fields = REQUEST_TYPES[self.kind]._fields
+        if "context" not in fields:
+            return False
+        position = fields.index("context")
+        return any(item[position] is not None for item in self.items)
+
     @classmethod
     def decode(cls, data: bytes) -> RequestFrame:
         """Decode a REQUESTS payload. Raise ProtocolError if it, or any request in it, is malformed."""

@@ -18,7 +18,7 @@ from casty.network.quotas import Quota, Usage
 from casty.network.send_queue import SendQueue
 from casty.node.endpoint import TICK_SECONDS, Endpoint
 from casty.raft.types import Millis
-from casty.replicated.protocol.permissions import check_message
+from casty.replicated.protocol.permissions import check_message, may_send_any_message
 from casty.replicated.protocol.requests import (
     FRAME_BYTES,
     ITEM_BYTES,
@@ -63,6 +63,12 @@ class QueuedFrame:
     """Whether the frame's requests may long-poll for a change."""
     max_cost: int | None = None
     """The maximum decoding cost of each value in the frame, or None if no check is needed."""
+    may_have_context: bool = True
+    """False if none of the frame's requests carries a propagated context, so that there is none to check."""
+    session: object = None
+    """The `Session` that the leader last found for the frame's messages. It may have ended since."""
+    valid_address: str | None = None
+    """The last address that was found to be well-formed. Consecutive messages often share their receiver."""
     position: int = 0
     """The index of the next request to run."""
     progress: object = None
@@ -163,7 +169,9 @@ class RequestQueue:
             request = REQUEST_TYPES[frame.requests.kind](*items[frame.position - 1])
             try:
                 is_refused = frame.max_cost is not None and frame.refuse_if_too_expensive(request)
-                is_done = is_refused or self._run(frame, self._caller.with_checked_context(request))
+                if frame.may_have_context and not is_refused:
+                    request = self._caller.with_checked_context(request)
+                is_done = is_refused or self._run(frame, request)
             except Exception:
                 self.resume()  # the scheduler forgets a source that raises, but the other requests still wait
                 raise
@@ -190,7 +198,9 @@ class Caller:
         out: SendQueue | None,
         type_filter: TypeFilter,
     ) -> None:
-        self.owner = owner
+        self.owner: Final = owner
+        self.needs_role_check: Final = not may_send_any_message(owner)
+        """Whether `check_role` can refuse anything. A connection keeps its role and scope until it closes."""
         self.quota = quota
         self.is_busy = False
         """Whether the caller's requests are paused because its responses have backed up."""

@@ -113,6 +113,7 @@ class Dispatcher(MeshObserver, PipelineObserver):
             else:
                 max_cost = None
         frame = QueuedFrame(caller, requests, usage, held, self._clock.now(), max_cost=max_cost)
+        frame.may_have_context = requests.has_context()
         error = self._refusal(frame)
         usage.add(held)
         if error is not None:

@@ -5,20 +5,31 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 from random import Random
+from typing import Any
 
 import pytest
 
-from casty import Client, DistributedActorSystem
+from casty import Client, DistributedActorSystem, NotExecutedError
 from casty.raft.types import Index, Millis
 from casty.replicated.leader import sessions
+from casty.replicated.leader.client_writes import ClientWrites
 from casty.replicated.leader.sessions import IDLE_MILLIS, REPLIES_MAX, Sessions
-from casty.replicated.protocol.requests import CLOSE, EXPIRED, OK, OUT_OF_ORDER, OUTDATED, Response
+from casty.replicated.protocol.requests import (
+    CLOSE,
+    EXPIRED,
+    OK,
+    OUT_OF_ORDER,
+    OUTDATED,
+    MessageRequest,
+    Response,
+)
+from casty.replicated.scheduling.request_queues import QueuedFrame
 from casty.replicated.store.keys import REPLIES, SESSIONS
 from casty.replicated.store.pending import PendingState
 from casty.replicated.store.state_machine import Store, revisions
 from casty.testing import Cluster
 from casty.values.packing import pack
-from tests.replicated.inside import RawClient, cut, stored
+from tests.replicated.inside import RawClient, cut, engine_of, stored
 from tests.replicated.scripts import ADD, COUNT, Scripted, echo, setup
 from tests.support import seeds
 
@@ -82,6 +93,42 @@ async def test_session_handling_matches_a_reference_model(cluster: Cluster, seed
             assert await client.ref(f"it/{session.hex()}", Scripted).ask(COUNT) == len(model.replies)
             assert bool(stored(cluster.systems["n1"], REPLIES + session)) != model.is_closed
     assert statuses == {OK, OUT_OF_ORDER, OUTDATED, EXPIRED}
+
+
+@pytest.mark.parametrize("event", ["eviction", "lost pending state"])
+async def test_session_is_looked_up_again_if_it_ends_within_a_frame(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    """SESSION-2: The event happens between two messages of one frame, and the second must not run."""
+    await cluster.start(1, setup)
+    pipeline = engine_of(cluster.systems["n1"]).pipeline
+    run = ClientWrites.run
+    frame_sizes: list[int] = []
+
+    def run_and_interrupt(writes: ClientWrites, frame: QueuedFrame, request: Any) -> bool:
+        is_done = run(writes, frame, request)
+        if isinstance(request, MessageRequest) and request.sequence == 2:
+            frame_sizes.append(len(frame.requests.items))
+            if event == "eviction":
+                session = pipeline.sessions.find(frame.requests.session, "")
+                assert session is not None
+                pipeline.sessions.close(session)
+            else:
+                pipeline.step_failed()
+        return is_done
+
+    monkeypatch.setattr(ClientWrites, "run", run_and_interrupt)
+    async with cluster.connect() as client:
+        raw = RawClient(client)
+        session = await raw.open()
+        calls = [raw.message(session, sequence, "it", ADD, after=sequence - 1) for sequence in (1, 2, 3)]
+        _, before, after = await asyncio.gather(*calls, return_exceptions=True)
+    assert frame_sizes == [2], "the client sends the first message at once, and the other two in one frame"
+    if event == "eviction":
+        assert (before, after) == (Response(OK, pack(2)), Response(EXPIRED))
+    else:
+        assert isinstance(before, NotExecutedError)
+        assert after == Response(OUT_OF_ORDER)
 
 
 class Table:
